@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use quorate_protocol::latency::POSTPONEMENT;
 use quorate_protocol::wire::Frame;
 use quorate_transport::CallError;
 use tokio::time::{Instant, timeout_at};
@@ -36,6 +37,10 @@ pub(crate) struct Attempts(Vec<Attempt>);
 struct Attempt {
     candidate: Candidate,
     pending: PendingRequest,
+    /// The time at which the attempt is given up, unless it waits for a busy link.
+    expires_at: Instant,
+    /// The latest value of `expires_at`.
+    limit: Instant,
     started_at: Instant,
     check_at: Instant,
     unresponsive: bool,
@@ -48,11 +53,14 @@ pub(crate) struct FinishedAttempt {
 }
 
 impl Attempts {
-    pub(crate) fn push(&mut self, candidate: Candidate, pending: PendingRequest) {
+    /// Adds an attempt that is given up at `expires_at`, or as late as `limit` if its link is busy.
+    pub(crate) fn push(&mut self, candidate: Candidate, pending: PendingRequest, expires_at: Instant, limit: Instant) {
         let started_at = Instant::now();
         self.0.push(Attempt {
             candidate,
             pending,
+            expires_at,
+            limit,
             started_at,
             check_at: started_at + LIVENESS_CHECK_INTERVAL,
             unresponsive: false,
@@ -112,10 +120,15 @@ impl Attempts {
 
     fn pop_expired(&mut self) -> Option<FinishedAttempt> {
         let now = Instant::now();
-        let index = self.0.iter().position(|attempt| attempt.pending.deadline <= now)?;
+        for attempt in self.0.iter_mut().filter(|attempt| attempt.expires_at <= now) {
+            if attempt.candidate.connection.waits_for_link(&attempt.pending) {
+                attempt.expires_at = attempt.limit.min(now + POSTPONEMENT);
+            }
+        }
+        let index = self.0.iter().position(|attempt| attempt.expires_at <= now)?;
         let Attempt { candidate, pending, .. } = self.0.remove(index);
         candidate.connection.mark_suspect();
-        Some(FinishedAttempt { candidate, result: Err(CallError::TimedOut(pending.budget)) })
+        Some(FinishedAttempt { candidate, result: Err(CallError::TimedOut(pending.waited())) })
     }
 
     /// Detects nodes that have stopped sending packets while a request waits for their reply. A node is checked only if
@@ -146,6 +159,6 @@ impl Attempts {
 
 impl Attempt {
     fn wake_at(&self) -> Instant {
-        if self.unresponsive { self.pending.deadline } else { self.pending.deadline.min(self.check_at) }
+        if self.unresponsive { self.expires_at } else { self.expires_at.min(self.check_at) }
     }
 }

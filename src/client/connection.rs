@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_pki::{CredentialsWatch, ExpectedNode};
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::latency::{Distance, PING_CORRELATION, PeerRank, WaitingRequest};
+use quorate_protocol::latency::{Congestion, Distance, LinkEvent, PING_CORRELATION, PeerRank, WaitingRequest};
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
@@ -228,6 +228,17 @@ impl NodeConnection {
         self.latency.with(|tracker, now| tracker.try_hedge_to(other.port, request, now))
     }
 
+    /// Returns whether a busy link explains why `pending` has no reply yet: I36 (congestion is not failure).
+    pub(crate) fn waits_for_link(&self, pending: &PendingRequest) -> bool {
+        self.latency.with(|tracker, now| {
+            let is_congested = |congestion| tracker.is_congested(self.port, congestion, now);
+            match pending.bytes > BULK_FRAME_BYTES {
+                true => is_congested(Congestion::Outbound) || is_congested(Congestion::Onward),
+                false => is_congested(Congestion::Inbound),
+            }
+        })
+    }
+
     /// Measures the node's latency, unless it was pinged recently.
     pub(crate) fn ping_if_due(&self) {
         if self.latency.with(|tracker, now| tracker.try_ping(self.port, now)) {
@@ -282,7 +293,7 @@ impl NodeConnection {
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
         let frame = Frame::encode(request_kind.attempt.mark(header).with_receipt_key(request_kind.receipt_key), body);
-        let class = if frame.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
+        let class = StreamClass::for_size(frame.len());
         // Record the request first, because another thread may receive the reply at once.
         let needs_ping = self.latency.with(|tracker, now| {
             if request_kind.kind == Kind::Get {
@@ -383,10 +394,15 @@ impl LinkOwner for LinkHandler {
     }
 
     fn on_frame(&self, frame: Frame) {
-        self.dialer
-            .latency
-            .with(|tracker, now| tracker.record_reply(self.port, frame.header.correlation, frame.body.len(), now));
+        self.dialer.latency.with(|tracker, now| {
+            tracker.record_reply(self.port, frame.header.correlation, frame.body.len(), now);
+            tracker.record_backlog(self.port, &frame.header, now);
+        });
         self.calls.complete(frame);
+    }
+
+    fn on_link_event(&self, event: LinkEvent) {
+        self.dialer.latency.with(|tracker, now| tracker.record_link_event(self.port, event, now));
     }
 
     fn on_down(&self, reason: &str) {

@@ -16,7 +16,7 @@
 //!
 //! All attempts of a write carry the same write ID, so a retry after a lost reply is not applied twice. While other
 //! nodes remain to be tried, an attempt gets half of the remaining time, so that a coordinator that is reachable but
-//! never replies cannot use up the timeout.
+//! never replies cannot use up the timeout. It gets more while large frames keep its links busy.
 //!
 //! Every attempt of a write but the first is marked as a repeat. From then on only a reply with the repeat flag is an
 //! acknowledgment, because only a receipt keeps the other attempts from being applied later.
@@ -32,6 +32,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::{OpenAttempts, WriteError};
 use quorate_protocol::latency::PeerRank;
+use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Address, PartitionId, WriteId, backoff};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Body, FailureCode, Kind, UpdateReply, UpdateRequest, WireError};
@@ -287,9 +288,14 @@ impl<'a> RetryingRequest<'a> {
         let remaining = self.deadline.saturating_duration_since(now);
         let until = if map.untried(&self.tried, self.scope(map)) <= 1 { self.deadline } else { now + remaining / 2 };
         self.tried.add(&candidate);
-        match candidate.connection.start_call(self.request_kind, map.layout_id(), spec.body, until) {
+        // A repeat of a large request would queue for the same links. A small one may be stuck at the node while the
+        // replies to others keep the link busy, so it leaves some time for another node.
+        let is_large = spec.body.body_bytes() > BULK_FRAME_BYTES;
+        let granted = if is_large { self.deadline } else { until };
+        let limit = granted.max(self.deadline - remaining / 4);
+        match candidate.connection.start_call(self.request_kind, map.layout_id(), spec.body, granted) {
             Ok(pending) => {
-                self.in_flight.push(candidate, pending);
+                self.in_flight.push(candidate, pending, until, limit);
                 Ok(())
             }
             Err(error) => {

@@ -38,7 +38,7 @@ use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
 use crate::cluster::quarantine::Quarantine;
 use crate::findings::FindingsCache;
-use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
+use crate::limits::admission::{Admission, MEMBER_REPLY_BYTES_MAX, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::metrics::activity::{ActivityLog, file_system_id};
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
@@ -204,6 +204,7 @@ impl NodeShared {
             member_queries: MemberQueries::default(),
             budgets: SessionBudgets {
                 replies: MemoryBudget::new(REPLY_BYTES_MAX),
+                member_replies: MemoryBudget::new(MEMBER_REPLY_BYTES_MAX),
                 partial_frames: MemoryBudget::new(PARTIAL_FRAME_BYTES_MAX),
             },
             disk_space: space,

@@ -202,6 +202,7 @@ impl Dispatcher {
         match frame.kind() {
             Some(Kind::Ping) => {
                 let pong = cx.env().response_header(Kind::Pong, frame.header.correlation);
+                let pong = if cx.env().has_backlog(cx.now().instant) { pong.with_backlog() } else { pong };
                 cx.env_mut().reply(source, Frame::new(pong, Bytes::new()).to_bytes());
                 Ok(())
             }
@@ -251,7 +252,7 @@ impl Dispatcher {
         cx.env_mut().peers.latency.record_reply(peer, frame.header.correlation, frame.body.len(), now);
         // A peer with a stuck disk still answers pings, so they do not count as a response.
         if frame.header.correlation == PING_CORRELATION {
-            return;
+            return cx.env_mut().peers.latency.record_backlog(peer, &frame.header, now);
         }
         cx.env_mut().peers.record_response(peer);
         // Error frames are exempt: they carry no stale data, and may come from a thread that does not know the epoch.
@@ -314,6 +315,9 @@ impl Dispatcher {
     /// Notifies the state machines that `peer` went up or down.
     pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         let up = cx.env().peers.is_up(peer);
+        if !up {
+            cx.env_mut().bulk.clear(peer);
+        }
         Handoff::handle_peer(cx, peer, up);
         self.key_hints.handle_peer(cx, peer);
         self.rebalancer.handle_peer(cx, peer, up);

@@ -44,9 +44,14 @@ impl Handoff {
         let due = |(peer, at)| (cx.env().peers.is_up(peer) && at <= cx.now().instant).then_some(peer);
         let due: Vec<PeerIndex> = cx.local().hints().timers().filter_map(due).collect();
         for peer in due {
+            let now = cx.now().instant;
+            let is_in_transit = |id| cx.env().is_in_transit(peer, Correlation::handoff(id), DELIVERY_TIMEOUT, now);
+            let is_delayed = cx.local().hints().target(peer).is_some_and(|it| it.delivery_ids().any(is_in_transit));
             let Some(target) = cx.hint_target_mut(peer) else { continue };
             target.wake_at = None;
-            if target.has_in_flight() {
+            if is_delayed {
+                target.wake_at = Some(now.after(RETRY_BACKOFF.0));
+            } else if target.has_in_flight() {
                 Self::handle_failure(cx, peer);
             } else {
                 self.deliver(cx, peer);

@@ -31,7 +31,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, MergeRequest, decode_control};
 
 use crate::anti_entropy::ExchangePair;
-use crate::env::{InjectedBug, ShardEnv, Ticket};
+use crate::env::{Correlation, InjectedBug, ShardEnv, Ticket};
 use crate::handoff::RETRY_BACKOFF;
 use crate::local::{
     DELIVERY_TIMEOUT, DiskLevel, ItemRef, LocalCopy, LocalRead, PAGE_BYTES, PAGE_ITEMS, ShardContext, ShardEvent,
@@ -218,7 +218,7 @@ impl KeyHints {
         let now = cx.now().instant;
         for target in self.targets.values_mut().filter(|target| target.next_wake().is_some_and(|at| at <= now)) {
             target.poll_at = now.after(POLL_INTERVAL);
-            if target.deadline <= now {
+            if target.deadline <= now && !target.is_in_transit(cx) {
                 target.fail_deliveries(cx);
             }
             // A new pass could list a row whose deletion is not committed, and delete it twice.
@@ -450,6 +450,14 @@ impl Target {
             Some(Kind::Error) if frame.is_some_and(is_unreadable) => self.discard(cx, item),
             _ => self.pause(cx.now().instant),
         }
+    }
+
+    /// Returns whether a delivery has had to wait for the link, so that its reply is not late yet.
+    fn is_in_transit(&self, cx: &ShardContext<'_>) -> bool {
+        cx.env().view.peer_of(self.node).is_some_and(|peer| {
+            let mut correlations = self.sent.keys().map(|id| Correlation::rpc(*id));
+            correlations.any(|it| cx.env().is_in_transit(peer, it, DELIVERY_TIMEOUT, cx.now().instant))
+        })
     }
 
     fn fail_deliveries(&mut self, cx: &mut ShardContext<'_>) {

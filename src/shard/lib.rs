@@ -46,7 +46,7 @@
 //! | `recheck` | Recheck of exchange partners before a move or a verification relies on them |
 //! | `transfer` | Bulk copy of a partition to a node that has none of its data |
 //! | `local` | Local state: items, chunk files, indexes, Merkle trees, hints and the feed log |
-//! | `env` | The environment: ownership, peer state, outbox, throttling, counters and injected bugs |
+//! | `env` | The environment: ownership, peer state, outbox, bulk queues, throttling, counters and injected bugs |
 
 mod anti_entropy;
 mod dispatch;
@@ -82,7 +82,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::latency::LinkStats;
+use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
@@ -380,6 +380,7 @@ impl Shard {
     ///
     /// The request immediately counts as having an unknown outcome, without waiting for a timeout.
     pub fn handle_send_failed(&mut self, now: Now, peer: PeerIndex, correlation: u64, storage: &mut dyn Storage) {
+        self.env.bulk.handle_send_failed(peer, correlation);
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_send_failed(cx, peer, correlation));
     }
 
@@ -400,6 +401,20 @@ impl Shard {
         self.env.peers.latency.set_link(peer, stats);
     }
 
+    /// Handles the transport's progress with large frames on the link to `peer`.
+    ///
+    /// The caller must report [`LinkEvent::Sent`] for each large [`Output::Send`] that did not fail, because further
+    /// ones wait for that.
+    pub fn handle_link_event(&mut self, now: Now, peer: PeerIndex, event: LinkEvent) {
+        self.env.handle_link_event(peer, event, now.instant, &mut self.ready);
+    }
+
+    /// Returns the bytes of the large requests that wait for the link to `peer`.
+    #[must_use]
+    pub fn queued_bytes(&self, peer: PeerIndex) -> usize {
+        self.env.bulk.queued_bytes(peer)
+    }
+
     /// Handles the failure detector's verdict that `peer` is unreachable or reachable again. Ownership does not change.
     pub fn handle_reachability(&mut self, now: Now, peer: PeerIndex, reachable: bool, storage: &mut dyn Storage) {
         let was_up = self.env.peers.is_up(peer);
@@ -412,11 +427,12 @@ impl Shard {
     /// Returns the time at which the caller must next call [`Shard::handle_tick`].
     #[must_use]
     pub fn next_deadline(&mut self) -> Option<Instant> {
-        self.dispatcher.next_wake(&self.env, &self.local)
+        self.dispatcher.next_wake(&self.env, &self.local).into_iter().chain(self.env.bulk.next_wake()).min()
     }
 
     /// Runs all timers that are due.
     pub fn handle_tick(&mut self, now: Now, storage: &mut dyn Storage) {
+        self.env.poll_bulk_queues(now, &mut self.ready);
         self.with_context(now, storage, Dispatcher::handle_tick);
     }
 
@@ -506,7 +522,7 @@ impl Shard {
     ///
     /// Returns whether any operation is waiting for an fsync.
     pub fn handle_committed(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) -> bool {
-        self.ready.append(&mut self.env.outbox);
+        self.env.release_outbox(now.instant, &mut self.ready);
         self.dispatcher.key_hints.finish_commit();
         for waiters in self.local.finish_commit(sequence) {
             self.wake_waiters(now, waiters, storage);
@@ -528,7 +544,7 @@ impl Shard {
             && !self.local.feed().has_row(&self.env)
             && !self.local.durability().has_waiters()
         {
-            self.ready.append(&mut self.env.outbox);
+            self.env.release_outbox(now.instant, &mut self.ready);
         }
     }
 

@@ -55,6 +55,8 @@ struct TransferState {
     pending_reads: usize,
     /// The peer from which the partition transfer is awaiting a page of items, if any.
     pending_peer: Option<PeerIndex>,
+    /// The time at which the latest page was requested.
+    requested_at: Instant,
     /// The time at which the partition transfer requests more items, or at which its outstanding request times out.
     wake_at: Instant,
 }
@@ -130,6 +132,7 @@ impl PartitionTransfer {
                 attempts: 0,
                 pending_reads: 0,
                 pending_peer: None,
+                requested_at: now,
                 wake_at: now,
             });
         }
@@ -143,6 +146,11 @@ impl PartitionTransfer {
             if let Some(transfer) =
                 self.transfers.get_mut(&partition).filter(|transfer| transfer.pending_peer.is_some())
             {
+                let waited = now.since(transfer.requested_at);
+                if transfer.pending_peer.is_some_and(|peer| cx.env().may_be_receiving(peer, waited, now)) {
+                    transfer.wake_at = now.after(RETRY_DELAY);
+                    continue;
+                }
                 // The request timed out.
                 (transfer.pending_peer, transfer.source_index, transfer.attempts) =
                     (None, transfer.source_index + 1, transfer.attempts + 1);
@@ -186,6 +194,7 @@ impl PartitionTransfer {
         // Ignore late replies to earlier requests. A duplicate page would be mistaken for the end of the transfer.
         self.rpcs.retain(|_, rpc_partition| *rpc_partition != partition);
         self.rpcs.insert(rpc_id, partition);
+        transfer.requested_at = cx.now().instant;
         (transfer.pending_peer, transfer.wake_at) = (Some(PeerIndex::new(*peer)), cx.now().instant.after(PAGE_TIMEOUT));
     }
 

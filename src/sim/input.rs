@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::latency::LinkStats;
+use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow};
 use quorate_protocol::types::{Instant, PartitionId};
@@ -70,6 +70,10 @@ pub(crate) enum ShardInput {
     Link {
         peer: u16,
         up: bool,
+    },
+    LinkEvent {
+        peer: u16,
+        event: LinkEvent,
     },
     LinkStats {
         peer: u16,

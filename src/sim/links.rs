@@ -86,6 +86,7 @@ pub(crate) fn send(
         sim.stats.sites.refused_frames += 1;
         return false;
     }
+    wan::report_if_local(sim, &in_flight);
     if sim.options.bug.is_some() && inject_bug(sim, &mut in_flight) {
         return true;
     }

@@ -278,6 +278,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::FeedRows { id, rows } => shard.handle_feed_rows(now, id, rows, &mut shard_disk),
             ShardInput::Durable(sequence) => shard.handle_durable(now, sequence, &mut shard_disk),
             ShardInput::Link { peer, up } => shard.handle_peer(now, PeerIndex::new(peer), up, &mut shard_disk),
+            ShardInput::LinkEvent { peer, event } => shard.handle_link_event(now, PeerIndex::new(peer), event),
             ShardInput::LinkStats { peer, stats } => shard.set_link_stats(PeerIndex::new(peer), stats),
             ShardInput::Reachability { peer, reachable } => {
                 shard.handle_reachability(now, PeerIndex::new(peer), reachable, &mut shard_disk);

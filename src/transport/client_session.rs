@@ -1,9 +1,11 @@
 //! The requesting side of a session, which has a normal stream and a lower-priority bulk stream.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quorate_protocol::latency::LinkEvent;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, encode_control};
 use tokio::time::Instant;
@@ -11,7 +13,8 @@ use tokio::time::Instant;
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
 use crate::frame_stream::{
-    FrameSender, ReadControl, SendError, SendQueueReceiver, StreamClass, read_frames, write_frames,
+    BacklogDetector, BulkWriter, FrameSender, ReadControl, SendError, SendQueueReceiver, StreamClass, WeakSender,
+    bulk_announcement, read_frames, write_frames,
 };
 use crate::server_session::check_supported;
 use crate::session::{Peer, Session};
@@ -29,9 +32,13 @@ pub struct SessionSenders {
 }
 
 impl SessionSenders {
-    /// Queues a frame on the given stream without blocking.
+    /// Queues a frame on the given stream without blocking. A frame of the bulk stream is dropped if it would miss the
+    /// deadline that its header sets.
     pub fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), SendError> {
-        self.sender(class).try_send(frame)
+        let budget_ms =
+            if class == StreamClass::Bulk { Frame::from_trusted(frame.clone()).header.budget_ms } else { 0 };
+        let timeout = (budget_ms > 0).then(|| Duration::from_millis(budget_ms.into()));
+        self.sender(class).try_send_within(frame, timeout)
     }
 
     /// Returns the sender for the given stream.
@@ -52,6 +59,7 @@ pub struct ClientSession {
     purpose: ConnectionPurpose,
     frame_bytes_max: usize,
     streams: [(quinn::SendStream, quinn::RecvStream, SendQueueReceiver); 2],
+    normal: WeakSender,
     lifetime: SessionLifetime,
 }
 
@@ -61,12 +69,14 @@ pub(crate) trait ReplyHandler {
     fn on_frame(&self, frame: Frame);
     /// Handles a QUIC datagram. Only connections for gossip and administration carry datagrams.
     fn on_datagram(&self, datagram: Bytes);
+    /// Handles progress on the bulk stream.
+    fn on_link_event(&self, _event: LinkEvent) {}
 }
 
 /// One of the concurrent activities of an outgoing QUIC session, such as reading or writing a stream.
 enum ClientTask {
-    Read(quinn::RecvStream),
-    Write(quinn::SendStream, SendQueueReceiver),
+    Read(StreamClass, quinn::RecvStream),
+    Write(StreamClass, quinn::SendStream, SendQueueReceiver),
     Datagrams,
     Lifetime(SessionLifetime),
 }
@@ -85,16 +95,21 @@ impl Session {
         let frame_bytes_max = self.frame_bytes_max();
         let connection = self.peer.connection();
         let opened = connection.open_bi().await;
-        let (send, receive) = opened.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
+        let (mut send, receive) = opened.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
         if let Err(error) = send.set_priority(StreamClass::Bulk.priority()) {
             tracing::debug!(peer = ?self.peer, %error, "cannot set the priority of a closed stream");
         }
+        if self.options.purpose != ConnectionPurpose::Control {
+            let announced = send.write_chunk(bulk_announcement()).await;
+            announced.map_err(|error| SessionError::ConnectionLost(error.to_string()))?;
+        }
         let (normal, normal_queue) = FrameSender::new();
-        let (bulk, bulk_queue) = FrameSender::new();
+        let (bulk, bulk_queue) = FrameSender::with_quota(StreamClass::Bulk, None);
         let streams = [(self.send, self.receive, normal_queue), (send, receive, bulk_queue)];
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Client, self.reloads);
         let (peer, purpose) = (self.peer, self.options.purpose);
-        let client_session = ClientSession { peer, purpose, frame_bytes_max, streams, lifetime };
+        let client_session =
+            ClientSession { peer, purpose, frame_bytes_max, streams, normal: normal.downgrade(), lifetime };
         Ok((SessionSenders { normal, bulk }, client_session))
     }
 }
@@ -120,17 +135,27 @@ impl ClientSession {
         stats: Arc<TransportStats>,
         handler: &impl ReplyHandler,
     ) -> SessionError {
-        let Self { peer, purpose, frame_bytes_max, streams, lifetime } = self;
+        let Self { peer, purpose, frame_bytes_max, streams, normal, lifetime } = self;
         let _tracked = stats.track(peer.connection());
         let run = async |task| match task {
-            ClientTask::Write(stream, queue) => {
+            ClientTask::Write(StreamClass::Bulk, stream, queue) => {
+                let writer = BulkWriter::new(&peer, stream, normal.clone(), |event| handler.on_link_event(event));
+                writer.run(queue).await.map(|()| ClientTaskOutcome::WriterDone)
+            }
+            ClientTask::Write(StreamClass::Normal, stream, queue) => {
                 write_frames(queue, stream).await.map(|()| ClientTaskOutcome::WriterDone)
             }
-            ClientTask::Read(stream) => {
+            ClientTask::Read(class, stream) => {
                 let decoder = FrameDecoder::new(frame_bytes_max);
                 let on_frame = |frame| dispatch_reply(frame, &stats, handler);
                 let control = ReadControl { gate: gate.as_ref(), ..ReadControl::default() };
-                read_frames(peer.connection(), stream, decoder, control, on_frame).await?;
+                let mut backlog = BacklogDetector::default();
+                let on_read = |read| {
+                    if class == StreamClass::Bulk && backlog.should_report(read, Instant::now()) {
+                        handler.on_link_event(LinkEvent::Receiving);
+                    }
+                };
+                read_frames(peer.connection(), stream, decoder, control, on_frame, on_read).await?;
                 Ok(ClientTaskOutcome::ReaderDone)
             }
             ClientTask::Datagrams => loop {
@@ -141,9 +166,9 @@ impl ClientSession {
         let mut tasks = FuturesUnordered::new();
         tasks.push(run(ClientTask::Lifetime(lifetime)));
         let mut writers = streams.len();
-        for (send, receive, queue) in streams {
-            tasks.push(run(ClientTask::Write(send, queue)));
-            tasks.push(run(ClientTask::Read(receive)));
+        for (class, (send, receive, queue)) in [StreamClass::Normal, StreamClass::Bulk].into_iter().zip(streams) {
+            tasks.push(run(ClientTask::Write(class, send, queue)));
+            tasks.push(run(ClientTask::Read(class, receive)));
         }
         if purpose == ConnectionPurpose::Control {
             tasks.push(run(ClientTask::Datagrams));

@@ -37,6 +37,8 @@ pub(crate) struct LinkMeter {
     min_rtt_nanos: AtomicU64,
     bytes_per_second: AtomicU64,
     congestion_window: AtomicU64,
+    /// The connection's send window, which quinn does not report.
+    send_window: AtomicU64,
 }
 
 impl LinkMeter {
@@ -44,6 +46,18 @@ impl LinkMeter {
     pub(crate) fn of(connection: &quinn::Connection) -> Arc<Self> {
         let controller = connection.congestion_state().into_any().downcast::<MeasuredCubic>();
         controller.map(|controller| controller.meter).unwrap_or_default()
+    }
+
+    pub(crate) fn congestion_window(&self) -> u64 {
+        self.congestion_window.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn send_window(&self) -> u64 {
+        self.send_window.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_send_window(&self, bytes: u64) {
+        self.send_window.store(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn stats(&self) -> LinkStats {
@@ -56,11 +70,16 @@ impl LinkMeter {
 
 /// Creates a [`MeasuredCubic`] for each connection.
 #[derive(Debug)]
-pub(crate) struct MeasuredCubicFactory;
+pub(crate) struct MeasuredCubicFactory {
+    /// The send window with which the connections start.
+    pub(crate) send_window: u64,
+}
 
 impl ControllerFactory for MeasuredCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(MeasuredCubic::new(now, mtu))
+        let controller = MeasuredCubic::new(now, mtu);
+        controller.meter.set_send_window(self.send_window);
+        Box::new(controller)
     }
 }
 
@@ -101,7 +120,7 @@ impl Controller for MeasuredCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
         self.rate.bytes += bytes;
-        // The peer may have delayed its acknowledgment. quinn's average excludes that delay, but follows changes slowly.
+        // The peer may have delayed its acknowledgment. quinn's average excludes that, but follows changes slowly.
         let elapsed = now.saturating_duration_since(sent);
         let sample = rtt.get().clamp(elapsed.saturating_sub(ACK_DELAY_MAX), elapsed);
         self.batch_rtt = Some(self.batch_rtt.map_or(sample, |shortest| shortest.min(sample)));

@@ -13,21 +13,35 @@
 //! Sending never blocks. It fails immediately if the queue is full, and the requester treats the result as unknown. A
 //! slow peer therefore cannot exhaust the memory of other nodes.
 //!
-//! The responding side stops reading requests while its reply queue is more than half full. Queued replies and partial
-//! frames of clients also count toward a [`memory_budget`](crate::memory_budget).
+//! Large frames have a stream of their own, with a longer queue and a different writer (see `bulk`). The requester
+//! chooses the stream of a request. If it has [announced](bulk_announcement) its bulk stream, the responder chooses the
+//! stream of a reply by its size. Otherwise a reply takes the stream of its request.
+//!
+//! The responding side stops reading requests while more than 2 MiB of replies are queued for their stream. Queued
+//! replies and partial frames of clients also count toward a [`memory_budget`](crate::memory_budget).
 //!
 //! # Invariants
 //!
-//! A queue never holds more than [`SEND_QUEUE_BYTES_MAX`], except that an empty queue accepts one frame of any size.
+//! A queue never holds more than [`SEND_QUEUE_BYTES_MAX`], or [`BULK_QUEUE_BYTES_MAX`] for a bulk stream, except that
+//! an empty queue accepts one frame of any size.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+mod bulk;
+mod window;
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::latency::{BACKLOG_AFTER, PROGRESS_INTERVAL};
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::wire::{Failure, Frame, FrameDecoder, Header, Kind, WireError, encode_control};
+use quorate_protocol::types::limits::BULK_FRAME_BYTES;
+use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, WireError, encode_control};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
+pub(crate) use self::bulk::BulkWriter;
+pub(crate) use self::window::ClientWindow;
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
 use crate::memory_budget::ClientQuota;
@@ -36,7 +50,11 @@ use crate::session_error::SessionError;
 
 /// Maximum number of unwritten bytes in a stream's send queue: about 32 ms at 1 Gbit/s.
 pub const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Time after which a client that reads no replies is disconnected, to free the memory that the queued replies occupy.
+/// Maximum number of unwritten bytes in the send queue of a bulk stream: about 5 s at 100 Mbit/s.
+pub const BULK_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The correlation ID of a [`bulk_announcement`].
+pub(crate) const ANNOUNCEMENT_CORRELATION: u64 = u64::MAX - 1;
+/// Time after which a peer that reads no replies is disconnected, to free the memory that the queued replies occupy.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a frame that is coalesced with adjacent frames.
 ///
@@ -52,15 +70,22 @@ const CHUNKS_MAX: usize = 32;
 const FRAMES_PER_TURN: usize = 256;
 
 /// The choice between a QUIC session's normal stream and its lower-priority bulk stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum StreamClass {
     /// The stream for ordinary requests and replies.
+    #[default]
     Normal,
     /// The stream for large values and transfers, which must not delay ordinary requests.
     Bulk,
 }
 
 impl StreamClass {
+    /// Returns the stream for a frame of `bytes`.
+    #[must_use]
+    pub const fn for_size(bytes: usize) -> Self {
+        if bytes > BULK_FRAME_BYTES { Self::Bulk } else { Self::Normal }
+    }
+
     /// Returns the QUIC stream priority. Higher priorities are sent first.
     pub(crate) const fn priority(self) -> i32 {
         match self {
@@ -75,7 +100,7 @@ impl StreamClass {
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum SendError {
     /// The send queue is full because the peer or the network is slower than the sender.
-    #[error("the send queue is full ({waiting} of {SEND_QUEUE_BYTES_MAX} bytes queued); retry at a lower rate")]
+    #[error("the send queue is full ({waiting} bytes queued); retry at a lower rate")]
     Full { waiting: usize },
     /// The connection is closed or closing.
     #[error("cannot send: not connected to the peer")]
@@ -86,9 +111,10 @@ pub enum SendError {
 #[derive(Debug, Clone)]
 pub struct FrameSender(Arc<SenderGuard>);
 
-/// A drop guard that notifies the stream's writer when the last `FrameSender` is dropped.
+/// A drop guard that notifies the stream's writer when the last `FrameSender` is dropped. It also holds the sender to
+/// which large frames are diverted, if any.
 #[derive(Debug)]
-struct SenderGuard(Arc<SendQueue>);
+struct SenderGuard(Arc<SendQueue>, OnceLock<FrameSender>);
 
 impl Drop for SenderGuard {
     fn drop(&mut self) {
@@ -96,16 +122,54 @@ impl Drop for SenderGuard {
     }
 }
 
+/// A handle to a [`FrameSender`] that does not keep its stream open.
+#[derive(Debug, Clone)]
+pub(crate) struct WeakSender(Weak<SenderGuard>);
+
+impl WeakSender {
+    pub(crate) fn upgrade(&self) -> Option<FrameSender> {
+        self.0.upgrade().map(FrameSender)
+    }
+
+    /// Waits for the stream's next write, if it has queued frames.
+    async fn yield_to_writer(&self) {
+        let Some(queue) = self.0.upgrade().map(|guard| guard.0.clone()) else { return };
+        let written = queue.drained.notified();
+        let is_waiting = {
+            let backlog = queue.lock();
+            backlog.bytes > 0 && backlog.phase != QueuePhase::Closed
+        };
+        if is_waiting {
+            written.await;
+        }
+    }
+}
+
 impl FrameSender {
     /// Creates a send queue and returns its sender and the receiver for [`write_frames`].
     pub(crate) fn new() -> (Self, SendQueueReceiver) {
-        Self::with_quota(None)
+        Self::with_quota(StreamClass::Normal, None)
     }
 
     /// Creates a send queue whose bytes also count toward `quota`, if one is given.
-    pub(crate) fn with_quota(quota: Option<ClientQuota>) -> (Self, SendQueueReceiver) {
-        let queue = Arc::new(SendQueue { quota, ..SendQueue::default() });
-        (Self(Arc::new(SenderGuard(queue.clone()))), SendQueueReceiver(queue))
+    pub(crate) fn with_quota(class: StreamClass, quota: Option<ClientQuota>) -> (Self, SendQueueReceiver) {
+        let queue = Arc::new(SendQueue { class, quota, ..SendQueue::default() });
+        (Self(Arc::new(SenderGuard(queue.clone(), OnceLock::new()))), SendQueueReceiver(queue))
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakSender {
+        WeakSender(Arc::downgrade(&self.0))
+    }
+
+    /// Diverts this sender's large frames to `bulk`. Returns `false` if they are diverted already.
+    pub(crate) fn divert_large_frames(&self, bulk: Self) -> bool {
+        !self.same_stream(&bulk) && self.0.1.set(bulk).is_ok()
+    }
+
+    /// Returns the queue that takes a frame of `bytes`.
+    fn queue_for(&self, bytes: usize) -> &SendQueue {
+        let bulk = self.0.1.get().filter(|_| StreamClass::for_size(bytes) == StreamClass::Bulk);
+        &bulk.unwrap_or(self).0.0
     }
 
     /// Waits until the send queue is at most half full or is closed.
@@ -122,15 +186,25 @@ impl FrameSender {
 
     /// Queues a frame without blocking. Fails if the queue is full or closed.
     pub fn try_send(&self, frame: Bytes) -> Result<(), SendError> {
-        let queue = &self.0.0;
+        self.try_send_within(frame, None)
+    }
+
+    /// Like [`Self::try_send`], but a bulk stream drops the frame if it cannot deliver it within `timeout`.
+    pub fn try_send_within(&self, frame: Bytes, timeout: Option<Duration>) -> Result<(), SendError> {
+        let queue = self.queue_for(frame.len());
         let mut backlog = queue.lock();
         if backlog.phase != QueuePhase::Open {
             return Err(SendError::Closed);
         }
         let waiting = backlog.bytes;
         let reserve = || queue.quota.as_ref().is_none_or(|quota| quota.try_reserve(frame.len()));
-        if (waiting > 0 && waiting + frame.len() > SEND_QUEUE_BYTES_MAX) || !reserve() {
+        let limit = if queue.class == StreamClass::Bulk { BULK_QUEUE_BYTES_MAX } else { SEND_QUEUE_BYTES_MAX };
+        if (waiting > 0 && waiting + frame.len() > limit) || !reserve() {
             return Err(SendError::Full { waiting });
+        }
+        if queue.class == StreamClass::Bulk {
+            let at = Instant::now();
+            backlog.times.push_back(QueuedAt { at, deadline: timeout.map(|timeout| at + timeout) });
         }
         backlog.bytes = waiting + frame.len();
         // The writer always takes the entire queue, so it only needs a wakeup when the queue was empty.
@@ -162,6 +236,12 @@ impl FrameSender {
         self.0.0.lock().bytes
     }
 
+    /// Returns the number of queued bytes that a frame of `bytes` would wait for.
+    #[must_use]
+    pub fn bytes_ahead_of(&self, bytes: usize) -> usize {
+        self.queue_for(bytes).lock().bytes
+    }
+
     /// Returns whether the stream is still open for new frames.
     #[must_use]
     pub fn is_open(&self) -> bool {
@@ -182,6 +262,7 @@ impl Drop for SendQueueReceiver {
 /// A bounded queue of outgoing frames, shared by a stream's senders and its writer.
 #[derive(Debug, Default)]
 struct SendQueue {
+    class: StreamClass,
     backlog: Mutex<Backlog>,
     filled: Notify,
     /// Notified when queued bytes have been written or the queue shuts down.
@@ -196,6 +277,15 @@ struct Backlog {
     /// The number of unwritten bytes in `frames` and in the frames that the stream's writer has already dequeued.
     bytes: usize,
     phase: QueuePhase,
+    /// For a bulk stream, the times of the frames that its writer has not begun.
+    times: VecDeque<QueuedAt>,
+}
+
+/// The time at which a frame was queued, and the time after which it is of no use.
+#[derive(Debug)]
+struct QueuedAt {
+    at: Instant,
+    deadline: Option<Instant>,
 }
 
 /// The lifecycle stage of a send queue: open, flushing its last frames, or closed.
@@ -253,6 +343,16 @@ impl SendQueue {
         self.drained.notify_waiters();
     }
 
+    /// Waits for `write`. Fails if it stalls while the queue holds memory budget that other peers need.
+    async fn limit_stall<T>(&self, write: impl Future<Output = T>) -> Result<T, SessionError> {
+        if self.quota.is_none() {
+            return Ok(write.await);
+        }
+        tokio::time::timeout(WRITE_STALL_TIMEOUT, write)
+            .await
+            .map_err(|_| SessionError::WriteStalled(WRITE_STALL_TIMEOUT))
+    }
+
     fn release_quota(&self, bytes: usize) {
         if let Some(quota) = &self.quota {
             quota.release(bytes);
@@ -277,15 +377,7 @@ pub(crate) async fn write_frames(queue: SendQueueReceiver, mut stream: quinn::Se
         // Like `write_all_chunks`, but frees queue capacity after each partial write.
         let mut rest = batch.as_mut_slice();
         while !rest.is_empty() {
-            let write = stream.write_chunks(rest);
-            let written = match queue.0.quota {
-                None => write.await,
-                // A stalled client would hold memory budget that other clients need.
-                Some(_) => tokio::time::timeout(WRITE_STALL_TIMEOUT, write)
-                    .await
-                    .map_err(|_| SessionError::WriteStalled(WRITE_STALL_TIMEOUT))?,
-            };
-            let written = written.map_err(write_error)?;
+            let written = queue.0.limit_stall(stream.write_chunks(rest)).await?.map_err(write_error)?;
             queue.0.on_written(written.bytes);
             rest = &mut rest[written.chunks..];
         }
@@ -348,8 +440,33 @@ pub(crate) struct ReadControl<'a> {
     /// Reading pauses while this reply queue is more than half full, so a peer that reads no replies cannot start more
     /// work.
     pub(crate) replies: Option<&'a FrameSender>,
+    /// The queue that takes the place of `replies` once it is set. Large requests must not wait for large replies.
+    pub(crate) by_size: Option<&'a OnceLock<FrameSender>>,
     /// The memory accounting and deadlines for a partially received frame.
     pub(crate) partial_frame: Option<PartialFrame>,
+}
+
+/// The result of one read from a stream.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReadProgress {
+    pub(crate) bytes: usize,
+    pub(crate) is_mid_frame: bool,
+}
+
+/// Detects a backlog at the sender of a bulk stream: its reads keep ending within a frame.
+#[derive(Debug, Default)]
+pub(crate) struct BacklogDetector {
+    report_at: Option<Instant>,
+}
+
+impl BacklogDetector {
+    /// Returns whether the progress of a backlog should be reported after `read`.
+    pub(crate) fn should_report(&mut self, read: ReadProgress, now: Instant) -> bool {
+        let is_due = self.report_at.is_some_and(|at| at <= now);
+        let next = if is_due { now + PROGRESS_INTERVAL } else { self.report_at.unwrap_or(now + BACKLOG_AFTER) };
+        self.report_at = read.is_mid_frame.then_some(next);
+        is_due
+    }
 }
 
 /// Reads frames until the peer finishes the stream.
@@ -359,6 +476,7 @@ pub(crate) async fn read_frames(
     mut decoder: FrameDecoder,
     mut control: ReadControl<'_>,
     mut on_frame: impl FnMut(Frame) -> Result<(), SessionError>,
+    mut on_read: impl FnMut(ReadProgress),
 ) -> Result<(), SessionError> {
     let mut chunks: [Bytes; CHUNKS_MAX] = std::array::from_fn(|_| Bytes::new());
     let mut delivered = 0;
@@ -366,12 +484,14 @@ pub(crate) async fn read_frames(
         control.wait_ready(connection).await?;
         let Some(count) = control.read(&mut stream, &mut chunks).await? else { break };
         decoder.extend_chunks(&chunks[..count]);
+        let bytes = chunks[..count].iter().map(Bytes::len).sum();
         chunks[..count].fill(Bytes::new());
         let before = delivered;
         while let Some(frame) = decoder.next_frame()? {
             on_frame(frame)?;
             delivered += 1;
         }
+        on_read(ReadProgress { bytes, is_mid_frame: decoder.is_mid_frame() });
         control.update_partial_frame(&mut decoder, delivered > before)?;
         if delivered >= FRAMES_PER_TURN {
             delivered = 0;
@@ -391,7 +511,7 @@ impl ReadControl<'_> {
             wait_or_closed(gate.wait_open(), connection).await?;
             paused = true;
         }
-        if let Some(replies) = self.replies
+        if let Some(replies) = self.replies.map(|replies| self.by_size.and_then(OnceLock::get).unwrap_or(replies))
             && replies.queued_bytes() > SEND_QUEUE_BYTES_MAX / 2
         {
             wait_or_closed(replies.wait_drained(), connection).await?;
@@ -448,4 +568,11 @@ async fn wait_or_closed(ready: impl Future<Output = ()>, connection: &quinn::Con
 #[must_use]
 pub fn failure_frame(correlation: u64, failure: &Failure) -> Bytes {
     Frame::new(Header::new(Kind::Error, correlation, 0, LayoutId::default()), encode_control(failure)).to_bytes()
+}
+
+/// Returns the frame with which a requester asks for large replies on the stream that carries it.
+///
+/// The responder learns of a stream only when data arrives on it. The frame is an `Error`, which release 0.2 ignores.
+pub(crate) fn bulk_announcement() -> Bytes {
+    failure_frame(ANNOUNCEMENT_CORRELATION, &Failure::new(FailureCode::Unsupported, ""))
 }

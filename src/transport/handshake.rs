@@ -21,12 +21,12 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
-    Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION_MIN, SenderRole, WireError, encode_control,
+    Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION_MIN, WireError, encode_control,
 };
 use tokio::time::{Instant, timeout_at};
 
 use crate::close_code::describe_close;
-use crate::session::{Peer, PeerCertificate, Session, SessionOptions};
+use crate::session::{Peer, PeerCertificate, Session, SessionOptions, SessionQuotas};
 use crate::session_error::SessionError;
 use crate::settings::{ConnectionPurpose, enlarge_windows};
 use crate::stats::{TransportEvent, TransportStats};
@@ -103,11 +103,11 @@ async fn accept_until(
     let (peer, header, send, receive) =
         await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
     if peer.node().is_some() {
-        enlarge_windows(&connection, options.purpose, SenderRole::Node);
+        enlarge_windows(&peer, options.purpose);
     } else if header.is_data_session() {
         options.purpose = ConnectionPurpose::Data;
     }
-    Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
+    Ok(Session { peer, options, send, receive, quotas: SessionQuotas::default(), reloads: None })
 }
 
 /// Adapts a node's `Hello` to the peer's role. A format level raises the lowest version only for other nodes.
@@ -150,7 +150,7 @@ pub async fn connect(
         Ok((Peer::new(connection.clone(), certificate, hello, version), send, receive))
     };
     let (peer, send, receive) = await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
-    Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
+    Ok(Session { peer, options, send, receive, quotas: SessionQuotas::default(), reloads: None })
 }
 
 /// Runs `handshake` until `expires_at`. On failure, closes the connection with the error as the reason.

@@ -12,8 +12,8 @@
 //!                                                         pauses while its ReadGate is closed
 //! ```
 //!
-//! The connecting side opens the streams and sends requests. The accepting side responds on the stream that carried the
-//! request. Two nodes that send requests to each other therefore have two connections. In each direction, the first
+//! The connecting side opens the streams and sends requests. The accepting side responds on the same streams, by
+//! size. Two nodes that send requests to each other therefore have two connections. In each direction, the first
 //! frame on the first stream is a hello message.
 //!
 //! This crate spawns no tasks. Each component is returned as one future, and the caller chooses its thread. The futures
@@ -41,7 +41,7 @@
 //! | [`close_code`] | Connection close codes, with descriptions for operators |
 //! | [`link`], `backoff` | A client session that reconnects automatically, and its retry delays |
 //! | `rpc`, `rpc_client` | The table of requests in flight, and calls over one session |
-//! | [`frame_stream`] | A stream of frames: send queue, writer and reader |
+//! | [`frame_stream`] | A stream of frames: send queue, writers and reader |
 //! | `partial_frame` | Memory and time limits for partially received client frames |
 //! | [`backpressure`] | [`ReadGate`], which pauses readers |
 //! | [`memory_budget`] | The memory budget shared by the streams of all clients |

@@ -33,7 +33,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{FusedFuture as _, FutureExt as _};
 use quorate_pki::CredentialsWatch;
-use quorate_protocol::latency::LinkStats;
+use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{Frame, Hello, ProcessId};
 use rustls_pki_types::CertificateDer;
@@ -81,6 +81,8 @@ pub trait LinkOwner {
     fn on_datagram(&self, datagram: Bytes) {
         drop(datagram);
     }
+    /// Called when the connection makes progress with large frames.
+    fn on_link_event(&self, _event: LinkEvent) {}
     /// Returns a watch that signals reloads of the local TLS credentials, or `None` if they never change.
     fn reloads(&self) -> Option<CredentialsWatch> {
         None
@@ -586,5 +588,9 @@ impl<O: LinkOwner> ReplyHandler for LinkDriver<O> {
 
     fn on_datagram(&self, datagram: Bytes) {
         self.owner.on_datagram(datagram);
+    }
+
+    fn on_link_event(&self, event: LinkEvent) {
+        self.owner.on_link_event(event);
     }
 }

@@ -89,6 +89,12 @@ impl ClientQuota {
         reserved
     }
 
+    /// Reserves `bytes` for a purpose that can do without them, if that leaves three quarters of the budget free.
+    #[must_use]
+    pub(crate) fn try_reserve_spare(&self, bytes: usize) -> bool {
+        self.budget.used() + bytes <= self.budget.0.limit / 4 && self.try_reserve(bytes)
+    }
+
     /// Releases previously reserved bytes.
     pub fn release(&self, bytes: usize) {
         self.used.fetch_sub(bytes, Ordering::AcqRel);

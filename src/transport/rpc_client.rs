@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::wire::{Frame, Header, Kind};
 
 use crate::client_session::{ReplyHandler, SessionSenders};
@@ -58,7 +57,7 @@ impl RpcClient {
         // Dropping `call`, on timeout or cancellation, frees its slot immediately.
         let call = self.calls.register()?;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let class = if body.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
+        let class = StreamClass::for_size(body.len());
         let header = Header::new(kind, call.correlation(), timeout_ms, LayoutId::default());
         let sent = self.senders.send(class, Frame::new(header, body).to_bytes());
         sent.map_err(|error| CallError::from_send_error(error, || self.close_reason()))?;

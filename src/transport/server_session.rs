@@ -5,17 +5,20 @@
 //!
 //! A framing error closes the session, because the rest of the stream cannot be parsed. Other sessions are unaffected.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, PROTOCOL_VERSION};
+use tokio::time::Instant;
 
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
 use crate::frame_stream::{
-    FrameSender, ReadControl, SendError, SendQueueReceiver, StreamClass, read_frames, write_frames,
+    ANNOUNCEMENT_CORRELATION, BulkWriter, ClientWindow, FrameSender, ReadControl, ReadProgress, SendError,
+    SendQueueReceiver, StreamClass, WeakSender, read_frames, write_frames,
 };
+use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
 use crate::session::{Peer, Session, SessionQuotas};
 use crate::session_error::SessionError;
@@ -74,7 +77,7 @@ enum ServerTask {
     /// Reads requests from a QUIC stream. Holds the send queue for the replies.
     Read(quinn::RecvStream, FrameSender),
     /// Writes queued replies to a stream.
-    Write(quinn::SendStream, SendQueueReceiver),
+    Write(StreamClass, quinn::SendStream, SendQueueReceiver),
     Datagrams,
     /// Waits until the connection reaches its maximum age, or the peer's certificate expires or is no longer trusted.
     Lifetime(SessionLifetime),
@@ -93,7 +96,9 @@ struct ServerSession<H> {
     gate: Option<ReadGate>,
     stats: Arc<TransportStats>,
     handler: H,
-    quotas: Option<SessionQuotas>,
+    quotas: SessionQuotas,
+    /// The send queue of the first stream.
+    normal: WeakSender,
 }
 
 impl Session {
@@ -109,12 +114,16 @@ impl Session {
         let frame_bytes_max = self.frame_bytes_max();
         let _tracked = stats.track(self.peer.connection());
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Server, self.reloads);
-        let session = ServerSession { peer: self.peer, frame_bytes_max, gate, stats, handler, quotas: self.quotas };
+        let (sender, queue) = FrameSender::with_quota(StreamClass::Normal, self.quotas.replies.clone());
+        let normal = sender.downgrade();
+        let session =
+            ServerSession { peer: self.peer, frame_bytes_max, gate, stats, handler, quotas: self.quotas, normal };
         // `FuturesUnordered` polls only the futures that were woken. Polling all would lock the connection for each.
         let mut tasks = FuturesUnordered::new();
         // This task is polled first, so no frame of a peer that was revoked during its handshake is handled.
         tasks.push(session.run(ServerTask::Lifetime(lifetime)));
-        session.add_stream(&tasks, StreamClass::Normal, (self.send, self.receive), ServerSession::run);
+        tasks.push(session.run(ServerTask::Write(StreamClass::Normal, self.send, queue)));
+        tasks.push(session.run(ServerTask::Read(self.receive, sender)));
         tasks.push(session.run(ServerTask::Accept));
         if self.options.purpose == ConnectionPurpose::Control {
             tasks.push(session.run(ServerTask::Datagrams));
@@ -124,7 +133,10 @@ impl Session {
                 Ok(ServerTaskOutcome::Finished) => {}
                 Ok(ServerTaskOutcome::Accepted(send, receive)) => {
                     // `push` does not wake this task. The next iteration polls the new futures.
-                    session.add_stream(&tasks, StreamClass::Bulk, (send, receive), ServerSession::run);
+                    let (sender, queue) =
+                        FrameSender::with_quota(StreamClass::Bulk, session.quotas.bulk_replies.clone());
+                    tasks.push(session.run(ServerTask::Write(StreamClass::Bulk, send, queue)));
+                    tasks.push(session.run(ServerTask::Read(receive, sender)));
                     tasks.push(session.run(ServerTask::Accept));
                 }
                 Err(error) => break error,
@@ -140,22 +152,46 @@ impl Session {
 }
 
 impl<H: RequestHandler> ServerSession<H> {
-    /// Adds the reader and the writer of a stream to `tasks`.
-    ///
-    /// `run` is always [`ServerSession::run`]. It is a parameter because the type of its future cannot be named.
-    fn add_stream<'a, F: Future>(
-        &'a self,
-        tasks: &FuturesUnordered<F>,
-        class: StreamClass,
-        (send, receive): (quinn::SendStream, quinn::RecvStream),
-        run: impl Fn(&'a Self, ServerTask) -> F,
-    ) {
-        if let Err(error) = send.set_priority(class.priority()) {
+    /// Reads the requests of one stream. `sender` writes to the same stream.
+    async fn read(&self, stream: quinn::RecvStream, sender: FrameSender) -> Result<(), SessionError> {
+        // Once the peer has announced this stream as its bulk stream, replies go through the first stream's sender.
+        let by_size = OnceLock::new();
+        let on_frame = |frame: Frame| {
+            if frame.header.correlation == ANNOUNCEMENT_CORRELATION
+                && frame.kind() == Some(Kind::Error)
+                && let Some(normal) = self.normal.upgrade()
+                && normal.divert_large_frames(sender.clone())
+            {
+                by_size.get_or_init(|| normal);
+            }
+            self.dispatch(by_size.get().unwrap_or(&sender), frame)
+        };
+        let is_first = self.normal.upgrade().is_some_and(|normal| normal.same_stream(&sender));
+        let mut window = self.growing_window(self.quotas.partial_frames.as_ref().filter(|_| !is_first));
+        let on_read = |read: ReadProgress| {
+            if let Some(window) = &mut window
+                && let Some(size) = window.record(read.bytes, self.peer.link_stats().min_rtt, Instant::now())
+            {
+                self.peer.connection().set_receive_window(size.into());
+            }
+        };
+        let partial_frame = self.quotas.partial_frames.clone().map(PartialFrame::new);
+        let control =
+            ReadControl { gate: self.gate.as_ref(), replies: Some(&sender), by_size: Some(&by_size), partial_frame };
+        let decoder = FrameDecoder::new(self.frame_bytes_max);
+        read_frames(self.peer.connection(), stream, decoder, control, on_frame, on_read).await
+    }
+
+    async fn write_bulk(&self, stream: quinn::SendStream, queue: SendQueueReceiver) -> Result<(), SessionError> {
+        if let Err(error) = stream.set_priority(StreamClass::Bulk.priority()) {
             tracing::debug!(peer = ?self.peer, %error, "cannot set the priority of a closed stream");
         }
-        let (sender, queue) = FrameSender::with_quota(self.quotas.as_ref().map(|quotas| quotas.replies.clone()));
-        tasks.push(run(self, ServerTask::Write(send, queue)));
-        tasks.push(run(self, ServerTask::Read(receive, sender)));
+        let window = self.growing_window(self.quotas.replies.as_ref());
+        BulkWriter::new(&self.peer, stream, self.normal.clone(), |_| {}).with_window(window).run(queue).await
+    }
+
+    fn growing_window(&self, quota: Option<&ClientQuota>) -> Option<ClientWindow> {
+        quota.filter(|_| self.quotas.has_growing_windows).map(|quota| ClientWindow::new(quota.clone(), Instant::now()))
     }
 
     async fn run(&self, task: ServerTask) -> Result<ServerTaskOutcome, SessionError> {
@@ -165,15 +201,13 @@ impl<H: RequestHandler> ServerSession<H> {
                 let (send, receive) = accepted.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
                 Ok(ServerTaskOutcome::Accepted(send, receive))
             }
-            ServerTask::Read(stream, sender) => {
-                let decoder = FrameDecoder::new(self.frame_bytes_max);
-                let on_frame = |frame| self.dispatch(&sender, frame);
-                let partial_frame = self.quotas.as_ref().map(|quotas| PartialFrame::new(quotas.partial_frames.clone()));
-                let control = ReadControl { gate: self.gate.as_ref(), replies: Some(&sender), partial_frame };
-                read_frames(self.peer.connection(), stream, decoder, control, on_frame).await?;
-                Ok(ServerTaskOutcome::Finished)
+            ServerTask::Read(stream, sender) => self.read(stream, sender).await.map(|()| ServerTaskOutcome::Finished),
+            ServerTask::Write(StreamClass::Normal, stream, queue) => {
+                write_frames(queue, stream).await.map(|()| ServerTaskOutcome::Finished)
             }
-            ServerTask::Write(stream, queue) => write_frames(queue, stream).await.map(|()| ServerTaskOutcome::Finished),
+            ServerTask::Write(StreamClass::Bulk, stream, queue) => {
+                self.write_bulk(stream, queue).await.map(|()| ServerTaskOutcome::Finished)
+            }
             ServerTask::Datagrams => loop {
                 let datagram = self.peer.read_datagram().await?;
                 self.handler.on_datagram(&self.peer, datagram);

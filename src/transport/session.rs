@@ -132,6 +132,16 @@ impl Peer {
         self.0.meter.stats()
     }
 
+    pub(crate) fn meter(&self) -> &LinkMeter {
+        &self.0.meter
+    }
+
+    /// Sets the limit on the unacknowledged bytes of all streams.
+    pub(crate) fn set_send_window(&self, bytes: u64) {
+        self.0.connection.set_send_window(bytes);
+        self.0.meter.set_send_window(bytes);
+    }
+
     /// Returns the peer's socket address. An IPv4 peer has an IPv4 address, even on a dual-stack socket.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
@@ -217,13 +227,20 @@ pub struct SessionBudgets {
     pub replies: MemoryBudget,
     /// The memory limit for frames that have been partially received from clients.
     pub partial_frames: MemoryBudget,
+    /// The memory limit for large replies that are waiting to be sent to members. Clients cannot exhaust it.
+    pub member_replies: MemoryBudget,
 }
 
-/// The per-client memory quotas that limit a QUIC connection's queued replies and partially received frames.
-#[derive(Debug, Clone)]
+/// The memory quotas that limit a QUIC connection's queued replies and partially received frames.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SessionQuotas {
-    pub(crate) replies: ClientQuota,
-    pub(crate) partial_frames: ClientQuota,
+    /// The quota for the first stream.
+    pub(crate) replies: Option<ClientQuota>,
+    /// The quota for all other streams.
+    pub(crate) bulk_replies: Option<ClientQuota>,
+    pub(crate) partial_frames: Option<ClientQuota>,
+    /// Whether the peer is a client whose windows may grow, at the expense of these quotas.
+    pub(crate) has_growing_windows: bool,
 }
 
 /// A QUIC connection that has completed the handshake, with its first stream.
@@ -235,18 +252,23 @@ pub struct Session {
     pub(crate) options: SessionOptions,
     pub(crate) send: quinn::SendStream,
     pub(crate) receive: quinn::RecvStream,
-    pub(crate) quotas: Option<SessionQuotas>,
+    pub(crate) quotas: SessionQuotas,
     pub(crate) reloads: Option<CredentialsWatch>,
 }
 
 impl Session {
     /// Makes this connection's queued replies and partially received frames count toward the memory limits in
-    /// `budgets`.
+    /// `budgets`. Of a member's, only the large replies count.
     #[must_use]
     pub fn with_budgets(mut self, budgets: &SessionBudgets) -> Self {
         let role = &self.peer.identity().role;
-        let SessionBudgets { replies, partial_frames } = budgets;
-        self.quotas = Some(SessionQuotas { replies: replies.quota(role), partial_frames: partial_frames.quota(role) });
+        if self.peer.node().is_some() {
+            self.quotas.bulk_replies = Some(budgets.member_replies.quota(role));
+        } else {
+            self.quotas.replies = Some(budgets.replies.quota(role));
+            self.quotas.bulk_replies = self.quotas.replies.clone();
+            self.quotas.partial_frames = Some(budgets.partial_frames.quota(role));
+        }
         self
     }
 
@@ -255,8 +277,9 @@ impl Session {
     /// Connections between nodes always have large windows. A client should get them for only a few connections,
     /// because it can make this side buffer a full window.
     #[must_use]
-    pub fn with_large_windows(self) -> Self {
-        enlarge_windows(self.peer.connection(), self.options.purpose, self.peer.sender());
+    pub fn with_large_windows(mut self) -> Self {
+        enlarge_windows(&self.peer, self.options.purpose);
+        self.quotas.has_growing_windows = self.peer.node().is_none();
         self
     }
 

@@ -16,6 +16,7 @@ use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig
 use quorate_protocol::wire::SenderRole;
 
 use crate::congestion::MeasuredCubicFactory;
+use crate::session::Peer;
 
 /// The kind of traffic that a connection carries, which determines its QUIC settings and frame size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -69,7 +70,9 @@ const CONTROL_STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Connection-level QUIC receive window for data traffic from a node. It is twice the receive window of one stream.
 const NODE_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Receive window of a client's data connection: 8 ms at 1 Gbit/s.
-const CLIENT_WINDOW_BYTES: u32 = 1024 * 1024;
+pub(crate) const CLIENT_WINDOW_BYTES: u32 = 1024 * 1024;
+/// The size to which a client's receive and send windows can grow on a long link: 64 ms at 1 Gbit/s.
+pub(crate) const CLIENT_WINDOW_BYTES_MAX: u32 = STREAM_WINDOW_BYTES;
 /// Initial QUIC receive window of an accepted connection: twice the maximum size of the handshake message.
 ///
 /// The window is not enlarged for a client that already has many connections, since 1,000 connections could otherwise
@@ -141,8 +144,8 @@ pub fn client_config(
 }
 
 /// Sets an accepted connection's flow control windows according to its purpose and the peer's role.
-pub(crate) fn enlarge_windows(connection: &quinn::Connection, purpose: ConnectionPurpose, peer: SenderRole) {
-    let (receive, send) = match (purpose, peer) {
+pub(crate) fn enlarge_windows(peer: &Peer, purpose: ConnectionPurpose) {
+    let (receive, send) = match (purpose, peer.sender()) {
         // Clients send only bodiless status requests to the control port.
         (ConnectionPurpose::Control, SenderRole::Client) => (NARROW_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
         (ConnectionPurpose::Control, SenderRole::Node | SenderRole::Admin) => {
@@ -155,8 +158,8 @@ pub(crate) fn enlarge_windows(connection: &quinn::Connection, purpose: Connectio
             (CLIENT_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES)
         }
     };
-    connection.set_receive_window(VarInt::from_u32(receive));
-    connection.set_send_window(send);
+    peer.connection().set_receive_window(VarInt::from_u32(receive));
+    peer.set_send_window(send);
 }
 
 fn transport_config(purpose: ConnectionPurpose, side: Side, offload: SegmentationOffload) -> TransportConfig {
@@ -176,7 +179,6 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
         .initial_rtt(INITIAL_RTT)
         .ack_frequency_config(Some(ack_frequency))
         .mtu_discovery_config(Some(discovery))
-        .congestion_controller_factory(Arc::new(MeasuredCubicFactory))
         .enable_segmentation_offload(offload == SegmentationOffload::On);
     // Only the connecting side opens streams.
     let streams = match side {
@@ -199,7 +201,8 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
     config
         .stream_receive_window(VarInt::from_u32(stream_window))
         .receive_window(VarInt::from_u32(connection))
-        .send_window(send);
+        .send_window(send)
+        .congestion_controller_factory(Arc::new(MeasuredCubicFactory { send_window: send }));
     config.datagram_send_buffer_size(DATAGRAM_SEND_BYTES).datagram_receive_buffer_size(match purpose {
         ConnectionPurpose::Control => Some(DATAGRAM_RECEIVE_BYTES),
         ConnectionPurpose::Data | ConnectionPurpose::Client => None,

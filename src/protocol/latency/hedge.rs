@@ -10,7 +10,7 @@
 
 use core::time::Duration;
 
-use super::{LatencyTracker, PeerRank, SampleKind};
+use super::{Congestion, LatencyTracker, PeerRank, SampleKind};
 use crate::types::limits::BULK_FRAME_BYTES;
 use crate::types::{Instant, PartitionId};
 use crate::wire::Kind;
@@ -104,6 +104,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
     pub fn try_hedge_to(&mut self, other: P, request: WaitingRequest<P>, now: Instant) -> bool {
         self.rank(other, now) < self.rank(request.peer, now)
             && self.can_help(other, request)
+            && !self.waits_for_link(request, now)
             && (self.try_leave_silent(other, request, now) || !request.kind.is_write() && self.try_hedge())
     }
 
@@ -136,6 +137,16 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         let transfer_time = links[0].transfer_time(request.bytes).max(links[1].transfer_time(request.bytes));
         links[0].bytes_per_second > 0
             && request.waited >= round_trip.saturating_add(transfer_time.saturating_mul(TRANSFER_FACTOR))
+    }
+
+    /// Returns whether a busy link explains the wait of `request`: I36 (congestion is not failure).
+    fn waits_for_link(&self, request: WaitingRequest<P>, now: Instant) -> bool {
+        if request.bytes > BULK_FRAME_BYTES {
+            self.is_progressing(request.peer, Congestion::Outbound, now)
+                || self.is_congested(request.peer, Congestion::Onward, now)
+        } else {
+            !request.kind.is_write() && self.is_progressing(request.peer, Congestion::Inbound, now)
+        }
     }
 
     fn try_leave_silent(&mut self, other: P, request: WaitingRequest<P>, now: Instant) -> bool {

@@ -31,18 +31,51 @@ impl LinkStats {
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
+    /// Returns the bytes that the link sends in `time`.
+    #[must_use]
+    pub fn bytes_in(self, time: Duration) -> usize {
+        usize::try_from(u128::from(self.rate()).saturating_mul(time.as_nanos()) / 1_000_000_000).unwrap_or(usize::MAX)
+    }
+
     /// Returns the bytes that a sender should keep in flight, within `min..=max`.
     ///
     /// This is twice the rate times the round trip. A sender that the window limits therefore measures a rate that
     /// enlarges the window.
     #[must_use]
     pub fn window_bytes(self, min: usize, max: usize) -> usize {
-        let bytes = u128::from(self.rate()).saturating_mul(self.min_rtt.as_nanos()) / 500_000_000;
-        usize::try_from(bytes).unwrap_or(usize::MAX).min(max).max(min)
+        self.bytes_in(self.min_rtt.saturating_mul(2)).min(max).max(min)
     }
 
     const fn rate(self) -> u64 {
         if self.bytes_per_second == 0 { BYTES_PER_SECOND_DEFAULT } else { self.bytes_per_second }
+    }
+}
+
+/// The time that a large frame has spent in a queue, and the time until its deadline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueTime {
+    /// The time since the frame was queued.
+    pub waited: Duration,
+    /// The time until its requester gives up.
+    pub remaining: Duration,
+}
+
+impl QueueTime {
+    /// Returns whether the frame should be dropped, given the `bytes` that `link` must send to deliver it.
+    ///
+    /// An overloaded link would otherwise deliver every frame just after its deadline. A frame with most of its time
+    /// left is always sent, because the rate may be underestimated.
+    #[must_use]
+    pub fn is_too_late(self, link: LinkStats, bytes: usize) -> bool {
+        let needed = link.transfer_time(bytes).saturating_add(link.min_rtt).saturating_mul(2);
+        self.remaining <= needed.min(self.waited)
+    }
+
+    /// Returns the budget to put into the frame's header, or `None` if the wait was too short to matter.
+    #[must_use]
+    pub fn new_budget_ms(self) -> Option<u32> {
+        (self.waited > self.remaining / 16)
+            .then(|| u32::try_from(self.remaining.as_millis()).unwrap_or(u32::MAX).max(1))
     }
 }
 

@@ -39,15 +39,17 @@
 //! The baseline includes idle peers. A client that saturates one partition can therefore rate its coordinator as slow,
 //! and then alternates between the owners.
 
+mod congestion;
 mod hedge;
 mod link;
 
 use core::time::Duration;
 use std::collections::BTreeMap;
 
+pub use self::congestion::{BACKLOG_AFTER, Congestion, LinkEvent, POSTPONEMENT, PROGRESS_INTERVAL};
 use self::hedge::HedgeBudgets;
 pub use self::hedge::WaitingRequest;
-pub use self::link::{Distance, LinkStats};
+pub use self::link::{Distance, LinkStats, QueueTime};
 use crate::types::Instant;
 use crate::types::limits::BULK_FRAME_BYTES;
 
@@ -139,6 +141,8 @@ struct PeerLatency {
     replied_at: Instant,
     /// The time until which a peer that was silent is presumed to be working through its backlog.
     backlog_until: Instant,
+    /// The time of the latest evidence of each `Congestion`.
+    congested_at: [Option<Instant>; 3],
     /// The time by which the large frames sent to the peer should have been transferred.
     transfer_until: Instant,
     /// The punctual time that would make up for the peer's late replies. It does not change while the peer is slow.

@@ -45,7 +45,8 @@ pub struct Header {
     pub flags: u16,
     /// The sender's ID for the request, which the reply echoes.
     pub correlation: u64,
-    /// The time that the sender will wait for the reply, in milliseconds from sending.
+    /// The time that the sender will wait for the reply, in milliseconds from sending. It is zero in a reply, but see
+    /// [`Header::reports_backlog`].
     pub budget_ms: u32,
     /// The version number of the sender's partition layout, or 0 for none. Requests between replicas carry the ID of
     /// the partition's replica configuration instead.
@@ -200,6 +201,21 @@ impl Header {
     #[must_use]
     pub const fn with_batched_acks(mut self) -> Self {
         self.flags |= FLAG_BATCHED_ACKS;
+        self
+    }
+
+    /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
+    ///
+    /// All flags that a receiver may ignore are taken, so the budget is nonzero instead. Release 0.2 ignores it.
+    #[must_use]
+    pub const fn reports_backlog(&self) -> bool {
+        self.kind == Kind::Pong.as_u8() && self.budget_ms != 0
+    }
+
+    /// Sets the result of [`Header::reports_backlog`] for a `Pong`.
+    #[must_use]
+    pub const fn with_backlog(mut self) -> Self {
+        self.budget_ms = 1;
         self
     }
 

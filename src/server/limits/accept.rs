@@ -131,12 +131,8 @@ struct ConnectionPolicy<'a> {
 impl ConnectionPolicy<'_> {
     /// Sets the memory budgets and flow control windows of a QUIC connection according to the peer's identity.
     fn apply_limits(&self, session: Session) -> Session {
-        if session.peer().node().is_some() {
-            // Members are bounded by their own queues, and must not be affected when clients exhaust the budgets.
-            return session;
-        }
         let session = session.with_budgets(&self.acceptor.accept_policy.budgets);
-        if self.permit.get().is_some_and(SessionPermit::has_large_window) {
+        if session.peer().node().is_none() && self.permit.get().is_some_and(SessionPermit::has_large_window) {
             session.with_large_windows()
         } else {
             session

@@ -17,8 +17,8 @@ use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
 
 use super::families::{
-    buckets, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, quotas, responses, round_trips,
-    tables,
+    buckets, by_link, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, quotas, responses,
+    round_trips, tables,
 };
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
@@ -332,6 +332,27 @@ const METRICS: &[Metric] = &[
                 out.push(&[&peer.name], f64::from(u8::from(is_slow)));
             }
         },
+    ),
+    family(
+        "quorate_link_min_rtt_seconds",
+        Gauge,
+        &["peer"],
+        "Minimum round-trip time of the data links to the member, which determines its distance.",
+        |n, out| by_link(n, out, f64::min, |link| link.stats.min_rtt.as_secs_f64()),
+    ),
+    family(
+        "quorate_link_rate_bytes",
+        Gauge,
+        &["peer"],
+        "Bytes per second that the fastest data link to the member delivers when it has a backlog, or 0 if unknown.",
+        |n, out| by_link(n, out, f64::max, |link| link.stats.bytes_per_second as f64),
+    ),
+    family(
+        "quorate_link_queued_bytes",
+        Gauge,
+        &["peer"],
+        "Size of the large requests that wait for the links to the member.",
+        |n, out| by_link(n, out, |one, other| one + other, |link| link.queued_bytes as f64),
     ),
     family(
         "quorate_probe_seconds",

@@ -11,7 +11,7 @@ use quorate_report::condition::PurgeCondition;
 use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, TableRequestStats, Verb, VerbStats};
 
 use super::samples::Samples;
-use super::snapshot::NodeStats;
+use super::snapshot::{NodeStats, PeerLinkStats};
 
 /// The client operations that have their own `operation` label value.
 const VERBS: [Verb; 2] = [Verb::Get, Verb::Put];
@@ -130,5 +130,23 @@ pub(super) fn cas_results(stats: &NodeStats, out: &mut Samples) {
     }
     for (result, count) in sums {
         out.push(&[result], count as f64);
+    }
+}
+
+/// Adds one sample per connected peer, in which `combine` merges the values of all shards.
+pub(super) fn by_link(
+    node: &NodeStats,
+    out: &mut Samples,
+    combine: fn(f64, f64) -> f64,
+    value: fn(&PeerLinkStats) -> f64,
+) {
+    let mut peers = BTreeMap::new();
+    for link in node.shards.iter().flat_map(|shard| &shard.links) {
+        peers.entry(link.peer).and_modify(|total| *total = combine(*total, value(link))).or_insert(value(link));
+    }
+    for (peer, total) in peers {
+        if let Some(name) = node.node_names.get(peer.as_index()) {
+            out.push(&[name], total);
+        }
     }
 }

@@ -44,7 +44,7 @@ mod snapshot;
 pub use catalog::{Metric, MetricSource, MetricUnit, catalog};
 pub use exposition::render;
 pub use samples::{MetricKind, Samples};
-pub use snapshot::{MemberCounts, NodeStats, ProcessStats, ShardStats, TurnStats, WatchStats};
+pub use snapshot::{MemberCounts, NodeStats, PeerLinkStats, ProcessStats, ShardStats, TurnStats, WatchStats};
 
 #[cfg(test)]
 mod tests;

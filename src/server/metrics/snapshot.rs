@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_dynamodb_http::DynamoDbStats;
 use quorate_frontend::HttpStats;
 use quorate_protocol::access::QuotaStatus;
+use quorate_protocol::latency::LinkStats;
 use quorate_protocol::membership;
 use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
 use quorate_protocol::view::PeerIndex;
@@ -101,12 +102,22 @@ impl NodeStats {
     }
 }
 
+/// The state of one shard's links to a connected peer.
+#[derive(Debug, Clone, Copy)]
+pub struct PeerLinkStats {
+    pub peer: PeerIndex,
+    pub stats: LinkStats,
+    /// The size of the large requests that wait for the links.
+    pub queued_bytes: usize,
+}
+
 /// A snapshot of one shard's counters, gauges and histograms.
 #[derive(Debug, Clone, Default)]
 pub struct ShardStats {
     pub counters: Counters,
     pub request_stats: RequestStats,
     pub slow_peers: Vec<PeerIndex>,
+    pub links: Vec<PeerLinkStats>,
     pub turns: TurnStats,
     pub item_cache: ItemCacheStats,
     pub in_flight: u64,

@@ -84,6 +84,11 @@ fn shard(table: &str) -> ShardStats {
     round_trips.record_time(Duration::from_micros(300));
     request_stats.round_trips = vec![Histogram::default(), round_trips];
     ShardStats {
+        links: vec![PeerLinkStats {
+            peer: quorate_protocol::view::PeerIndex::new(1),
+            stats: quorate_protocol::latency::LinkStats::default(),
+            queued_bytes: 0,
+        }],
         slow_peers: vec![quorate_protocol::view::PeerIndex::new(1)],
         counters,
         request_stats,

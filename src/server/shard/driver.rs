@@ -6,9 +6,10 @@
 //!                           +-------------- next turn <---------------+
 //! ```
 //!
-//! A turn never waits for a peer. A send to a full or closed stream fails immediately, and the shard treats that peer's
-//! result as unknown. The only blocking disk operation is the commit, which writes to the page cache. Fsyncs run on
-//! another thread, and cache misses go to the read pool.
+//! A turn never waits for a peer. Large requests wait in the shard until their link has room. Any other send to a full
+//! or closed stream fails immediately, and the shard treats that peer's result as unknown. The only blocking disk
+//! operation is the commit, which writes to the page cache. Fsyncs run on another thread, and cache misses go to the
+//! read pool.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -17,12 +18,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::Instant;
-use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     ClientInterface, Failure, FailureCode, Frame, HEADER_BYTES, Kind, RequestCounts, RequestOutcome, decode_with_layout,
 };
-use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState};
+use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
 use quorate_transport::{FrameSender, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
 use slab::Slab;
@@ -35,7 +35,7 @@ use super::links::ShardLinks;
 use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
 use crate::limits::admission::Admission;
-use crate::metrics::TurnStats;
+use crate::metrics::{PeerLinkStats, TurnStats};
 
 /// Maximum number of inputs that a shard handles per event loop iteration. With small requests, this limits the delay
 /// of replies to a few milliseconds.
@@ -101,6 +101,8 @@ struct PendingReply {
     accepts_batched_acks: bool,
     /// Whether the reply counts toward `ShardDriver::client_requests`.
     is_from_client: bool,
+    /// The time after which the requester no longer waits for the reply.
+    deadline: Instant,
     /// The request's claim on the fair queue, once it has started.
     slot: Option<PoolSlot>,
 }
@@ -242,11 +244,15 @@ impl<'db> ShardDriver<'db> {
     }
 
     fn report(&self, now: Now) -> ShardReport {
+        let links = self.links.all_link_stats();
+        let links =
+            links.map(|(peer, stats)| PeerLinkStats { peer, stats, queued_bytes: self.shard.queued_bytes(peer) });
         ShardReport {
             at: now.instant,
             counters: self.shard.counters().clone(),
             request_stats: self.shard.request_stats().clone(),
             slow_peers: self.shard.slow_peers(now).collect(),
+            links: links.collect(),
             turns: self.turns,
             client_requests: self.client_requests,
             item_cache: self.storage.item_cache_stats(),
@@ -315,9 +321,16 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Request { reply_to, frame, arrived, is_from_client } => {
                 let requester = reply_to.requester();
                 let accepts_batched_acks = frame.header.accepts_batched_acks();
-                let id =
-                    self.sources.insert(PendingReply { reply_to, accepts_batched_acks, is_from_client, slot: None });
-                let request = QueuedRequest { source: Source { id: SourceId::new(id as u64), arrived }, frame };
+                let source = Source { id: SourceId::new(self.sources.vacant_key() as u64), arrived };
+                let deadline = deadline_of(source, &frame.header);
+                self.sources.insert(PendingReply {
+                    reply_to,
+                    accepts_batched_acks,
+                    is_from_client,
+                    deadline,
+                    slot: None,
+                });
+                let request = QueuedRequest { source, frame };
                 let memory = self.request_memory();
                 if let Some((request, slot)) = self.queue.push(now.instant, requester, request, memory) {
                     self.start_request(now, request, slot);
@@ -363,6 +376,7 @@ impl<'db> ShardDriver<'db> {
                     self.shard.handle_peer(now, peer, up, &mut self.storage);
                 }
             }
+            ShardInput::LinkEvent { peer, event } => self.shard.handle_link_event(now, peer, event),
             ShardInput::Reachable { peer, reachable } => {
                 self.shard.handle_reachability(now, peer, reachable, &mut self.storage);
             }
@@ -433,7 +447,7 @@ impl<'db> ShardDriver<'db> {
         for output in self.shard.drain() {
             match output {
                 Output::Send { peer, partition, correlation, bytes } => {
-                    let class = class_of(bytes.len());
+                    let class = StreamClass::for_size(bytes.len());
                     if self.links.send(peer, partition, class, bytes).is_err() {
                         self.failed_sends.push((peer, correlation));
                     }
@@ -450,7 +464,9 @@ impl<'db> ShardDriver<'db> {
                                 send_reply(&sender, bytes);
                             }
                         }
-                        ReplyTo::Stream(sender, _permit) => send_reply(&sender, bytes),
+                        ReplyTo::Stream(sender, _permit) => {
+                            send_reply_within(&sender, bytes, Some(pending.deadline.since(now).max(REPLY_WAIT_MIN)));
+                        }
                         ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
                     }
                 }
@@ -474,10 +490,15 @@ impl<'db> ShardDriver<'db> {
 
 /// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
 pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
+    send_reply_within(sender, bytes, None);
+}
+
+/// Like [`send_reply`], but a large reply is replaced by an error if its link cannot deliver it within `timeout`.
+fn send_reply_within(sender: &FrameSender, bytes: Bytes, timeout: Option<Duration>) {
     let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
     let kind = bytes.get(KIND_OFFSET).copied().and_then(Kind::from_u8);
-    let is_dropped = kind == Some(Kind::ChangesReply) && sender.queued_bytes() > POLL_BACKLOG_BYTES_MAX
-        || matches!(sender.try_send(bytes), Err(SendError::Full { .. }));
+    let is_dropped = kind == Some(Kind::ChangesReply) && sender.bytes_ahead_of(bytes.len()) > POLL_BACKLOG_BYTES_MAX
+        || matches!(sender.try_send_within(bytes, timeout), Err(SendError::Full { .. }));
     if let Some(correlation) = correlation.filter(|_| is_dropped) {
         // If even the error does not fit, the requester is not reading and will time out.
         let failure = dropped_reply_failure(kind);
@@ -516,10 +537,6 @@ fn take_source(sources: &mut Slab<PendingReply>, queue: &mut FairQueue, source: 
     Some(pending)
 }
 
-fn class_of(bytes: usize) -> StreamClass {
-    if bytes > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal }
-}
-
 /// The position of the kind in an encoded frame.
 const KIND_OFFSET: usize = 5;
 /// The byte range of the correlation ID in an encoded frame.
@@ -527,6 +544,9 @@ const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
 /// The backlog of a stream above which it takes no pages of feed logs. One write can end hundreds of polls at once, and
 /// their pages must leave room for other replies. Their watches retry.
 const POLL_BACKLOG_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX / 4;
+/// The time for which a large reply may wait for its link even if its request's deadline is nearer, as that of a long
+/// poll is.
+const REPLY_WAIT_MIN: Duration = Duration::from_millis(100);
 /// The retry delay suggested when replies back up because of slow readers or a slow network.
 const REPLY_BACKLOG_RETRY_AFTER: Duration = Duration::from_millis(500);
 

@@ -6,6 +6,7 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use quorate_protocol::epoch::Verification;
+use quorate_protocol::latency::LinkEvent;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::types::Instant;
@@ -63,6 +64,8 @@ pub(crate) enum ShardInput {
         shard: usize,
         up: bool,
     },
+    /// An outgoing connection made progress with large frames.
+    LinkEvent { peer: PeerIndex, event: LinkEvent },
     /// The failure detector changed its verdict on whether a peer is reachable.
     Reachable { peer: PeerIndex, reachable: bool },
     /// The gossip connection to a peer came up and reported the UDP ports of the peer's shards.
@@ -198,6 +201,7 @@ fn input_bytes(input: &ShardInput) -> usize {
     match input {
         ShardInput::Request { frame, .. } | ShardInput::Reply { frame, .. } => frame.body.len() + INPUT_OVERHEAD_BYTES,
         ShardInput::Link { .. }
+        | ShardInput::LinkEvent { .. }
         | ShardInput::Reachable { .. }
         | ShardInput::Ports { .. }
         | ShardInput::Completed(_)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
-use quorate_protocol::latency::LinkStats;
+use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
@@ -190,6 +190,10 @@ impl LinkOwner for ShardLink {
 
     fn on_frame(&self, frame: Frame) {
         self.cx.inbox.push(ShardInput::Reply { peer: self.peer, frame });
+    }
+
+    fn on_link_event(&self, event: LinkEvent) {
+        self.cx.inbox.push(ShardInput::LinkEvent { peer: self.peer, event });
     }
 
     fn on_down(&self, _reason: &str) {

@@ -13,7 +13,7 @@ use quorate_protocol::wire::{OperationCounts, RequestCounts, ShardStatsReply, bu
 use quorate_shard::{Counters, FeedStats, MoveStatus, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
 
-use crate::metrics::{ShardStats, TurnStats};
+use crate::metrics::{PeerLinkStats, ShardStats, TurnStats};
 
 /// The interval at which an active shard publishes a status report, which copies a few kilobytes.
 pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
@@ -32,6 +32,8 @@ pub(crate) struct ShardReport {
     pub(crate) client_requests: RequestCounts,
     /// The peers that the shard avoids because of their latency.
     pub(crate) slow_peers: Vec<PeerIndex>,
+    /// The state of the links to the connected peers.
+    pub(crate) links: Vec<PeerLinkStats>,
     /// Statistics of the shard's event loop.
     pub(crate) turns: TurnStats,
     /// Statistics of the shard's item cache.
@@ -84,6 +86,7 @@ impl ShardReport {
             counters: self.counters.clone(),
             request_stats: self.request_stats.clone(),
             slow_peers: self.slow_peers.clone(),
+            links: self.links.clone(),
             turns: self.turns,
             item_cache: self.item_cache,
             in_flight: self.in_flight as u64,

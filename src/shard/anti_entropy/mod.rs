@@ -44,7 +44,7 @@ use rand_core::Rng;
 
 use self::exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
 use self::schedule::{ExchangeSchedule, RUNNING_MAX};
-use crate::env::{ANNOUNCE_INTERVAL, Now, ShardEnv, Ticket, TicketTable};
+use crate::env::{ANNOUNCE_INTERVAL, Correlation, Now, ShardEnv, Ticket, TicketTable};
 use crate::local::{
     ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoreCause, StoredItem, TreePageResult,
     VoteState, pairs_of,
@@ -312,7 +312,7 @@ impl AntiEntropy {
                 self.drive(cx, exchange_id);
             } else if running.throttled_until.is_some_and(|until| until <= now) {
                 self.drive(cx, exchange_id);
-            } else if running.deadline <= now {
+            } else if running.deadline <= now && !self.waits_for_link(cx, exchange_id) {
                 self.fail_exchange(cx, exchange_id);
             }
         }
@@ -328,12 +328,23 @@ impl AntiEntropy {
         // At the concurrency limit no timer is needed, because finishing an exchange triggers a tick.
         let has_capacity = self.schedule.running() < running_max;
         let scheduled = has_capacity.then(|| self.schedule.next_due(|pair| can_start(cx, pair))).flatten();
-        let wake_time =
-            |running: &RunningExchange| running.pause_until.or(running.throttled_until).unwrap_or(running.deadline);
-        let running = self.running.values().map(wake_time);
+        let wake_time = |running: &RunningExchange| {
+            running.pause_until.or(running.throttled_until).or(Some(running.deadline).filter(|at| now < *at))
+        };
+        let running = self.running.values().filter_map(wake_time);
         let next = running.chain(scheduled).chain(skip_at).chain(cx.local().trees().next_page_at()).min();
         let latest = now.after(POLL_INTERVAL);
         self.wake_at = Some(next.map_or(latest, |next| next.min(latest)));
+    }
+
+    /// Returns whether a busy link explains why an exchange has made no progress: I36 (congestion is not failure).
+    fn waits_for_link(&self, cx: &ShardContext<'_>, exchange_id: u64) -> bool {
+        let Some(running) = self.running.get(&exchange_id) else { return false };
+        let now = cx.now().instant;
+        let peer = PeerIndex::new(running.pair.peer);
+        let mut rpcs = self.rpcs.iter().filter(|(_, rpc)| rpc.exchange() == exchange_id);
+        rpcs.any(|(id, _)| cx.env().is_in_transit(peer, Correlation::rpc(*id), EXCHANGE_TIMEOUT, now))
+            || cx.env().may_be_receiving(peer, now.since(running.deadline) + EXCHANGE_TIMEOUT, now)
     }
 
     fn start_exchange(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair) {

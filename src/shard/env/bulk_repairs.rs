@@ -4,6 +4,8 @@
 //! and send them again. The node that performs a bulk repair therefore announces it to the replica once per second. The
 //! replica reports that in its `CompareReply`, which also reaches the owners that have no hints themselves.
 //!
+//! Copies that wait for a congested link are announced in the same way (see `bulk_queue`).
+//!
 //! The announcements only save work. They expire by themselves, and the initiator of an exchange decides whether and
 //! how long it waits (see `AntiEntropy::should_defer`).
 

@@ -201,6 +201,10 @@ pub enum InjectedBug {
     RelayMissedQuorum,
     /// Violates I37 (pauses delay no other node): a forwarded write is not hedged.
     WriteWaitsForPause,
+    /// Violates I36 (congestion is not failure): the wait for a reply starts while the request is still queued.
+    TimeOutQueuedFrames,
+    /// Violates I36 (congestion is not failure): an owner does not report that it waits for its links.
+    HideBacklog,
     /// Violates I23 (a healthy majority serves): an owner that fails a request of its own APIs tries no other owner.
     FailWithoutForwarding,
     /// Violates I23 (a healthy majority serves): an owner with a wrong clock serves expired linearizable items, and the
@@ -310,6 +314,8 @@ impl InjectedBug {
         Self::RecoverFromLaterEpoch,
         Self::RelayMissedQuorum,
         Self::WriteWaitsForPause,
+        Self::TimeOutQueuedFrames,
+        Self::HideBacklog,
         Self::FailWithoutForwarding,
         Self::ExpiryNeedsFirstOwner,
         Self::ReadWithoutProposer,

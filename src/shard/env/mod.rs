@@ -2,6 +2,7 @@
 //!
 //! This module does not deal with items. Stored data is managed by `local`, which depends on it.
 
+mod bulk_queue;
 mod bulk_repairs;
 mod contention;
 mod correlation;
@@ -48,6 +49,7 @@ use quorate_protocol::wire::{
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use self::bulk_queue::BulkQueues;
 use self::bulk_repairs::BulkRepairs;
 use self::contention::Contention;
 use self::deadline::{budget_of, kind_label};
@@ -56,6 +58,7 @@ use self::peers::Peers;
 use crate::anti_entropy::ExchangePair;
 use crate::local::FeedConfig;
 use crate::quorum::{JointQuorum, SetQuorum};
+use crate::requests::shard_bytes_max;
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,6 +118,7 @@ pub(crate) struct ShardEnv {
     /// The outgoing messages and storage commands of the current event loop iteration. They are held back until the
     /// iteration's writes are committed.
     pub(crate) outbox: Vec<Output>,
+    pub(crate) bulk: BulkQueues,
     pub(crate) counters: Counters,
     pub(crate) throttle: Throttle,
     pub(crate) bulk_repairs: BulkRepairs,
@@ -146,6 +150,7 @@ impl ShardEnv {
         assert!(config.shard < config.shards, "shard index must be less than the shard count");
         let partition_table = PartitionTable::new(&view, (config.shard, config.shards), configs);
         Self {
+            bulk: BulkQueues::new(shard_bytes_max(config.shards)),
             config,
             rng: Xoshiro256PlusPlus::from_seed(seed),
             peers: Peers::new(view.nodes().len()),

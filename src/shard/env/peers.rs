@@ -114,6 +114,11 @@ impl Peers {
         self.latency.link(peer).distance() == Distance::NEARBY
     }
 
+    /// Returns how long to wait for the reply to a large request once it has arrived at `peer`.
+    pub(crate) fn reply_wait(&self, peer: PeerIndex) -> Duration {
+        self.latency.link(peer).min_rtt + FALLBACK_DELAY_MAX
+    }
+
     /// Returns how long to wait for `peer` before using a fallback, for a request that needs `round_trips` round trips.
     ///
     /// The time for which the peer has already been unresponsive is subtracted. Otherwise every request during a

@@ -91,6 +91,10 @@ impl HintTarget {
         self.count > 0
     }
 
+    pub(crate) fn delivery_ids(&self) -> impl Iterator<Item = u64> {
+        self.in_flight.keys().copied()
+    }
+
     pub(crate) fn has_in_flight(&self) -> bool {
         !self.in_flight.is_empty()
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::latency::Congestion;
 use quorate_protocol::types::{ActorId, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
 
@@ -139,7 +140,15 @@ impl VoteCollector {
             }
         }
         if waited >= self.resend_after {
-            (self.resend_after, self.contacted) = (waited * 2, self.granted.union(self.refused));
+            // I36 (congestion is not failure): the request or a large vote may be waiting for the link.
+            let waits_for_link = |slot: &Slot| {
+                let peer = self.owners.peer(*slot);
+                cx.env().is_in_transit(peer, self.correlation, RESEND_AFTER, now)
+                    || cx.env().peers.latency.is_congested(peer, Congestion::Inbound, now)
+            };
+            let delayed: SlotSet = pending.iter().filter(waits_for_link).collect();
+            self.resend_after = waited * 2;
+            self.contacted = self.granted.union(self.refused).union(delayed);
             self.owners.slot_of(cx.env().view.my_index()).into_iter().for_each(|me| self.contacted.insert(me));
         }
         self.ask_all(cx);

@@ -9,7 +9,7 @@
 //! `quorate_protocol::latency`). A budget limits hedging to about 5% of reads, apart from those that wait for a paused
 //! replica or for very long (`ReadCoordinator::hedge`).
 
-use quorate_protocol::latency::WaitingRequest;
+use quorate_protocol::latency::{Congestion, WaitingRequest};
 use quorate_protocol::wire::{Kind, ReadRequest};
 
 use super::fallback::send_fallback_read;
@@ -121,4 +121,12 @@ pub(super) fn try_hedge_read(cx: &mut ShardContext<'_>, operation: &Operation) -
             };
             env.choose_hedge(request, operation.owners.peers(), now).is_some()
         })
+}
+
+/// Returns whether a read has asked for large values over a link that is delivering a backlog of such replies.
+pub(super) fn is_receiving_values(cx: &ShardContext<'_>, operation: &Operation) -> bool {
+    let is_receiving = |slot: Slot| {
+        cx.env().peers.latency.is_progressing(operation.owners.peer(slot), Congestion::Inbound, cx.now().instant)
+    };
+    operation.read.as_ref().is_some_and(|read| read.quorum.fetching().any(is_receiving))
 }

@@ -16,6 +16,8 @@
 //! A request also moves on before its timeout if the owner has paused, and a read as soon as the next owner ranks
 //! better (see `quorate_protocol::latency`): I37 (pauses delay no other node).
 //!
+//! The timeout is postponed while the request, the owner's copies of it or a large reply wait for a link that delivers.
+//!
 //! A put that is sent to several owners keeps its write ID, and every attempt after the first is marked as a repeat. A
 //! repeat leaves a receipt in the item, which keeps a delayed attempt from taking effect again: I3 (retries are
 //! idempotent). The first attempt leaves none, so once a repeat has been sent, the first attempt's reply is not
@@ -26,13 +28,14 @@
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
 use bytes::Bytes;
-use quorate_protocol::latency::WaitingRequest;
+use quorate_protocol::latency::{Congestion, POSTPONEMENT, WaitingRequest};
 use quorate_protocol::ring::KeyHash;
+use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Consistency, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, ReplicaConfigReply, UpdateRequest, decode_control,
-    encode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, ReplicaConfigReply, UpdateRequest,
+    decode_control, encode_control,
 };
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
@@ -338,10 +341,33 @@ impl Forwarder {
     pub(super) fn on_owner_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
         // The timer may be that of an earlier attempt.
-        if forward.timeout_at <= cx.now().instant && has_alternative(forward, cx) {
-            self.try_next_owner(replicator, cx, id);
+        let now = cx.now().instant;
+        if now < forward.timeout_at || !has_alternative(forward, cx) {
+            return;
         }
+        if !waits_for_link(forward, cx) {
+            return self.try_next_owner(replicator, cx, id);
+        }
+        cx.env_mut().ping(forward.peer, forward.partition, now);
+        forward.timeout_at = now.after(POSTPONEMENT);
+        replicator.in_flight.set_timer(now.after(POSTPONEMENT), id, TimerKind::ReplicaTimeout);
     }
+}
+
+/// Returns whether a busy link explains why the owner has not replied: I36 (congestion is not failure).
+fn waits_for_link(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
+    let env = cx.env();
+    let now = cx.now().instant;
+    let is_congested = |congestion| env.peers.latency.is_congested(forward.peer, congestion, now);
+    if forward.body.len() + HEADER_BYTES > BULK_FRAME_BYTES {
+        // The owner must send the value again, over a link that may be as long.
+        let reply_wait = env.peers.reply_wait(forward.peer)
+            + env.peers.latency.round_trip(env.owners(forward.partition).peers()) * FORWARD_TIMEOUT_FACTOR;
+        return env.is_in_transit(forward.peer, forward.id, reply_wait, now) || is_congested(Congestion::Onward);
+    }
+    // The backlog may not include this reply, so the last quarter of the time is left for another owner.
+    let has_time = forward.deadline.since(now) > now.since(forward.sent_at) / 3;
+    !forward.kind.is_write() && has_time && is_congested(Congestion::Inbound)
 }
 
 /// Returns whether an owner that has not been tried is up, or this node may coordinate the request as a fallback.

@@ -288,7 +288,7 @@ impl InFlightRequests {
 }
 
 /// Returns the memory budget of each shard on a node with `shards` shards.
-pub(super) fn shard_bytes_max(shards: u16) -> usize {
+pub(crate) fn shard_bytes_max(shards: u16) -> usize {
     (NODE_BYTES_MAX / usize::from(shards.max(1))).max(SHARD_BYTES_MIN)
 }
 

@@ -147,6 +147,7 @@ mod write;
 mod write_order;
 
 pub(super) use forward::forward_after;
+pub(super) use in_flight::shard_bytes_max;
 #[cfg(test)]
 pub(crate) use in_flight::{InFlightRequests, OPERATIONS_MAX};
 pub(super) use lww::clock_skew_error;

@@ -34,6 +34,7 @@
 
 use core::time::Duration;
 
+use quorate_protocol::latency::POSTPONEMENT;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::Consistency;
@@ -41,7 +42,7 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
 
-use super::fanout::{fill_read_quorum, schedule_hedge, send_next_read, try_hedge_read};
+use super::fanout::{fill_read_quorum, is_receiving_values, schedule_hedge, send_next_read, try_hedge_read};
 use super::operation::{ClientRequest, CoordinatorRole, LocalReadPurpose, Operation, PreRead, ReadPurpose, ReadState};
 use super::overwrite::{can_skip_read_quorum, complete_item, has_enough_answers, set_pre_read_deadline};
 use super::replicate::Replicator;
@@ -483,6 +484,10 @@ impl ReadCoordinator {
         let half_timeout = operation.deadline.since(operation.arrived_at) / 2;
         let forced_after = cx.env().peers.latency.timeout_min().min(half_timeout).max(FORCED_HEDGE_DELAY);
         let forced_at = operation.arrived_at.after(forced_after);
+        if cx.now().instant < operation.arrived_at.after(half_timeout) && is_receiving_values(cx, operation) {
+            replicator.in_flight.set_timer(cx.now().instant.after(POSTPONEMENT), id, TimerKind::Hedge);
+            return NextStep::Wait;
+        }
         if cx.now().instant < forced_at && !try_hedge_read(cx, operation) {
             let now = cx.now().instant;
             let check_at = now.after(cx.env().peers.latency.hedge_check_delay(now.since(operation.sent_at)));

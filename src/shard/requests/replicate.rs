@@ -25,6 +25,7 @@
 use core::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::latency::{Congestion, POSTPONEMENT};
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
@@ -40,6 +41,10 @@ use super::timers::TimerKind;
 use crate::env::{BUDGET_MS_DEFAULT, InjectedBug, Source, Ticket};
 use crate::local::{LocalCopy, ShardContext, StoreCause, StoredItem};
 use crate::quorum::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
+
+/// Maximum time for which a write waits for an owner only because other frames keep its link busy. They fill the queue
+/// of the bottleneck, which delays or drops even small frames.
+const BUSY_LINK_WAIT: Duration = Duration::from_secs(1);
 
 /// Holds a shard's requests in flight, replicates their writes and sends their replies.
 ///
@@ -281,9 +286,13 @@ impl Replicator {
             return;
         };
         let needs_fallback = |slot: &_| !write.has_replied(*slot) && write.needs_fallback(*slot);
-        let slots: Vec<_> = operation.remote_slots().filter(needs_fallback).collect();
-        for slot in slots {
+        let (delayed, late): (Vec<_>, Vec<_>) =
+            operation.remote_slots().filter(needs_fallback).partition(|slot| waits_for_link(cx, operation, *slot));
+        for slot in late {
             send_hint(cx, operation, slot);
+        }
+        if !delayed.is_empty() {
+            self.in_flight.set_timer(cx.now().instant.after(POSTPONEMENT), id, TimerKind::ReplicaTimeout);
         }
         self.poll_write(cx, id);
     }
@@ -301,8 +310,8 @@ impl Replicator {
 
     /// Sends hints for the owners that have not acknowledged a successful put by its deadline.
     ///
-    /// The operation gets a new deadline for the fallbacks' replies. If no fallback is available, a key hint delivers
-    /// the write later.
+    /// The operation gets a new deadline for the fallbacks' replies. If no fallback is available, or the copy still
+    /// waits for its link, a key hint delivers the write later.
     fn hint_unacked_owners(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.operation(id) else { return };
         let slots = operation.write.as_ref().map(WriteQuorum::final_action).unwrap_or_default();
@@ -310,7 +319,9 @@ impl Replicator {
         let deadline = cx.now().instant.after(Duration::from_millis(u64::from(BUDGET_MS_DEFAULT)));
         operation.deadline = deadline;
         for slot in slots {
-            send_hint(cx, operation, slot);
+            if !waits_for_link(cx, operation, slot) {
+                send_hint(cx, operation, slot);
+            }
         }
         self.in_flight.set_timer(deadline, id, TimerKind::Deadline);
         self.poll_write(cx, id);
@@ -415,4 +426,16 @@ impl Replicator {
         self.monitor.stats.record_failure(verb, failure.code);
         cx.env_mut().reply_failure(source, correlation, failure);
     }
+}
+
+/// Returns whether a busy link explains why the owner in `slot` has not acknowledged a write. A hint would only add
+/// load, and could leave all acknowledged copies in one site: I36 (congestion is not failure).
+fn waits_for_link(cx: &ShardContext<'_>, operation: &Operation, slot: Slot) -> bool {
+    let env = cx.env();
+    let now = cx.now().instant;
+    let peer = operation.owners.peer(slot);
+    let is_busy = |congestion| env.peers.latency.is_congested(peer, congestion, now);
+    let patience = BUSY_LINK_WAIT.min(operation.deadline.since(now));
+    env.is_in_transit(peer, operation.id, env.peers.reply_wait(peer), now)
+        || now.since(operation.sent_at) < patience && (is_busy(Congestion::Outbound) || is_busy(Congestion::Inbound))
 }

@@ -67,7 +67,8 @@ pub(super) fn repair_missed_owners(cx: &mut ShardContext<'_>, operation: &Operat
     for slot in operation.remote_slots().filter(|slot| !write.is_stored(*slot)) {
         let peer = operation.owners.peer(slot).as_u16();
         let pair = ExchangePair { partition: operation.partition, peer };
-        cx.notify(match write.is_hinted(slot) || ended_early && !write.has_replied(slot) {
+        let is_unsent = cx.env_mut().bulk.cancel(operation.owners.peer(slot), operation.id);
+        cx.notify(match write.is_hinted(slot) || ended_early && !write.has_replied(slot) && !is_unsent {
             true => ShardEvent::ExchangeNeeded(pair),
             false => ShardEvent::WriteMissed(pair, operation.key.clone()),
         });

@@ -10,13 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::latency::LinkEvent;
 use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::purge::{
     DiskOrigin, PurgeBug, PurgeConfig, PurgeOutput, PurgeState, PurgeTracker, QUIET_EPOCHS, StaleDisk,
 };
 use quorate_protocol::replica::{ItemKey, LOG_BYTES_MAX};
 use quorate_protocol::ring::{KeyHash, Member, RingParameters, Roster, partition_of};
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::limits::{BULK_FRAME_BYTES, HLC_AHEAD_MAX};
 use quorate_protocol::types::{
     Address, ClusterId, Consistency, Durability, Expiry, Instant, NodeId, PartitionId, WallTime, WriteId,
 };
@@ -49,6 +50,9 @@ pub(super) struct TestNode {
     sequence: u64,
     /// Whether commits become durable only when the test calls [`TestCluster::fsync`], rather than immediately.
     pub(super) hold_fsync: bool,
+    /// Whether large requests stay in `large_frames` until the test sends them.
+    pub(super) hold_large_frames: bool,
+    pub(super) large_frames: VecDeque<(PeerIndex, Bytes)>,
 }
 
 /// A frame in transit between two test nodes.
@@ -434,6 +438,12 @@ impl TestCluster {
 
     fn handle_output(&mut self, at: usize, output: Output) {
         match output {
+            Output::Send { peer, bytes, .. } if bytes.len() > BULK_FRAME_BYTES => {
+                self.nodes[at].large_frames.push_back((peer, bytes));
+                if !self.nodes[at].hold_large_frames {
+                    self.send_large_frame(at);
+                }
+            }
             Output::Send { peer, bytes, .. } => self.enqueue(at, peer.as_index(), &bytes),
             Output::Create(partition) => {
                 let (now, node) = (self.now, &mut self.nodes[at]);
@@ -461,6 +471,21 @@ impl TestCluster {
                 self.enqueue(at, usize::try_from(source.id.as_u64()).unwrap(), &bytes);
             }
             Output::Forward { .. } => panic!("unexpected forward to another shard: test nodes have only one"),
+        }
+    }
+
+    /// Lets the oldest large frame leave the transport of a node.
+    pub(super) fn send_large_frame(&mut self, at: usize) {
+        let (peer, bytes) = self.nodes[at].large_frames.pop_front().unwrap();
+        self.enqueue(at, peer.as_index(), &bytes);
+        self.report_link_event(at, peer, LinkEvent::Sent(decode(&bytes).header.correlation));
+    }
+
+    pub(super) fn report_link_event(&mut self, at: usize, peer: PeerIndex, event: LinkEvent) {
+        let shard = self.nodes[at].shard.as_mut().unwrap();
+        shard.handle_link_event(self.now, peer, event);
+        for output in shard.drain().collect::<Vec<_>>() {
+            self.handle_output(at, output);
         }
     }
 

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::latency::LinkStats;
+use quorate_protocol::latency::{BACKLOG_AFTER, LinkEvent, LinkStats, PROGRESS_INTERVAL};
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 
 use super::options::{MBIT, SiteOptions};
@@ -25,12 +25,14 @@ use crate::bugs::SimBug;
 use crate::cluster::SimCluster;
 use crate::event::{MS, SimEvent};
 use crate::input::{ShardInput, SimShardId};
-use crate::network::InFlightFrame;
+use crate::network::{InFlightFrame, parse_frame};
 
 /// The number of bytes that a connection sends in its turn, about ten packets.
 const BURST_BYTES: usize = 16 * 1024;
 /// The number of bytes that a connection must send without a break to measure its rate.
 const RATE_SAMPLE_BYTES: u64 = 256 * 1024;
+/// The capacity of a bulk stream's queue, as a multiple of the other's.
+const BULK_QUEUE_FACTOR: usize = 16;
 const SECOND: u64 = 1_000 * MS;
 
 /// Identifies one direction of a connection between two shards.
@@ -81,6 +83,8 @@ struct Connection {
     /// The start of the current measurement of the rate, and the bytes sent since.
     sample_start: u64,
     sample_bytes: u64,
+    /// The time of the next report of progress on the bulk stream, or `None` while that is idle.
+    report_at: Option<Duration>,
 }
 
 /// One direction of the link between two sites.
@@ -143,8 +147,10 @@ impl Wan {
     /// Returns whether the queue of a frame's stream has room for it. An empty queue takes a frame of any size.
     pub(crate) fn has_room(&self, frame: &InFlightFrame) -> bool {
         let Some(connection) = self.connections.get(&ConnectionId::of(frame)) else { return true };
-        let queue = if frame.bytes.len() > BULK_FRAME_BYTES { &connection.bulk } else { &connection.small };
-        queue.bytes == 0 || queue.bytes + frame.bytes.len() <= self.options.queue_bytes
+        let is_large = frame.bytes.len() > BULK_FRAME_BYTES;
+        let queued = if is_large { connection.bulk.bytes } else { connection.small.bytes };
+        let capacity = self.options.queue_bytes * if is_large { BULK_QUEUE_FACTOR } else { 1 };
+        queued == 0 || queued + frame.bytes.len() <= capacity
     }
 
     /// Returns whether no frame is waiting for a pipe.
@@ -189,6 +195,10 @@ fn start_burst(sim: &mut SimCluster, at: usize) {
         let mut sent = Vec::new();
         let small_bytes = connection.small.take(BURST_BYTES, &mut sent);
         let bytes = (small_bytes + connection.bulk.take(BURST_BYTES - small_bytes, &mut sent)) as u64;
+        if bytes > small_bytes as u64 {
+            report_progress(sim, id, &mut connection);
+            sent.iter().for_each(|frame| report_sent(sim, frame));
+        }
         let pipe = &mut sim.network.wan.pipes[at];
         let end = sim.now + (bytes * SECOND).div_ceil(pipe.bytes_per_second);
         pipe.burst = Some(sent);
@@ -206,6 +216,37 @@ fn start_burst(sim: &mut SimCluster, at: usize) {
             sim.network.wan.connections.insert(id, connection);
         }
         return;
+    }
+}
+
+/// Reports the progress of a bulk stream to the shard that opened its connection, as often as the transport does.
+fn report_progress(sim: &mut SimCluster, id: ConnectionId, connection: &mut Connection) {
+    let now = Duration::from_nanos(sim.now);
+    let report_at = connection.report_at.get_or_insert(if id.is_response { now + BACKLOG_AFTER } else { now });
+    if *report_at <= now {
+        *report_at = now + PROGRESS_INTERVAL;
+        let ((node, shard), peer, event) = match id.is_response {
+            true => (id.to, id.from.0, LinkEvent::Receiving),
+            false => (id.from, id.to.0, LinkEvent::Sending),
+        };
+        sim.push_input(SimShardId { node, shard }, ShardInput::LinkEvent { peer, event });
+    }
+    connection.report_at.take_if(|_| connection.bulk.bytes == 0);
+}
+
+/// Reports that a frame has left its queue, if it is a large request.
+fn report_sent(sim: &mut SimCluster, frame: &InFlightFrame) {
+    if frame.bytes.len() > BULK_FRAME_BYTES && !frame.is_response {
+        let event = LinkEvent::Sent(parse_frame(&frame.bytes).header.correlation);
+        let shard_id = SimShardId { node: frame.from, shard: frame.from_shard };
+        sim.push_input(shard_id, ShardInput::LinkEvent { peer: frame.to, event });
+    }
+}
+
+/// Reports that a frame within a site has left, because such frames do not queue.
+pub(crate) fn report_if_local(sim: &mut SimCluster, frame: &InFlightFrame) {
+    if sim.network.wan.pipe_between(frame.from, frame.to).is_none() {
+        report_sent(sim, frame);
     }
 }
 

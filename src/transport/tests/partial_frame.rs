@@ -10,7 +10,11 @@ const KIB: usize = 1024;
 
 /// Returns a fixture whose sessions share a budget of `bytes` for partial frames.
 fn fixture_with_budget(bytes: usize) -> Fixture {
-    let budgets = SessionBudgets { replies: MemoryBudget::new(1024 * KIB), partial_frames: MemoryBudget::new(bytes) };
+    let budgets = SessionBudgets {
+        member_replies: MemoryBudget::new(0),
+        replies: MemoryBudget::new(1024 * KIB),
+        partial_frames: MemoryBudget::new(bytes),
+    };
     Fixture { budgets: Some(budgets), ..Fixture::new() }
 }
 

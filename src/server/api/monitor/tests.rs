@@ -77,6 +77,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         counters: Counters { gets: 5, ..Counters::default() },
         request_stats,
         slow_peers: Vec::new(),
+        links: Vec::new(),
         turns: TurnStats::default(),
         item_cache: quorate_storage::ItemCacheStats::default(),
         unverified: false,
