@@ -19,6 +19,8 @@ const VALUE_BYTES: usize = 2 * KIB;
 const SECONDS: u64 = 75;
 /// The initial seconds that are ignored, in which connections and memtables are set up.
 const WARMUP_SECONDS: usize = 2;
+/// With fewer seconds without a start, this many of the fastest seconds are the reference instead.
+const CALM_SECONDS_MIN: usize = 5;
 
 pub(crate) async fn tail_latency(options: &Options) -> Result<()> {
     let cluster = Cluster::start(&default_nodes(options)).await?;
@@ -43,11 +45,15 @@ pub(crate) async fn tail_latency(options: &Options) -> Result<()> {
         kind.push(p99_ms(latencies.to_vec()));
     }
     ensure!(!busy.is_empty(), "no flush started in {SECONDS} s; raise --scale");
-    ensure!(!calm.is_empty(), "a flush or compaction started in every second; lower --scale");
 
-    let all = [busy.as_slice(), calm.as_slice()].concat();
+    let mut all = [busy.as_slice(), calm.as_slice()].concat();
+    all.sort_by(f64::total_cmp);
     let worst = all.iter().copied().fold(0.0, f64::max);
-    let counts = format!("{} and {} seconds", busy.len(), calm.len());
+    let mut counts = format!("{} and {} seconds", busy.len(), calm.len());
+    if calm.len() < CALM_SECONDS_MIN {
+        counts += ", so relative to the fastest seconds";
+        calm = all[..CALM_SECONDS_MIN].to_vec();
+    }
     let busy = median(busy);
     let calm = median(calm);
     let measurements =
