@@ -88,6 +88,8 @@ impl Options {
 enum Scenario {
     /// Tail latency while one of three nodes runs a tenth of the time.
     SlowNode,
+    /// Tail latency while one node pauses for a tenth of the time.
+    Pauses,
     /// Tail latency of sustained inserts in seconds in which a flush or compaction starts.
     Flushes,
     /// CPU time of small gets and puts, relative to the previous release.
@@ -163,6 +165,7 @@ async fn run(options: &Options) -> Result<()> {
     for scenario in scenarios {
         let result = match scenario {
             Scenario::SlowNode => slow_node::tail_latency(options).await,
+            Scenario::Pauses => slow_node::pauses(options).await,
             Scenario::Flushes => flushes::tail_latency(options).await,
             Scenario::Small => previous::small_requests(options).await,
             Scenario::Chunks => previous::large_objects(options).await,
