@@ -1,6 +1,7 @@
 //! Hinted handoff (Dynamo 4.6): delivers stored hints to their targets.
 //!
-//! Hints are read in pages and sent within a window that grows while the target keeps up.
+//! Hints are read in pages and sent within a window that grows while the target keeps up, to at most what its
+//! link needs (see `env::window`).
 //!
 //! ```text
 //!   page of hints --Merge with fsync--> target --fsynced--> hint removed, actor rotated (I1), window + 1
@@ -76,7 +77,7 @@ impl Handoff {
     /// empty.
     fn deliver(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         loop {
-            if cx.local().hints().target(peer).is_none_or(|target| target.is_window_full(&cx.env().throttle)) {
+            if cx.local().hints().target(peer).is_none_or(|target| target.is_window_full(cx.env(), peer)) {
                 return;
             }
             let Some((key, record)) = cx.hint_target_mut(peer).and_then(HintTarget::pop_queued) else { break };
@@ -160,6 +161,7 @@ impl Handoff {
         frame: &Frame,
     ) {
         let now = cx.now().instant;
+        let link = cx.env().peers.latency.link(peer);
         let Some(target) = cx.hint_target_mut(peer) else { return };
         let Some((key, record_bytes)) = target.finish_delivery(now, delivery_id) else { return };
         let reply = match frame.kind() {
@@ -168,7 +170,7 @@ impl Handoff {
         };
         let delivered = reply.is_some_and(|reply| reply.fsynced);
         if delivered {
-            target.record_success();
+            target.record_success(link);
         } else {
             // The target is reachable but did not store the hint. Leave it for the next pass and continue.
             target.halve_window();

@@ -31,7 +31,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, MergeRequest, decode_control};
 
 use crate::anti_entropy::ExchangePair;
-use crate::env::{Correlation, InjectedBug, ShardEnv, Ticket};
+use crate::env::{Correlation, InjectedBug, ShardEnv, Ticket, Window};
 use crate::handoff::RETRY_BACKOFF;
 use crate::local::{
     DELIVERY_TIMEOUT, DiskLevel, ItemRef, LocalCopy, LocalRead, PAGE_BYTES, PAGE_ITEMS, ShardContext, ShardEvent,
@@ -39,12 +39,11 @@ use crate::local::{
 
 /// Interval at which a target with key hints is checked for a timeout or a new pass.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of deliveries in progress per target. At 10 ms per fsync, this allows 50,000 per second.
-const WINDOW_MAX: usize = 512;
-/// Unacknowledged record bytes at which delivery waits: a quarter of the send queue, which client writes also use.
-const WINDOW_BYTES: usize = 1024 * 1024;
-/// The record size that is assumed at first and after a failure, which opens the window to four deliveries.
-const INITIAL_RECORD_BYTES: usize = WINDOW_BYTES / 4;
+/// The deliveries in progress to a nearby target. At 10 ms per fsync, they allow 50,000 per second. The bytes are a
+/// quarter of the send queue, which client writes also use.
+const NEARBY_WINDOW: Window = Window { bytes: 1024 * 1024, items: 512 };
+/// The record size that is assumed at first and after a failure, which opens that window to four deliveries.
+const INITIAL_RECORD_BYTES: usize = NEARBY_WINDOW.bytes / 4;
 /// Maximum number of concurrent disk reads per target, of records and of rows each. They share a queue with client
 /// requests.
 const READS_MAX: usize = 32;
@@ -356,14 +355,19 @@ impl Target {
         }
     }
 
-    fn may_send(&self, now: Instant) -> bool {
-        self.paused_until <= now && self.sent_bytes < WINDOW_BYTES
+    fn window(&self, env: &ShardEnv) -> Window {
+        let link = env.view.peer_of(self.node).map(|peer| env.peers.latency.link(peer));
+        link.and_then(Window::of_long_link).unwrap_or(NEARBY_WINDOW)
+    }
+
+    fn may_send(&self, cx: &ShardContext<'_>) -> bool {
+        self.paused_until <= cx.now().instant && self.sent_bytes < self.window(cx.env()).bytes
     }
 
     /// Continues the pass until the window is full or the next page has to be read.
     fn deliver(&mut self, cx: &mut ShardContext<'_>) {
-        let window = cx.env().throttle.concurrency((WINDOW_BYTES / self.record_bytes).min(WINDOW_MAX));
-        while self.may_send(cx.now().instant) && self.reads < READS_MAX && self.reads + self.sent.len() < window {
+        let window = cx.env().throttle.concurrency(self.window(cx.env()).items_of(self.record_bytes));
+        while self.may_send(cx) && self.reads < READS_MAX && self.reads + self.sent.len() < window {
             let Some(item) = self.queue.pop_front() else { return self.read_page(cx) };
             match (self.action(cx, item.partition), item.key.parts()) {
                 (Action::Keep, _) => {}
@@ -417,7 +421,7 @@ impl Target {
     /// that replaces it: I8 (deletes are permanent).
     fn send(&mut self, cx: &mut ShardContext<'_>, item: HintedItem, copy: LocalCopy) {
         let now = cx.now().instant;
-        let (Action::Deliver(pair), true) = (self.action(cx, item.partition), self.may_send(now)) else {
+        let (Action::Deliver(pair), true) = (self.action(cx, item.partition), self.may_send(cx)) else {
             return self.queue.push_front(item);
         };
         let (Ok(Some(stored)), Some((_, address))) = (copy, item.key.parts()) else { return self.discard(cx, item) };

@@ -7,6 +7,9 @@
 //! An exchange synchronizes items one at a time at about 0.7 ms each, which would take hours for a full disk. A
 //! transfer instead copies pages of 256 KiB, each read by one iterator in key order.
 //!
+//! The source is the nearest owner that responds. Each page request needs the previous page's last key, so a long link
+//! is kept busy by transferring several partitions at once.
+//!
 //! A transfer is only an optimization. The exchanges that follow pick up concurrent writes and anything that the
 //! transfer failed to copy. The cursor is persisted with each page, so a transfer resumes after a restart.
 
@@ -19,20 +22,22 @@ use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::{ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, Kind, PageReply, PageRequest};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, PageReply, PageRequest, decode_control};
 
 use crate::anti_entropy::ExchangePair;
 use crate::env::{ShardEnv, Ticket, TicketTable};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoreCause, StoredItem, pairs_of,
-    transfer_cursor_mutation,
+    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_RECORD_BYTES, ShardContext, ShardEvent, StoreCause, StoredItem,
+    pairs_of, transfer_cursor_mutation,
 };
 
-/// Maximum number of concurrent partition transfers per shard.
-const TRANSFERS_MAX: usize = 2;
+/// Bounds on the number of concurrent partition transfers per shard, each of which has one page in flight.
+const TRANSFERS_MIN: usize = 2;
+const TRANSFERS_MAX: usize = 16;
 /// Base pause between two pages of items when a partition is copied to this node while background work is throttled.
 const PAGE_INTERVAL: Duration = Duration::from_millis(2);
-/// Time that a partition transfer waits for a page of items before requesting it from the next owner.
+/// Time that a partition transfer waits for a page of items before requesting it from the next owner, in
+/// addition to the time that the link needs.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of failed requests for one page of items after which a partition transfer leaves the rest to anti-entropy.
 const ATTEMPTS_MAX: usize = 4;
@@ -46,7 +51,7 @@ struct TransferState {
     after: Bytes,
     /// Whether the last page of the partition's items has been received.
     finished: bool,
-    /// The node from which the partition is being copied, as an index into the partition's other owners.
+    /// The node from which the partition is being copied, as an index into [`sources_of`].
     source_index: usize,
     /// The number of consecutive times that a partition transfer has failed to fetch its next page of items.
     attempts: usize,
@@ -117,24 +122,23 @@ impl PartitionTransfer {
         }
         self.wake_at = None;
         for (partition, after) in cx.local().readiness().transfers() {
-            if cx.env().stopping || self.transfers.len() >= cx.env().throttle.concurrency(TRANSFERS_MAX) {
-                break;
-            }
-            if is_blocked(cx.env(), partition) {
+            if self.transfers.contains_key(&partition) || is_blocked(cx.env(), partition) {
                 continue;
             }
-            // Start each partition at a different owner to spread the load.
-            let source_index = partition.as_index();
-            self.transfers.entry(partition).or_insert_with(|| TransferState {
+            if cx.env().stopping || self.transfers.len() >= concurrency(cx.env(), partition) {
+                break;
+            }
+            let transfer = TransferState {
                 after,
                 finished: false,
-                source_index,
+                source_index: 0,
                 attempts: 0,
                 pending_reads: 0,
                 pending_peer: None,
                 requested_at: now,
                 wake_at: now,
-            });
+            };
+            self.transfers.insert(partition, transfer);
         }
         let due: Vec<PartitionId> = self
             .transfers
@@ -175,7 +179,7 @@ impl PartitionTransfer {
         else {
             return;
         };
-        let others: Vec<u16> = cx.env().remaining_owners(partition).collect();
+        let others = sources_of(cx.env(), partition);
         let is_done = transfer.finished || transfer.attempts >= ATTEMPTS_MAX || others.is_empty();
         if is_done || !cx.local().has_partition(partition) {
             return self.finish(cx, partition);
@@ -195,7 +199,10 @@ impl PartitionTransfer {
         self.rpcs.retain(|_, rpc_partition| *rpc_partition != partition);
         self.rpcs.insert(rpc_id, partition);
         transfer.requested_at = cx.now().instant;
-        (transfer.pending_peer, transfer.wake_at) = (Some(PeerIndex::new(*peer)), cx.now().instant.after(PAGE_TIMEOUT));
+        let link = cx.env().peers.latency.link(PeerIndex::new(*peer));
+        let link_time = link.min_rtt.saturating_add(link.transfer_time(PAGE_RECORD_BYTES));
+        transfer.pending_peer = Some(PeerIndex::new(*peer));
+        transfer.wake_at = cx.now().instant.after(PAGE_TIMEOUT + link_time.min(PAGE_TIMEOUT));
     }
 
     /// Handles an owner's response to a partition transfer's request for a page of items. `frame` is `None` if the
@@ -214,8 +221,10 @@ impl PartitionTransfer {
         let now = cx.now().instant;
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::PageReply));
         let Some(reply) = reply.and_then(|frame| PageReply::decode(frame.body.clone()).ok()) else {
-            (transfer.source_index, transfer.attempts, transfer.wake_at) =
-                (transfer.source_index + 1, transfer.attempts + 1, now.after(RETRY_DELAY));
+            // An owner that serves many transfers is no reason to copy the rest item by item.
+            transfer.attempts += usize::from(!frame.is_some_and(is_overloaded));
+            transfer.source_index += 1;
+            transfer.wake_at = now.after(RETRY_DELAY);
             return self.wake_by(now.after(RETRY_DELAY));
         };
         transfer.attempts = 0;
@@ -316,6 +325,35 @@ impl PartitionTransfer {
         pairs_of(cx.env(), partition).for_each(|pair| cx.notify(ShardEvent::ExchangeNeeded(pair)));
         self.wake_by(cx.now().instant);
     }
+}
+
+/// Returns the other owners of `partition` in the order in which a transfer tries them: those that have its data, and
+/// among them the nearest.
+fn sources_of(env: &ShardEnv, partition: PartitionId) -> Vec<u16> {
+    let mut sources: Vec<u16> = env.remaining_owners(partition).collect();
+    // Each partition starts at a different one of equal owners, to spread the load.
+    let first = partition.as_index().checked_rem(sources.len()).unwrap_or(0);
+    sources.rotate_left(first);
+    let config = env.replica_config(partition);
+    sources.sort_by_key(|peer| {
+        let peer = PeerIndex::new(*peer);
+        let is_joining = env.view.node_of(peer).is_none_or(|node| !config.current().owners().contains(&node));
+        (is_joining, env.peers.distance(peer))
+    });
+    sources
+}
+
+/// Returns the number of concurrent transfers that keeps the link to the source of `partition` busy.
+fn concurrency(env: &ShardEnv, partition: PartitionId) -> usize {
+    let source = sources_of(env, partition).into_iter().map(PeerIndex::new).find(|peer| env.peers.is_up(*peer));
+    let link = source.map(|peer| env.peers.latency.link(peer)).unwrap_or_default();
+    let bytes = link.window_bytes(TRANSFERS_MIN * PAGE_RECORD_BYTES, TRANSFERS_MAX * PAGE_RECORD_BYTES);
+    env.throttle.concurrency(bytes / PAGE_RECORD_BYTES)
+}
+
+fn is_overloaded(frame: &Frame) -> bool {
+    frame.kind() == Some(Kind::Error)
+        && decode_control::<Failure>(&frame.body, "error").is_ok_and(|it| it.code == FailureCode::Overloaded)
 }
 
 /// Returns whether the transfer of `partition` must wait, because all sources are down or the rebalance is paused.

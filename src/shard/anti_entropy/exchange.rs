@@ -10,8 +10,8 @@ use quorate_protocol::wire::{DiffReply, DiffRequest};
 
 use super::diff::DiffCursor;
 
-/// The maximum number of differing items that one anti-entropy round syncs concurrently.
-const SYNCS_IN_FLIGHT_MAX: usize = 8;
+/// The number of differing items that an exchange with a nearby peer syncs concurrently.
+const NEARBY_WINDOW: usize = 8;
 
 /// An action that the caller must perform to advance an anti-entropy exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,6 +91,8 @@ pub(crate) struct Exchange {
     cursor: DiffCursor,
     pending: VecDeque<Bytes>,
     in_flight: usize,
+    /// The limit on `in_flight`.
+    window: usize,
     synced: u64,
     unreadable: u64,
     found_corruption: bool,
@@ -110,6 +112,7 @@ impl Exchange {
             cursor: DiffCursor::default(),
             pending: VecDeque::new(),
             in_flight: 0,
+            window: NEARBY_WINDOW,
             synced: 0,
             unreadable: 0,
             found_corruption: false,
@@ -121,6 +124,11 @@ impl Exchange {
     #[must_use]
     pub(crate) const fn found_corruption(&self) -> bool {
         self.found_corruption
+    }
+
+    /// Sets the number of items that are synced concurrently from the next input on.
+    pub(crate) fn set_window(&mut self, items: usize) {
+        self.window = items.max(1);
     }
 
     /// Returns the next step for the caller to perform, if any.
@@ -245,7 +253,7 @@ impl Exchange {
 
     /// Starts syncing the differing items found so far. When all of them have started, continues the comparison.
     fn advance(&mut self) {
-        while self.in_flight < SYNCS_IN_FLIGHT_MAX {
+        while self.in_flight < self.window {
             let Some(difference) = self.pending.pop_front() else { break };
             self.in_flight += 1;
             self.steps.push_back(ExchangeStep::Sync(difference));

@@ -11,6 +11,9 @@
 //! [`Exchange`] is the state machine of the initiating replica; the peer only replies. [`ExchangeSchedule`] chooses the
 //! next partition and peer: every pair periodically, and pairs that may have missed a write immediately.
 //!
+//! An exchange with a distant peer extends its pause while a nearer peer is being compared, whose items are cheaper.
+//! The number of items in flight follows the link and the sizes of the items so far (see `env::window`).
+//!
 //! No state is kept between exchanges. An interrupted exchange starts over, but the items that it synced no longer
 //! differ.
 //!
@@ -31,6 +34,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
+use quorate_protocol::latency::PeerRank;
 use quorate_protocol::merkle::MerkleTree;
 use quorate_protocol::replica::{DigestRange, ItemKey, ItemPage, ReadError, ReadId, UnreadableCopy, decode_verified};
 use quorate_protocol::ring::ReplicaRole;
@@ -44,7 +48,7 @@ use rand_core::Rng;
 
 use self::exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
 use self::schedule::{ExchangeSchedule, RUNNING_MAX};
-use crate::env::{ANNOUNCE_INTERVAL, Correlation, Now, ShardEnv, Ticket, TicketTable};
+use crate::env::{ANNOUNCE_INTERVAL, Correlation, Now, ShardEnv, Ticket, TicketTable, Window};
 use crate::local::{
     ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoreCause, StoredItem, TreePageResult,
     VoteState, pairs_of,
@@ -61,6 +65,9 @@ const BULK_ITEMS: u64 = 64;
 /// Maximum time for which an exchange waits for bulk repairs: enough for millions of key hints, but less than half of a
 /// default purge epoch.
 pub(crate) const DEFERRAL_MAX: Duration = Duration::from_secs(120);
+/// Number of items with which an exchange over a long link starts, before their sizes are known. Its window then
+/// doubles with each round trip.
+const INITIAL_WINDOW: usize = 2;
 /// Time without progress after which an anti-entropy exchange with another replica fails.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum interval between two checks for anti-entropy exchanges that are due.
@@ -113,11 +120,22 @@ struct RunningExchange {
     list_after: Instant,
     /// The number of differing items found so far.
     differences: u64,
+    /// The number of items that have been merged, and a moving average of their sizes.
+    merged: usize,
+    item_bytes: usize,
+    started_at: Instant,
     /// The earliest time at which the exchange next announces itself as a bulk repair.
     announce_at: Instant,
 }
 
 impl RunningExchange {
+    fn record_item_size(&mut self, bytes: usize) {
+        self.merged += 1;
+        // A larger item counts at once, because the window is filled before the next one arrives.
+        self.item_bytes =
+            if bytes > self.item_bytes { bytes.midpoint(self.item_bytes) } else { (self.item_bytes * 15 + bytes) / 16 };
+    }
+
     /// Counts a differing item, and announces the exchange as a bulk repair to both replicas once there are many.
     fn count_difference(&mut self, cx: &mut ShardContext<'_>) {
         let (now, partition) = (cx.now().instant, self.pair.partition);
@@ -300,11 +318,17 @@ impl AntiEntropy {
         self.build_trees(cx);
         let due: Vec<u64> = self.running.keys().copied().collect();
         for exchange_id in due {
+            let waits_for_nearer = self.waits_for_nearer_peer(cx, exchange_id);
             let Some(running) = self.running.get_mut(&exchange_id) else { continue };
             if running.pause_until.is_some_and(|until| until <= now) {
                 // This is not decided when the pause begins, because every node is briefly unverified after a restart.
                 if now < running.list_after && !cx.awaits_exchange(running.pair) {
                     running.pause_until = Some(running.list_after);
+                    continue;
+                }
+                if waits_for_nearer {
+                    running.pause_until = Some(now.after(RECHECK_DELAY));
+                    running.deadline = now.after(EXCHANGE_TIMEOUT);
                     continue;
                 }
                 running.pause_until = None;
@@ -320,7 +344,8 @@ impl AntiEntropy {
         let running_max = cx.env().throttle.concurrency(RUNNING_MAX);
         while self.schedule.running() < running_max {
             let urgent = |pair| cx.awaits_exchange(pair);
-            let Some(pair) = self.schedule.start_next(now, |pair| can_start(cx, pair), urgent) else {
+            let distance = |pair: ExchangePair| cx.env().peers.distance(PeerIndex::new(pair.peer));
+            let Some(pair) = self.schedule.start_next(now, |pair| can_start(cx, pair), urgent, distance) else {
                 break;
             };
             self.start_exchange(cx, pair);
@@ -345,6 +370,34 @@ impl AntiEntropy {
         let mut rpcs = self.rpcs.iter().filter(|(_, rpc)| rpc.exchange() == exchange_id);
         rpcs.any(|(id, _)| cx.env().is_in_transit(peer, Correlation::rpc(*id), EXCHANGE_TIMEOUT, now))
             || cx.env().may_be_receiving(peer, now.since(running.deadline) + EXCHANGE_TIMEOUT, now)
+    }
+
+    /// Returns whether a paused exchange should let one with a nearer peer remove the partition's differences first.
+    fn waits_for_nearer_peer(&self, cx: &ShardContext<'_>, exchange_id: u64) -> bool {
+        let Some(paused) = self.running.get(&exchange_id).filter(|it| it.pause_until.is_some()) else { return false };
+        let now = cx.now().instant;
+        let peers = &cx.env().peers;
+        let distance = peers.distance(PeerIndex::new(paused.pair.peer));
+        let is_nearer = |other: &RunningExchange| {
+            let peer = PeerIndex::new(other.pair.peer);
+            other.pair.partition == paused.pair.partition
+                && peers.distance(peer) < distance
+                && peers.rank(peer, now) != PeerRank::Stalled
+        };
+        self.running.values().any(is_nearer)
+            && now.since(paused.started_at) < DEFERRAL_MAX
+            && !cx.vote_check_awaits(paused.pair)
+    }
+
+    /// Sizes the window of an exchange over a long link. The exchanges that are syncing items with one peer share it.
+    fn update_window(&mut self, env: &ShardEnv, exchange_id: u64) {
+        let Some(peer) = self.running.get(&exchange_id).map(|running| running.pair.peer) else { return };
+        let Some(window) = Window::of_long_link(env.peers.latency.link(PeerIndex::new(peer))) else { return };
+        let sharing = self.running.values().filter(|it| it.pair.peer == peer && it.differences > 0).count().max(1);
+        if let Some(running) = self.running.get_mut(&exchange_id) {
+            let share = window.items_of(running.item_bytes) / sharing;
+            running.exchange.set_window(share.min(INITIAL_WINDOW + running.merged));
+        }
     }
 
     fn start_exchange(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair) {
@@ -372,6 +425,9 @@ impl AntiEntropy {
             is_deferred: false,
             list_after: self.up_since.get(&pair.peer).map_or(cx.now().instant, |since| since.after(delay)),
             differences: 0,
+            merged: 0,
+            item_bytes: 0,
+            started_at: cx.now().instant,
             announce_at: cx.now().instant,
         };
         self.running.insert(exchange_id, running);
@@ -503,7 +559,9 @@ impl AntiEntropy {
         // The `repair` module handles corrupt copies. This exchange cannot report that the replicas match.
         let Ok(ours) = copy else { return self.skip_corrupt(cx, exchange_id, key, address) };
         // The exchange may have been canceled by a new purge epoch while the copy was being read.
-        let Some(pair) = self.running.get(&exchange_id).map(|running| running.pair) else { return };
+        let Some(running) = self.running.get_mut(&exchange_id) else { return };
+        let pair = running.pair;
+        running.record_item_size(ours.iter().chain(&theirs).map(|copy| copy.record.len()).max().unwrap_or(0));
         let their_item = theirs.as_ref().map(|theirs| theirs.item.clone());
         let joined = theirs.and_then(|theirs| cx.joined(address, ours.as_ref(), theirs));
         let is_identical = ours.as_ref().map(|ours| &ours.item) == their_item.as_ref();
@@ -647,6 +705,7 @@ impl AntiEntropy {
 
     /// Passes an input to an exchange, if it is still running, and executes its next steps.
     fn resume(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, input: impl FnOnce(&mut Exchange)) {
+        self.update_window(cx.env(), exchange_id);
         if let Some(running) = self.running.get_mut(&exchange_id) {
             input(&mut running.exchange);
             self.drive(cx, exchange_id);

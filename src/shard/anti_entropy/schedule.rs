@@ -3,6 +3,7 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::latency::Distance;
 use quorate_protocol::types::{Instant, PartitionId, backoff};
 
 /// A partition and the peer with which anti-entropy compares it.
@@ -114,11 +115,13 @@ impl ExchangeSchedule {
     ///
     /// Rounds selected by `is_awaited` come first, because they block reads or a partition move. Next come those whose
     /// replicas may have missed a write, together with those overdue by a full interval, which could otherwise starve.
+    /// Of those that became due together, the nearest peer comes first.
     pub(crate) fn start_next(
         &mut self,
         now: Instant,
         is_eligible: impl Fn(ExchangePair) -> bool,
         is_awaited: impl Fn(ExchangePair) -> bool,
+        distance: impl Fn(ExchangePair) -> Distance,
     ) -> Option<ExchangePair> {
         if self.running >= RUNNING_MAX {
             return None;
@@ -126,7 +129,9 @@ impl ExchangeSchedule {
         let is_dirty = |pair: &ExchangePair| self.pairs.get(pair).is_some_and(|entry| entry.dirty);
         let is_urgent = |due: Instant, pair: &ExchangePair| is_dirty(pair) || now.since(due) >= EXCHANGE_INTERVAL;
         let due = self.waiting.iter().take_while(|(due, _)| *due <= now).filter(|(_, pair)| is_eligible(*pair));
-        let rank = |(due, pair): &&(Instant, ExchangePair)| (!is_awaited(*pair), !is_urgent(*due, pair), *due, *pair);
+        let rank = |(due, pair): &&(Instant, ExchangePair)| {
+            (!is_awaited(*pair), !is_urgent(*due, pair), *due, distance(*pair), *pair)
+        };
         let (due, pair) = *due.min_by_key(rank)?;
         self.waiting.remove(&(due, pair));
         let entry = self.pairs.get_mut(&pair)?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use proptest::prelude::*;
+use quorate_protocol::latency::Distance;
 use quorate_protocol::merkle::{FANOUT, ListedItem, MerkleTree};
 use quorate_protocol::replica::{DigestCodec, DigestRange, ItemPage, MapCursor};
 use quorate_protocol::types::{Instant, PartitionId};
@@ -221,6 +222,10 @@ fn reply_that_does_not_fit_the_request_fails_the_exchange() {
     }
 }
 
+fn nearby(_: ExchangePair) -> Distance {
+    Distance::NEARBY
+}
+
 fn pair(partition: u16, peer: u16) -> ExchangePair {
     ExchangePair { partition: PartitionId::new(partition), peer }
 }
@@ -234,16 +239,20 @@ fn every_pair_runs_and_dirty_pairs_run_early() {
         schedule.add(pair, now, false);
     }
     for expected in all {
-        assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(expected));
+        assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), Some(expected));
         schedule.finish(expected, true, now, 512);
     }
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), None, "all pairs are in sync");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), None, "all pairs are in sync");
     now = now.after(Duration::from_secs(1));
     schedule.mark_peer_dirty(2, now);
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 2)));
-    assert_eq!(schedule.start_next(now, |pair| pair.peer != 2, |_| false), None, "unreachable peers are skipped");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), Some(pair(0, 2)));
+    assert_eq!(
+        schedule.start_next(now, |pair| pair.peer != 2, |_| false, nearby),
+        None,
+        "unreachable peers are skipped"
+    );
     schedule.finish(pair(0, 2), false, now, 0);
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(1, 2)));
+    assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), Some(pair(1, 2)));
     let due = schedule.next_due(|_| true).unwrap();
     assert!(due > now && due <= now.after(Duration::from_secs(1)), "a failed exchange is retried soon");
     assert!(schedule.partition_synced_at(PartitionId::new(0)).is_some());
@@ -254,10 +263,10 @@ fn pair_marked_dirty_while_running_reruns_immediately() {
     let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(5);
     schedule.add(pair(0, 1), now, false);
-    schedule.start_next(now, |_| true, |_| false).unwrap();
+    schedule.start_next(now, |_| true, |_| false, nearby).unwrap();
     schedule.mark_dirty(pair(0, 1), now);
     schedule.finish(pair(0, 1), true, now, 0);
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 1)));
+    assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), Some(pair(0, 1)));
 }
 
 /// Regression test (seed 3445, with debug assertions): each partition that moved away during an exchange leaked one of
@@ -267,7 +276,7 @@ fn removing_partition_during_exchange_releases_its_slot() {
     let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(5);
     schedule.add(pair(0, 1), now, false);
-    schedule.start_next(now, |_| true, |_| false).unwrap();
+    schedule.start_next(now, |_| true, |_| false, nearby).unwrap();
     schedule.remove(PartitionId::new(0));
     assert_eq!(schedule.running(), 0);
     schedule.finish(pair(0, 1), false, now, 0);
@@ -282,9 +291,9 @@ fn unverified_partitions_run_first_among_due_pairs() {
     schedule.add(pair(1, 1), Instant::from_nanos(2), false);
     schedule.add(pair(2, 1), Instant::from_nanos(10), false);
     let unverified = |pair: ExchangePair| pair.partition.as_u16() > 0;
-    assert_eq!(schedule.start_next(now, |_| true, unverified), Some(pair(1, 1)), "partition 2 is not due yet");
-    assert_eq!(schedule.start_next(now, |_| true, unverified), Some(pair(0, 1)));
-    assert_eq!(schedule.start_next(now, |_| true, unverified), None);
+    assert_eq!(schedule.start_next(now, |_| true, unverified, nearby), Some(pair(1, 1)), "partition 2 is not due yet");
+    assert_eq!(schedule.start_next(now, |_| true, unverified, nearby), Some(pair(0, 1)));
+    assert_eq!(schedule.start_next(now, |_| true, unverified, nearby), None);
     schedule.finish(pair(1, 1), true, now, 0);
     assert_eq!(schedule.partition_synced_at(PartitionId::new(1)), Some(now));
     assert_eq!(schedule.partition_synced_at(PartitionId::new(0)), None);
@@ -298,12 +307,12 @@ fn dirty_pairs_run_first_without_starving_others() {
     schedule.add(pair(1, 1), start, true);
     schedule.add(pair(2, 1), start, false);
     let mut now = start.after(Duration::from_secs(1));
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(1, 1)), "as after an unclean start");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), Some(pair(1, 1)), "as after an unclean start");
     schedule.finish(pair(1, 1), true, now, 0);
     schedule.mark_dirty(pair(2, 1), now);
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(2, 1)), "pair 2 overtakes pair 0");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), Some(pair(2, 1)), "pair 2 overtakes pair 0");
     schedule.finish(pair(2, 1), true, now, 0);
     now = now.after(Duration::from_secs(30));
     schedule.mark_dirty(pair(1, 1), now);
-    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 1)), "pair 0 is overdue");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false, nearby), Some(pair(0, 1)), "pair 0 is overdue");
 }

@@ -15,6 +15,7 @@ mod peers;
 mod throttle;
 mod tickets;
 mod transfer_rate;
+mod window;
 
 pub(super) use bulk_repairs::ANNOUNCE_INTERVAL;
 pub(super) use correlation::{Correlation, FORWARD_BIT};
@@ -28,6 +29,7 @@ pub use output::{Now, Output, Source, SourceId};
 pub(super) use owners::Owners;
 pub(super) use throttle::Throttle;
 pub(super) use tickets::{Ticket, TicketTable};
+pub(super) use window::Window;
 
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};

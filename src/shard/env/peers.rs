@@ -104,6 +104,10 @@ impl Peers {
         if self.is_up(peer) { self.latency.rank(peer, now) } else { PeerRank::Stalled }
     }
 
+    pub(crate) fn distance(&self, peer: PeerIndex) -> Distance {
+        self.latency.link(peer).distance()
+    }
+
     /// Returns the key by which replicas and coordinators are chosen. The smallest is the best.
     pub(crate) fn preference(&self, peer: PeerIndex, now: Instant) -> (PeerRank, Distance) {
         (self.rank(peer, now), self.latency.link(peer).distance())

@@ -8,6 +8,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use quorate_protocol::latency::LinkStats;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{HintPage, ItemKey, ReadId};
 use quorate_protocol::types::{Instant, PartitionId};
@@ -15,14 +16,14 @@ use quorate_protocol::view::PeerIndex;
 
 use super::hint_usage::HintUsage;
 use super::orphans::OrphanHints;
-use crate::env::{ShardEnv, Throttle};
+use crate::env::{ShardEnv, Window};
 
 /// Retry delay suggested when the hint limit is reached. It is long because no space is freed until the target returns.
 pub(super) const HINTS_FULL_RETRY_AFTER: core::time::Duration = core::time::Duration::from_secs(5);
 /// Initial number of hints in flight to one target.
 const INITIAL_WINDOW: usize = 4;
-/// Maximum number of hints in flight to one target. 64 hints of 1 KiB fill one batch of packets.
-const WINDOW_MAX: usize = 64;
+/// The hints in flight to a nearby target. 64 hints of 1 KiB fill one batch of packets.
+const NEARBY_WINDOW: Window = Window { bytes: 16 * 1024 * 1024, items: 64 };
 /// Time without a response from the target after which a handoff attempt fails.
 pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between storing a hint and delivering it, if the target is up.
@@ -43,7 +44,9 @@ pub(crate) struct HintTarget {
     /// The maximum number of hints in flight to the target.
     window: usize,
     /// The key and record size of each hint in flight, by delivery ID.
-    pub(super) in_flight: BTreeMap<u64, (ItemKey, usize)>,
+    in_flight: BTreeMap<u64, (ItemKey, usize)>,
+    /// The total size of the records in `in_flight`.
+    in_flight_bytes: usize,
     /// The hints that have been read but not sent yet.
     pub(super) queue: VecDeque<(ItemKey, Bytes)>,
     /// The partition and key up to which the current handoff attempt has read the target node's hints.
@@ -78,6 +81,7 @@ impl HintTarget {
             oldest_since: since,
             window: INITIAL_WINDOW,
             in_flight: BTreeMap::new(),
+            in_flight_bytes: 0,
             queue: VecDeque::new(),
             cursor: None,
             page: None,
@@ -99,8 +103,9 @@ impl HintTarget {
         !self.in_flight.is_empty()
     }
 
-    pub(crate) fn is_window_full(&self, throttle: &Throttle) -> bool {
-        self.in_flight.len() >= throttle.concurrency(self.window)
+    pub(crate) fn is_window_full(&self, env: &ShardEnv, peer: PeerIndex) -> bool {
+        self.in_flight.len() >= env.throttle.concurrency(self.window)
+            || self.in_flight_bytes >= window_of(env.peers.latency.link(peer)).bytes
     }
 
     /// Returns whether a hint has changed since the current handoff attempt began.
@@ -155,20 +160,29 @@ impl HintTarget {
     /// Records that a hint was sent, and restarts the timeout.
     pub(crate) fn start_delivery(&mut self, now: Instant, delivery_id: u64, key: ItemKey, record_bytes: usize) {
         self.in_flight.insert(delivery_id, (key, record_bytes));
+        self.in_flight_bytes += record_bytes;
         self.wake_at = Some(now.after(DELIVERY_TIMEOUT));
     }
 
     /// Records the target's response to a hint, and returns the hint's key and record size if it was in flight.
     pub(crate) fn finish_delivery(&mut self, now: Instant, delivery_id: u64) -> Option<(ItemKey, usize)> {
-        let hint = self.in_flight.remove(&delivery_id)?;
+        let (key, record_bytes) = self.in_flight.remove(&delivery_id)?;
+        self.in_flight_bytes -= record_bytes;
         self.wake_at = self.has_in_flight().then(|| now.after(DELIVERY_TIMEOUT));
-        Some(hint)
+        Some((key, record_bytes))
+    }
+
+    /// Forgets the matching hints that are queued or in flight.
+    pub(super) fn cancel_deliveries(&mut self, matches: impl Fn(&ItemKey) -> bool) {
+        self.in_flight.retain(|_, (key, _)| !matches(key));
+        self.in_flight_bytes = self.in_flight.values().map(|(_, bytes)| bytes).sum();
+        self.queue.retain(|(key, _)| !matches(key));
     }
 
     /// Resets the retry backoff and allows more hints in flight, after the target node fsynced a hint.
-    pub(crate) fn record_success(&mut self) {
+    pub(crate) fn record_success(&mut self, link: LinkStats) {
         self.failures = 0;
-        self.window = (self.window + 1).min(WINDOW_MAX);
+        self.window = (self.window + 1).min(window_of(link).items);
     }
 
     pub(crate) fn halve_window(&mut self) {
@@ -184,12 +198,17 @@ impl HintTarget {
     /// Abandons the current attempt to deliver a target node's hints, and schedules another if hints remain.
     pub(crate) fn abort_pass(&mut self, retry_at: Instant) {
         self.in_flight.clear();
+        self.in_flight_bytes = 0;
         self.queue.clear();
         self.cursor = None;
         self.halve_window();
         self.failures += 1;
         self.wake_at = self.has_hints().then_some(retry_at);
     }
+}
+
+fn window_of(link: LinkStats) -> Window {
+    Window::of_long_link(link).unwrap_or(NEARBY_WINDOW)
 }
 
 impl Hints {
@@ -297,9 +316,7 @@ impl Hints {
             self.remove(target, partition, usage);
             // Cancel the deliveries of the orphans, which would otherwise subtract their usage a second time.
             if let Some(target) = self.targets.get_mut(&target) {
-                let keep = |key: &ItemKey| key.hint_id().is_none_or(|id| id.partition != partition);
-                target.in_flight.retain(|_, (key, _)| keep(key));
-                target.queue.retain(|(key, _)| keep(key));
+                target.cancel_deliveries(|key| key.hint_id().is_some_and(|id| id.partition == partition));
             }
             if let Some(node) = env.view.node_of(target) {
                 self.orphans.add(node, partition, usage);

@@ -77,6 +77,8 @@ use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 
 /// Maximum number of rows in a page of a Merkle tree build, a partition transfer or a purge.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
+/// Approximate size of the records in one transfer page, in bytes. A shard merges that much in a few milliseconds.
+pub(crate) const PAGE_RECORD_BYTES: usize = 256 * 1024;
 
 /// The argument that gives replication code the current time, the shard's shared state and the storage while it handles
 /// one input.
@@ -246,8 +248,7 @@ impl ShardContext<'_> {
             self.env.hint_target(target, partition).and_then(|target| self.local.hints.targets.get_mut(&target));
         if let Some(target) = target {
             // A copy in delivery was read before the corruption. Its acknowledgment must not subtract the usage again.
-            target.in_flight.retain(|_, (sent, _)| sent != key);
-            target.queue.retain(|(queued, _)| queued != key);
+            target.cancel_deliveries(|hint| hint == key);
         }
         let quarantined = Mutation { partition, key: key.quarantine_key(), value: Some(corrupt.clone()) };
         self.local.batch.mutations.push(quarantined);

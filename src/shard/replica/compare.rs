@@ -16,13 +16,11 @@ use quorate_protocol::wire::{
 
 use crate::anti_entropy::{diff_range, diff_reply};
 use crate::env::{RETRY_AFTER, Source, decode_failure};
-use crate::local::{PAGE_ITEMS, ShardContext};
+use crate::local::{PAGE_ITEMS, PAGE_RECORD_BYTES, ShardContext};
 
 /// Maximum number of concurrent item listings for peers.
 const LISTINGS_MAX: usize = 64;
 
-/// Approximate size of the records in one transfer page, in bytes. A shard merges that much in a few milliseconds.
-const PAGE_RECORD_BYTES: usize = 256 * 1024;
 /// Maximum pause between two pages of items sent for partition transfers. The limit is divided by the number of queued
 /// page requests, so that even the last of 64 is served within 2.4 s, before it times out.
 const PAUSE_MAX: Duration = Duration::from_millis(500);

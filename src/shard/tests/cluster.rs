@@ -92,6 +92,8 @@ pub(crate) struct TestCluster {
     pub(super) accept_loss: bool,
     /// The `unclean_start` setting for nodes that start from now on.
     pub(super) unclean_start: bool,
+    /// The `hint_bytes_max` setting for nodes that start from now on.
+    pub(super) hint_bytes_max: u64,
     /// The bug that new purge trackers are started with.
     pub(super) purge_bug: Option<PurgeBug>,
     /// The settings of the feed log for nodes that start from now on.
@@ -144,6 +146,7 @@ impl TestCluster {
             budget_ms: 500,
             accept_loss: false,
             unclean_start: false,
+            hint_bytes_max: HINT_BYTES_MAX,
             purge_bug: None,
             feed: FeedConfig { retention: Duration::from_hours(24), bytes_max: 1 << 30, is_new_disk: true },
             durability,
@@ -182,7 +185,7 @@ impl TestCluster {
             shards: 1,
             durability,
             verification,
-            hint_bytes_max: HINT_BYTES_MAX,
+            hint_bytes_max: self.hint_bytes_max,
             log_bytes_max: LOG_BYTES_MAX,
             absent_after: ABSENT_AFTER,
             accept_loss: self.accept_loss,

@@ -19,6 +19,7 @@ mod known_bugs;
 mod late_attempts;
 mod late_messages;
 mod liveness;
+mod long_links;
 mod merkle;
 mod node_join;
 mod node_removal;
