@@ -62,7 +62,10 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             options.load.ordered_tables = true;
         }
         SimBug::IgnoreDistance => {
-            sites::options::use_script(options, overrides.sites.unwrap_or(SiteScenario::RoundTrips))
+            sites::options::use_script(options, overrides.sites.unwrap_or(SiteScenario::RoundTrips));
+        }
+        SimBug::Shard(InjectedBug::TimeOutQueuedFrames | InjectedBug::HideBacklog) => {
+            sites::options::use_script(options, SiteScenario::Uploads);
         }
         SimBug::PatchAsOverwrite => with_model(options, Model::Record),
         SimBug::KeepRemovedValue => with_model(options, Model::Set),

@@ -48,9 +48,11 @@ pub(crate) fn lists_majority(options: &SimOptions, reply: &PutReply) -> bool {
 }
 
 /// Returns the conflict policy against which an item's client-visible history is checked. Returns `None` for the items
-/// of the data models, whose checkers see whole calls instead of the requests of single attempts.
+/// of the data models, whose checkers see whole calls instead of the requests of single attempts, and for those of a
+/// script, whose writes are not recorded here.
 fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
     match options.tables().iter().position(|table| *table == address.table().as_str()) {
+        _ if options.sites.is_scripted() => None,
         Some(0 | LWW_TABLE) if options.has_table_changes() => Some(Policy::Changing),
         Some(LWW_TABLE) => Some(Policy::LastWriterWins),
         _ => (address.table().as_str() != MODEL_TABLE).then_some(Policy::Siblings),

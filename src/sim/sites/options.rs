@@ -148,8 +148,9 @@ pub(crate) fn use_script(options: &mut SimOptions, scenario: SiteScenario) {
         }
         SiteScenario::Mixed | SiteScenario::RoundTrips | SiteScenario::Outage => {}
     }
-    options.shards = vec![rng.pick(&[1, 2]); options.nodes.into()];
-    options.partitions = 8;
+    let shards = if scenario == SiteScenario::Rebuild { 1 } else { rng.pick(&[1, 2]) };
+    options.shards = vec![shards; options.nodes.into()];
+    options.partitions = 16;
     options.n = 3;
     options.r = 2;
     options.w = 2;

@@ -31,12 +31,13 @@ const CHUNK_ATTEMPTS_MAX: u32 = 3;
 const PAUSE_NS: u64 = 20 * MS;
 /// The duration of an outage. The failure detectors and the connections notice it long before its end.
 const OUTAGE_NS: u64 = 15_000 * MS;
-/// The time after an outage within which its site must have all writes.
-const CATCH_UP_MS_MAX: u64 = 5_000;
+/// The time after an outage within which its site must have all writes. The failure detectors and the exchanges take up
+/// to three seconds each to start.
+const CATCH_UP_MS_MAX: u64 = 8_000;
 /// The size of the values that a new or rebuilt node receives.
 const VALUE_BYTES: usize = 16 * 1024;
-/// The number of round trips within which a node must be rebuilt.
-const REBUILD_ROUND_TRIPS_MAX: u64 = 1_000;
+/// The number of round trips within which a node must be rebuilt. Two pages at a time would take 64.
+const REBUILD_ROUND_TRIPS_MAX: u64 = 50;
 
 /// The requests of a client that runs next to uploads or during an outage.
 const SMALL_STEPS: &[Step] = &[Step::PutWithoutContext, Step::Get, Step::PutWithContext, Step::CasCreate];
@@ -82,10 +83,12 @@ pub struct SiteStats {
     pub cost_bytes: u64,
     /// The duration of the uploads, or the time that a node or a site needed to catch up, in milliseconds.
     pub duration_ms: u64,
+    /// The highest median latency of the writes to an item that all sites share, in milliseconds.
+    pub shared_write_ms: u64,
 }
 
 impl SiteStats {
-    pub(crate) const fn add(&mut self, run: &Self) {
+    pub(crate) fn add(&mut self, run: &Self) {
         self.bytes += run.bytes;
         self.refused_frames += run.refused_frames;
         self.requests += run.requests;
@@ -95,6 +98,7 @@ impl SiteStats {
         self.payload_bytes += run.payload_bytes;
         self.cost_bytes += run.cost_bytes;
         self.duration_ms += run.duration_ms;
+        self.shared_write_ms = self.shared_write_ms.max(run.shared_write_ms);
     }
 }
 
@@ -147,6 +151,11 @@ impl SiteScript {
             }
         }
         self.stage = Stage::Load;
+    }
+
+    /// Returns whether the round trips of requests are being measured.
+    pub(crate) fn is_timing_requests(&self, sim: &SimCluster) -> bool {
+        sim.options.sites.scenario == SiteScenario::RoundTrips && sim.now > START_NS && self.stage != Stage::Done
     }
 
     fn add_client(&mut self, sim: &mut SimCluster, node: u16, steps: &'static [Step], rounds: usize) {
@@ -310,11 +319,11 @@ impl SiteScript {
             _ => return,
         };
         let checker = if scenario == SiteScenario::Uploads { Checker::Congestion } else { Checker::Distance };
-        sim.report_violation(checker, format!("{problem}; {stats:?}"));
+        sim.report_violation(checker, format!("{problem}; {:?}", sim.stats.sites));
     }
 
     /// Describes the kinds of request that need too many round trips, if there are any.
-    fn find_slow_request(&mut self, sim: &SimCluster) -> Option<String> {
+    fn find_slow_request(&mut self, sim: &mut SimCluster) -> Option<String> {
         let [ab, ac, bc] = sim.options.sites.rtt_ms.map(|ms| ms * MS);
         let nearest = [ab.min(ac), ab.min(bc), ac.min(bc)];
         let mut problems = Vec::new();
@@ -327,6 +336,9 @@ impl SiteScript {
                 None => (50, 3 * ab.max(ac).max(bc)),
             };
             let latency = latencies[latencies.len() * percentile / 100];
+            if *step == Step::SharedCasWrite {
+                sim.stats.sites.shared_write_ms = sim.stats.sites.shared_write_ms.max(latency / MS);
+            }
             // The allowance covers the disks and the hops within a site.
             if latency > limit + nearest / 4 {
                 let [latency, limit] = [latency, limit].map(|nanos| nanos / MS);

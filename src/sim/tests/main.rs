@@ -24,7 +24,7 @@ use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth};
 use quorate_sim::{
     Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions,
-    SimStats, run,
+    SimStats, SiteScenario, run,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -236,6 +236,46 @@ fn i22_upgrades_and_rollbacks_cause_no_violation() {
     assert!(stats.rollbacks > 10 && stats.formats_enabled > 10, "{stats:?}");
 }
 
+/// Runs a scenario with sites, asserts that its seeds pass, and returns their combined stats.
+fn assert_sites_pass(scenario: SiteScenario, seeds: std::ops::Range<u64>) -> SimStats {
+    let overrides = Overrides { sites: Some(scenario), ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&seeds.collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        println!("seed {}: {:?}", report.options.seed, report.stats.sites);
+        stats.add(&report.stats);
+    }
+    stats
+}
+
+/// The seeds combine links of 100 and 20 Mbit/s with long and short distances.
+#[test]
+fn i36_uploads_fail_no_request_and_cross_each_link_once() {
+    let stats = assert_sites_pass(SiteScenario::Uploads, 0..4).sites;
+    assert!(stats.payload_bytes == 160 << 20 && stats.requests > 1_000, "{stats:?}");
+}
+
+#[test]
+fn requests_between_sites_take_the_documented_round_trips() {
+    assert!(assert_sites_pass(SiteScenario::RoundTrips, 0..2).sites.shared_write_ms > 0);
+}
+
+#[test]
+fn outage_of_any_site_fails_no_request_in_the_others() {
+    let stats = assert_sites_pass(SiteScenario::Outage, 0..3);
+    assert!(stats.sites.requests > 1_000 && stats.unreachable_verdicts > 0, "{stats:?}");
+}
+
+#[test]
+fn new_node_is_filled_from_its_own_site() {
+    assert!(assert_sites_pass(SiteScenario::NewNode, 0..2).sites.payload_bytes > 2 << 20);
+}
+
+#[test]
+fn lost_disk_is_rebuilt_quickly_over_a_long_link() {
+    assert!(assert_sites_pass(SiteScenario::Rebuild, 0..1).sites.payload_bytes > 32 << 20);
+}
+
 #[test]
 fn regression_seeds_find_no_violation() {
     for (seed, description) in REGRESSION_SEEDS {
@@ -354,6 +394,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("siblings", count(&|report| report.stats.versions_max > 3));
     reached("concurrent overwrites", count(&|report| report.stats.concurrent_overwrites_max > 2));
     reached("table changes", count(&|report| report.stats.tables > 3));
+    reached("several sites", count(&|report| report.stats.sites.bytes > 0));
     reached("large clusters", count(&|report| report.options.nodes > 10));
     reached("several shards", count(&|report| report.options.shards.iter().any(|shards| *shards > 1)));
     reached("expired values", count(&|report| report.stats.expired > 0));
@@ -611,6 +652,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::GroupEndsAtTombstone), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::GroupIgnoresPeerRows), &[Checker::AckedWrites], 101, 400),
     (SimBug::IgnoreDistance, &[Checker::Distance], 0, 10),
+    (SimBug::Shard(InjectedBug::TimeOutQueuedFrames), &[Checker::Congestion], 1, 10),
+    (SimBug::Shard(InjectedBug::HideBacklog), &[Checker::Congestion], 1, 10),
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 0, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 9, 400),
     (SimBug::AnnounceAddressOnce, &[Checker::Detector], 1, 100),
