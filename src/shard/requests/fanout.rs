@@ -10,13 +10,15 @@
 //! replica or for very long (`ReadCoordinator::hedge`).
 
 use quorate_protocol::latency::{Congestion, WaitingRequest};
-use quorate_protocol::wire::{Kind, ReadRequest};
+use quorate_protocol::types::Instant;
+use quorate_protocol::wire::{Kind, ReadRequest, WriteMode};
 
 use super::fallback::send_fallback_read;
 use super::operation::{CoordinatorRole, Operation, ReadPurpose};
 use super::overwrite::encode_read_request;
 use super::replicate::Replicator;
 use super::timers::TimerKind;
+use super::write::may_be_purged;
 use crate::local::{ReadNeed, ShardContext};
 use crate::quorum::{ReplicaRead, Slot};
 
@@ -84,8 +86,8 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
 ///
 /// No timer is set if all owners have been contacted or if it would not fire before the deadline.
 ///
-/// A read that fetches missing versions from a put's causal context is never hedged. The timer instead ends such a read
-/// after half of the remaining time.
+/// A read that fetches missing versions from a put's causal context is never hedged. The timer instead checks whether
+/// to give it up.
 pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
     let now = cx.now().instant;
     let Some(operation) = replicator.operation(id) else { return };
@@ -94,8 +96,9 @@ pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<
     let hedge_at = now.after(cx.env().peers.latency.hedge_delay(contacted));
     let has_candidates = operation.owners.slots().any(|slot| !read.contacted.contains(slot));
     if read.purpose == ReadPurpose::FetchContext {
-        let half_remaining = operation.deadline.since(now) / 2;
-        replicator.in_flight.set_timer(now.after(half_remaining), id, TimerKind::Hedge);
+        let delay = cx.env().peers.latency.hedge_check_delay(now.since(operation.sent_at));
+        let check_at = now.after(delay).min(fetch_deadline(operation));
+        replicator.in_flight.set_timer(check_at, id, TimerKind::Hedge);
     } else if has_candidates && hedge_at < operation.deadline {
         replicator.in_flight.set_timer(hedge_at, id, TimerKind::Hedge);
     }
@@ -129,4 +132,29 @@ pub(super) fn is_receiving_values(cx: &ShardContext<'_>, operation: &Operation) 
         cx.env().peers.latency.is_progressing(operation.owners.peer(slot), Congestion::Inbound, cx.now().instant)
     };
     operation.read.as_ref().is_some_and(|read| read.quorum.fetching().any(is_receiving))
+}
+
+/// Returns the end of the time for fetching a put's context, which is half of what remained when the fetch began.
+fn fetch_deadline(operation: &Operation) -> Instant {
+    operation.sent_at.after(operation.deadline.since(operation.sent_at) / 2)
+}
+
+/// Returns whether to end the fetch of a put's context, because its time is up or only silent owners have yet to reply.
+pub(super) fn should_end_fetch(cx: &mut ShardContext<'_>, operation: &Operation) -> bool {
+    let now = cx.now().instant;
+    let env = cx.env_mut();
+    let Some(read) = operation.read.as_ref().filter(|_| now < fetch_deadline(operation)) else { return true };
+    let awaited = operation.remote_slots().filter(|slot| !read.quorum.has_replied(*slot));
+    let mut are_silent = true;
+    for peer in awaited.map(|slot| operation.owners.peer(slot)) {
+        are_silent &= env.peers.latency.silence(peer, now).is_some();
+        env.ping(peer, operation.partition, now);
+    }
+    // A record update could fail without its context, and any put without its client's previous write.
+    let put = operation.request.put();
+    let has_own_write = put.context.own.is_none_or(|dot| read.quorum.merged().knows(dot));
+    let can_continue =
+        put.request.mode != WriteMode::Patch && (has_own_write || may_be_purged(cx, operation, &put.context));
+    let has_answers = read.owners_answered.count() > 0 && read.quorum.has_replied(operation.local_slot);
+    are_silent && can_continue && has_answers && read.fallbacks_pending == 0
 }

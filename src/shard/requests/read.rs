@@ -42,7 +42,9 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
 
-use super::fanout::{fill_read_quorum, is_receiving_values, schedule_hedge, send_next_read, try_hedge_read};
+use super::fanout::{
+    fill_read_quorum, is_receiving_values, schedule_hedge, send_next_read, should_end_fetch, try_hedge_read,
+};
 use super::operation::{ClientRequest, CoordinatorRole, LocalReadPurpose, Operation, PreRead, ReadPurpose, ReadState};
 use super::overwrite::{can_skip_read_quorum, complete_item, has_enough_answers, set_pre_read_deadline};
 use super::replicate::Replicator;
@@ -435,7 +437,7 @@ impl ReadCoordinator {
         }
         match (read.purpose, read.quorum.status()) {
             // A context fetch needs no quorum. It ends when it has found everything that the context covers, when all
-            // replicas have replied, or when `hedge` stops it after half of the remaining time.
+            // replicas have replied, or when `hedge` gives it up.
             (ReadPurpose::FetchContext, _) if read.quorum.all_replied() || read_covers_context(operation, read) => {
                 return finish_read_before_write(cx, operation);
             }
@@ -474,7 +476,11 @@ impl ReadCoordinator {
             return NextStep::Wait;
         };
         if read.purpose == ReadPurpose::FetchContext {
-            return finish_read_before_write(cx, operation);
+            if should_end_fetch(cx, operation) {
+                return finish_read_before_write(cx, operation);
+            }
+            schedule_hedge(replicator, cx, id);
+            return NextStep::Wait;
         }
         if read.pre_read_deadline.is_some_and(|deadline| deadline <= cx.now().instant) {
             return self.on_pre_read_timeout(replicator, cx, id);

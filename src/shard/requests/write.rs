@@ -243,7 +243,7 @@ fn resolve_context(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     let put = operation.request.put();
     let mut context = put.context.clone();
     // `context.own` is the client's previous write. If it has been replaced and purged, no replica knows it any longer.
-    if !(context.hlc < cx.env().purge.horizon && has_all_history(cx, operation)) {
+    if !may_be_purged(cx, operation, &context) {
         validate_context(item, &context, cx.env().view.policy(operation.address.table()))?;
     }
     // Each attempt of an update reads a new context. Its versions can be later writes, whose record has the receipt.
@@ -298,6 +298,11 @@ pub(super) fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> b
     operation.role == CoordinatorRole::Owner && !cx.is_unverified(partition) && !cx.env().is_catching_up(partition)
 }
 
+/// Returns whether `context` is so old that any of its versions that the coordinator lacks have been purged.
+pub(super) fn may_be_purged(cx: &ShardContext<'_>, operation: &Operation, context: &CausalContext) -> bool {
+    context.hlc < cx.env().purge.horizon && has_all_history(cx, operation)
+}
+
 /// Returns whether `item` holds, has replaced or has purged every version in a put's causal `context`.
 ///
 /// The client's own previous write, `context.own`, is never assumed to be purged. This node may have lost it, and the
@@ -312,7 +317,7 @@ pub(super) fn covers_context(
     let is_known =
         |entry: &VectorEntry| entry.stamp < horizon || item.counter(entry.dot.actor()) >= entry.dot.counter();
     context.own.is_none_or(|dot| item.knows(dot))
-        && (context.vector.entries().iter().all(is_known) || context.hlc < horizon && has_all_history(cx, operation))
+        && (context.vector.entries().iter().all(is_known) || may_be_purged(cx, operation, context))
 }
 
 /// A generous estimate of the bytes that a new version adds to a hint's record, excluding the value.

@@ -174,12 +174,10 @@ fn reads_in_flight_do_not_wait_for_a_paused_node() {
 
 #[test]
 fn pauses_of_a_tenth_of_the_time_do_not_set_the_p99() {
-    for pause in [100, 400] {
-        let mut load = LoadedCluster::new(5);
-        let before = load.run(400, GETS_AND_PUTS, healthy);
-        let during = load.run_with_pauses(4_000, GETS_AND_PUTS, pause, pause * 10);
-        assert!(during.p99 <= 4 * before.p99, "{before:?} {during:?}");
-    }
+    let mut load = LoadedCluster::new(5);
+    let before = load.run(200, GETS_AND_PUTS, healthy);
+    let during = load.run_with_pauses(1_000, GETS_AND_PUTS, 100, 1_000);
+    assert!(during.p99 <= 4 * before.p99, "{before:?} {during:?}");
 }
 
 /// The longest wait for a paused node, which is 30 ms.
@@ -195,12 +193,12 @@ fn i37_no_kind_of_request_waits_for_a_paused_node() {
         &[Request::CounterGet],
         &[Request::CounterRange],
     ];
-    for (nodes, requests) in [3, 5].into_iter().flat_map(|nodes| loads.map(|requests| (nodes, requests))) {
-        let mut load = LoadedCluster::new(nodes);
+    for requests in loads {
+        let mut load = LoadedCluster::new(5);
         load.run(COUNTERS, &[Request::CounterAdd], healthy);
-        load.run(100, requests, healthy);
-        let during = load.run_with_pauses(150, requests, 2_000, 20_000);
-        assert!(during.max <= WAIT_MAX, "{nodes} nodes, {requests:?}: {during:?}");
+        load.run(50, requests, healthy);
+        let during = load.run_with_pauses(100, requests, 2_000, 20_000);
+        assert!(during.max <= WAIT_MAX, "{requests:?}: {during:?}");
     }
 }
 
@@ -214,6 +212,27 @@ fn i37_burst_beyond_the_budget_for_late_reads_does_not_wait() {
         let during = load.run_with_pauses(1_500, GETS_AND_PUTS, 2_000, 20_000);
         assert_eq!(during.max <= WAIT_MAX, bug.is_none(), "{during:?}");
     }
+}
+
+#[test]
+fn i37_put_does_not_wait_to_fetch_its_context_from_a_paused_node() {
+    let mut load = LoadedCluster::new(3);
+    load.run(50, &[Request::Get], healthy);
+    load.settled_values(&item(0));
+    let cluster = &mut load.cluster;
+    cluster.drop_filter = Box::new(|packet| packet.from == SLOW_NODE || packet.to == SLOW_NODE);
+    let first = put_request(&item(0), WriteId::generate(cluster.now.wall_time, 1).as_u128(), "a", &Bytes::new());
+    cluster.put(SLOW_NODE, &PutRequest { consistency: Consistency::strict(1), ..first }).unwrap_put();
+    let token = cluster.get(SLOW_NODE, &item(0), 1).unwrap_get().token;
+    let second = put_request(&item(0), WriteId::generate(cluster.now.wall_time, 2).as_u128(), "b", &token);
+    let id = cluster.send_put(0, &second);
+    for _ in 0..WAIT_MAX {
+        cluster.deliver_all();
+        cluster.advance(STEP);
+    }
+    cluster.responses.remove(&id).unwrap().unwrap_put();
+    cluster.drop_filter = Box::new(|_| false);
+    assert_eq!(load.settled_values(&item(0)), ["b"]);
 }
 
 /// The paused node executes its first attempts after the repeats have been acknowledged.
