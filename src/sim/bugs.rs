@@ -129,13 +129,15 @@ pub enum SimBug {
     SkipFormatGate,
     /// Violates I34 (ordered scans are sorted): a scan omits the items on which the replicas differ.
     ScanOmitsDisputed,
+    /// Violates I35 (rows keep their files): a chunk file is reported as written before it is fsynced.
+    CommitBeforeFileFsync,
     /// Shards take every peer to be nearby.
     IgnoreDistance,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 48] = [
+    const HARNESS_BUGS: [Self; 49] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -183,6 +185,7 @@ impl SimBug {
         Self::EnableBeforeAllPrepared,
         Self::SkipFormatGate,
         Self::ScanOmitsDisputed,
+        Self::CommitBeforeFileFsync,
         Self::IgnoreDistance,
     ];
 

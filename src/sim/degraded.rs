@@ -108,7 +108,7 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
         && node.has_all_votes()
         && node.purge_epoch == sim.purge.epoch
         && !will_lose_more
-        && (!node.corrupt || is_intact())
+        && (!node.corrupt && !node.disk.files.has_damage() || is_intact())
 }
 
 /// Returns whether W owners have each write of an item that was acknowledged or read.

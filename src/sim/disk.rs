@@ -20,10 +20,10 @@ use std::ops::{Bound, RangeBounds};
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
-    Batch, DigestRange, DueIndex, FeedRange, FeedRowId, FeedSeek, HintPage, HintRange, ItemKey, ItemPage, ItemRange,
-    KeyKind, KeyRange, Lookup, MapCursor, Mutation, PartitionImage, RangePage, ReadError, ReadId, RecordDigest,
-    ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family,
-    log_entry_sequence, replica_config_key, verified_header,
+    Batch, DigestRange, DueIndex, FeedRange, FeedRowId, FeedSeek, FileJob, FileRow, FileTask, HintPage, HintRange,
+    ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, MapCursor, Mutation, PartitionImage, RangePage, ReadError,
+    ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix,
+    is_in_hints_family, log_entry_sequence, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
@@ -31,6 +31,7 @@ use quorate_protocol::version::{Siblings, Version, checksum};
 
 use crate::boot_record::BootRecord;
 use crate::bugs::SimBug;
+use crate::chunk_files::SimFiles;
 use crate::input::ShardInput;
 use crate::rng::SimRng;
 
@@ -56,6 +57,7 @@ pub(crate) struct DiskImage {
     partitions: PartitionData,
     created_partitions: BTreeSet<PartitionId>,
     altered_partitions: BTreeSet<PartitionId>,
+    files: SimFiles,
     boot_generation: u64,
     pub(crate) boot_record: BootRecord,
 }
@@ -66,6 +68,7 @@ pub(crate) struct DiskImage {
 pub(crate) struct SimDisk {
     committed: PartitionData,
     durable: PartitionData,
+    pub(crate) files: SimFiles,
     /// The partitions for which storage exists. Creating or dropping one is immediately durable.
     created_partitions: BTreeSet<PartitionId>,
     /// The partitions in which a fault has ever changed or removed an item without a write.
@@ -141,17 +144,23 @@ enum DiskRead {
     Range(ReadId, KeyRange),
     /// A request for one page of a feed log.
     Feed(ReadId, FeedRange),
+    /// A job on chunk files, which may also write or remove some.
+    File(ReadId, FileJob),
 }
 
 impl PendingRead {
+    pub(crate) const fn is_file_job(&self) -> bool {
+        matches!(self.request, DiskRead::File(..))
+    }
+
     /// Completes the read and returns its result as an input for the shard.
-    pub(crate) fn complete(self, disk: &SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
+    pub(crate) fn complete(self, disk: &mut SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
         self.early_result.unwrap_or_else(|| self.request.execute(disk, rng, bug))
     }
 }
 
 impl DiskRead {
-    fn execute(&self, disk: &SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
+    fn execute(&self, disk: &mut SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
         match self {
             Self::Read(id, partition, key) => {
                 ShardInput::Read { id: *id, result: disk.lookup(rng, bug, *partition, key) }
@@ -162,6 +171,14 @@ impl DiskRead {
             Self::Digests(id, range) => ShardInput::Items { id: *id, page: disk.digests(bug, range) },
             Self::Scrub(id, range) => ShardInput::Scrub { id: *id, page: disk.scrub(range) },
             Self::Range(id, range) => ShardInput::Range { id: *id, page: disk.range(range) },
+            Self::File(id, job) => {
+                let is_failing = rng.chance(disk.read_errors) || disk.full && matches!(job.task, FileTask::Write(..));
+                let outcome = disk.files.run(job.clone(), is_failing, bug);
+                if matches!(job.task, FileTask::Remove(_)) {
+                    disk.check_files(job.partition);
+                }
+                ShardInput::File { id: *id, outcome }
+            }
             Self::Feed(id, range) => ShardInput::FeedRows { id: *id, rows: disk.feed_page(rng, range) },
         }
     }
@@ -200,9 +217,12 @@ impl SimDisk {
         mutations.extend(batch.feed.rows.into_iter().map(|(id, record)| feed_mutation(id, Some(record))));
         for mutation in &mutations {
             self.cached.remove(&mutation.key);
+            if let Some(stored) = mutation.value.as_ref().filter(|_| mutation.key[0] == KeyKind::Item as u8) {
+                self.files.record_commit(mutation.partition, &mutation.key, stored);
+            }
         }
         let undo =
-            mutations.iter().map(|it| Mutation { value: self.stored(it.partition, &it.key).cloned(), ..it.clone() });
+            mutations.iter().map(|it| Mutation { value: self.row(it.partition, &it.key).cloned(), ..it.clone() });
         self.undo_log.push_back((self.boot_record.purge_record.clone(), undo.collect()));
         if self.undo_log.len() > UNDO_BATCHES_MAX {
             self.undo_log.pop_front();
@@ -247,6 +267,7 @@ impl SimDisk {
         self.committed = self.durable.clone();
         self.undo_log.clear();
         self.durable_to = self.sequence;
+        self.files.lose_power();
     }
 
     /// Returns the number of batches that are committed but not yet durable.
@@ -260,6 +281,7 @@ impl SimDisk {
         self.undo_log.clear();
         self.cached.clear();
         self.make_durable(self.sequence);
+        self.created_partitions.clone().into_iter().for_each(|partition| self.check_files(partition));
         self.sync_requested = self.sequence;
         self.syncing = false;
         self.fail_sync = false;
@@ -273,6 +295,7 @@ impl SimDisk {
             partitions,
             created_partitions,
             altered_partitions: self.altered_partitions.clone(),
+            files: self.files.clone(),
             boot_generation: self.boot_generation,
             boot_record: self.boot_record.clone(),
         }
@@ -297,6 +320,7 @@ impl SimDisk {
             partitions,
             created_partitions,
             altered_partitions: std::mem::replace(&mut self.altered_partitions, image.altered_partitions),
+            files: std::mem::replace(&mut self.files, image.files),
             boot_generation: std::mem::replace(&mut self.boot_generation, image.boot_generation),
             boot_record,
         }
@@ -327,6 +351,7 @@ impl SimDisk {
     /// Drops a partition's storage. Rows in the hints column family are kept.
     pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
         self.created_partitions.remove(&partition);
+        self.files.drop_partition(partition);
         self.cached.clear();
         self.retain(partition, |key| is_in_hints_family(key));
     }
@@ -347,12 +372,25 @@ impl SimDisk {
 
     /// Returns the committed record at `key` without injecting faults.
     pub(crate) fn stored(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
+        Some(self.files.record(partition, key, self.row(partition, key)?))
+    }
+
+    /// Returns the committed value at `key`, which may be a file row.
+    fn row(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
         self.committed.get(&partition)?.get(key)
+    }
+
+    /// Returns the key and stored value of every item of `partition` that is committed or could survive a power loss.
+    pub(crate) fn recoverable_items(&self, partition: PartitionId) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        let durable = self.durable.get(&partition).into_iter().flat_map(|map| rows_of_kind(map, KeyKind::Item));
+        let pending = self.pending.iter().flat_map(|(_, mutations)| mutations);
+        let pending = pending.filter(move |it| it.partition == partition && it.key[0] == KeyKind::Item as u8);
+        durable.chain(pending.filter_map(|mutation| Some((&mutation.key, mutation.value.as_ref()?))))
     }
 
     /// Returns the record at `key` that is certain to survive a power loss, without injecting faults.
     pub(crate) fn stored_durably(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
-        self.durable.get(&partition)?.get(key)
+        Some(self.files.record(partition, key, self.durable.get(&partition)?.get(key)?))
     }
 
     /// Reads an item for a shard. The read fails with probability `read_errors`.
@@ -373,7 +411,7 @@ impl SimDisk {
                 _ => Err(ReadError("simulated read error".to_owned())),
             };
         }
-        Ok(self.stored(partition, key.as_bytes()).cloned())
+        Ok(self.row(partition, key.as_bytes()).cloned())
     }
 
     /// Reads one page of a partition's item keys from the simulated disk.
@@ -396,10 +434,13 @@ impl SimDisk {
     }
 
     /// Compares a page of records with the digest index for a shard.
-    fn scrub(&self, range: &ScrubRange) -> ScrubPage {
+    fn scrub(&mut self, range: &ScrubRange) -> ScrubPage {
         let Some(map) = self.committed.get(&range.partition) else { return ScrubPage::default() };
         let bytes = if range.partition.as_u16() % 2 == 1 { SHORT_PAGE_BYTES } else { range.bytes };
-        ScrubRange { bytes, ..range.clone() }.read(&mut MapCursor::new(map))
+        let page = ScrubRange { bytes, ..range.clone() }.read(&mut MapCursor::new(map));
+        let split = page.next.as_ref().filter(|_| page.splits_hash).and_then(|last| last[1..].first_chunk());
+        self.files.split_hashes.extend(split.map(|hash| u64::from_be_bytes(*hash)));
+        page
     }
 
     /// Returns whether the digest index of a partition has exactly the rows that its records call for.
@@ -431,16 +472,16 @@ impl SimDisk {
             return ItemPage::default();
         }
         let rows = map.range(from..until).filter(|(key, _)| **key > range.after);
-        let listed = |(key, record): (&Bytes, &Bytes)| ListedItem::of(key.clone(), record);
         let (mut page, mut bytes) = (ItemPage::default(), 0);
         for (key, record) in rows {
-            let is_full = range.record_bytes > 0 && bytes > 0 && bytes + record.len() > range.record_bytes;
+            let item = ListedItem::of(key.clone(), record);
+            let is_full = range.record_bytes > 0 && bytes > 0 && bytes + item.bytes as usize > range.record_bytes;
             if page.items.len() == range.limit || is_full {
                 page.more = true;
                 break;
             }
-            bytes += record.len();
-            page.items.push(listed((key, record)));
+            bytes += item.bytes as usize;
+            page.items.push(item);
             if range.record_bytes > 0 {
                 page.records.push(record.clone());
             }
@@ -498,7 +539,10 @@ impl SimDisk {
     /// Silently corrupts a random item by flipping a bit of a value or truncating the record. Returns its location.
     pub(crate) fn corrupt_item(&mut self, rng: &mut SimRng, bug: Option<SimBug>) -> Option<(PartitionId, Bytes)> {
         let (partition, key) = self.random_item(rng)?;
-        let record = self.stored(partition, &key)?.clone();
+        let record = self.row(partition, &key)?.clone();
+        if self.files.damage(rng, partition, &key, &record) {
+            return Some((partition, key));
+        }
         let corrupt = corrupt_record(rng, &key, &record, bug)?;
         self.overwrite(partition, &key, &corrupt);
         Some((partition, key))
@@ -520,10 +564,13 @@ impl SimDisk {
     /// Returns whether an item was changed.
     pub(crate) fn corrupt_header(&mut self, rng: &mut SimRng) -> bool {
         let Some((partition, key)) = self.random_item(rng) else { return false };
-        let Some(record) = self.stored(partition, &key).cloned() else { return false };
-        let Ok(item) = Siblings::decode(&record) else { return false };
-        // The values follow the header.
-        let values: usize = item.versions().iter().map(|version| version.value.len()).sum();
+        let Some(record) = self.row(partition, &key).cloned() else { return false };
+        // The values follow the header. Any bit of a file row may flip.
+        let values = match Siblings::decode(&record) {
+            Ok(item) => item.value_bytes(),
+            Err(_) if FileRow::decode(&key, &record).is_some() => 0,
+            Err(_) => return false,
+        };
         let mut corrupt = record.to_vec();
         corrupt[rng.index(record.len() - values)] ^= 1 << rng.below(8);
         self.overwrite(partition, &key, &corrupt.into());
@@ -601,6 +648,7 @@ impl SimDisk {
         }
         self.pending.clear();
         self.durable = self.committed.clone();
+        self.created_partitions.clone().into_iter().for_each(|partition| self.excuse_missing_files(partition));
     }
 
     /// Returns the keys of an item's hints, including those whose removal is not fsynced yet.
@@ -637,7 +685,7 @@ impl SimDisk {
         if ![KeyKind::LogEntry, KeyKind::Tree, KeyKind::Hint].iter().any(|kind| key[0] == *kind as u8) {
             self.altered_partitions.insert(partition);
         }
-        if let Some(before) = self.stored(partition, key).cloned() {
+        if let Some(before) = self.row(partition, key).cloned() {
             self.cache_record(key.clone(), before);
         }
         for image in [&mut self.committed, &mut self.durable] {
@@ -729,7 +777,7 @@ impl Storage for ShardDisk<'_> {
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
         let key = key.as_bytes();
         self.rng.chance(HEADER_CACHED_CHANCE).then_some(())?;
-        let record = self.disk.cached.get(key).or_else(|| self.disk.stored(partition, key))?;
+        let record = self.disk.cached.get(key).or_else(|| self.disk.row(partition, key))?;
         Some((verified_header(key, record)?, RecordDigest::of(key, record)))
     }
 
@@ -741,7 +789,9 @@ impl Storage for ShardDisk<'_> {
         self.queue_read(DiskRead::Scan(id, partition, range));
     }
 
-    fn start_file_job(&mut self, _: ReadId, _: quorate_protocol::replica::FileJob) {}
+    fn start_file_job(&mut self, id: ReadId, job: FileJob) {
+        self.queue_read(DiskRead::File(id, job));
+    }
 
     fn list_items(&mut self, id: ReadId, range: ItemRange) {
         self.queue_read(DiskRead::Items(id, range));

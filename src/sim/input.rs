@@ -5,7 +5,9 @@ use std::sync::Arc;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::purge::PurgeState;
-use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow};
+use quorate_protocol::replica::{
+    FileOutcome, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow,
+};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::Frame;
@@ -65,6 +67,10 @@ pub(crate) enum ShardInput {
     FeedRows {
         id: ReadId,
         rows: Result<Vec<StoredFeedRow>, ReadError>,
+    },
+    File {
+        id: ReadId,
+        outcome: FileOutcome,
     },
     Durable(u64),
     Link {

@@ -55,6 +55,7 @@ mod addresses;
 mod boot_record;
 mod bugs;
 pub mod checkers;
+mod chunk_files;
 mod cloned_node;
 mod cluster;
 mod degraded;
@@ -89,6 +90,7 @@ mod workload;
 pub use bugs::SimBug;
 pub use checkers::excuses::Excuse;
 pub use checkers::violation::{Checker, Violation};
+pub use chunk_files::FileOptions;
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };

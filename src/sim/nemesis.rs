@@ -171,6 +171,9 @@ pub(crate) fn inject_fault(
             match duration_ns / MS % 2 {
                 0 => {
                     set_disk_level(sim, node_idx, DiskLevel::Emergency);
+                    if sim.options.files.is_some() && sim.file_rng.chance(500_000) {
+                        fill_only_chunk_dir(sim, node_idx);
+                    }
                     sim.feed_history.record_loss(node_idx, sim.now + duration_ns);
                 }
                 _ => sim.nodes[at].disk.full = true,
@@ -274,7 +277,13 @@ pub(crate) fn set_disk_level(sim: &mut SimCluster, node_idx: u16, level: DiskLev
     let sim_shards = &mut sim.nodes[usize::from(node_idx)].shards;
     for shard in sim_shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()) {
         shard.set_disk_level(level, DiskSpace { free: 0, reserve: 1 });
+        shard.set_chunk_dir_level(level, DiskSpace { free: 0, reserve: 1 });
     }
+}
+
+fn fill_only_chunk_dir(sim: &mut SimCluster, node_idx: u16) {
+    let shards = sim.nodes[usize::from(node_idx)].shards.iter_mut().filter_map(|it| it.shard.as_mut());
+    shards.for_each(|shard| shard.set_disk_level(DiskLevel::Normal, DiskSpace::default()));
 }
 
 fn partition(sim: &mut SimCluster, duration_ns: u64) {
@@ -346,6 +355,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
         node.disk.full = false;
         node.shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()).for_each(|shard| {
             shard.set_disk_level(DiskLevel::Normal, DiskSpace::default());
+            shard.set_chunk_dir_level(DiskLevel::Normal, DiskSpace::default());
         });
         node.disk.read_errors = 0;
         node.disk.fail_sync = false;

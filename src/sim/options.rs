@@ -13,6 +13,7 @@ use quorate_protocol::types::Durability;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 
 use crate::bugs::SimBug;
+use crate::chunk_files::{self, FileOptions};
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
 use crate::sites::options::{SiteOptions, SiteScenario};
@@ -48,6 +49,8 @@ pub struct Overrides {
     pub watchers: Option<u16>,
     /// The scenario of a run with several sites.
     pub sites: Option<SiteScenario>,
+    /// Whether the values of ordinary tables are stored in chunk files.
+    pub chunk_files: bool,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
@@ -102,6 +105,8 @@ pub struct SimOptions {
     pub gossip: GossipOptions,
     /// The latencies of the disks.
     pub disk: DiskOptions,
+    /// The settings of the chunk files, if the run has any.
+    pub files: Option<FileOptions>,
     /// The kinds, frequency and duration of injected faults.
     pub nemesis: NemesisOptions,
     /// The bug that is injected to prove that a checker detects it.
@@ -531,6 +536,7 @@ impl SimOptions {
                 sync_us_max: rng.pick(&[300, 3_000, 30_000]),
                 interval_ms: rng.pick(&[20, 200]),
             },
+            files: None,
             nemesis: random_nemesis(&mut rng, seed, durability),
             bug: overrides.bug,
             no_excuses: overrides.no_excuses,
@@ -586,6 +592,7 @@ impl SimOptions {
         }
         crate::sites::options::adjust_options(&mut options, overrides);
         crate::pauses::adjust_options(&mut options, overrides);
+        chunk_files::adjust_options(&mut options, overrides);
         options
     }
 

@@ -24,7 +24,7 @@ use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
 use crate::rng::SimRng;
-use crate::{epoch, gossip, links, purge, trace};
+use crate::{chunk_files, epoch, gossip, links, purge, trace};
 
 /// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
 /// same limit.
@@ -32,7 +32,7 @@ const INPUTS_PER_TURN: usize = 512;
 
 /// Completes an asynchronous disk read and queues the result for the shard.
 pub(crate) fn handle_read_done(sim: &mut SimCluster, shard_id: SimShardId, read: PendingRead) {
-    let disk = &sim.nodes[usize::from(shard_id.node)].disk;
+    let disk = &mut sim.nodes[usize::from(shard_id.node)].disk;
     let input = read.complete(disk, &mut sim.disk_rng, sim.options.bug);
     sim.push_input(shard_id, input);
 }
@@ -95,10 +95,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
             receipt_window: sim.options.receipt_window(),
-            chunk_files: quorate_shard::ChunkFileConfig {
-                tables: quorate_shard::FileTables::None,
-                ..Default::default()
-            },
+            chunk_files: chunk_files::shard_config(&sim.options),
             feed: FeedConfig {
                 retention: Duration::from_millis(sim.options.feed.retention_ms),
                 bytes_max: if node.is_feed_log_off { 0 } else { sim.options.feed.bytes_max },
@@ -276,6 +273,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::Scrub { id, page } => shard.handle_scrub(now, id, Ok(page), &mut shard_disk),
             ShardInput::Range { id, page } => shard.handle_range(now, id, Ok(page), &mut shard_disk),
             ShardInput::FeedRows { id, rows } => shard.handle_feed_rows(now, id, rows, &mut shard_disk),
+            ShardInput::File { id, outcome } => shard.handle_file_job(now, id, outcome, &mut shard_disk),
             ShardInput::Durable(sequence) => shard.handle_durable(now, sequence, &mut shard_disk),
             ShardInput::Link { peer, up } => shard.handle_peer(now, PeerIndex::new(peer), up, &mut shard_disk),
             ShardInput::LinkEvent { peer, event } => shard.handle_link_event(now, PeerIndex::new(peer), event),
@@ -348,7 +346,10 @@ fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
         before.entry(mutation.key.clone()).or_insert(stored);
     }
     disk.commit(batch)?;
-    for mutation in item_writes {
+    chunk_files::report_missing_file(sim, node_idx);
+    for mut mutation in item_writes {
+        let files = &sim.nodes[usize::from(node_idx)].disk.files;
+        mutation.value = mutation.value.map(|stored| files.original(&stored).clone());
         let known_dots = sim.oracle.newest.len();
         let before = before.insert(mutation.key.clone(), mutation.value.clone()).flatten();
         if let Err(violation) = deletes::check_commit(sim, node_idx, &mutation, before) {
@@ -427,7 +428,10 @@ fn schedule_reads(sim: &mut SimCluster, shard_id: SimShardId, reads: Vec<Pending
     let node = &sim.nodes[usize::from(shard_id.node)];
     let (incarnation, slowdown) = (node.incarnation, node.disk.slowdown);
     for read in reads {
-        let elapsed = sim.disk_rng.between(50, sim.options.disk.read_us_max) * 1_000 * slowdown;
+        let elapsed = match read.is_file_job() {
+            true => chunk_files::job_time(sim, slowdown),
+            false => sim.disk_rng.between(50, sim.options.disk.read_us_max) * 1_000 * slowdown,
+        };
         sim.events.push(sim.now + elapsed, SimEvent::ReadDone { shard_id, incarnation, read: Box::new(read) });
     }
 }
@@ -436,6 +440,7 @@ fn schedule_reads(sim: &mut SimCluster, shard_id: SimShardId, reads: Vec<Pending
 /// schedules the next iteration.
 fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     epoch::poll_verification(sim, shard_id.node);
+    chunk_files::report_missing_file(sim, shard_id.node);
     let node = &mut sim.nodes[usize::from(shard_id.node)];
     let (corrupt, slowdown) = (node.corrupt, node.slowdown);
     let Some(sim_shard) = node.shards.get_mut(usize::from(shard_id.shard)) else { return };

@@ -98,6 +98,12 @@ pub struct SimStats {
     pub key_hints_delivered_max: u64,
     /// The highest number of key hints that any shard dropped.
     pub key_hints_dropped_max: u64,
+    /// The highest number of chunk files that any shard wrote.
+    pub files_written_max: u64,
+    /// The highest number of orphaned chunk files that the scrubs of any shard found.
+    pub files_orphaned_max: u64,
+    /// The highest number of items with a corrupt chunk file that any shard found.
+    pub files_corrupt_max: u64,
     /// The highest number of exchanges that any shard deferred.
     pub exchanges_deferred_max: u64,
     /// The number of times that a node restarted on a newly chosen address.
@@ -235,6 +241,9 @@ impl SimStats {
         self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(counters.concurrent_overwrites);
         self.key_hints_delivered_max = self.key_hints_delivered_max.max(counters.key_hints_delivered);
         self.key_hints_dropped_max = self.key_hints_dropped_max.max(counters.key_hints_dropped);
+        self.files_written_max = self.files_written_max.max(counters.chunk_files_written);
+        self.files_orphaned_max = self.files_orphaned_max.max(counters.chunk_files_orphaned);
+        self.files_corrupt_max = self.files_corrupt_max.max(counters.chunk_files_corrupt);
         self.exchanges_deferred_max = self.exchanges_deferred_max.max(counters.exchanges_deferred);
     }
 
@@ -282,6 +291,9 @@ impl SimStats {
         self.key_hints_lost += run.key_hints_lost;
         self.key_hints_delivered_max = self.key_hints_delivered_max.max(run.key_hints_delivered_max);
         self.key_hints_dropped_max = self.key_hints_dropped_max.max(run.key_hints_dropped_max);
+        self.files_written_max = self.files_written_max.max(run.files_written_max);
+        self.files_orphaned_max = self.files_orphaned_max.max(run.files_orphaned_max);
+        self.files_corrupt_max = self.files_corrupt_max.max(run.files_corrupt_max);
         self.exchanges_deferred_max = self.exchanges_deferred_max.max(run.exchanges_deferred_max);
         self.address_changes += run.address_changes;
         self.rollbacks += run.rollbacks;
@@ -341,6 +353,7 @@ impl RunReport {
             retries,
             watchers,
             sites,
+            chunk_files,
             no_excuses,
             bug,
             control,
@@ -359,6 +372,7 @@ impl RunReport {
             (models, " --models"),
             (dynamodb, " --dynamodb"),
             (retries, " --retries"),
+            (chunk_files, " --chunk-files"),
             (no_excuses, " --no-excuses"),
             (control, " --control"),
             (no_faults, " --no-faults"),
@@ -391,6 +405,7 @@ impl RunReport {
             sites,
             gossip,
             disk,
+            files,
             nemesis,
             bug,
             no_excuses: _,
@@ -408,6 +423,9 @@ impl RunReport {
         append_wrapped(&mut text, "sites", &debug_fields(&format!("{sites:?}")));
         append_wrapped(&mut text, "gossip", &debug_fields(&format!("{gossip:?}")));
         append_wrapped(&mut text, "disks", &debug_fields(&format!("{disk:?}")));
+        if let Some(files) = files {
+            append_wrapped(&mut text, "files", &debug_fields(&format!("{files:?}")));
+        }
         append_wrapped(&mut text, "nemesis", &debug_fields(&format!("{nemesis:?}")));
         if let Some(bug) = bug {
             append_wrapped(&mut text, "bug", &format!("{bug} (injected, so a violation is expected)"));

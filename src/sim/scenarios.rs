@@ -12,6 +12,7 @@ use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
 
 use crate::bugs::SimBug;
+use crate::chunk_files::FileOptions;
 use crate::delayed_attempts::add_http_clients;
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::sites::{self, options::SiteScenario};
@@ -126,6 +127,16 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             options.load.response_loss = 300_000;
             options.load.attempts_max = 4;
             options.load.operations = 60;
+        }
+        SimBug::CommitBeforeFileFsync
+        | SimBug::Shard(InjectedBug::UnlinkBeforeFsync | InjectedBug::MergeBeforeStaging) => {
+            with_faults(options, &[Fault::PowerLoss], Durability::Sync);
+            options.files = Some(FileOptions::with_stalls(100_000, 100));
+        }
+        // A value is deleted and purged while a replica is still staging it.
+        SimBug::Shard(InjectedBug::NoChecksAfterStaging) => {
+            with_purging(options, &[]);
+            options.files = Some(FileOptions::with_stalls(20_000, 15_000));
         }
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}

@@ -12,6 +12,7 @@ use quorate_shard::Shard;
 
 use super::history::ItemHistory;
 use super::violation::Checker;
+use crate::chunk_files::orphaned_file;
 use crate::cluster::SimCluster;
 use crate::event::MS;
 use crate::node::{owners_of, shard_of};
@@ -44,6 +45,7 @@ pub(crate) fn find_divergence(sim: &SimCluster) -> Option<String> {
         .or_else(|| unpurged_item(sim))
         .or_else(|| differing_item(sim))
         .or_else(|| differing_tree(sim))
+        .or_else(|| orphaned_file(sim))
 }
 
 /// Describes unfinished rebalancing, or returns `None` if there is none.

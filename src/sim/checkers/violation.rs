@@ -108,6 +108,9 @@ pub enum Checker {
     ///
     /// Scope: runs whose only fault is `RecurringPause`.
     PauseLatency,
+    /// Checker 34: a row that a crash could leave has all of its chunk files.
+    /// Scope: every commit, unlink and start. Checker 3 finds the files that outlive a scrub without a row.
+    Files,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -156,6 +159,7 @@ impl Checker {
             Self::Rows => "a column shows its newest cells once each and in order, and no deleted one",
             Self::Updates => "an update is applied exactly once to the latest value, or as its error says",
             Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
+            Self::Files => "a row that a crash could leave has all of its chunk files",
             Self::PauseLatency => "no request waits for a paused node, unless its client sent it there",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",
             Self::Objects => "an object is linearizable, however often its requests are retried",

@@ -96,6 +96,9 @@ struct SimArgs {
     /// rebuild replace it with a script [default: mixed in some seeds].
     #[arg(long, value_name = "SCENARIO", conflicts_with = "detector", value_parser = parse_site_scenario)]
     sites: Option<SiteScenario>,
+    /// Store the values of ordinary tables in chunk files.
+    #[arg(long, conflicts_with = "detector")]
+    chunk_files: bool,
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
@@ -142,6 +145,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         retries,
         watchers,
         sites,
+        chunk_files,
         no_excuses,
         bug,
         control,
@@ -160,6 +164,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         retries,
         watchers,
         sites,
+        chunk_files,
         no_excuses,
         bug,
         control,

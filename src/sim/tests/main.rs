@@ -214,6 +214,18 @@ fn i37_recurring_pauses_delay_no_request_through_another_node() {
 }
 
 #[test]
+fn i35_chunk_files_survive_crashes_damage_and_moves() {
+    let faults = "Crash,PowerLoss,CorruptValue,ReadErrors,DiskFull,ChangeLayout".parse().ok();
+    let overrides = Overrides { nodes: Some(4), faults, chunk_files: true, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..20).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    assert!(stats.files_written_max > 100 && stats.files_orphaned_max > 0 && stats.files_corrupt_max > 0, "{stats:?}");
+}
+
+#[test]
 fn members_find_each_other_after_address_changes() {
     let faults = Some(FaultSet::of(&[Fault::ChangeAddress, Fault::Partition, Fault::LoseDisk]));
     let overrides = Overrides { nodes: Some(5), faults, ..Overrides::default() };
@@ -406,6 +418,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("dropped key hints", count(&|report| report.stats.key_hints_dropped_max > 0));
     reached("lost key hints", count(&|report| report.stats.key_hints_lost > 0));
     reached("deferred exchanges", count(&|report| report.stats.exchanges_deferred_max > 0));
+    reached("chunk files", count(&|report| report.stats.files_written_max > 10));
     reached("pruned vectors", count(&|report| report.stats.pruned > 0));
     reached("members marked unreachable", count(&|report| report.stats.unreachable_verdicts > 0));
     reached("quorums that tolerate data loss", count(&|report| report.options.data_loss_owners_max() > 0));
@@ -708,6 +721,11 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
         47,
         400,
     ),
+    // Chunk files.
+    (SimBug::CommitBeforeFileFsync, &[Checker::Files], 0, 60),
+    (SimBug::Shard(InjectedBug::UnlinkBeforeFsync), &[Checker::Files], 0, 60),
+    (SimBug::Shard(InjectedBug::MergeBeforeStaging), &[Checker::Deletes, Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::NoChecksAfterStaging), &[Checker::Deletes], 0, 200),
     // Liveness.
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
     (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),
