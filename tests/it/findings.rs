@@ -89,7 +89,12 @@ fn page(cluster: &TestCluster, node: usize, path: &str) -> String {
 
 /// Waits until `status` has the `expected` kinds, and the console and the metric of each of the `nodes` have the same
 /// findings as `status`. Returns the text of `status`.
-fn wait_for_agreement(cluster: &TestCluster, profile: &str, nodes: &[usize], expected: &[FindingKind]) -> String {
+pub(crate) fn wait_for_agreement(
+    cluster: &TestCluster,
+    profile: &str,
+    nodes: &[usize],
+    expected: &[FindingKind],
+) -> String {
     let status =
         |format: &[&str]| cluster.command(profile).args(["status", "--check", "--timeout", "1s"]).args(format).run();
     wait_for_slowly(&format!("all agree on {expected:?}"), || {

@@ -28,16 +28,19 @@ const VALUE_BYTES: usize = 512 * 1024;
 const FULL_AFTER: Duration = Duration::from_secs(3);
 
 /// A small tmpfs that is unmounted on drop.
-struct SmallDisk {
+pub(crate) struct SmallDisk {
     dir: TempDir,
 }
 
 impl SmallDisk {
-    /// Mounts the file system. Prints a notice and returns `None` if this process cannot mount.
     fn mount() -> Option<Self> {
+        Self::mount_with(&format!("size={DISK_MIB}m"))
+    }
+
+    /// Mounts the file system. Prints a notice and returns `None` if this process cannot mount.
+    pub(crate) fn mount_with(options: &str) -> Option<Self> {
         let dir = tempfile::Builder::new().prefix("quorate-disk-").tempdir().expect("create a temporary directory");
-        let size = format!("size={DISK_MIB}m");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(dir.path()).output();
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", options, "none"]).arg(dir.path()).output();
         let rejected = match mounted {
             Ok(output) if output.status.success() => return Some(Self { dir }),
             Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -47,7 +50,7 @@ impl SmallDisk {
         None
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 

@@ -19,6 +19,7 @@
 //! | `sets` | Iteration over a large set while nodes restart |
 //! | `records_rows` | Records and rows |
 //! | `objects` | Buckets and objects while nodes crash |
+//! | `chunk_files` | Chunk files under crashes and damage, and bad chunk directories |
 //! | `s3` | The S3 API with boto3, aws, rclone and restic |
 //! | `dynamodb` | The DynamoDB API |
 //! | `openapi` | Conformance of the HTTP API to its `OpenAPI` description |
@@ -107,6 +108,7 @@ mod cas;
 mod cas_chaos;
 mod cert_rotation;
 mod chaos;
+mod chunk_files;
 mod client_failover;
 mod clock_skew;
 mod config;

@@ -19,7 +19,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime}
 use crate::support::raw_frames::{RawConnection, frame};
 use crate::{wait_for, wait_for_slowly};
 
-const MIB: usize = 1 << 20;
+pub(crate) const MIB: usize = 1 << 20;
 const WRITE_CHUNK_BYTES: usize = 300_000;
 
 /// Returns pseudorandom bytes that are determined by `seed`.
@@ -32,7 +32,7 @@ fn content(bytes: usize, seed: u64) -> Bytes {
     (0..bytes.div_ceil(8)).flat_map(|_| next()).take(bytes).collect::<Vec<u8>>().into()
 }
 
-fn split_content(content: &Bytes) -> Vec<io::Result<Bytes>> {
+pub(crate) fn split_content(content: &Bytes) -> Vec<io::Result<Bytes>> {
     (0..content.len())
         .step_by(WRITE_CHUNK_BYTES)
         .map(|at| Ok(content.slice(at..content.len().min(at + WRITE_CHUNK_BYTES))))

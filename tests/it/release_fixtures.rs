@@ -16,6 +16,7 @@ use std::time::SystemTime;
 
 use serde_json::{Value as Json, json};
 
+use crate::chunk_files::chunk_files;
 use crate::support::backup::{Repository, Site, assert_same, files_below};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
@@ -171,7 +172,16 @@ fn released_data_directories_open_and_accept_writes() {
         assert_eq!(site.run("get cart").text(), "merged");
         let revision = fixture.expected["alice_etag"].as_str().unwrap();
         http.request("PUT", "/v1/kv/names.cas/alice", &[("if-match", revision)], b"19").expect(200);
+        // Release 0.2 cannot read chunk files. Its chunks stay in the database when the others get files.
+        let put_large = |name: &str| {
+            site.put_object(&format!("photos/{name}"), &vec![7; 200 << 10]);
+            NAMES.iter().flat_map(|node| chunk_files(&site.cluster.path(&format!("{node}/chunks")))).count()
+        };
+        assert_eq!(put_large("at-level-1"), 0);
+        let objects = site.objects("photos");
         site.run("cluster enable-formats");
+        assert_same(&site.objects("photos"), &objects);
+        assert_ne!(put_large("at-level-2"), 0);
         fixture.assert_readable(&site);
         assert_writable(&site);
         // Repair from another replica must not hide an unreadable file. Only the copied directory is a known error.

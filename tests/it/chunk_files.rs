@@ -1,0 +1,308 @@
+//! Chunk files under crashes and damage, and chunk directories that are moved, lost or full.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use futures_util::stream;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+
+use crate::access_web::s3_client;
+use crate::clock_skew::set_clock;
+use crate::findings::{FULL_CHUNK_DIR, wait_for_agreement};
+use crate::full_disk::SmallDisk;
+use crate::objects::{MIB, split_content};
+use crate::support::backup::files_below;
+use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, runtime};
+use crate::support::command::{CommandOutput, shell};
+use crate::support::http::item_path;
+use crate::support::process::{Process, Signal};
+use crate::{wait_for, wait_for_slowly};
+
+const THREE_NODES: ClusterOptions = ClusterOptions { partitions: 4, ..ClusterOptions::DURABLE };
+const BUCKET: &str = "photos";
+/// More than the time between two scrubs, in seconds.
+const DAY: i64 = 25 * 3_600;
+
+/// The contents of the objects that should exist, by name. Their sizes are multiples of the chunk size.
+type Objects = BTreeMap<String, Bytes>;
+
+/// Returns bytes that do not compress, so that each file equals its chunk.
+fn content(bytes: usize, seed: u64) -> Bytes {
+    let words: Vec<_> = (0..bytes / 16).map(|at| xxh3_128_with_seed(&at.to_be_bytes(), seed).to_be_bytes()).collect();
+    words.concat().into()
+}
+
+/// Returns the chunk files in a chunk directory, which must not be changing.
+pub(crate) fn chunk_files(directory: &Path) -> Vec<PathBuf> {
+    files_below(directory).iter().filter(|file| file.contains('/')).map(|file| directory.join(file)).collect()
+}
+
+/// Returns the sorted hashes of the chunk files in a directory. Fails if some are removed meanwhile.
+fn file_hashes(directory: &Path) -> std::io::Result<Vec<u64>> {
+    let list = |path: &Path| fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
+    let mut hashes = Vec::new();
+    for partition in list(directory)?.iter().filter(|path| path.is_dir()) {
+        for subdirectory in list(partition)? {
+            for file in list(&subdirectory)? {
+                hashes.push(xxh3_64(&fs::read(file)?));
+            }
+        }
+    }
+    hashes.sort_unstable();
+    Ok(hashes)
+}
+
+/// Checks that a node's files are exactly the chunks of `objects`, and that each has a row.
+///
+/// A chunk that was retried may have two versions, and so two equal files. The node's live bytes count the versions.
+fn check_files(cluster: &TestCluster, node: usize, directory: &Path, objects: &Objects) -> Result<(), String> {
+    let mut expected: Vec<_> = objects.values().flat_map(|object| object.chunks(MIB)).map(xxh3_64).collect();
+    expected.sort_unstable();
+    let mut found = file_hashes(directory).map_err(|error| error.to_string())?;
+    let files = found.len() as u64;
+    found.dedup();
+    let status = &cluster.status(node)["node"];
+    let versions = status["live_bytes"].as_u64().map(|bytes| bytes / MIB as u64);
+    let is_counted =
+        status["chunk_dir"]["files"] == files && status["stored_bytes"].as_u64() > Some(files * MIB as u64);
+    match found == expected && versions == Some(files) && is_counted {
+        true => Ok(()),
+        false => Err(format!("{} has {files} files for {} chunks: {status}", NAMES[node], expected.len())),
+    }
+}
+
+/// Downloads every object with the command line, and compares it.
+fn assert_objects(cluster: &TestCluster, objects: &Objects) {
+    for (name, expected) in objects {
+        let found = cluster.quorate().args(["object", "get", &format!("{BUCKET}/{name}")]).run().expect_code(0);
+        assert!(found.stdout == *expected, "{name} differs");
+    }
+}
+
+fn put(cluster: &TestCluster, name: &str, content: &[u8]) -> CommandOutput {
+    cluster.quorate().args(["object", "put", &format!("{BUCKET}/{name}")]).stdin(content).run()
+}
+
+fn set_chunk_dir(cluster: &mut TestCluster, node: usize, path: &Path) {
+    cluster.nodes[node].set_env("QUORATE_STORAGE_CHUNK_DIR", path);
+}
+
+/// Starts all nodes with their clocks ahead by `seconds`.
+fn start_later(cluster: &mut TestCluster, seconds: i64) {
+    for node in 0..cluster.nodes.len() {
+        set_clock(cluster, node, seconds);
+        cluster.start_node(node);
+    }
+    cluster.wait_all_ready();
+}
+
+/// Asserts that a node exits, and that its last message names `directory` and has the `reason`.
+#[track_caller]
+fn assert_exits(cluster: &mut TestCluster, node: usize, directory: &Path, reason: &str) {
+    let code = cluster.nodes[node].wait().code();
+    let log = cluster.nodes[node].log();
+    let expected = format!("the chunk directory {} {reason}", directory.display());
+    assert!(code == Some(1) && log.lines().last().is_some_and(|line| line.contains(&expected)), "{code:?}: {log}");
+}
+
+/// I35 (rows keep their files).
+#[test]
+fn objects_and_files_match_after_crashes_and_damage() {
+    let mut cluster = TestCluster::prepare(THREE_NODES);
+    let directories = ["hdd", "n2/chunks", "n3/chunks"].map(|name| cluster.path(name));
+    fs::create_dir(&directories[0]).unwrap();
+    set_chunk_dir(&mut cluster, 0, &directories[0]);
+    let address = cluster.s3_address(0).to_string();
+    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
+    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.launch();
+    let s3 = s3_client(&cluster, "app");
+    let runtime = runtime();
+    let mut objects = Objects::new();
+
+    // Each node is killed during an upload, once the first chunks have reached its disk.
+    for (node, directory) in directories.iter().enumerate() {
+        let client = cluster.client(&runtime);
+        let bucket = client.bucket(BUCKET);
+        if node == 0 {
+            runtime.block_on(bucket.create()).unwrap();
+        }
+        let name = format!("object-{node}");
+        let object = content(8 * MIB, node as u64);
+        let before = file_hashes(directory).map_or(0, |hashes| hashes.len());
+        let victim = &mut cluster.nodes[node];
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_for("the upload reaches the node", || match file_hashes(directory) {
+                    Ok(hashes) if hashes.len() > before => Ok(()),
+                    other => Err(format!("{other:?}")),
+                });
+                victim.kill();
+            });
+            runtime.block_on(bucket.put(&name, stream::iter(split_content(&object)))).expect("two nodes are a quorum");
+        });
+        objects.insert(name, object);
+        cluster.start_node(node);
+        cluster.wait_all_ready();
+    }
+    let wait_for_chunks = |directory: &Path, objects: &Objects, between: &dyn Fn()| {
+        wait_for_slowly("the node has an intact file for every chunk", || {
+            between();
+            let found = file_hashes(directory).map_err(|error| error.to_string())?;
+            let chunks = objects.values().flat_map(|object| object.chunks(MIB));
+            let missing = chunks.filter(|chunk| !found.contains(&xxh3_64(chunk))).count();
+            if missing == 0 { Ok(()) } else { Err(format!("{missing} are missing")) }
+        });
+    };
+    directories.iter().for_each(|directory| wait_for_chunks(directory, &objects, &|| {}));
+
+    // Reads through a node return the right bytes although all its files are damaged, and repair them.
+    cluster.nodes[0].kill();
+    for (number, file) in chunk_files(&directories[0]).iter().enumerate() {
+        let damage = ["rm", "truncate -s 1000", "printf 'other bytes' 1<>"][number % 3];
+        shell(&format!("{damage} {}", file.display()), &directories[0]).expect_code(0);
+    }
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    wait_for_chunks(&directories[0], &objects, &|| {
+        for (name, expected) in &objects {
+            let found = s3.request("GET", &format!("/{BUCKET}/{name}"), None, &[]).expect(200);
+            assert!(found.body == *expected, "{name} differs");
+        }
+    });
+
+    // A node is killed when object GC starts to delete the chunks of a deleted and of a replaced object.
+    s3.request("DELETE", &format!("/{BUCKET}/object-0"), None, &[]).expect(204);
+    let replacement = content(2 * MIB, 10);
+    put(&cluster, "object-1", &replacement).expect_code(0);
+    let deleted = [objects.remove("object-0"), objects.insert("object-1".to_owned(), replacement)];
+    let deleted: Vec<_> = deleted.iter().flatten().flat_map(|object| object.chunks(MIB)).map(xxh3_64).collect();
+    cluster.nodes.iter_mut().for_each(Process::kill);
+    start_later(&mut cluster, DAY);
+    wait_for("the first file of a deleted chunk is removed", || match file_hashes(&directories[2]) {
+        Ok(found) if deleted.iter().any(|hash| !found.contains(hash)) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    cluster.nodes[2].kill();
+    cluster.start_node(2);
+    cluster.wait_all_ready();
+
+    // Without any read, the next scrub restores lost files, and removes those that have no row.
+    cluster.nodes.iter_mut().for_each(Process::kill);
+    let mut files = chunk_files(&directories[1]);
+    files.retain(|file| !deleted.contains(&xxh3_64(&fs::read(file).unwrap())));
+    let orphan = format!("{}-{:016x}-{:016x}", &files[0].file_name().unwrap().to_str().unwrap()[..16], 1, 2);
+    fs::copy(&files[0], files[0].with_file_name(orphan)).unwrap();
+    fs::remove_file(&files[1]).unwrap();
+    fs::write(&files[2], b"truncated").unwrap();
+    start_later(&mut cluster, 2 * DAY);
+    for (node, directory) in directories.iter().enumerate() {
+        wait_for_slowly("the files match the objects", || check_files(&cluster, node, directory, &objects));
+    }
+    assert_objects(&cluster, &objects);
+}
+
+#[test]
+fn chunk_directory_is_moved_and_its_loss_is_a_lost_disk() {
+    let mut cluster = TestCluster::prepare(THREE_NODES);
+    let seed = cluster.address(1).to_string();
+    cluster.nodes[0].set_env("QUORATE_SEEDS", seed);
+    cluster.launch();
+    let objects = Objects::from([("cat".to_owned(), content(4 * MIB, 1))]);
+    put(&cluster, "cat", &objects["cat"]).expect_code(0);
+    let [root, default, hdd] = ["", "n1/chunks", "hdd"].map(|name| cluster.path(name));
+    let run = |line: &str| drop(shell(line, &root).expect_code(0));
+    wait_for_slowly("n1 has the files", || check_files(&cluster, 0, &default, &objects));
+    cluster.nodes[0].signal(Signal::TERM);
+    cluster.nodes[0].wait();
+
+    set_chunk_dir(&mut cluster, 0, &hdd);
+    for (step, reason) in [
+        ("true", "does not exist"),
+        ("mkdir hdd", "is empty"),
+        ("cp -a n2/chunks/identity hdd", "belongs to another data directory"),
+        ("cp -a n1/chunks/identity hdd", "lacks "),
+    ] {
+        run(step);
+        cluster.nodes[0].start();
+        assert_exits(&mut cluster, 0, &hdd, reason);
+    }
+    run("cp -a n1/chunks/. hdd && rm -r n1/chunks");
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    wait_for_slowly("n1 has counted the files", || check_files(&cluster, 0, &hdd, &objects));
+
+    run("mv hdd unmounted && mkdir hdd");
+    assert_exits(&mut cluster, 0, &hdd, "has disappeared");
+    assert_objects(&cluster, &objects);
+    cluster.nodes[0].start();
+    assert_exits(&mut cluster, 0, &hdd, "is empty");
+    run("rmdir hdd && mkdir hdd && rm -r n1");
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    wait_for_slowly("n1 has restored the files", || check_files(&cluster, 0, &hdd, &objects));
+}
+
+/// Fills the chunk directory of a single node on a tmpfs with these mount options, and empties it again.
+fn fill_and_empty(mount_options: &str) {
+    let Some(disk) = SmallDisk::mount_with(mount_options) else { return };
+    let directory = disk.path("");
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..THREE_NODES });
+    set_chunk_dir(&mut cluster, 0, &directory);
+    cluster.launch();
+    let is_full = |cluster: &TestCluster| cluster.status(0)["node"]["chunk_dir"]["full"] == true;
+    let object = content(MIB, 1);
+    let mut stored = Objects::new();
+    let refusal = wait_for("an upload is refused for the full directory", || {
+        let name = stored.len().to_string();
+        let was_full = is_full(&cluster);
+        let output = put(&cluster, &name, &object);
+        match output.code {
+            Some(0) => drop(stored.insert(name, object.clone())),
+            _ if was_full => return Ok(output),
+            _ => {}
+        }
+        Err(output.to_string())
+    });
+    refusal.expect_stderr(&["chunk directory", "n1"]);
+    let status = wait_for_agreement(&cluster, "client.toml", &[0], FULL_CHUNK_DIR);
+    assert!(
+        status.contains("the chunk directory of n1 is nearly full") && status.contains("chunk files: "),
+        "{status}"
+    );
+    assert_eq!(cluster.status(0)["node"]["chunk_dir"]["separate"], true);
+    assert!(cluster.http(0).metric("quorate_chunk_dir_full") > 0.0);
+    cluster.http(0).put(&item_path("t", "k"), None, &content(MIB / 2, 2)).expect(200);
+    assert_objects(&cluster, &stored);
+
+    // The node also starts, and deletes, if something else has taken the reserve.
+    shell("for n in $(seq 99); do head -c 1M /dev/zero > ballast-$n; done; true", &directory).expect_code(0);
+    for name in stored.keys() {
+        cluster.quorate().args(["object", "rm", &format!("{BUCKET}/{name}")]).run().expect_code(0);
+    }
+    cluster.nodes[0].kill();
+    start_later(&mut cluster, 180);
+    wait_for_slowly("the files are removed", || match file_hashes(&directory) {
+        Ok(hashes) if hashes.is_empty() => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    shell("rm ballast-*", &directory).expect_code(0);
+    wait_for("the node accepts chunks again", || if is_full(&cluster) { Err(String::new()) } else { Ok(()) });
+    wait_for("an upload succeeds", || match put(&cluster, "again", &object) {
+        output if output.code == Some(0) => Ok(()),
+        output => Err(output.to_string()),
+    });
+}
+
+#[test]
+fn chunk_directory_without_space_rejects_only_chunks_and_is_emptied() {
+    // The reserve is 64 MiB, and writes resume at an eighth above it.
+    fill_and_empty("size=76m");
+}
+
+#[test]
+fn chunk_directory_without_inodes_rejects_only_chunks_and_is_emptied() {
+    fill_and_empty("size=256m,nr_inodes=24");
+}
