@@ -4,6 +4,7 @@ mod anti_entropy;
 mod backups;
 mod chunk_files;
 pub(crate) mod cluster;
+mod congestion;
 mod dead_owners;
 mod disk;
 mod duplicate_dots;

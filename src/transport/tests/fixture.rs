@@ -54,7 +54,7 @@ pub(super) fn hello(node: Option<NodeId>) -> Hello {
 
 /// Encodes a frame with an arbitrary body.
 pub(super) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Bytes {
-    Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()), body.into()).to_bytes()
+    Frame::new(Header::new(kind, correlation, 60_000, LayoutId::default()), body.into()).to_bytes()
 }
 
 /// Replies to each request with the request's body.

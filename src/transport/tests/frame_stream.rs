@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_pki::Role;
-use quorate_protocol::wire::{Frame, FrameDecoder, Kind};
+use quorate_protocol::ring::LayoutId;
+use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, decode_control};
 
 use super::fixture::*;
-use crate::frame_stream::{SEND_QUEUE_BYTES_MAX, coalesce};
+use crate::frame_stream::{BacklogDetector, ReadProgress, SEND_QUEUE_BYTES_MAX, coalesce};
 use crate::{CloseCode, FrameSender, Peer, ReadGate, SendError, StreamClass};
 
 const KIB: usize = 1024;
@@ -50,6 +52,58 @@ async fn large_bulk_frame_does_not_delay_requests() {
     let position = frames.iter().position(|frame| frame.header.correlation == large).unwrap();
     assert!(position >= 10, "the large reply was number {position} of 21");
     assert_eq!(frames[position].body.len(), 48 * MIB);
+}
+
+/// The large replies are queued first, and are more than the queue of the normal stream could hold.
+#[tokio::test]
+async fn small_reply_overtakes_a_backlog_of_large_replies() {
+    let fixture = Fixture::new();
+    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+        if request.header.correlation == 1 {
+            (0..16).for_each(|_| sender.try_send(frame(Kind::GetReply, 2, vec![0; MIB])).unwrap());
+        }
+        sender.try_send(frame(Kind::GetReply, request.header.correlation, "small")).unwrap();
+    });
+    let conn = fixture.open_client(client(), &server).await;
+    // The reply shows that the server has read the announcement of the bulk stream.
+    conn.send(StreamClass::Bulk, untimed_frame(0, 0)).await;
+    conn.wait_for_replies(1).await;
+    conn.send(StreamClass::Normal, frame(Kind::Get, 1, "")).await;
+    conn.wait_for_replies(18).await;
+    assert_eq!(conn.received.frames.lock().unwrap()[1].header.correlation, 1);
+}
+
+#[tokio::test]
+async fn large_frames_that_miss_their_deadline_are_not_sent() {
+    let fixture = Fixture::new();
+    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+        let reply = frame(Kind::GetReply, request.header.correlation, vec![0; MIB]);
+        sender.try_send_within(reply, Some(Duration::ZERO)).unwrap();
+    });
+    let conn = fixture.open_client(client(), &server).await;
+    conn.senders.sender(StreamClass::Bulk).try_send_within(untimed_frame(1, MIB), Some(Duration::ZERO)).unwrap();
+    conn.send(StreamClass::Bulk, untimed_frame(2, MIB)).await;
+    conn.wait_for_replies(1).await;
+    let reply = conn.received.frames.lock().unwrap()[0].clone();
+    let failure: Failure = decode_control(&reply.body, "error").unwrap();
+    assert_eq!((reply.header.correlation, failure.code), (2, FailureCode::TimedOut));
+}
+
+#[test]
+fn backlog_is_reported_only_while_reads_keep_ending_within_a_frame() {
+    let start = tokio::time::Instant::now();
+    let mut detector = BacklogDetector::default();
+    let reads = [(0, true), (40, false), (45, true), (60, true), (95, true), (96, true), (105, false), (200, true)];
+    let reported = reads.into_iter().filter(|(ms, is_mid_frame)| {
+        let read = ReadProgress { bytes: 1, is_mid_frame: *is_mid_frame };
+        detector.should_report(read, start + Duration::from_millis(*ms))
+    });
+    assert_eq!(reported.map(|(ms, _)| ms).collect::<Vec<_>>(), [95, 105]);
+}
+
+/// Returns a request that has no deadline.
+fn untimed_frame(correlation: u64, bytes: usize) -> Bytes {
+    Frame::new(Header::new(Kind::Get, correlation, 0, LayoutId::default()), vec![0; bytes].into()).to_bytes()
 }
 
 #[tokio::test]
