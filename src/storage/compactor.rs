@@ -339,7 +339,7 @@ impl<F: Fn() -> u64> Compactor<F> {
 
     /// Flushes the memtables that fit on the disk, oldest first, so that RocksDB can delete write-ahead log files.
     fn shrink_wal(&self) {
-        for family in oldest_unflushed(&self.database, self.database.tick(), 0) {
+        for family in oldest_unflushed(&self.database) {
             if self.is_stopping() || self.check_space(SpaceUsage::measure(&self.database, &family).memtables).is_err() {
                 return;
             }

@@ -5,7 +5,7 @@
 //! each table's rows in one sorted bucket would instead cost every write a skip list insert.
 //!
 //! A partition therefore remembers which buckets each table has written ([`WrittenBuckets`]). While there are few, a
-//! scan visits only those and the table files. Other reads sort the memtable, and flush it if it is large.
+//! scan visits only those and the table files. Other reads sort the memtable, and flush it if they recur.
 //!
 //! # Limitations
 //!

@@ -1,15 +1,20 @@
-//! The flusher thread, which flushes old memtables so that RocksDB can delete write-ahead log files.
+//! The flusher thread, which flushes memtables one at a time, oldest first, before RocksDB has to.
 //!
-//! A log file is kept until every column family has flushed its writes in that file. Every flush of *any* column family
-//! starts a new log file, so one idle column family can pin them all: 1.37 million files in one report (rocksdb
-//! #14169). RocksDB's own limit on the log size reacts late, and then flushes all column families of the oldest file
-//! together. This thread acts earlier. It flushes a few column families per second, oldest first, and more when log
-//! files accumulate.
+//! All column families fill at the same rate, and all replicas receive the same writes. Left to RocksDB, they would
+//! flush in waves, at the same instant on every node, and from within a shard's commit. This thread instead flushes
+//! just enough to keep the memtables below their budget, at ticks of random length. While one node flushes, the others
+//! can therefore usually form a quorum.
+//!
+//! It also flushes old memtables, so that RocksDB can delete write-ahead log files. A log file is kept until every
+//! column family has flushed its writes in that file. Every flush of *any* column family starts a new log file, so one
+//! idle column family can pin them all: 1.37 million files in one report (rocksdb #14169). RocksDB's own limit on the
+//! log size reacts late, and then flushes all column families of the oldest file together.
 //!
 //! Between ticks, the thread creates and drops the column families of moving partitions. Each such call takes tens of
 //! milliseconds, which is too long for a shard. The tasks run in request order, so a partition that returns to this
 //! node starts empty.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
@@ -17,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::types::PartitionId;
 use rocksdb::FlushOptions;
-use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
+use rocksdb::properties::{CUR_SIZE_ACTIVE_MEM_TABLE, NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::chunks::ChunkStore;
@@ -68,10 +73,15 @@ impl FlusherTask {
 }
 
 impl Flusher {
-    pub(crate) fn spawn(database: Arc<Database>, chunks: Arc<ChunkStore>) -> Result<Self, std::io::Error> {
+    pub(crate) fn spawn(
+        database: Arc<Database>,
+        chunks: Arc<ChunkStore>,
+        write_buffer_bytes: usize,
+    ) -> Result<Self, std::io::Error> {
         let (tasks, task_rx) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
+            let jitter = RandomState::new();
             let mut monitor = CorruptionMonitor::default();
             let mut next_tick = Instant::now() + TICK;
             loop {
@@ -84,14 +94,14 @@ impl Flusher {
                 if Instant::now() < next_tick {
                     continue;
                 }
-                next_tick = Instant::now() + TICK;
+                next_tick = Instant::now() + tick_length(round, &jitter);
                 round = round.wrapping_add(1);
                 database.advance_tick();
                 if round.is_multiple_of(ROUNDS_PER_WATERMARK_SYNC) {
                     // The database reports a failure to the shards.
                     drop(database.sync_watermark());
                 }
-                flush_round(&database, round);
+                flush_round(&database, round, write_buffer_bytes);
                 monitor.tick(&database, round);
                 if round % ROUNDS_PER_SAMPLE == 1 {
                     let mut stats = sample(&database);
@@ -125,28 +135,61 @@ impl Drop for Flusher {
     }
 }
 
-/// Starts the memtable flushes for one tick of the flusher thread. It flushes one column family with old writes, or
-/// several of any age if there are too many write-ahead log files.
-fn flush_round(database: &Database, round: u32) {
+/// Returns the time until the next tick, which is [`TICK`] on average.
+fn tick_length(round: u32, jitter: &RandomState) -> Duration {
+    let permille = u32::try_from(jitter.hash_one(round) % 1_000).expect("the remainder is small");
+    TICK / 2 + TICK * permille / 1_000
+}
+
+/// Starts the memtable flushes for one tick of the flusher thread.
+fn flush_round(database: &Database, round: u32, write_buffer_bytes: usize) {
     // Check before flushing, because a flush that has just started would look stalled.
     if round.is_multiple_of(ROUNDS_PER_STALL_CHECK) {
         mark_stalled_flushes(database);
     }
-    // Counting log files reads the directory, so do it only once per second.
-    let wal_pressure = round.is_multiple_of(ROUNDS_PER_WAL_COUNT)
-        && wal_file_count(database) > database.families().len() + WAL_FILES_SLACK;
+    let families = database.families().len();
     let now = database.tick();
-    let (age, count) = if wal_pressure { (0, FLUSHES_UNDER_WAL_PRESSURE) } else { (FLUSH_AGE_TICKS, 1) };
-    for family in oldest_unflushed(database, now, age).into_iter().take(count) {
-        flush(database, &family, false);
+    let unflushed = oldest_unflushed(database);
+    let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
+    let sizes: Vec<u64> = unflushed.iter().map(size).collect();
+    let is_old = |family: &Arc<ColumnFamily>| {
+        family.unflushed_since().is_some_and(|since| now.wrapping_sub(since) >= FLUSH_AGE_TICKS)
+    };
+    // Counting log files reads the directory, so do it only once per second.
+    let count = if round.is_multiple_of(ROUNDS_PER_WAL_COUNT) && wal_file_count(database) > families + WAL_FILES_SLACK {
+        FLUSHES_PER_TICK_MAX
+    } else {
+        let is_due = is_turn_of_old_writes(round, families) && unflushed.first().is_some_and(is_old);
+        flushes_for_budget(&sizes, write_buffer_bytes as u64).max(usize::from(is_due))
+    };
+    for family in unflushed.iter().take(count) {
+        flush(database, family, false);
     }
 }
 
-/// Returns the column families whose oldest unflushed write is at least `age` ticks old, oldest first.
-pub(crate) fn oldest_unflushed(database: &Database, now: u32, age: u32) -> Vec<Arc<ColumnFamily>> {
+/// Returns whether `round` may flush a column family for its age. The turns of all `families` are spread over
+/// [`FLUSH_AGE_TICKS`], because they tend to become old together.
+fn is_turn_of_old_writes(round: u32, families: usize) -> bool {
+    let interval = FLUSH_AGE_TICKS / u32::try_from(families).unwrap_or(u32::MAX).max(1);
+    round.is_multiple_of(interval.max(1))
+}
+
+/// Returns how many of the memtables with these `sizes` must be flushed, in order, to leave a quarter of `budget` free.
+/// RocksDB starts its own flushes when an eighth is left.
+fn flushes_for_budget(sizes: &[u64], budget: u64) -> usize {
+    let mut used: u64 = sizes.iter().sum();
+    let is_needed = |size: &&u64| {
+        let is_needed = used > budget - budget / 4;
+        used -= **size;
+        is_needed
+    };
+    sizes.iter().take_while(is_needed).take(FLUSHES_PER_TICK_MAX).count()
+}
+
+/// Returns the column families that have unflushed writes, oldest first.
+pub(crate) fn oldest_unflushed(database: &Database) -> Vec<Arc<ColumnFamily>> {
     let mut dirty: Vec<_> =
         database.families().into_iter().filter_map(|family| Some((family.unflushed_since()?, family))).collect();
-    dirty.retain(|(since, _)| now.wrapping_sub(*since) >= age);
     dirty.sort_by_key(|(since, family)| (*since, family.name()));
     dirty.into_iter().map(|(_, family)| family).collect()
 }
@@ -192,7 +235,7 @@ pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
 /// Flushes all dirty column families and waits for up to `FLUSH_TIMEOUT`. On a failing disk the flushes never finish,
 /// and waiting longer than a log replay would take gains nothing.
 pub(crate) fn flush_all(database: &Database) {
-    let unflushed = oldest_unflushed(database, database.tick(), 0);
+    let unflushed = oldest_unflushed(database);
     for family in &unflushed {
         flush(database, family, false);
     }
@@ -212,7 +255,7 @@ pub(crate) fn flush_all(database: &Database) {
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which `flush_all` checks whether the flushes have finished.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Period of the coarse clock that schedules memtable flushes. Commits read that clock instead of the system time.
+/// Mean period of the coarse clock that schedules memtable flushes. Commits read it instead of the system time.
 const TICK: Duration = Duration::from_millis(250);
 /// Age at which unflushed writes are flushed (one minute). It is short enough that an idle column family pins little of
 /// the log, and long enough to avoid tiny table files.
@@ -231,6 +274,41 @@ const ROUNDS_PER_SAMPLE: u32 = 8;
 /// Excess files cost restart time and file descriptors. One file per column family is normal under even load, because
 /// every flush starts a new one; flushing at that level would create more files than it removes.
 const WAL_FILES_SLACK: usize = 32;
-/// Number of flushes started in one tick when there are too many log files. RocksDB runs one at a time, so more would
-/// only wait in its queue.
-const FLUSHES_UNDER_WAL_PRESSURE: usize = 8;
+/// Maximum number of flushes started in one tick. RocksDB runs one at a time, so more would only wait in its queue.
+const FLUSHES_PER_TICK_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    /// Fills 64 memtables evenly, with one hundredth of their budget per tick.
+    #[test]
+    fn even_load_is_flushed_at_an_even_pace_and_within_the_budget() {
+        const BUDGET: u64 = 6_400_000;
+        let mut sizes = VecDeque::from([0; 64]);
+        let mut counts = Vec::new();
+        for _ in 0..2_000 {
+            for size in &mut sizes {
+                *size += BUDGET / 100 / 64;
+            }
+            assert!(sizes.iter().sum::<u64>() < BUDGET / 8 * 7, "RocksDB would flush");
+            let count = flushes_for_budget(sizes.make_contiguous(), BUDGET);
+            sizes.drain(..count);
+            sizes.resize(64, 0);
+            counts.push(count);
+        }
+        for window in counts[100..].windows(8) {
+            assert!((2..=7).contains(&window.iter().sum::<usize>()), "{window:?}");
+        }
+    }
+
+    #[test]
+    fn every_column_family_gets_a_turn_per_flush_age() {
+        for families in [3, 67, 200] {
+            let turns = (0..FLUSH_AGE_TICKS).filter(|round| is_turn_of_old_writes(*round, families)).count();
+            assert!((families..2 * families).contains(&turns), "{turns} turns for {families}");
+        }
+    }
+}

@@ -33,7 +33,7 @@ pub(crate) fn rows_of_kind(
 }
 
 /// Returns a total-order iterator over a partition. Every such iterator sorts the memtable (see `tuning`), so this also
-/// starts a flush of a large memtable to speed up later pages.
+/// starts a flush of a memtable that is sorted repeatedly.
 pub(crate) fn iter_partition(
     database: &Database,
     partition: PartitionId,
@@ -42,9 +42,10 @@ pub(crate) fn iter_partition(
     let family = database.family(CfName::Partition(partition)).ok_or_else(|| missing_partition(partition))?;
     let handle = database.cf_handle(family.name()).ok_or_else(|| missing_partition(partition))?;
     let entries = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE);
-    // Every page needs a new iterator, so even a small memtable can be sorted hundreds of times.
-    let is_expensive = entries > SCAN_MEMTABLE_ENTRIES_MAX
-        || entries > SCAN_MEMTABLE_ENTRIES_CHEAP && family.add_sorted_entries(entries) > SORTED_ENTRIES_MAX;
+    // Every page needs a new iterator, so even a small memtable can be sorted hundreds of times. One page does not
+    // justify a flush, however: the purger reads one of every partition in a row, on all nodes at once.
+    let is_expensive = entries > SCAN_MEMTABLE_ENTRIES_CHEAP
+        && family.add_sorted_entries(entries.min(SCAN_MEMTABLE_ENTRIES_MAX)) > SORTED_ENTRIES_MAX;
     // Do not flush while a flush is pending, or a long scan would add a small memtable every few pages.
     if is_expensive && database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) == 0 {
         flusher::flush(database, &family, false);
@@ -86,7 +87,7 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
     Ok(page)
 }
 
-/// Number of memtable entries above which a scan triggers a flush: about 1,300 records with their index and log rows.
+/// Maximum number of entries that one sort counts toward a flush: about 1,300 records with their index and log rows.
 /// Record size is irrelevant, because only pointers are sorted.
 pub(crate) const SCAN_MEMTABLE_ENTRIES_MAX: u64 = 4000;
 /// Number of memtable entries up to which a scan never triggers a flush. Sorting so few entries costs less than

@@ -104,7 +104,8 @@ impl Store {
         let pool = JobPool::spawn(&database, read_pool::limits(options.read_threads)).map_err(spawn_error)?;
         let chunk_threads = ChunkThreads::spawn(&chunks, database.partitions()).map_err(spawn_error)?;
         let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
-        let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks)).map_err(spawn_error)?;
+        let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks), options.write_buffer_bytes)
+            .map_err(spawn_error)?;
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
             pool,

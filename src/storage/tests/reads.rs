@@ -206,7 +206,7 @@ fn scan_of_a_small_table_does_not_sort_the_memtable() {
         assert_eq!(found, expected, "limit {limit}");
     }
     let unflushed = store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
-    assert!(unflushed > SCAN_MEMTABLE_ENTRIES_MAX, "a scan that sorts this memtable also flushes it");
+    assert!(unflushed > SCAN_MEMTABLE_ENTRIES_MAX, "scans that sort this memtable also flush it");
     let large = scan(&mut storage, &events, ScanRange { table: "t".into(), after: None, limit: usize::MAX });
     assert_eq!(large.items.len() as u64, SCAN_MEMTABLE_ENTRIES_MAX + 1);
     let none = scan(&mut storage, &events, ScanRange { table: Bytes::from_static(b"rar"), after: None, limit: 9 });
@@ -262,6 +262,10 @@ fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
     let few = unflushed();
     assert!(few >= 2, "only {few} entries are unflushed");
     storage.commit(&oversized_memtable_batch(2)).unwrap();
+    for _ in 0..SORTED_ENTRIES_MAX / SCAN_MEMTABLE_ENTRIES_MAX {
+        scan(&mut storage, &events, all());
+        assert!(unflushed() > SCAN_MEMTABLE_ENTRIES_MAX, "a few pages must not cause a flush");
+    }
     let keys = scan(&mut storage, &events, all()).items.len();
     assert_eq!(u64::try_from(keys).unwrap(), 3 + SCAN_MEMTABLE_ENTRIES_MAX, "the flush must not hide keys");
     assert_eq!(unflushed(), 0);
@@ -313,7 +317,9 @@ fn scan_starts_no_flush_while_one_is_pending() {
     block_sst_files(temp_dir.path());
     for unflushed in [0, 2 * (1 + SCAN_MEMTABLE_ENTRIES_MAX)] {
         storage.commit(&oversized_memtable_batch(0)).unwrap();
-        scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
+        for _ in 0..=SORTED_ENTRIES_MAX / SCAN_MEMTABLE_ENTRIES_MAX {
+            scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
+        }
         assert_eq!(number(NUM_ENTRIES_ACTIVE_MEM_TABLE), unflushed);
         assert_eq!(number(NUM_IMMUTABLE_MEM_TABLE), 1);
     }
