@@ -326,6 +326,8 @@ const LARGE_FRAME_BYTES: usize = 64 * 1024;
 /// An incremental decoder that splits a byte stream into frames. It buffers at most one partial frame.
 #[derive(Debug)]
 pub struct FrameDecoder {
+    /// A complete large frame that precedes the bytes in `buffer`.
+    finished: Option<Bytes>,
     buffer: BytesMut,
     /// The size in bytes of the allocation that backs `buffer`.
     allocated: usize,
@@ -338,19 +340,31 @@ impl FrameDecoder {
     /// Creates a decoder that rejects a frame larger than `limit` bytes as soon as its length is known.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self { buffer: BytesMut::new(), allocated: 0, limit, to_discard: 0 }
+        Self { finished: None, buffer: BytesMut::new(), allocated: 0, limit, to_discard: 0 }
     }
 
     /// Appends received bytes to the decoder's buffer.
     pub fn extend(&mut self, chunk: &[u8]) {
-        self.reserve(chunk.len());
-        self.append(chunk);
+        self.extend_chunks(&[chunk]);
     }
 
-    /// Appends several received chunks with at most one allocation, which their frames then share.
-    pub fn extend_chunks(&mut self, chunks: &[Bytes]) {
-        self.reserve(chunks.iter().map(Bytes::len).sum());
-        for chunk in chunks {
+    /// Appends several received chunks, whose frames then share one allocation. A large frame keeps its own, because
+    /// making room for the bytes that follow it would copy it again.
+    pub fn extend_chunks(&mut self, chunks: &[impl AsRef<[u8]>]) {
+        let total = chunks.iter().map(|chunk| chunk.as_ref().len()).sum();
+        let large = self.partial_frame_bytes().filter(|frame_bytes| *frame_bytes > LARGE_FRAME_BYTES);
+        let missing = large.map(|frame_bytes| frame_bytes - self.buffer.len()).filter(|missing| *missing < total);
+        let mut frame_end = large.zip(missing);
+        self.reserve(missing.unwrap_or(total));
+        for mut chunk in chunks.iter().map(AsRef::as_ref) {
+            if let Some((frame_bytes, missing)) = frame_end
+                && let Some(end) = chunk.split_off(..frame_bytes - self.buffer.len())
+            {
+                self.append(end);
+                self.finished = Some(std::mem::take(&mut self.buffer).freeze());
+                self.reserve(total - missing);
+                frame_end = None;
+            }
             self.append(chunk);
         }
     }
@@ -377,6 +391,9 @@ impl FrameDecoder {
 
     /// Returns the next complete frame, or `None` if more input is needed.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, WireError> {
+        if let Some(mut body) = self.finished.take() {
+            return Header::decode(&mut body).map(|header| Some(Frame { header, body }));
+        }
         let Some(mut front) = self.buffer.get(..LENGTH_BYTES) else { return Ok(None) };
         let length = usize::try_from(front.get_u32()).unwrap_or(usize::MAX);
         if length > self.limit {
@@ -421,7 +438,7 @@ impl FrameDecoder {
     /// Returns the total size of the partially received frame, once its length field has arrived.
     #[must_use]
     pub fn partial_frame_bytes(&self) -> Option<usize> {
-        let length = self.buffer.get(..LENGTH_BYTES)?.get_u32();
+        let length = self.buffer.get(..LENGTH_BYTES).filter(|_| self.finished.is_none())?.get_u32();
         // Reserve nothing for an oversized frame, which `next_frame` rejects.
         let frame_bytes = LENGTH_BYTES + usize::try_from(length).ok().filter(|length| *length <= self.limit)?;
         (self.buffer.len() < frame_bytes).then_some(frame_bytes)
@@ -438,6 +455,12 @@ impl FrameDecoder {
         self.to_discard = frame_bytes - self.buffer.len();
         self.buffer = BytesMut::new();
         Ok(Some(header))
+    }
+
+    /// Returns the address of the receive buffer.
+    #[cfg(test)]
+    pub(super) fn buffer_address(&self) -> usize {
+        self.buffer.as_ptr().addr()
     }
 
     /// Returns the capacity of the receive buffer in bytes.

@@ -324,6 +324,21 @@ fn decoder_buffers_one_frame_and_releases_it_on_delivery() {
     assert_eq!((frame.body.len(), decoder.buffer_bytes()), (100_000, 0));
 }
 
+#[test]
+fn large_frame_is_not_copied_when_the_next_one_arrives_with_its_end() {
+    let frame = |byte| Frame::new(Header::new(Kind::Put, 1, 5, LayoutId::default()), vec![byte; 100_000].into());
+    let stream = [frame(1).to_bytes(), frame(2).to_bytes()].concat();
+    let mut decoder = FrameDecoder::new(1_000_000);
+    decoder.extend(&stream[..1_000]);
+    decoder.extend(&stream[1_000..90_000]);
+    let address = decoder.buffer_address();
+    decoder.extend_chunks(&stream[90_000..].chunks(7_000).collect::<Vec<_>>());
+    let first = decoder.next_frame().unwrap().unwrap();
+    assert_eq!(first.body.as_ptr().addr(), address + HEADER_BYTES);
+    assert_eq!([Some(first), decoder.next_frame().unwrap()], [Some(frame(1)), Some(frame(2))]);
+    assert!(!decoder.is_mid_frame());
+}
+
 /// Regression test: a node grew from 74 to 533 MiB in six seconds, because stalled 100-byte requests pinned the buffers
 /// of earlier large frames.
 #[test]
