@@ -47,6 +47,8 @@
 //! `meta` is not rebuilt: it holds the node's identity, and the directory is unusable without it. Readable hints are
 //! kept and the others are lost, so their writes survive only in the other acknowledged copies.
 //!
+//! Chunk files are not touched. Those of lost rows become orphans, which the scrub removes.
+//!
 //! `feed` is replaced by an empty column family, for the reason given in that module.
 //!
 //! The search can miss readable items between two unreadable ones, above all between the first and the last item of
@@ -60,9 +62,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{DigestCodec, DueIndex, ItemKey, KeyKind};
+use quorate_protocol::replica::{DigestCodec, DueIndex, FileRow, ItemKey, KeyKind};
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::version::Siblings;
+use quorate_protocol::version::{ItemHeader, Siblings};
 use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter, WriteBatch, WriteOptions};
 
 use crate::blob_file::BlobFile;
@@ -462,7 +464,11 @@ impl<'a> Rebuilder<'a> {
             family.written_buckets().record(&digest.key);
             batch.put_cf(&handle, digest.key, digest.value.unwrap_or_default());
             // A corrupt record gets its other rows when it is repaired.
-            let due = Siblings::decode_copied(record).map(|item| item.due_times()).unwrap_or_default();
+            let item = match FileRow::decode(key, record) {
+                Some(row) => ItemHeader::decode(row.header()).map(|header| header.into_parts().0),
+                None => Siblings::decode_copied(record),
+            };
+            let due = item.map(|item| item.due_times()).unwrap_or_default();
             for row in DueIndex::ALL.into_iter().filter_map(|index| Some(index.row_key(index.position(due)?, key))) {
                 batch.put_cf(&handle, row, b"");
             }

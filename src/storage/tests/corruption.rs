@@ -5,7 +5,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::replica::{DueIndex, HintId, ItemRange, Lookup, PartitionImage, ReadId, ScrubRange, Storage};
+use quorate_protocol::replica::{
+    ChunkFile, DueIndex, FileName, FileRow, HintId, ItemRange, Lookup, PartitionImage, ReadId, ScrubRange, Storage,
+};
 use quorate_protocol::types::{Expiry, Hlc};
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
@@ -222,13 +224,20 @@ fn rebuild_skips_a_corrupt_block_without_exposing_older_records() {
 fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = two_generations(temp_dir.path());
-    let key = item_key("t", 0, b"");
+    let [key, with_file] = ["t", "u"].map(|table| item_key(table, 0, b""));
     let version = |write| Siblings::decode(&record_of(&key, write, 0)).unwrap().versions()[0].clone();
     let expiring = Version { expires_at: Expiry::from_millis(7).unwrap(), ..version(1) };
     let tombstone = Version { tombstone: true, hlc: Hlc::from_bits(7), ..version(2) };
-    let record = Siblings::from_parts(VersionVector::new(), vec![expiring, tombstone]).unwrap().to_record();
+    let item = Siblings::from_parts(VersionVector::new(), vec![expiring, tombstone]).unwrap();
+    let record = item.to_record();
+    let chunk = ChunkFile { name: FileName { position: 0, writer: 0, counter: 0 }, codec: 0, length: 0 };
+    let row = FileRow::encode(with_file.as_bytes(), &item, &record, |it| (!it.tombstone).then_some(chunk)).unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    store.shard_handle(callbacks().0).storage().commit(&batch(vec![put(0, &key, &record)])).unwrap();
+    store
+        .shard_handle(callbacks().0)
+        .storage()
+        .commit(&batch(vec![put(0, &key, &record), put(0, &with_file, &row)]))
+        .unwrap();
     store.close().unwrap();
     corrupt_file(&file, 300_000);
     detect_corruption(temp_dir.path());
@@ -239,7 +248,7 @@ fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
         let range = ItemRange { partition: ZERO, from, after: Bytes::new(), until, limit: 10, record_bytes: 0 };
         let page = crate::scan::read_item_page(&store.database, &range).unwrap();
         let rows: Vec<_> = page.items.iter().map(|row| DueIndex::parse_row(&row.key)).collect();
-        assert_eq!(rows, [Some((7, key.clone()))], "{index:?}");
+        assert_eq!(rows, [Some((7, key.clone())), Some((7, with_file.clone()))], "{index:?}");
     }
     let all = ScrubRange { partition: ZERO, after: Bytes::new(), bytes: u64::MAX };
     let page = crate::digest_index::read_scrub_page(&store.database, &all).unwrap();
