@@ -29,7 +29,7 @@ pub(crate) struct ServerArgs {
     /// Trust the data directory without verification, for this start only. The node counts toward read quorums even if
     /// it has lost acknowledged writes (after a power loss without `sync` durability, or on a new disk). It also joins
     /// replication regardless of the directory's age, which can undo deletes on all nodes, and ends the quarantine
-    /// after an earlier rejoin.
+    /// after an earlier rejoin. A chunk directory is used even if it is empty or incomplete.
     #[arg(long)]
     accept_loss: bool,
 }

@@ -1,7 +1,7 @@
 //! Pools of threads that do blocking work on behalf of the shards.
 //!
-//! A shard submits a job and receives the result through its callback. The queue is bounded, and a shard never waits for
-//! it. If it is full, the job fails, so the coordinator uses another replica.
+//! A shard submits a job and receives the result through its callback. The queue is bounded, and a shard never waits
+//! for it. If it is full, the job fails, so the coordinator uses another replica.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};

@@ -112,8 +112,8 @@ impl ChunkStore {
         }
     }
 
-    /// Creates a partition's directory, whose absence would make the next start check all rows. If this fails, the first
-    /// write tries again.
+    /// Creates a partition's directory, whose absence would make the next start check all rows. If this fails, the
+    /// first write tries again.
     pub(crate) fn create_partition(&self, partition: PartitionId) {
         let path = partition_path(self.root(), partition);
         if let Err(error) = self.check_present().and_then(|()| create_dir(&path)) {
@@ -233,7 +233,7 @@ impl ChunkStore {
             created => created?,
         };
         if let Err(error) = file.write_all(contents) {
-            // The job tries again, and a scrub finds what is left.
+            // The partial file was not counted. If it stays, the scrub removes it.
             drop(fs::remove_file(&path));
             return Err(error);
         }

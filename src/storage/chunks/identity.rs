@@ -1,7 +1,7 @@
 //! Ties the chunk directory to its data directory.
 //!
-//! Anti-entropy compares rows, so it would not notice a chunk directory that is unmounted, emptied or outdated. The file
-//! `identity` in the directory and the record `chunk-dir` in the database therefore share two random numbers:
+//! Anti-entropy compares rows, so it would not notice a chunk directory that is unmounted, emptied or outdated. The
+//! file `identity` in the directory and the record `chunk-dir` in the database therefore share two random numbers:
 //!
 //! - The *ID* never changes. A directory with another ID, or with none, is refused.
 //! - The *stamp* changes whenever the store is opened or closed. If the stamps differ, the two directories are from
@@ -176,7 +176,7 @@ impl ChunkDirectory {
             (Some(_), _) => Origin::Replaced,
         };
         let missing = find_missing(&path, origin).map_err(unusable)?;
-        if options.accept_lost_chunks {
+        if options.accept_lost_chunks && used.is_some() {
             if missing.count > 0 {
                 let path = path.display();
                 tracing::error!(%path, files = missing.count, "--accept-loss: the chunk directory lacks files");
@@ -205,6 +205,10 @@ impl ChunkDirectory {
             Some(file) => file,
             None => lock(claim(&path).map_err(unusable)?, &path)?,
         };
+        // The root of a volume may belong to another user. The directories of the partitions are private in any case.
+        if let Err(error) = fs::set_permissions(&path, Permissions::from_mode(DIRECTORY_MODE)) {
+            tracing::debug!(%error, "cannot restrict the chunk directory to its owner");
+        }
         let inode = inode_of(&file).map_err(unusable)?;
         let directory = Self { path, configured, id, file, inode };
         match directory.renew_stamp(meta) {
@@ -249,10 +253,6 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 /// Durably creates an empty identity file.
 fn claim(path: &Path) -> io::Result<File> {
     let file = File::create_new(path.join(IDENTITY_FILE))?;
-    // The root of a volume may belong to another user. The directories of the partitions are private in any case.
-    if let Err(error) = fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE)) {
-        tracing::debug!(%error, "cannot restrict the chunk directory to its owner");
-    }
     sync_dir_entry(path)?;
     Ok(file)
 }
