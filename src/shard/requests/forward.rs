@@ -28,7 +28,7 @@
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
 use bytes::Bytes;
-use quorate_protocol::latency::{Congestion, POSTPONEMENT, WaitingRequest};
+use quorate_protocol::latency::{Congestion, Distance, POSTPONEMENT, PeerRank, WaitingRequest};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Consistency, PartitionId, Strictness};
@@ -359,7 +359,7 @@ fn waits_for_link(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
     let env = cx.env();
     let now = cx.now().instant;
     let is_congested = |congestion| env.peers.latency.is_congested(forward.peer, congestion, now);
-    if forward.body.len() + HEADER_BYTES > BULK_FRAME_BYTES {
+    if is_large(&forward.body) {
         // The owner must send the value again, over a link that may be as long.
         let reply_wait = env.peers.reply_wait(forward.peer)
             + env.peers.latency.round_trip(env.owners(forward.partition).peers()) * FORWARD_TIMEOUT_FACTOR;
@@ -441,6 +441,7 @@ pub(super) fn forward_candidates(
     let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
     match is_contended(cx, kind, body) {
         true => candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant)),
+        false if kind == Kind::Put && is_large(body) => candidates.sort_by_key(|peer| large_put_preference(cx, *peer)),
         false => candidates.sort_by_key(|peer| cx.env().peers.preference(*peer, cx.now().instant)),
     }
     if !cx.env().owns(partition) {
@@ -453,6 +454,23 @@ pub(super) fn forward_candidates(
     }
     candidates.reverse();
     candidates
+}
+
+/// Returns whether a request with this body waits in a bulk queue.
+fn is_large(body: &Bytes) -> bool {
+    body.len() + HEADER_BYTES > BULK_FRAME_BYTES
+}
+
+/// Returns the key by which the coordinator of a large put is chosen. The smallest is the best.
+///
+/// An owner in this node's zone saves one transfer between zones, however near they are. One late reply is no reason
+/// for that transfer either.
+fn large_put_preference(cx: &ShardContext<'_>, peer: PeerIndex) -> (bool, bool, (PeerRank, Distance)) {
+    let view = &cx.env().view;
+    let zone_of = |node| view.roster.member(node).map(|member| &member.zone).filter(|zone| !zone.is_empty());
+    let is_in_zone = zone_of(view.me).is_some_and(|zone| view.node_of(peer).and_then(zone_of) == Some(zone));
+    let preference = cx.env().peers.preference(peer, cx.now().instant);
+    (preference.0 > PeerRank::Overdue, !is_in_zone, preference)
 }
 
 /// Returns whether a request is for a linearizable item for which several sites compete.
