@@ -145,13 +145,13 @@ impl OrphanHintRecovery {
             if destinations.is_empty() {
                 continue;
             }
-            let stored = StoredItem::new(item, record);
+            let stored = StoredItem::new(item.clone(), record);
             let redirect =
                 HintRedirect { address: address.clone(), stored, remaining: destinations.len(), failed: false };
             self.redirects.insert(key.clone(), redirect);
             for destination in destinations {
                 let destination = ItemRef::new(partition, &destination);
-                match cx.read_local(destination, &address, Ticket::OrphanHint(self.reads.next_id())) {
+                match cx.read_for_merge(destination, &address, Ticket::OrphanHint(self.reads.next_id()), &item) {
                     LocalRead::Ready(copy) => self.redirect(cx, destination, &key, copy),
                     LocalRead::Pending => self.reads.insert(key.clone()),
                     LocalRead::QueueFull => self.redirect(cx, destination, &key, Err(latch_full_error())),

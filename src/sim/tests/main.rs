@@ -725,7 +725,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::CommitBeforeFileFsync, &[Checker::Files], 0, 60),
     (SimBug::Shard(InjectedBug::UnlinkBeforeFsync), &[Checker::Files], 0, 60),
     (SimBug::Shard(InjectedBug::MergeBeforeStaging), &[Checker::Deletes, Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::NoChecksAfterStaging), &[Checker::Deletes], 0, 200),
+    (SimBug::Shard(InjectedBug::NoChecksAfterStaging), &[Checker::Deletes], 3, 100),
     // Liveness.
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
     (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),

@@ -5,10 +5,12 @@
 
 use core::ops::RangeInclusive;
 use core::time::Duration;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{FileCheck, FileFindings, FileName, FileRow, ItemKey, ScrubPage};
 use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::view::PeerIndex;
 
 use super::ChunkFiles;
 use crate::env::Ticket;
@@ -30,14 +32,15 @@ const SCRUBS_PER_READ: u8 = 32;
 pub(crate) struct SparedFiles {
     /// The positions of which the page has not seen every row intact.
     positions: Vec<u64>,
-    /// The first counter of this shard's files whose rows the page may not see.
-    first_unsettled: u64,
+    /// The counters of this shard's files whose rows the page may not see: these, and all from `next_counter` on.
+    unsettled: BTreeSet<u64>,
+    next_counter: u64,
 }
 
 impl SparedFiles {
     /// Returns the files to spare in a page that is requested now.
     pub(crate) fn new(files: &ChunkFiles) -> Self {
-        Self { positions: Vec::new(), first_unsettled: files.first_unsettled() }
+        Self { positions: Vec::new(), unsettled: files.unsettled.clone(), next_counter: files.next_counter }
     }
 
     /// Returns the check of the files of `page`, which starts after the key `after`. `pass` is the number of the scrub,
@@ -105,7 +108,9 @@ impl ShardContext<'_> {
     pub(crate) fn apply_findings(&mut self, partition: PartitionId, found: FileFindings, spared: &SparedFiles) -> bool {
         let FileFindings { corrupt, mut unnamed } = found;
         let writer = self.local.files.writer;
-        let is_unsettled = |name: &FileName| name.writer == writer && name.counter >= spared.first_unsettled;
+        let is_unsettled = |name: &FileName| {
+            name.writer == writer && (name.counter >= spared.next_counter || spared.unsettled.contains(&name.counter))
+        };
         unnamed.retain(|name| !is_unsettled(name) && !spared.positions.contains(&name.position));
         self.env.counters.chunk_files_orphaned += unnamed.len() as u64;
         self.unlink_after_fsync(partition, unnamed);
@@ -127,9 +132,15 @@ impl ShardContext<'_> {
         files.corrupt.retain(|_, (partition, _)| self.env.remaining_owners(*partition).next().is_some());
         let mut due = Vec::new();
         let room = REPAIRS_PER_INTERVAL.saturating_sub(self.local.corrupt.repair_count());
-        for (key, (partition, retry_at)) in files.corrupt.iter_mut().filter(|(_, (_, at))| *at <= now).take(room) {
+        for (key, (partition, retry_at)) in files.corrupt.iter_mut().filter(|(_, (_, at))| *at <= now) {
+            if due.len() == room {
+                break;
+            }
             *retry_at = now.after(RETRY_DELAY);
-            due.push((*partition, key.clone()));
+            // A repair needs all other owners, and the items that wait for one must not keep the rest waiting.
+            if self.env.remaining_owners(*partition).all(|peer| self.env.peers.is_up(PeerIndex::new(peer))) {
+                due.push((*partition, key.clone()));
+            }
         }
         let next = files.corrupt.values().map(|(_, retry_at)| *retry_at).min().unwrap_or_default();
         files.repair_at = next.max(now.after(REPAIR_INTERVAL));

@@ -100,11 +100,6 @@ impl ChunkFiles {
         Self { writer, ..Self::default() }
     }
 
-    /// Returns the lowest counter of this shard's files that a committed row may yet start to name.
-    pub(super) fn first_unsettled(&self) -> u64 {
-        self.unsettled.first().copied().unwrap_or(self.next_counter)
-    }
-
     pub(super) fn finish_commit(&mut self) {
         for counter in self.committing.drain(..) {
             self.unsettled.remove(&counter);

@@ -128,7 +128,8 @@ impl ShardContext<'_> {
         incoming: IncomingValues<'_>,
         deadline: Option<Instant>,
     ) -> Option<LocalRead> {
-        if at.key.is_hint() || !self.uses_files(address.table().as_bytes()) {
+        // The directory of a partition that is not stored here may be about to be removed.
+        if at.key.is_hint() || !self.uses_files(address.table().as_bytes()) || !self.local.has_partition(at.partition) {
             return None;
         }
         let values = self.values_to_stage(at, incoming);
