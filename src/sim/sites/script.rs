@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_protocol::wire::{Failure, Kind, PutReply, decode_control};
 
 use super::client::{CHUNK_BYTES, FIRST_ID, SiteClient, Step};
-use super::options::{MBIT, SiteScenario};
+use super::options::{MBIT, RTT_MS, SiteScenario};
 use crate::checkers::convergence::pending_rebalance;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
@@ -297,12 +297,16 @@ impl SiteScript {
         let stats = sim.stats.sites;
         let costs_over = |percent: u64| stats.cost_bytes * 100 > stats.payload_bytes * percent;
         let capacity = sim.options.sites.mbit[0] * MBIT * stats.duration_ms / 1_000;
+        // Two copies leave the site. Among nearby sites, a put may also be forwarded to another one.
+        let upload_percent_max = if sim.options.sites.rtt_ms == RTT_MS { 220 } else { 310 };
         let problem = match scenario {
             _ if stats.failed_requests + stats.failed_chunk_attempts > 0 => {
                 format!("requests failed, lastly {}", self.last_error)
             }
             _ if stats.puts_in_one_site > 0 => "puts were acknowledged by one site alone".to_owned(),
-            SiteScenario::Uploads if costs_over(250) => "over 2.5 bytes crossed between sites per byte".to_owned(),
+            SiteScenario::Uploads if costs_over(upload_percent_max) => {
+                format!("the bytes between sites exceeded {upload_percent_max}% of the uploads")
+            }
             SiteScenario::Uploads if stats.payload_bytes * 100 < capacity * 65 => {
                 "the uploads reached less than 65% of the rate of a link".to_owned()
             }

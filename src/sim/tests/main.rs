@@ -101,7 +101,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x01c3_1ac8_51bf_d5fe;
+const OPTIONS_HASH: u64 = 0x38fe_9e61_0e32_ecaf;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
