@@ -15,7 +15,7 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::{Congestion, Distance, LinkEvent, PING_CORRELATION, PeerRank, WaitingRequest};
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
+use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{HostPort, NodeId, PartitionId};
 use quorate_protocol::wire::{Body, ChangesRequest, Frame, Header, Hello, Kind};
 use quorate_transport::{
@@ -25,6 +25,7 @@ use quorate_transport::{
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
+use crate::departures::{Departure, Departures};
 use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::latency::{NodePort, SharedLatency};
@@ -85,6 +86,7 @@ impl From<Kind> for RequestKind {
 pub(crate) struct NodeConnection {
     link: Link,
     calls: Arc<PendingCalls>,
+    departures: Arc<Departures>,
     long_polls: Semaphore,
     opened_at: Instant,
     /// The client tries a node last for a while after a request to it times out. This is the end of that period, in
@@ -106,6 +108,8 @@ pub(crate) struct PendingRequest {
     pub(crate) packets_received: u32,
     /// The size of the request's frame.
     bytes: usize,
+    /// The time at which the request has left the send queue, or `None` for a small request.
+    departure: Option<Departure>,
 }
 
 impl PendingRequest {
@@ -125,6 +129,7 @@ impl NodeConnection {
     /// Creates a connection and spawns the task that connects and reconnects it.
     pub(crate) fn open(dialer: &Arc<Dialer>, options: ConnectionOptions) -> Result<Self, ClientError> {
         let calls = Arc::new(PendingCalls::default());
+        let departures = Arc::new(Departures::default());
         let port = (options.node, options.address.port());
         let endpoint = dialer.endpoint(&options.address)?;
         let link_options = LinkOptions {
@@ -140,6 +145,7 @@ impl NodeConnection {
             endpoint,
             purpose: options.purpose,
             calls: calls.clone(),
+            departures: departures.clone(),
             changed: options.changed,
             on_up: options.on_up,
             port,
@@ -149,6 +155,7 @@ impl NodeConnection {
         Ok(Self {
             link,
             calls,
+            departures,
             long_polls: Semaphore::new(LONG_POLLS_MAX),
             opened_at: Instant::now(),
             suspect_until: AtomicU64::new(0),
@@ -232,10 +239,10 @@ impl NodeConnection {
     pub(crate) fn waits_for_link(&self, pending: &PendingRequest) -> bool {
         self.latency.with(|tracker, now| {
             let is_congested = |congestion| tracker.is_congested(self.port, congestion, now);
-            match pending.bytes > BULK_FRAME_BYTES {
-                true => is_congested(Congestion::Outbound) || is_congested(Congestion::Onward),
-                false => is_congested(Congestion::Inbound),
-            }
+            pending.departure.as_ref().map_or(is_congested(Congestion::Inbound), |departure| {
+                departure.is_in_transit(Instant::now()) && is_congested(Congestion::Outbound)
+                    || is_congested(Congestion::Onward)
+            })
         })
     }
 
@@ -307,8 +314,9 @@ impl NodeConnection {
             self.send_ping();
         }
         let bytes = frame.len();
+        let departure = (class == StreamClass::Bulk).then(|| self.departures.register(call.correlation()));
         self.send(class, frame)?;
-        Ok(PendingRequest { call, deadline, budget, packets_received, bytes })
+        Ok(PendingRequest { call, deadline, budget, packets_received, bytes, departure })
     }
 
     /// Sends a request and waits for the reply until `deadline`.
@@ -371,6 +379,7 @@ struct LinkHandler {
     endpoint: quinn::Endpoint,
     purpose: ConnectionPurpose,
     calls: Arc<PendingCalls>,
+    departures: Arc<Departures>,
     changed: Arc<Notify>,
     on_up: OnUp,
     port: NodePort,
@@ -402,6 +411,9 @@ impl LinkOwner for LinkHandler {
     }
 
     fn on_link_event(&self, event: LinkEvent) {
+        if let LinkEvent::Sent(correlation) = event {
+            self.departures.record_sent(correlation, Instant::now());
+        }
         self.dialer.latency.with(|tracker, now| tracker.record_link_event(self.port, event, now));
     }
 

@@ -134,6 +134,7 @@ mod client;
 mod clock;
 mod cluster_map;
 mod connection;
+mod departures;
 mod dialer;
 mod error;
 pub mod inspect;
