@@ -152,14 +152,13 @@ fn flush_round(database: &Database, round: u32, write_buffer_bytes: usize) {
     let unflushed = oldest_unflushed(database);
     let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
     let sizes: Vec<u64> = unflushed.iter().map(size).collect();
-    let is_old = |family: &Arc<ColumnFamily>| {
-        family.unflushed_since().is_some_and(|since| now.wrapping_sub(since) >= FLUSH_AGE_TICKS)
-    };
+    let age = unflushed.first().and_then(|family| family.unflushed_since()).map_or(0, |since| now.wrapping_sub(since));
     // Counting log files reads the directory, so do it only once per second.
     let count = if round.is_multiple_of(ROUNDS_PER_WAL_COUNT) && wal_file_count(database) > families + WAL_FILES_SLACK {
         FLUSHES_PER_TICK_MAX
     } else {
-        let is_due = is_turn_of_old_writes(round, families) && unflushed.first().is_some_and(is_old);
+        // A column family that has missed all its turns waits no longer.
+        let is_due = age >= FLUSH_AGE_TICKS && is_turn_of_old_writes(round, families) || age >= 3 * FLUSH_AGE_TICKS;
         flushes_for_budget(&sizes, write_buffer_bytes as u64).max(usize::from(is_due))
     };
     for family in unflushed.iter().take(count) {
