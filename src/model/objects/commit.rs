@@ -17,7 +17,7 @@ use std::future::ready;
 
 use futures_util::future::{OptionFuture, join};
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Expiry, Hlc};
+use quorate_protocol::types::{Expiry, Hlc, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 
@@ -50,8 +50,8 @@ pub enum ObjectCondition {
 /// The way in which a change of a manifest succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitOutcome {
-    /// The manifest was written or deleted.
-    Written,
+    /// The manifest was written or deleted, with this revision.
+    Written(Revision),
     /// An attempt of the same request wrote this revision. Its manifest may reference another upload.
     WrittenEarlier(Revision),
     /// The object to delete did not exist.
@@ -59,6 +59,16 @@ pub(super) enum CommitOutcome {
     /// An unconditional change lost a race with an unconditional put. It counts as applied immediately before that put,
     /// where no request could have observed it. Racing puts would otherwise need a quadratic number of attempts.
     Superseded,
+}
+
+impl CommitOutcome {
+    /// Returns the modification time that reads report, or `now` if no manifest was written.
+    pub(super) fn modified(self, now: WallTime) -> WallTime {
+        match self {
+            Self::Written(revision) | Self::WrittenEarlier(revision) => Hlc::from_bits(revision.as_u64()).wall_time(),
+            Self::AlreadyAbsent | Self::Superseded => now,
+        }
+    }
 }
 
 impl ObjectCondition {
@@ -85,7 +95,7 @@ impl ObjectCondition {
         new: Option<&Manifest>,
     ) -> Result<CommitOutcome, ObjectError<E>> {
         match write {
-            TargetWrite::Applied => Ok(CommitOutcome::Written),
+            TargetWrite::Applied(revision) => Ok(CommitOutcome::Written(*revision)),
             TargetWrite::AppliedEarlier(revision) => Ok(CommitOutcome::WrittenEarlier(*revision)),
             // The other attempt may have failed, as a copy does whose source is missing.
             TargetWrite::Canceled if *self == Self::None && new.is_some() => Err(ObjectError::Contended),

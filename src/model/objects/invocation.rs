@@ -50,8 +50,8 @@ impl Invocation {
 /// The result of a write to a [`Target`].
 #[derive(Debug)]
 pub(super) enum TargetWrite {
-    /// This write was applied.
-    Applied,
+    /// This write was applied, with this revision.
+    Applied(Revision),
     /// An attempt of the request was applied before, with this revision. It may have been this one.
     AppliedEarlier(Revision),
     /// Another attempt has ended the request without a write.
@@ -87,8 +87,9 @@ impl<I: RegisterStore> Target<'_, I> {
         change: Change,
     ) -> Result<TargetWrite, StoreError<I>> {
         let Some(Invocation { caller, .. }) = self.store.invocation else {
-            let written = self.store.write_if(self.address.clone(), condition, change).await?;
-            return Ok(written.map_or_else(TargetWrite::ConditionFailed, |()| TargetWrite::Applied));
+            let write = registers::write(&self.store.items, self.address.clone(), condition, change);
+            let decision = write.await.map_err(write_error)?;
+            return Ok(decision.current.map_or(TargetWrite::Applied(decision.revision), TargetWrite::ConditionFailed));
         };
         let items = &self.store.items;
         // The random counter separates the attempts that different nodes execute in the same millisecond.
@@ -100,7 +101,7 @@ impl<I: RegisterStore> Target<'_, I> {
         self.last_sequence = request.write_id.sequence();
         Ok(match decision.current {
             None if decision.replayed => TargetWrite::AppliedEarlier(decision.revision),
-            None => TargetWrite::Applied,
+            None => TargetWrite::Applied(decision.revision),
             Some(_) if decision.outcome == Outcome::Canceled => TargetWrite::Canceled,
             Some(current) => TargetWrite::ConditionFailed(current),
         })

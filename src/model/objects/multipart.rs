@@ -229,7 +229,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
         let info = match self.commit_after(list, (bucket, name), condition, Some(&manifest), preserved_time).await {
-            Ok(_) => ObjectInfo::new(name, manifest, self.items.now()),
+            Ok(outcome) => ObjectInfo::new(name, manifest, outcome.modified(self.items.now())),
             Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
             Err(error) => return Err(error),
         };

@@ -101,7 +101,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             match target.write_if(if_unchanged(&found)?, change).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
                 // The attempt that canceled the request found these tags, or came before a write that replaced them.
-                TargetWrite::Applied | TargetWrite::AppliedEarlier(_) | TargetWrite::Canceled => return Ok(()),
+                TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) | TargetWrite::Canceled => return Ok(()),
             }
         }
         Err(ObjectError::Contended)

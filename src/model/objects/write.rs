@@ -169,7 +169,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         // A failed cleanup does not change the outcome. It leaves the upload record, which object GC will find.
         let is_finished = match outcome {
-            Ok(CommitOutcome::Written) => true,
+            Ok(CommitOutcome::Written(_)) => true,
             Ok(_) | Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..) | ObjectError::Contended) => {
                 self.release_chunks(bucket, name, &manifest).await.is_ok()
             }
@@ -196,7 +196,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 return Ok(ObjectInfo::new(name, Manifest::decode(&version.value)?, version.write_time().wall_time()));
             }
         }
-        Ok(ObjectInfo::new(name, manifest, self.items.now()))
+        Ok(ObjectInfo::new(name, manifest, outcome.modified(self.items.now())))
     }
 
     /// Sends the bytes of an object or uploaded part as consecutive chunks, renewing `lease` as needed. Returns their

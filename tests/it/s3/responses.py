@@ -126,6 +126,7 @@ def check_objects():
         assert put["ETag"] == f'"{hashlib.md5(b"body").hexdigest()}"'
         copied = call("CopyObject", Key="copy", CopySource=SOURCE)["CopyObjectResult"]
         assert put.items() <= copied.items()
+        assert call("ListObjectsV2", Prefix="copy")["Contents"][0]["LastModified"] == copied["LastModified"]
         for read in ["GetObject", "HeadObject"]:
             found = call(read, Key="copy", ChecksumMode="ENABLED")
             assert (stored | put | {"ContentLength": 4, "TagCount": 1}).items() <= found.items(), found

@@ -51,7 +51,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let change = Change::put(record::encode(&self.items.now().as_millis()));
         let mut target = self.target(bucket_address(name.to_key()));
         let is_created = match target.write_if(Condition::Absent, change).await? {
-            TargetWrite::Applied | TargetWrite::AppliedEarlier(_) => true,
+            TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) => true,
             TargetWrite::Canceled => false,
             TargetWrite::ConditionFailed(_) => target.resolve().await?.is_some(),
         };
@@ -97,7 +97,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await?;
             match target.write_if(if_unchanged(&found)?, Change::Delete).await? {
-                TargetWrite::Applied | TargetWrite::AppliedEarlier(_) => return Ok(()),
+                TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) => return Ok(()),
                 TargetWrite::Canceled => return Err(ObjectError::BucketNotEmpty(name.clone())),
                 TargetWrite::ConditionFailed(_) => {}
             }
