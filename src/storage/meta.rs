@@ -6,7 +6,7 @@
 //!   kernel-boot     the kernel's boot ID during the latest boot
 //!   durability      the durability setting during the latest boot
 //!   dir-identity    the directory's file system identity
-//!   chunk-dir       the ID, stamp, inode and configured path of the chunk directory
+//!   chunk-dir       the ID, stamp, inodes and configured path of the chunk directory
 //!   clean           empty; present from a clean close until the next open
 //!   corrupt         the column families that need a rebuild, one per line
 //!   rebuilt         rebuilds that the server has not handled yet: name, items kept, gaps

@@ -75,7 +75,7 @@ pub enum OpenError {
         "{} has an unknown column family {family:?}; another program or a newer quorate created it", path.display()
     )]
     FamilyUnknown { path: PathBuf, family: String },
-    /// The sync watermark or the format file could not be read or created.
+    /// The sync watermark, the format file or the lock file could not be read or created.
     #[error("failed to open {}: {source}; check the disk and start this node again", path.display())]
     File { path: PathBuf, source: std::io::Error },
     /// Fsynced writes were lost when an already booted node reopened its database. The next boot reports the loss.

@@ -99,7 +99,9 @@ impl Store {
         let tuning = Tuning::new(&options);
         let database = open_database(&directory.database_path(), &tuning, partitions, sync, stats)?;
         let database = Arc::new(database);
-        let chunks = Arc::new(ChunkStore::open(&database, &options)?);
+        let identity =
+            dir_identity(&directory).map_err(|source| OpenError::File { path: options.path.clone(), source })?;
+        let chunks = Arc::new(ChunkStore::open(&database, &options, identity)?);
         let spawn_error = |source| OpenError::Thread { path: options.path.clone(), source };
         let pool = JobPool::spawn(&database, read_pool::limits(options.read_threads)).map_err(spawn_error)?;
         let chunk_threads = ChunkThreads::spawn(&chunks, database.partitions()).map_err(spawn_error)?;

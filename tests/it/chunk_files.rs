@@ -158,7 +158,7 @@ fn objects_and_files_match_after_crashes_and_damage() {
     };
     directories.iter().for_each(|directory| wait_for_chunks(directory, &objects, &|| {}));
 
-    // Reads through a node return the right bytes although all its files are damaged, and repair them.
+    // Reads through a node return the right bytes although all its files are corrupt, and repair them.
     cluster.nodes[0].kill();
     for (number, file) in chunk_files(&directories[0]).iter().enumerate() {
         let damage = ["rm", "truncate -s 1000", "printf 'other bytes' 1<>"][number % 3];

@@ -9,7 +9,7 @@ use quorate_protocol::types::{CHUNKS_TABLE, PartitionId};
 
 use super::files::{file_path, partition_path};
 use super::identity::{MissingFiles, Origin};
-use crate::column_family::FORMAT;
+use crate::column_family::{CfName, FORMAT};
 use crate::database::Database;
 use crate::digest_index::read_scan_page;
 use crate::format_file;
@@ -24,10 +24,15 @@ const PAGE_ROWS: usize = 4096;
 /// the loss of single files.
 pub(super) fn find_missing(database: &Database, root: &Path, origin: Origin) -> io::Result<MissingFiles> {
     let mut missing = MissingFiles::default();
-    // Reading the rows would read all chunks that are stored in the database.
-    let is_level_1 = matches!(format_file::check(database.db().path()), Ok(Some(FORMAT)));
+    // Reading the rows would read all chunks that are stored in the database. A lost format file is recreated at
+    // level 1, but only level 2 has the feed.
+    let is_level_1 =
+        matches!(format_file::check(database.db().path()), Ok(Some(FORMAT))) && database.family(CfName::Feed).is_none();
     if origin == Origin::New || is_level_1 {
         return Ok(missing);
+    }
+    if origin == Origin::Replaced {
+        tracing::info!(path = %root.display(), "a directory was copied or restored; checking all chunk files");
     }
     for partition in database.partitions() {
         if origin == Origin::Replaced || !partition_path(root, partition).try_exists()? {

@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use quorate_protocol::replica::{ChunkDir, ChunkFile, FileName, ReadError, UnreadableCopy};
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::identity::{ChunkDirError, ChunkDirectory, is_full, random};
@@ -73,11 +74,16 @@ impl PartitionDir {
 }
 
 impl ChunkStore {
-    /// Opens the chunk directory of `database`, and checks that the two belong together.
-    pub(crate) fn open(database: &Arc<Database>, options: &StoreOptions) -> Result<Self, ChunkDirError> {
+    /// Opens the chunk directory of `database`, and checks that the two belong together. `data_identity` is the file
+    /// system identity of the data directory.
+    pub(crate) fn open(
+        database: &Arc<Database>,
+        options: &StoreOptions,
+        data_identity: Vec<u8>,
+    ) -> Result<Self, ChunkDirError> {
         let find_missing = |path: &Path, origin| completeness::find_missing(database, path, origin);
         let store = Self {
-            directory: ChunkDirectory::open(options, MetaStore::new(database), find_missing)?,
+            directory: ChunkDirectory::open(options, data_identity, MetaStore::new(database), find_missing)?,
             database: Arc::clone(database),
             partitions: Mutex::default(),
             dropped: Mutex::default(),
@@ -93,7 +99,7 @@ impl ChunkStore {
                 Some(CfName::Partition(partition)) if !partitions.contains(&partition) => {
                     store.drop_partition(partition);
                 }
-                None if name.starts_with(DROPPED_PREFIX) => lock(&store.dropped).push(entry.path()),
+                None if is_dropped_name(&name) => lock(&store.dropped).push(entry.path()),
                 _ => {}
             }
         }
@@ -124,7 +130,6 @@ impl ChunkStore {
     /// Moves the files of a partition aside, to be removed in the background. If the partition returns to this node, it
     /// starts with an empty directory. Call this once the drop of the column family is durable.
     pub(crate) fn drop_partition(&self, partition: PartitionId) {
-        lock(&self.partitions).remove(&partition);
         let path = partition_path(self.root(), partition);
         let renamed = self.check_present().and_then(|()| random()).and_then(|suffix| {
             let target = self.root().join(format!("{DROPPED_PREFIX}{partition}-{suffix:016x}"));
@@ -135,6 +140,8 @@ impl ChunkStore {
             Err(error) if error.kind() != io::ErrorKind::NotFound => self.report(&path, &error),
             Ok(()) | Err(_) => {}
         }
+        // This comes last, because a concurrent scan could count the old files again.
+        lock(&self.partitions).remove(&partition);
     }
 
     /// Removes one subdirectory of a dropped partition. Returns `false` if there is nothing to remove.
@@ -265,9 +272,15 @@ impl ChunkStore {
     }
 
     /// Counts and logs an I/O error. A full disk is reported by the disk level instead.
-    fn report(&self, path: &Path, error: &io::Error) {
+    ///
+    /// A file system that has become read-only stops the node, which would otherwise look healthy and store no chunk.
+    pub(crate) fn report(&self, path: &Path, error: &io::Error) {
         if is_full(error) {
             return;
+        }
+        if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
+            let root = self.root().display();
+            self.database.fail(format!("the chunk directory {root} has become read-only; check its disk"));
         }
         let errors = self.io_errors.fetch_add(1, Ordering::Relaxed) + 1;
         if errors <= LOGGED_ERRORS_MAX || errors.is_power_of_two() {
@@ -298,14 +311,14 @@ impl ChunkDir for &ChunkStore {
     ) -> Result<(), UnreadableCopy> {
         let path = file_path(self.root(), partition, file.name);
         let Err(error) = read_file(&path, file, out) else { return Ok(()) };
-        let is_damaged = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData);
-        if !is_damaged {
+        let is_corrupt = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData);
+        if !is_corrupt {
             self.report(&path, &error);
         }
         // A bad sector, and a checksum error of the file system, last as long as the file.
         let is_lasting = matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN));
         let message = format!("cannot read the chunk file {} of partition {partition}: {error}", file.name);
-        Err(match self.check_present().is_ok() && (is_damaged || is_lasting) {
+        Err(match self.check_present().is_ok() && (is_corrupt || is_lasting) {
             true => UnreadableCopy::Corrupt(message),
             false => UnreadableCopy::Unavailable(message),
         })
@@ -358,7 +371,8 @@ impl ChunkDir for &ChunkStore {
 /// Appends the value in a file to `out`. Wrong contents are an error of the kind `InvalidData`.
 fn read_file(path: &Path, ChunkFile { codec, length, .. }: ChunkFile, out: &mut Vec<u8>) -> io::Result<()> {
     let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
-    let file = File::open(path)?;
+    // Without `NONBLOCK`, a FIFO in place of the file would block this thread, and so the node's shutdown.
+    let file = File::from(rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
     let found = file.metadata()?.len();
     if found != u64::from(length) {
         return Err(invalid(format!("it has {found} bytes instead of {length}")));
@@ -378,6 +392,12 @@ fn create_dir(path: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
         created => created.map(|()| true),
     }
+}
+
+/// Returns whether `name` is that of a dropped partition's directory.
+pub(super) fn is_dropped_name(name: &str) -> bool {
+    let parts = name.strip_prefix(DROPPED_PREFIX).and_then(|rest| rest.split_once('-'));
+    parts.is_some_and(|(partition, _)| matches!(CfName::parse(partition), Some(CfName::Partition(_))))
 }
 
 pub(super) fn partition_path(root: &Path, partition: PartitionId) -> PathBuf {

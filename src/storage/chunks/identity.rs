@@ -5,8 +5,8 @@
 //!
 //! - The *ID* never changes. A directory with another ID, or with none, is refused.
 //! - The *stamp* changes whenever the store is opened or closed. If the stamps differ, the two directories are from
-//!   different times. If the file's inode differs from the recorded one, the directory is a copy. In both cases, every
-//!   row must have its file.
+//!   different times. If the inodes of the file or of the data directory differ from the recorded ones, one of the two
+//!   is a copy. In both cases, every row must have its file.
 //!
 //! The file is locked with flock(2), because a cloned data directory has the same ID.
 
@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 
 use quorate_protocol::types::plural;
 
+use super::files::is_dropped_name;
+use crate::column_family::CfName;
 use crate::dir_identity::file_identity;
 use crate::directory::{DIRECTORY_MODE, is_empty, sync_dir_entry};
 use crate::meta::{self, MetaError, MetaStore};
@@ -25,6 +27,8 @@ use crate::options::StoreOptions;
 
 const DEFAULT_DIRECTORY: &str = "chunks";
 const IDENTITY_FILE: &str = "identity";
+/// The entries that `mkfs` and the server's health check create in a chunk directory.
+const OTHER_ENTRIES: [&str; 2] = ["lost+found", "disk-probe"];
 /// The length of the ID and of the stamp, in hexadecimal digits.
 const DIGITS: usize = 16;
 const LOST_DISK: &str = "if the files are lost, empty both the data directory and the chunk directory, and the node \
@@ -100,12 +104,13 @@ pub(super) struct MissingFiles {
     pub(super) example: Option<PathBuf>,
 }
 
-/// The record of the chunk directory in the database. It is stored as `id \n fingerprint \n configured path`.
+/// The record of the chunk directory in the database. It is stored as `id \n fingerprints \n configured path`.
 #[derive(Debug)]
 struct Record {
     id: Vec<u8>,
-    /// The stamp and the inode of the identity file, or empty if the first one has not been written yet.
-    fingerprint: Vec<u8>,
+    /// The stamp with the inodes of both directories, or empty if the first stamp has not been written yet. While the
+    /// stamp changes, there are two of them, separated by a comma.
+    fingerprints: Vec<u8>,
     configured: Option<PathBuf>,
 }
 
@@ -113,16 +118,20 @@ impl Record {
     fn load(meta: MetaStore<'_>) -> Result<Option<Self>, MetaError> {
         let Some(record) = meta.record(meta::CHUNK_DIR)? else { return Ok(None) };
         let fields: Vec<_> = record.splitn(3, |byte| *byte == b'\n').collect();
-        let [id, fingerprint, path] = fields[..] else {
+        let [id, fingerprints, path] = fields[..] else {
             return Err(MetaError::Malformed { record: meta::CHUNK_DIR, found: record.len() });
         };
         let configured = (!path.is_empty()).then(|| std::ffi::OsStr::from_bytes(path).into());
-        Ok(Some(Self { id: id.to_vec(), fingerprint: fingerprint.to_vec(), configured }))
+        Ok(Some(Self { id: id.to_vec(), fingerprints: fingerprints.to_vec(), configured }))
     }
 
     fn store(&self, meta: MetaStore<'_>) -> Result<(), MetaError> {
         let path = self.configured.as_deref().map(|path| path.as_os_str().as_bytes()).unwrap_or_default();
-        meta.put_record(meta::CHUNK_DIR, &[&self.id[..], &self.fingerprint, path].join(&b'\n'))
+        meta.put_record(meta::CHUNK_DIR, &[&self.id[..], &self.fingerprints, path].join(&b'\n'))
+    }
+
+    fn has_fingerprint(&self, fingerprint: &[u8]) -> bool {
+        self.fingerprints.split(|byte| *byte == b',').any(|recorded| recorded == fingerprint)
     }
 }
 
@@ -135,12 +144,15 @@ pub(super) struct ChunkDirectory {
     /// The identity file. Dropping it releases the lock.
     file: File,
     inode: String,
+    /// The file system identity of the data directory.
+    data_identity: Vec<u8>,
 }
 
 impl ChunkDirectory {
     /// Opens and locks the directory, or claims an empty one. `find_missing` compares it with the rows.
     pub(super) fn open(
         options: &StoreOptions,
+        data_identity: Vec<u8>,
         meta: MetaStore<'_>,
         find_missing: impl FnOnce(&Path, Origin) -> io::Result<MissingFiles>,
     ) -> Result<Self, ChunkDirError> {
@@ -158,25 +170,31 @@ impl ChunkDirectory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(unusable(error)),
         };
-        // The file is empty after a crash during its creation.
         let mut contents = Vec::new();
         if let Some(file) = &existing {
             file.take(2 * DIGITS as u64).read_to_end(&mut contents).map_err(unusable)?;
         }
+        // A crash during the file's creation leaves it empty, or filled with zeros.
+        contents.retain(|byte| *byte != 0);
         let record = Record::load(meta)?;
         let (id, stamp) = contents.split_at_checked(DIGITS).unwrap_or((&contents, &[]));
         if !id.is_empty() && record.as_ref().is_none_or(|record| record.id != id) {
             return Err(ChunkDirError::Foreign { path });
         }
         let inode = existing.as_ref().map(inode_of).transpose().map_err(unusable)?;
-        let used = record.as_ref().filter(|record| !record.fingerprint.is_empty());
+        let used = record.as_ref().filter(|record| !record.fingerprints.is_empty());
         let origin = match (used, &inode) {
             (None, _) => Origin::New,
-            (Some(used), Some(inode)) if used.fingerprint == [stamp, inode.as_bytes()].concat() => Origin::Resumed,
+            (Some(used), Some(inode)) if used.has_fingerprint(&fingerprint(stamp, inode, &data_identity)) => {
+                Origin::Resumed
+            }
             (Some(_), _) => Origin::Replaced,
         };
         let missing = find_missing(&path, origin).map_err(unusable)?;
         if options.accept_lost_chunks && used.is_some() {
+            if existing.is_none() && has_unrelated_entries(&path).map_err(unusable)? {
+                return Err(ChunkDirError::NotEmpty { path });
+            }
             if missing.count > 0 {
                 let path = path.display();
                 tracing::error!(%path, files = missing.count, "--accept-loss: the chunk directory lacks files");
@@ -192,28 +210,36 @@ impl ChunkDirectory {
         } else if existing.is_none() && !is_empty(&path).map_err(unusable)? {
             return Err(ChunkDirError::NotEmpty { path });
         }
+        let is_new = id.is_empty();
         let id = match record {
             Some(record) => record.id,
             None => {
                 // After a crash, the next process must recognize the file that this one is about to write.
                 let id = random_digits().map_err(unusable)?;
-                Record { id: id.clone(), fingerprint: Vec::new(), configured: configured.clone() }.store(meta)?;
+                Record { id: id.clone(), fingerprints: Vec::new(), configured: configured.clone() }.store(meta)?;
                 id
             }
         };
         let file = match existing {
             Some(file) => file,
-            None => lock(claim(&path).map_err(unusable)?, &path)?,
+            None => lock(File::create_new(path.join(IDENTITY_FILE)).map_err(unusable)?, &path)?,
         };
+        if is_new {
+            // The parent of a configured directory may be unreadable, or on a file system without fsync.
+            match configured {
+                Some(_) => File::open(&path).and_then(|directory| directory.sync_all()).map_err(unusable)?,
+                None => sync_dir_entry(&path).map_err(unusable)?,
+            }
+        }
         // The root of a volume may belong to another user. The directories of the partitions are private in any case.
         if let Err(error) = fs::set_permissions(&path, Permissions::from_mode(DIRECTORY_MODE)) {
             tracing::debug!(%error, "cannot restrict the chunk directory to its owner");
         }
         let inode = inode_of(&file).map_err(unusable)?;
-        let directory = Self { path, configured, id, file, inode };
+        let directory = Self { path, configured, id, file, inode, data_identity };
         match directory.renew_stamp(meta) {
             // A full copy-on-write file system cannot even overwrite a file, but the node must start to empty it.
-            Err(ChunkDirError::Unusable { source, .. }) if is_full(&source) && origin == Origin::Resumed => {}
+            Err(ChunkDirError::Unusable { source, .. }) if is_full(&source) && !is_new => {}
             renewed => renewed?,
         }
         Ok(directory)
@@ -227,10 +253,19 @@ impl ChunkDirectory {
     pub(super) fn renew_stamp(&self, meta: MetaStore<'_>) -> Result<(), ChunkDirError> {
         let unusable = |source| ChunkDirError::Unusable { path: self.path.clone(), source };
         let stamp = random_digits().map_err(unusable)?;
+        // A crash between the writes to the file and to the database must not make the directory look outdated.
+        let mut previous = [0; DIGITS];
+        if self.file.read_exact_at(&mut previous, DIGITS as u64).is_ok() && previous.iter().all(u8::is_ascii_hexdigit) {
+            self.record_stamps(meta, &[&previous[..], &stamp[..]])?;
+        }
         let written = self.file.write_all_at(&[&self.id[..], &stamp, b"\n"].concat(), 0);
         written.and_then(|()| self.file.sync_all()).map_err(unusable)?;
-        let fingerprint = [&stamp[..], self.inode.as_bytes()].concat();
-        Ok(Record { id: self.id.clone(), fingerprint, configured: self.configured.clone() }.store(meta)?)
+        Ok(self.record_stamps(meta, &[&stamp[..]])?)
+    }
+
+    fn record_stamps(&self, meta: MetaStore<'_>, stamps: &[&[u8]]) -> Result<(), MetaError> {
+        let all: Vec<_> = stamps.iter().map(|stamp| fingerprint(stamp, &self.inode, &self.data_identity)).collect();
+        Record { id: self.id.clone(), fingerprints: all.join(&b','), configured: self.configured.clone() }.store(meta)
     }
 
     /// Checks that the path still leads to the directory that was opened. Otherwise describes the problem.
@@ -250,11 +285,20 @@ pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Durably creates an empty identity file.
-fn claim(path: &Path) -> io::Result<File> {
-    let file = File::create_new(path.join(IDENTITY_FILE))?;
-    sync_dir_entry(path)?;
-    Ok(file)
+fn fingerprint(stamp: &[u8], inode: &str, data_identity: &[u8]) -> Vec<u8> {
+    [stamp, inode.as_bytes(), data_identity].join(&b' ')
+}
+
+/// Returns whether a directory without an identity has entries that no chunk directory has.
+fn has_unrelated_entries(path: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(path)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let is_partition = matches!(CfName::parse(&name), Some(CfName::Partition(_)));
+        if !(is_partition || is_dropped_name(&name) || OTHER_ENTRIES.contains(&name.as_str())) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn lock(file: File, path: &Path) -> Result<File, ChunkDirError> {

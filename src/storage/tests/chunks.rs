@@ -108,7 +108,8 @@ fn file_is_private_and_compressed_only_if_its_start_shrinks() {
 fn missing_resized_and_undecodable_files_are_corrupt() {
     let disks = Disks::new();
     let store = disks.open(Some("hdd"));
-    let damages = ["rm", "truncate -s -1", "truncate -s +1", "printf junk 1<>"];
+    let fifo = "replace() { rm $1 && mkfifo $1; }; replace";
+    let damages = ["rm", "truncate -s -1", "truncate -s +1", "printf junk 1<>", fifo];
     for (number, damage) in (0..).zip(damages) {
         let file = write(&store, number, &vec![1; VALUE_BYTES]);
         disks.run(&format!("{damage} {}", disks.path_of("hdd", file.name).display()));
@@ -216,6 +217,58 @@ fn emptied_or_rolled_back_directory_opens_only_if_the_loss_is_accepted() {
         drop(Store::open(StoreOptions { accept_lost_chunks: true, ..disks.options(Some("hdd")) }).unwrap());
         store_chunk(&disks.open(Some("hdd")), 1);
     }
+}
+
+/// Snapshots of a running node have the same stamp, and the operator marks their rollback by deleting `lock`.
+#[test]
+fn restored_data_directory_needs_all_of_its_files() {
+    for restore in ["mv data/lock old-lock", "mv data old && cp -a old data && rm data/rocksdb/FORMAT"] {
+        let disks = Disks::new();
+        let store = disks.open(Some("hdd"));
+        store_chunk(&store, 0);
+        store.close().unwrap();
+        disks.run(&format!("rm -r hdd/p0000/* && {restore}"));
+        disks.assert_refused(Some("hdd"), "lacks 1 file");
+    }
+}
+
+#[test]
+fn interrupted_change_of_the_stamp_leaves_a_lost_file_to_the_scrub() {
+    let disks = Disks::new();
+    let store = disks.open(Some("hdd"));
+    store_chunk(&store, 0);
+    store.database.sync().unwrap();
+    store.database.fail("the disk has failed".to_owned());
+    store.chunks.renew_stamp();
+    drop(store);
+    disks.run("rm -r hdd/p0000/*");
+    disks.open(Some("hdd"));
+}
+
+#[test]
+fn identity_of_zeros_from_a_crash_is_written_again() {
+    let disks = Disks::new();
+    disks.run("truncate -s 33 hdd/identity");
+    disks.open(Some("hdd")).close().unwrap();
+    disks.open(Some("hdd"));
+}
+
+#[test]
+fn accepted_loss_does_not_claim_an_unrelated_directory() {
+    let disks = Disks::new();
+    disks.open(Some("hdd")).close().unwrap();
+    disks.run("mkdir other/dropped-calls && rm hdd/identity");
+    let open = |name| Store::open(StoreOptions { accept_lost_chunks: true, ..disks.options(Some(name)) });
+    assert!(open("other").unwrap_err().to_string().contains("is not empty"));
+    open("hdd").unwrap();
+}
+
+#[test]
+fn file_system_that_becomes_read_only_stops_the_node() {
+    let disks = Disks::new();
+    let store = disks.open(Some("hdd"));
+    store.chunks.report(disks.0.path(), &rustix::io::Errno::ROFS.into());
+    assert!(store.database.check_failure().is_err_and(|failure| failure.0.contains("hdd has become read-only")));
 }
 
 #[test]
