@@ -8,7 +8,7 @@
 //! more copies are missing from the join, an acknowledged write may be lost, which `quorate_lossy_repairs_total`
 //! counts. If one of those copies is only unavailable, the repair waits for it instead.
 
-use quorate_protocol::replica::{ItemKey, UnreadableCopy};
+use quorate_protocol::replica::{FileRow, ItemKey, RecordDigest, UnreadableCopy};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, ReadReply};
 
@@ -38,15 +38,20 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
         return;
     }
     let partition = corrupt.partition;
-    cx.handle_lost_records(partition);
+    let repaired = StoredItem::encode(corrupt.merged.clone());
+    // A row whose record is restored exactly has lost no dot. Files are lost by the thousand, and a new actor for each
+    // would fill the version vectors of the partition's other items.
+    let row = FileRow::decode(key.as_bytes(), &corrupt.record);
+    if row.is_none_or(|row| row.digest() != RecordDigest::of(key.as_bytes(), &repaired.record)) {
+        cx.handle_lost_records(partition);
+    }
     if corrupt.loses_votes(cx.env()) {
         cx.handle_lost_votes(partition);
     }
     cx.env_mut().counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env().lowest_write_quorum());
     cx.env_mut().counters.corrupt_items_repaired += 1;
     cx.quarantine_item(partition, key, corrupt.record);
-    if !corrupt.merged.is_empty() {
-        let record = corrupt.merged.to_record();
-        cx.store(partition, key, None, StoredItem::new(corrupt.merged, record), StoreCause::Maintenance);
+    if !repaired.item.is_empty() {
+        cx.store(partition, key, None, repaired, StoreCause::Maintenance);
     }
 }

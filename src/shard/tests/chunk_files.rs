@@ -216,6 +216,26 @@ fn read_of_a_missing_or_corrupt_file_repairs_it() {
     }
 }
 
+/// A loss of records gives the partition new actors, and delays purging and moves.
+#[test]
+fn repair_counts_as_a_loss_of_records_only_if_it_changes_the_item() {
+    for (is_only_copy, losses) in [(false, 0), (true, 1)] {
+        let mut cluster = three_nodes(Durability::Sync);
+        let k = chunk("k");
+        cluster.put(0, &put(&k, 1)).unwrap_put();
+        if is_only_copy {
+            flip_bits(&mut cluster, 0);
+            flip_bits(&mut cluster, 2);
+        }
+        flip_bits(&mut cluster, 1);
+        let before = shard(&cluster, 1).counters().purge_disturbances;
+        scrub(&mut cluster, 1);
+        let counters = shard(&cluster, 1).counters();
+        assert_eq!(counters.corrupt_items_repaired, 1);
+        assert_eq!((counters.purge_disturbances - before).min(1), losses);
+    }
+}
+
 #[test]
 fn corrupt_file_is_repaired_once_the_other_owners_are_back() {
     let mut cluster = three_nodes(Durability::Sync);
