@@ -247,7 +247,7 @@ impl ShardContext<'_> {
             Ok(page) if has_files && page.next.as_ref() != Some(&progress.after) => {
                 let pass = (!progress.is_requested).then_some(progress.pass);
                 let bits = self.env.view.layout.partition_bits();
-                let check = pending.spared.check_of(&page, &progress.after, pass, bits);
+                let check = pending.spared.check_of(&page, &progress.after, pass, partition, bits);
                 pending.checking = Some(page);
                 self.start_file_job(id, partition, FileTask::Check(check));
             }

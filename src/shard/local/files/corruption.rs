@@ -3,11 +3,9 @@
 //! An item with a corrupt file keeps its hash, so no exchange would repair it. The shard therefore remembers the item
 //! and reads it again until it is intact. Each failed read starts a repair (see `corrupt`).
 
-use core::ops::RangeInclusive;
 use core::time::Duration;
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use quorate_protocol::replica::{FileCheck, FileFindings, FileName, FileRow, ItemKey, ScrubPage};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
@@ -45,12 +43,19 @@ impl SparedFiles {
 
     /// Returns the check of the files of `page`, which starts after the key `after`. `pass` is the number of the scrub,
     /// or `None` to read all files.
-    pub(crate) fn check_of(&mut self, page: &ScrubPage, after: &Bytes, pass: Option<u8>, bits: u32) -> FileCheck {
-        let start = file_position(after, bits);
-        let end = page.next.as_ref().and_then(|last| file_position(last, bits));
+    pub(crate) fn check_of(
+        &mut self,
+        page: &ScrubPage,
+        after: &[u8],
+        pass: Option<u8>,
+        partition: PartitionId,
+        bits: u32,
+    ) -> FileCheck {
+        let start = page_bound(after, partition, bits);
+        let end = page.next.as_ref().map_or(u64::MAX, |last| page_bound(last, partition, bits));
         let changed = page.mismatches.iter().filter(|item| !item.is_absent());
         self.positions.extend(changed.filter_map(|item| file_position(&item.key, bits)));
-        self.positions.extend(start.into_iter().chain(end.filter(|_| page.splits_hash)));
+        self.positions.extend([start].into_iter().chain(page.splits_hash.then_some(end)));
         let is_due =
             |file: FileName| pass.is_none_or(|pass| (file.counter.to_le_bytes()[0] ^ pass) % SCRUBS_PER_READ == 0);
         let mut rows = Vec::new();
@@ -63,8 +68,16 @@ impl SparedFiles {
                 None => self.positions.extend(file_position(key, bits)),
             }
         }
-        FileCheck { rows, positions: RangeInclusive::new(start.unwrap_or(0), end.unwrap_or(u64::MAX)) }
+        FileCheck { rows, positions: start..=end }
     }
+}
+
+/// Returns the position at which `key` sorts among the items of `partition`. A corrupt key may be too short, or have
+/// the hash of another partition, and must not extend a page over files whose rows it has not seen.
+fn page_bound(key: &[u8], partition: PartitionId, partition_bits: u32) -> u64 {
+    let hash = u64::from_be_bytes(core::array::from_fn(|at| key.get(at + 1).copied().unwrap_or(0)));
+    let first = u64::from(partition.as_u16()).checked_shl(u64::BITS - partition_bits).unwrap_or(0);
+    hash.saturating_sub(first).min(u64::MAX >> partition_bits) << partition_bits
 }
 
 /// Returns the [`FileName::position`] of an item's files, given the number of bits that select a partition.
@@ -159,5 +172,28 @@ impl ShardContext<'_> {
         if copy.is_ok() {
             self.local.files.corrupt.remove(key);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use quorate_protocol::replica::KeyKind;
+
+    use super::*;
+
+    #[test]
+    fn page_between_corrupt_keys_covers_only_the_files_between_them() {
+        let key = |hash: &[u8]| Bytes::from([&[KeyKind::Item as u8][..], hash].concat());
+        let positions = |after: &[u8], last: Option<&[u8]>| {
+            let page = ScrubPage { next: last.map(key), ..ScrubPage::default() };
+            SparedFiles::new(&ChunkFiles::default())
+                .check_of(&page, &key(after), None, PartitionId::new(5), 8)
+                .positions
+        };
+        assert_eq!(positions(&[5, 1, 0, 0, 0, 0, 0, 2], None), 0x0100_0000_0000_0200..=u64::MAX);
+        assert_eq!(positions(&[], Some(&[5, 1][..])), 0..=0x0100_0000_0000_0000);
+        assert_eq!(positions(&[], Some(&[4; 8][..])), 0..=0);
+        assert_eq!(positions(&[6; 8], None), 0xffff_ffff_ffff_ff00..=u64::MAX);
     }
 }
