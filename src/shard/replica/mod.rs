@@ -304,7 +304,7 @@ impl ReplicaReader {
         let key = ItemKey::new(address, hash);
         let item_header =
             detail.allows_header().then(|| cx.read_cached_header(ItemRef::new(partition, &key), |_| true)).flatten();
-        // A header implies that its values are intact, except in a pre-read: a delete must succeed even if they are lost.
+        // A header implies intact values, except in a pre-read: a delete must succeed even if they are lost.
         let is_corrupt = detail == ReadDetail::HeaderIfLarge && cx.local().files().is_corrupt(&key);
         let need = if detail.allows_header() && !is_corrupt { ReadNeed::Header } else { ReadNeed::Record };
         let ticket = Ticket::ReplicaRead(self.pending.next_id());
