@@ -67,6 +67,8 @@ struct WindowState {
     in_flight: BTreeMap<ChunkKey, SentChunk>,
     in_flight_bytes: usize,
     waiting: BTreeMap<ChunkKey, WaitingChunk>,
+    /// The round of the chunk that left the queue last.
+    round: u64,
     last_id: u64,
     /// The time of the latest call that knew the time.
     now: Instant,
@@ -157,6 +159,7 @@ impl Default for WindowState {
             in_flight: BTreeMap::new(),
             in_flight_bytes: 0,
             waiting: BTreeMap::new(),
+            round: 0,
             last_id: 0,
             now: Instant::default(),
         }
@@ -180,9 +183,9 @@ impl WindowState {
     }
 
     fn enqueue(&mut self, client: u64, bytes: usize, now: Instant) -> ChunkKey {
-        let after_own = self.waiting.iter().rfind(|(_, chunk)| chunk.client == client).map(|(key, _)| key.round + 1);
-        let current = self.waiting.keys().next().map_or(0, |key| key.round);
-        let key = self.next_key(after_own.unwrap_or(current), now);
+        // No chunk joins the current round, because clients that keep returning would never let it end.
+        let own = self.waiting.iter().rfind(|(_, chunk)| chunk.client == client).map(|(key, _)| key.round);
+        let key = self.next_key(own.unwrap_or(self.round) + 1, now);
         self.waiting.insert(key, WaitingChunk { client, bytes, waker: Waker::noop().clone() });
         self.admit();
         key
@@ -197,6 +200,7 @@ impl WindowState {
         while self.waiting.values().next().is_some_and(|chunk| self.has_room(chunk.bytes))
             && let Some((key, chunk)) = self.waiting.pop_first()
         {
+            self.round = key.round;
             self.send(key, chunk.bytes);
             chunk.waker.wake();
         }
@@ -343,5 +347,23 @@ mod tests {
         assert!(state.in_flight.keys().eq(&greedy[..4]));
         state.remove_lapsed(start.after(LAPSE_AFTER));
         assert!(state.in_flight.keys().eq([&greedy[4], &modest]), "{state:?}");
+    }
+
+    /// Regression test: two clients with one upload each starved a client that had several.
+    #[test]
+    fn clients_get_equal_turns_whatever_their_number_of_uploads() {
+        let mut state = WindowState::default();
+        let now = Instant::default();
+        let mut in_flight: VecDeque<_> = (0..4).map(|_| state.enqueue(0, MIB, now)).collect();
+        let mut uploads = [0, 0, 0, 1, 2].map(|client| (client, state.enqueue(client, MIB, now)));
+        let mut turns = BTreeMap::new();
+        for _ in 0..30 {
+            state.release(in_flight.pop_front().unwrap(), |_, chunk| chunk.bytes);
+            let (client, key) = uploads.iter_mut().find(|(_, key)| state.in_flight.contains_key(key)).unwrap();
+            *turns.entry(*client).or_insert(0) += 1;
+            in_flight.push_back(*key);
+            *key = state.enqueue(*client, MIB, now);
+        }
+        assert_eq!(turns, BTreeMap::from([(0, 10), (1, 10), (2, 10)]));
     }
 }
