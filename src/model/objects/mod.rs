@@ -74,7 +74,7 @@ pub use record::FormatError;
 pub use restore::ObjectSnapshot;
 pub use store::ObjectStore;
 pub use tags::TagError;
-pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, UploadedPart, first_manifest_address};
+pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
 pub use usage::{added_bytes, quota_bytes};
 

@@ -113,7 +113,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         number: u16,
         source: impl ByteSource,
         etag: impl FnOnce() -> io::Result<S> + Send,
-    ) -> Result<UploadedPart, StoreError<I>> {
+    ) -> Result<ListedPart, StoreError<I>> {
         let upload = self.find_upload(bucket, name, upload).await?;
         self.add_part((bucket, name, &upload), number, source, etag).await
     }
@@ -125,7 +125,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         number: u16,
         source: impl ByteSource,
         etag: impl FnOnce() -> io::Result<S> + Send,
-    ) -> Result<UploadedPart, StoreError<I>> {
+    ) -> Result<ListedPart, StoreError<I>> {
         if !(1..=PARTS_MAX).contains(&number) {
             return Err(ObjectError::InvalidPartOrder);
         }
@@ -140,14 +140,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
         writes.finish().await?;
         let ObjectDigest { etag, headers: checksums, .. } = etag().map_err(ObjectError::Source)?.into();
-        let completed = UploadedPart { size, etag };
-        let reserved = Extent { id: extent, size }.chunks();
-        let part = PartRecord {
-            reserved,
-            touched: self.items.now().as_millis(),
-            completed: Some(completed.clone()),
-            checksums,
-        };
+        let modified = self.items.now().as_millis();
+        let listed = ListedPart { number, extent: Extent { id: extent, size }, etag, modified, checksums };
+        let reserved = listed.extent.chunks();
+        let completed = Some(UploadedPart { size, etag: listed.etag.clone() });
+        let part = PartRecord { reserved, touched: modified, completed, checksums: listed.checksums.clone() };
         let written = self.write_if(lease.address, Condition::Present, Change::put(part.encode()));
         // Meanwhile, mark the upload as active, and check that it still exists.
         let (written, refreshed) = join(written, self.refresh(&upload_address(bucket, name, upload.id))).await;
@@ -156,7 +153,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             self.delete_extent(extent, reserved).await?;
             return Err(ObjectError::NoSuchUpload);
         }
-        refreshed.map(|()| completed)
+        refreshed.map(|()| listed)
     }
 
     /// Lists the completed parts of a multipart upload by part number. If a part was uploaded several times, only the

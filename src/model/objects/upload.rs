@@ -98,11 +98,11 @@ pub(super) struct PartRecord {
 
 /// The size and ETag of a completely stored part of a multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UploadedPart {
+pub(super) struct UploadedPart {
     /// The size of the part in bytes.
-    pub size: u64,
+    pub(super) size: u64,
     /// The entity tag that identifies the part's content.
-    pub etag: String,
+    pub(super) etag: String,
 }
 
 /// A completed part in the listing of a multipart upload.

@@ -9,8 +9,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 pub(super) use complete::complete;
 pub(super) use lists::{list_parts, list_uploads};
-use quorate_frontend::system::wall_clock;
-use quorate_model::objects::{ChecksumMode, ChecksumType, ObjectDigest, ObjectError, PARTS_MAX, Upload};
+use quorate_model::objects::{ChecksumMode, ChecksumType, ListedPart, ObjectError, PARTS_MAX, Upload};
+use quorate_protocol::types::WallTime;
 use s3s::dto::{CopyPartResult, CreateMultipartUploadOutput};
 use s3s::{S3Result, s3_error};
 
@@ -106,10 +106,10 @@ pub(super) async fn put_part(request: &S3Request) -> S3Result<Response> {
         return Err(s3_error!(InvalidRequest, "the upload needs a {algorithm} checksum, but the part has {found}"));
     }
     let space = UploadSpace::for_body(request).await?;
-    let digest = store_part(request, &upload, number, space.wrap(request.take_body()), expected).await?;
+    let part = store_part(request, &upload, number, space.wrap(request.take_body()), expected).await?;
     let mut response = response::empty(StatusCode::OK);
-    set_etag(response.headers_mut(), &digest.etag);
-    if let Some(checksum) = declared.and_then(|algorithm| Checksum::find(&digest.headers, algorithm)) {
+    set_etag(response.headers_mut(), &part.etag);
+    if let Some(checksum) = declared.and_then(|algorithm| Checksum::find(&part.checksums, algorithm)) {
         checksum.set_header(response.headers_mut());
     }
     Ok(response)
@@ -122,13 +122,13 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let range = request.header(COPY_RANGE).map_or(Ok(0..size), |header| parse_copy_range(header, size))?;
     let _space = UploadSpace::reserve(request, range.end - range.start).await?;
     let body = body_stream(request.caller.clone(), source, range);
-    let digest = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
+    let part = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
     let result = CopyPartResult {
-        e_tag: Some(response::to_etag(&digest.etag)),
-        last_modified: Some(to_timestamp(wall_clock())),
+        e_tag: Some(response::to_etag(&part.etag)),
+        last_modified: Some(to_timestamp(WallTime::from_millis(part.modified))),
         ..Default::default()
     };
-    let checksum = upload.checksum.and_then(|mode| Checksum::find(&digest.headers, &mode.algorithm));
+    let checksum = upload.checksum.and_then(|mode| Checksum::find(&part.checksums, &mode.algorithm));
     Ok(response::xml(&with_checksum!(result, checksum)))
 }
 
@@ -150,15 +150,15 @@ async fn store_part(
     number: u16,
     body: BodyStream,
     expected: ExpectedChecksums,
-) -> S3Result<ObjectDigest> {
+) -> S3Result<ListedPart> {
     let hasher = match &upload.checksum {
         Some(mode) => BodyHasher::with_algorithms(&expected, &[&mode.algorithm]),
         None => BodyHasher::with_algorithms(&expected, &CRC_ALGORITHMS.map(|(name, _)| name)),
     };
-    let (target, mut digest) = ((request.bucket(), request.key(), upload), ObjectDigest::default());
-    let finish = || hasher.finish(&expected).inspect(|computed| digest.clone_from(computed));
+    let target = (request.bucket(), request.key(), upload);
+    let finish = || hasher.finish(&expected);
     let stored = request.objects().add_part(target, number, hasher.wrap(body), finish).await;
-    stored.map(|_| digest).map_err(to_upload_error(requested_id(request)))
+    stored.map_err(to_upload_error(requested_id(request)))
 }
 
 pub(super) async fn abort(request: &S3Request) -> S3Result<Response> {

@@ -150,6 +150,7 @@ def check_multipart_uploads():
         upload = {"Key": "parts"}
         upload["UploadId"] = call("CreateMultipartUpload", **upload, ChecksumAlgorithm=algorithm)["UploadId"]
         copied = call("UploadPartCopy", **upload, PartNumber=1, CopySource=SOURCE)["CopyPartResult"]
+        assert call("ListParts", **upload)["Parts"][0]["LastModified"] == copied["LastModified"]
         checksum = {f"Checksum{algorithm}": copied[f"Checksum{algorithm}"]}
         part = call("UploadPart", **upload, PartNumber=1, Body=b"body", **checksum)
         [listed] = call("ListParts", **upload, MaxParts=7, PartNumberMarker=0)["Parts"]
