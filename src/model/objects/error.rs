@@ -76,8 +76,8 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The source stream failed, or its data did not match what the sender declared. The object is unchanged.
     #[error("failed to read the data to upload: {0}")]
     Source(io::Error),
-    /// The upload was so slow that object GC treated it as abandoned. The object is unchanged.
-    #[error("the upload was inactive for too long and was aborted; upload the object again")]
+    /// Object GC has abandoned the upload as idle, or a deletion of the bucket has. The object is unchanged.
+    #[error("the upload was aborted by a deletion of its bucket, or after being inactive; upload the object again")]
     UploadAbandoned,
     /// The object was replaced or deleted during the read, and its old chunks were collected. A retry reads the current
     /// object.
