@@ -97,7 +97,7 @@ pub(crate) fn may_start_deletion(table: &[u8], bytes: usize) -> bool {
 
 /// Returns whether `update` rewrites a manifest or a bucket record that its sender has read, and is thus accepted at
 /// every disk level. Object GC cannot drop a GC record or restore a bucket otherwise. A new object has no write time to
-/// preserve, and a new bucket has another condition.
+/// preserve, and a new bucket has another condition. The proposer still rejects a rewrite that enlarges a manifest.
 pub(crate) fn is_object_store_rewrite(update: &UpdateRequest) -> bool {
     let table = update.address.table().as_str();
     let keeps_time = matches!(update.change, Change::Put { preserved_time: Some(_), .. });

@@ -223,6 +223,7 @@ impl Proposer {
             Ok(stored) => stored,
             Err(failure) => return self.hand_over(cx, &failure),
         };
+        self.reject_growth_on_full_disk(cx, stored.as_ref());
         // Requests may still join after a `Prepare`, because the `Accept` is sent after their arrival.
         let count = self.queue.len().min(BATCH_MAX.saturating_sub(self.batch.len()));
         self.batch.extend(self.queue.drain(..count));
@@ -234,6 +235,18 @@ impl Proposer {
             None => self.begin_round(cx, stored.as_ref(), votes),
             Some(promises) => self.continue_round(cx, stored.as_ref(), votes, &promises),
         }
+    }
+
+    /// Fails the queued rewrites that would enlarge a manifest on a full disk, as new tags do. Their validation could
+    /// not tell them from those of object GC, because it does not have the stored item.
+    fn reject_growth_on_full_disk(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>) {
+        let Err(failure) = cx.shard.check_space_for_new("new values") else { return };
+        let item = stored.map(|stored| &stored.item);
+        let mut queue = Vec::from(std::mem::take(&mut self.queue));
+        for request in queue.extract_if(.., |request| request.enlarges_manifest(item)) {
+            cx.shared.release(request).fail(cx.shard, cx.monitor, failure.clone());
+        }
+        self.queue = queue.into();
     }
 
     fn begin_round(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>, mut votes: VoteCollector) {

@@ -2,8 +2,8 @@
 
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState, Revision};
-use quorate_protocol::types::{Address, Expiry, Instant, NodeId, PartitionId, TableOwner};
-use quorate_protocol::version::Dot;
+use quorate_protocol::types::{Address, Expiry, Instant, NodeId, OBJECTS_TABLE, PartitionId, TableOwner};
+use quorate_protocol::version::{Dot, Siblings};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest};
 
 use super::RegisterResult;
@@ -82,6 +82,17 @@ impl RegisterRequest {
     /// Returns whether the last evaluation has found that an earlier attempt of this write was applied.
     pub(super) fn is_replayed_write(&self) -> bool {
         matches!(self.evaluation, Some(Evaluation::Replayed(receipt)) if receipt.outcome.is_applied())
+    }
+
+    /// Returns whether this is a write that has not been proposed, and would make the manifest in `item` larger.
+    pub(super) fn enlarges_manifest(&self, item: Option<&Siblings>) -> bool {
+        let Some(update) = self.update.as_ref().filter(|_| !self.is_proposed) else { return false };
+        let Condition::Revision(revision) = update.condition else { return false };
+        let stored = item.and_then(|item| item.versions().first());
+        // A write for an older revision can only fail or be replayed.
+        update.address.table().as_str() == OBJECTS_TABLE
+            && stored.is_none_or(|version| version.hlc.to_bits() <= revision.as_u64())
+            && update.change.value().is_some_and(|value| value.len() > item.map_or(0, Siblings::value_bytes))
     }
 
     /// Applies the request to `state`, and keeps the result until the round has its quorum.

@@ -2,6 +2,7 @@
 
 mod dynamodb_tables;
 mod feed;
+mod full_disk;
 mod lost_votes;
 mod recovery;
 mod retries;
