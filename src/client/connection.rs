@@ -218,8 +218,8 @@ impl NodeConnection {
     }
 
     /// Returns whether the node may have stopped.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.latency.with(|tracker, now| tracker.is_in_doubt(self.port, now))
+    pub(crate) fn may_be_paused(&self) -> bool {
+        self.latency.with(|tracker, now| tracker.may_be_paused(self.port, now))
     }
 
     /// Takes one hedge from the client's budget if a request that waits here should also be sent to `other`.

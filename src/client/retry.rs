@@ -249,7 +249,7 @@ impl<'a> RetryingRequest<'a> {
         let (current, pending) = self.in_flight.newest()?;
         let kind = self.request_kind.kind;
         let waited = pending.waited();
-        if current.is_in_doubt()
+        if current.may_be_paused()
             && let NodeChoice::Ready(other) = map.pick(self.partition, &self.tried, NodeScope::Owners)
         {
             // Once other requests have moved, their coordinator outbids the slow one in every round. An update that

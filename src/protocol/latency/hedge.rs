@@ -99,7 +99,8 @@ impl<P: Ord + Copy> LatencyTracker<P> {
 
     /// Takes one hedge from a budget if `request` should also be sent to `other`.
     ///
-    /// If not, the caller must ping `other` if the request's peer [is in doubt](Self::is_in_doubt), and then that peer.
+    /// If not, the caller must ping `other` if the request's peer [may be paused](Self::may_be_paused), and then
+    /// that peer.
     #[must_use]
     pub fn try_hedge_to(&mut self, other: P, request: WaitingRequest<P>, now: Instant) -> bool {
         self.rank(other, now) < self.rank(request.peer, now)
@@ -110,7 +111,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
 
     /// Returns whether `peer` may have stopped, so that a second owner should prove that it has not.
     #[must_use]
-    pub fn is_in_doubt(&self, peer: P, now: Instant) -> bool {
+    pub fn may_be_paused(&self, peer: P, now: Instant) -> bool {
         self.peers.get(&peer).is_some_and(|state| state.timed[SampleKind::Ping as usize].is_some())
             || self.rank(peer, now) != PeerRank::Normal
     }

@@ -526,7 +526,7 @@ impl ShardEnv {
         if !is_exempt && self.peers.latency.try_hedge_to(other, request, now) {
             return Some(other);
         }
-        if self.peers.latency.is_in_doubt(request.peer, now) {
+        if self.peers.latency.may_be_paused(request.peer, now) {
             self.ping(other, request.partition, now);
         }
         self.ping(request.peer, request.partition, now);
