@@ -272,6 +272,11 @@ impl Forwarder {
             let is_future_owner = !cx.env().coordinators(forward.partition).any(|owner| owner == peer);
             forward.stale_owners |= !(is_future_owner && ReplicaConfigReply::decode(frame.body).is_ok_and(is_ours));
             forward.record_refusal(peer);
+            // An owner that was merely late, and caused a hedge, may still answer.
+            if let Some(&owner) = forward.unanswered.last().filter(|_| !has_candidate(forward, cx)) {
+                forward.peer = owner;
+                return;
+            }
             return self.try_next_owner(replicator, cx, id);
         }
         let failure = (frame.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&frame.body, "error"));
@@ -370,10 +375,14 @@ fn waits_for_link(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
     !forward.kind.is_write() && has_time && is_congested(Congestion::Inbound)
 }
 
-/// Returns whether an owner that has not been tried is up, or this node may coordinate the request as a fallback.
-fn has_alternative(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
+/// Returns whether an owner that has not been tried is up.
+fn has_candidate(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
     forward.candidates.iter().any(|peer| cx.env().peers.is_up(*peer))
-        || (forward.strictness == Strictness::Sloppy && forward.last_failure.is_none())
+}
+
+/// Returns whether another owner can be tried, or this node may coordinate the request as a fallback.
+fn has_alternative(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
+    has_candidate(forward, cx) || (forward.strictness == Strictness::Sloppy && forward.last_failure.is_none())
 }
 
 /// Returns the failure of a request whose owners are all down or shutting down.

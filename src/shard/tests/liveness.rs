@@ -193,3 +193,31 @@ fn i23_forwarder_finds_the_owners_after_a_move_that_it_has_missed() {
     s.cut(0, &[1, 2, OUTSIDER]);
     assert_eq!(s.failures(OUTSIDER), [None; 4]);
 }
+
+#[test]
+fn forwarder_waits_for_a_late_owner_after_a_future_owner_has_refused() {
+    let mut cluster = three_owners_of(4);
+    let address = table_address("t", "k");
+    change_layout(&mut cluster, &[0]);
+    finish_rebalance(&mut cluster);
+    cluster.get(OUTSIDER, &address, 0).unwrap_get();
+    change_layout(&mut cluster, &[0, 1]);
+    let id = cluster.send_get(OUTSIDER, &address, 0);
+    let mut held = Vec::new();
+    let mut is_refused = false;
+    for _ in 0..30 {
+        cluster.advance(Duration::from_millis(10));
+        while let Some(packet) = cluster.network.pop_front() {
+            if matches!([packet.from, packet.to], [1, OUTSIDER] | [OUTSIDER, 1]) {
+                is_refused |= packet.frame.kind() == Some(Kind::ReplicaConfigReply);
+                cluster.deliver(packet);
+            } else {
+                held.push(packet);
+            }
+        }
+    }
+    assert!(is_refused);
+    cluster.network.extend(held);
+    cluster.deliver_all();
+    cluster.wait_response(id).unwrap_get();
+}
