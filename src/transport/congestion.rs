@@ -30,6 +30,9 @@ const ROUTE_CHANGE_TIME: Duration = Duration::from_secs(2);
 const ROUTE_CHANGE_SAMPLES: u32 = 4;
 /// Minimum duration of a rate sample. It spans several bursts of acknowledgments.
 const RATE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The longest gap between acknowledgments that a slow link explains, beyond two round trips. The rest of a longer one
+/// is a pause of either side, which says nothing about the link.
+const ACK_GAP_MAX: Duration = Duration::from_millis(50);
 
 /// The latest measurements of one connection's sending direction.
 #[derive(Debug, Default)]
@@ -131,7 +134,7 @@ impl Controller for MeasuredCubic {
         let Some(sample) = self.batch_rtt.take() else { return };
         let backlog = if app_limited { Backlog::Empty } else { Backlog::Waiting };
         let min_rtt = self.min_rtt.update(now, sample, backlog);
-        self.rate.update(now, sample, backlog);
+        self.rate.update(now, sample, min_rtt, backlog);
         let is_short = LinkStats { min_rtt, bytes_per_second: 0 }.distance() == Distance::NEARBY;
         let initial_window = if is_short { SHORT_PATH_WINDOW_BYTES } else { LONG_PATH_WINDOW_BYTES };
         if !self.has_seen_congestion && initial_window != self.cubic.initial_window() {
@@ -237,10 +240,10 @@ impl DeliveryRate {
         Self { bytes_per_second: 0, interval_start: now, bytes: 0, backlogged: Duration::ZERO, backlogged_at: None }
     }
 
-    fn update(&mut self, now: Instant, rtt: Duration, backlog: Backlog) {
+    fn update(&mut self, now: Instant, rtt: Duration, min_rtt: Duration, backlog: Backlog) {
         let previous = std::mem::replace(&mut self.backlogged_at, (backlog == Backlog::Waiting).then_some(now));
         if let (Some(previous), Backlog::Waiting) = (previous, backlog) {
-            self.backlogged += now.saturating_duration_since(previous);
+            self.backlogged += now.saturating_duration_since(previous).min(min_rtt * 2 + ACK_GAP_MAX);
         }
         let elapsed = now.saturating_duration_since(self.interval_start);
         if elapsed < RATE_INTERVAL_MIN.max(rtt) {
@@ -299,6 +302,17 @@ mod tests {
     }
 
     #[test]
+    fn pause_during_a_transfer_is_not_taken_for_a_slow_link() {
+        let start = Instant::now();
+        let mut rate = DeliveryRate::new(start);
+        for ms in [1, 2, 3, 5000] {
+            rate.bytes += 10_000;
+            rate.update(start + ms * MS, MS, MS, Backlog::Waiting);
+        }
+        assert_eq!(rate.bytes_per_second, 0);
+    }
+
+    #[test]
     fn intervals_without_a_backlog_only_raise_the_rate() {
         let mut now = Instant::now();
         let mut rate = DeliveryRate::new(now);
@@ -306,7 +320,7 @@ mod tests {
             for _ in 0..1000 {
                 now += MS;
                 rate.bytes += bytes_per_ms;
-                rate.update(now, 30 * MS, backlog);
+                rate.update(now, 30 * MS, 30 * MS, backlog);
             }
             rate.bytes_per_second
         };
