@@ -197,7 +197,9 @@ impl FrameSender {
             return Err(SendError::Closed);
         }
         let waiting = backlog.bytes;
-        let reserve = || queue.quota.as_ref().is_none_or(|quota| quota.try_reserve(frame.len()));
+        let is_bulk = queue.class == StreamClass::Bulk && frame.len() > BULK_FRAME_BYTES;
+        let try_reserve = if is_bulk { ClientQuota::try_reserve_bulk } else { ClientQuota::try_reserve };
+        let reserve = || queue.quota.as_ref().is_none_or(|quota| try_reserve(quota, frame.len()));
         let limit = if queue.class == StreamClass::Bulk { BULK_QUEUE_BYTES_MAX } else { SEND_QUEUE_BYTES_MAX };
         if (waiting > 0 && waiting + frame.len() > limit) || !reserve() {
             return Err(SendError::Full { waiting });
@@ -501,7 +503,12 @@ pub(crate) async fn read_frames(
     if decoder.is_mid_frame() { Err(WireError::Truncated("body").into()) } else { Ok(()) }
 }
 
-impl ReadControl<'_> {
+impl<'a> ReadControl<'a> {
+    /// Returns the sender that takes the replies to this stream's requests.
+    fn reply_sender(&self) -> Option<&'a FrameSender> {
+        self.by_size.and_then(OnceLock::get).or(self.replies)
+    }
+
     /// Waits until backpressure allows the next read.
     async fn wait_ready(&mut self, connection: &quinn::Connection) -> Result<(), SessionError> {
         let mut paused = false;
@@ -511,7 +518,7 @@ impl ReadControl<'_> {
             wait_or_closed(gate.wait_open(), connection).await?;
             paused = true;
         }
-        if let Some(replies) = self.replies.map(|replies| self.by_size.and_then(OnceLock::get).unwrap_or(replies))
+        if let Some(replies) = self.reply_sender()
             && replies.queued_bytes() > SEND_QUEUE_BYTES_MAX / 2
         {
             wait_or_closed(replies.wait_drained(), connection).await?;
@@ -547,7 +554,9 @@ impl ReadControl<'_> {
     /// Reserves memory for a partially received frame, or replies with `Overloaded` if the client's quota is exhausted.
     fn update_partial_frame(&mut self, decoder: &mut FrameDecoder, finished: bool) -> Result<(), SessionError> {
         let Some(partial_frame) = &mut self.partial_frame else { return Ok(()) };
-        if let (Some((header, failure)), Some(replies)) = (partial_frame.update(decoder, finished)?, self.replies) {
+        if let (Some((header, failure)), Some(replies)) =
+            (partial_frame.update(decoder, finished)?, self.reply_sender())
+        {
             // If the reply queue is full, the peer is not reading replies anyway.
             replies.try_send(failure_frame(header.correlation, &failure)).unwrap_or_default();
         }

@@ -74,11 +74,19 @@ impl ClientQuota {
     /// quota.
     #[must_use]
     pub fn try_reserve(&self, bytes: usize) -> bool {
+        let limit = self.budget.0.limit;
+        self.try_reserve_within(bytes, if bytes <= SMALL_BYTES { limit + limit / MARGIN_DIVISOR } else { limit })
+    }
+
+    /// Like [`Self::try_reserve`], for a large frame in a bulk queue. One such queue could hold a whole quota, so the
+    /// last quarter is left for the smaller frames of all the client's connections.
+    #[must_use]
+    pub(crate) fn try_reserve_bulk(&self, bytes: usize) -> bool {
+        self.try_reserve_within(bytes, self.budget.0.limit / 4 * 3)
+    }
+
+    fn try_reserve_within(&self, bytes: usize, limit: usize) -> bool {
         let budget = &self.budget.0;
-        let limit = match bytes <= SMALL_BYTES {
-            true => budget.limit + budget.limit / MARGIN_DIVISOR,
-            false => budget.limit,
-        };
         let all = budget.used.fetch_add(bytes, Ordering::AcqRel);
         let own = self.used.fetch_add(bytes, Ordering::AcqRel);
         let reserved = within_fair_share(own, all, limit);

@@ -45,7 +45,7 @@ const POLL_BYTES_MAX: usize = KEY_BYTES_MAX + 256;
 const POLL_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum total size of the replies that a node's clients have not yet read (see `transport::memory_budget`).
 pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Maximum total size of the large replies that wait for the links to other members.
+/// The budget for the large replies that wait for the links to other members. They may fill three quarters of it.
 pub(crate) const MEMBER_REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum total size of partially received client frames.
 pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;

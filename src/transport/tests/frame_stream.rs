@@ -12,7 +12,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, 
 
 use super::fixture::*;
 use crate::frame_stream::{BacklogDetector, ReadProgress, SEND_QUEUE_BYTES_MAX, coalesce};
-use crate::{CloseCode, FrameSender, Peer, ReadGate, SendError, StreamClass};
+use crate::{CloseCode, FrameSender, MemoryBudget, Peer, ReadGate, SendError, StreamClass};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -71,6 +71,16 @@ async fn small_reply_overtakes_a_backlog_of_large_replies() {
     conn.send(StreamClass::Normal, frame(Kind::Get, 1, "")).await;
     conn.wait_for_replies(18).await;
     assert_eq!(conn.received.frames.lock().unwrap()[1].header.correlation, 1);
+}
+
+#[test]
+fn backlog_of_large_replies_leaves_quota_for_smaller_ones() {
+    let quota = MemoryBudget::new(128 * MIB).quota(&client());
+    let (bulk, _bulk_queue) = FrameSender::with_quota(StreamClass::Bulk, Some(quota.clone()));
+    let (normal, _normal_queue) = FrameSender::with_quota(StreamClass::Normal, Some(quota));
+    let large = Bytes::from(vec![0; MIB]);
+    while bulk.try_send(large.clone()).is_ok() {}
+    assert_eq!(normal.try_send(large.slice(..4 * KIB)), Ok(()));
 }
 
 #[tokio::test]
