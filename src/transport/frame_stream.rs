@@ -41,7 +41,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub(crate) use self::bulk::BulkWriter;
-pub(crate) use self::window::ClientWindow;
+pub(crate) use self::window::SharedWindow;
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
 use crate::memory_budget::ClientQuota;

@@ -10,13 +10,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, PROTOCOL_VERSION};
-use tokio::time::Instant;
 
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
 use crate::frame_stream::{
-    ANNOUNCEMENT_CORRELATION, BulkWriter, ClientWindow, FrameSender, ReadControl, ReadProgress, SendError,
-    SendQueueReceiver, StreamClass, WeakSender, read_frames, write_frames,
+    ANNOUNCEMENT_CORRELATION, BulkWriter, FrameSender, ReadControl, ReadProgress, SendError, SendQueueReceiver,
+    SharedWindow, StreamClass, WeakSender, read_frames, write_frames,
 };
 use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
@@ -99,6 +98,8 @@ struct ServerSession<H> {
     quotas: SessionQuotas,
     /// The send queue of the first stream.
     normal: WeakSender,
+    receive_window: SharedWindow,
+    send_window: SharedWindow,
 }
 
 impl Session {
@@ -116,8 +117,21 @@ impl Session {
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Server, self.reloads);
         let (sender, queue) = FrameSender::with_quota(StreamClass::Normal, self.quotas.replies.clone());
         let normal = sender.downgrade();
-        let session =
-            ServerSession { peer: self.peer, frame_bytes_max, gate, stats, handler, quotas: self.quotas, normal };
+        let quotas = self.quotas;
+        let window = |quota: Option<ClientQuota>| SharedWindow::new(quota.filter(|_| quotas.has_growing_windows));
+        let receive_window = window(quotas.partial_frames.clone());
+        let send_window = window(quotas.replies.clone());
+        let session = ServerSession {
+            peer: self.peer,
+            frame_bytes_max,
+            gate,
+            stats,
+            handler,
+            quotas,
+            normal,
+            receive_window,
+            send_window,
+        };
         // `FuturesUnordered` polls only the futures that were woken. Polling all would lock the connection for each.
         let mut tasks = FuturesUnordered::new();
         // This task is polled first, so no frame of a peer that was revoked during its handshake is handled.
@@ -167,11 +181,8 @@ impl<H: RequestHandler> ServerSession<H> {
             self.dispatch(by_size.get().unwrap_or(&sender), frame)
         };
         let is_first = self.normal.upgrade().is_some_and(|normal| normal.same_stream(&sender));
-        let mut window = self.growing_window(self.quotas.partial_frames.as_ref().filter(|_| !is_first));
         let on_read = |read: ReadProgress| {
-            if let Some(window) = &mut window
-                && let Some(size) = window.record(read.bytes, self.peer.link_stats().min_rtt, Instant::now())
-            {
+            if !is_first && let Some(size) = self.receive_window.record(read.bytes, self.peer.link_stats().min_rtt) {
                 self.peer.connection().set_receive_window(size.into());
             }
         };
@@ -186,12 +197,7 @@ impl<H: RequestHandler> ServerSession<H> {
         if let Err(error) = stream.set_priority(StreamClass::Bulk.priority()) {
             tracing::debug!(peer = ?self.peer, %error, "cannot set the priority of a closed stream");
         }
-        let window = self.growing_window(self.quotas.replies.as_ref());
-        BulkWriter::new(&self.peer, stream, self.normal.clone(), |_| {}).with_window(window).run(queue).await
-    }
-
-    fn growing_window(&self, quota: Option<&ClientQuota>) -> Option<ClientWindow> {
-        quota.filter(|_| self.quotas.has_growing_windows).map(|quota| ClientWindow::new(quota.clone(), Instant::now()))
+        BulkWriter::new(&self.peer, stream, self.normal.clone(), |_| {}).with_window(&self.send_window).run(queue).await
     }
 
     async fn run(&self, task: ServerTask) -> Result<ServerTaskOutcome, SessionError> {

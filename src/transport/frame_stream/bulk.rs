@@ -16,7 +16,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, HEADER_BYTES, Header, 
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{ClientWindow, QueuePhase, QueuedAt, SendQueue, SendQueueReceiver, WeakSender, failure_frame, write_error};
+use super::{QueuePhase, QueuedAt, SendQueue, SendQueueReceiver, SharedWindow, WeakSender, failure_frame, write_error};
 use crate::session::Peer;
 use crate::session_error::SessionError;
 
@@ -60,8 +60,8 @@ pub(crate) struct BulkWriter<'a, F> {
     /// The queue of the session's normal stream, whose frames go first.
     normal: WeakSender,
     on_event: F,
-    /// The send window of a client, if it may grow.
-    window: Option<ClientWindow>,
+    /// The send window of an accepted connection.
+    window: Option<&'a SharedWindow>,
     unacked: Arc<Unacked>,
     report_at: Instant,
 }
@@ -72,8 +72,8 @@ impl<'a, F: Fn(LinkEvent)> BulkWriter<'a, F> {
     }
 
     /// Lets the connection's send window grow with the rate of this stream.
-    pub(crate) fn with_window(self, window: Option<ClientWindow>) -> Self {
-        Self { window, ..self }
+    pub(crate) fn with_window(self, window: &'a SharedWindow) -> Self {
+        Self { window: Some(window), ..self }
     }
 
     /// Writes queued frames until the last sender is dropped, then finishes the stream.
@@ -155,7 +155,7 @@ impl<'a, F: Fn(LinkEvent)> BulkWriter<'a, F> {
         };
         queue.limit_stall(write).await??;
         let now = Instant::now();
-        if let Some(size) = self.window.as_mut().and_then(|it| it.record(len, self.peer.link_stats().min_rtt, now)) {
+        if let Some(size) = self.window.and_then(|window| window.record(len, self.peer.link_stats().min_rtt)) {
             self.peer.set_send_window(size.into());
         }
         if now >= self.report_at {

@@ -4,6 +4,7 @@
 //! trip. The growth is charged to the client's memory quota until the session ends, because flow control credit cannot
 //! be revoked.
 
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::latency::LinkStats;
@@ -15,9 +16,26 @@ use crate::settings::{CLIENT_WINDOW_BYTES, CLIENT_WINDOW_BYTES_MAX};
 /// Minimum duration of a measurement of the rate.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
+/// One of a connection's windows, if it may grow. All streams share it, so it keeps its quota when one of them ends.
+#[derive(Debug)]
+pub(crate) struct SharedWindow(Option<Mutex<ClientWindow>>);
+
+impl SharedWindow {
+    /// Creates a window that grows at the expense of `quota`, or a fixed one without it.
+    pub(crate) fn new(quota: Option<ClientQuota>) -> Self {
+        Self(quota.map(|quota| Mutex::new(ClientWindow::new(quota, Instant::now()))))
+    }
+
+    /// Records the transfer of `bytes`, and returns the new size of the window if it grows.
+    pub(crate) fn record(&self, bytes: usize, min_rtt: Duration) -> Option<u32> {
+        // No update can leave the window inconsistent.
+        self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).record(bytes, min_rtt, Instant::now())
+    }
+}
+
 /// The size of one of a client's windows, and the measurement from which it grows.
 #[derive(Debug)]
-pub(crate) struct ClientWindow {
+struct ClientWindow {
     quota: ClientQuota,
     /// The bytes beyond `CLIENT_WINDOW_BYTES`, which are reserved in `quota`.
     growth: usize,
@@ -26,12 +44,11 @@ pub(crate) struct ClientWindow {
 }
 
 impl ClientWindow {
-    pub(crate) const fn new(quota: ClientQuota, now: Instant) -> Self {
+    const fn new(quota: ClientQuota, now: Instant) -> Self {
         Self { quota, growth: 0, interval_start: now, interval_bytes: 0 }
     }
 
-    /// Records the transfer of `bytes`, and returns the new size of the window if it grows.
-    pub(crate) fn record(&mut self, bytes: usize, min_rtt: Duration, now: Instant) -> Option<u32> {
+    fn record(&mut self, bytes: usize, min_rtt: Duration, now: Instant) -> Option<u32> {
         self.interval_bytes += bytes as u64;
         let elapsed = now - self.interval_start;
         if elapsed < INTERVAL_MIN.max(min_rtt) {
