@@ -134,7 +134,8 @@ impl Bucket {
             progress(offset);
         }
         let target = (&bucket, &name, upload);
-        self.objects.complete(target, &ObjectCondition::None, &completed, |parts| Ok(multipart_etag(parts))).await
+        Box::pin(self.objects.complete(target, &ObjectCondition::None, &completed, |parts| Ok(multipart_etag(parts))))
+            .await
     }
 
     /// Returns the ID and stored parts of a matching interrupted upload, or starts a new upload.

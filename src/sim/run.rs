@@ -192,38 +192,8 @@ impl Simulation {
             SimEvent::FeedScriptStep => self.feed_workload.step_script(sim, &mut self.admins),
             SimEvent::OrderedScanStep => self.ordered_scanner.step(sim),
             SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
-            SimEvent::Response { operation: id @ FIRST_SITE_ID.., attempt, bytes } => {
-                self.site_script.handle_response(sim, id, attempt, &bytes);
-            }
-            SimEvent::Timeout { operation: id @ FIRST_SITE_ID.., attempt } => {
-                self.site_script.handle_timeout(sim, id, attempt);
-            }
-            SimEvent::Response { operation: id @ liveness::FIRST_ID.., attempt, bytes } => {
-                self.probes.handle_response(sim, id, attempt, &bytes);
-            }
-            SimEvent::Timeout { operation: id @ liveness::FIRST_ID.., attempt } => {
-                self.probes.handle_timeout(sim, id, attempt);
-            }
-            SimEvent::Response { operation: id @ FIRST_FEED_ID.., bytes, .. } => {
-                self.feed_workload.handle_response(sim, id, Some(&bytes));
-            }
-            SimEvent::Timeout { operation: id @ FIRST_FEED_ID.., .. } => {
-                self.feed_workload.handle_response(sim, id, None);
-            }
-            SimEvent::Response { operation: id @ attempts::FIRST_ID.., attempt, bytes } => {
-                let result = attempts::handle_response(sim, id, attempt, &bytes);
-                self.deliver(result);
-            }
-            SimEvent::Timeout { operation: id @ attempts::FIRST_ID.., attempt } => {
-                let result = attempts::handle_timeout(sim, id, attempt);
-                self.deliver(result);
-            }
-            SimEvent::Response { operation, attempt, bytes } => {
-                responses::handle_response(sim, operation, attempt, &bytes);
-            }
-            SimEvent::Timeout { operation, attempt } => {
-                responses::handle_timeout(sim, operation, attempt);
-            }
+            SimEvent::Response { operation, attempt, bytes } => self.finish_attempt(operation, attempt, Some(&bytes)),
+            SimEvent::Timeout { operation, attempt } => self.finish_attempt(operation, attempt, None),
             SimEvent::InjectFault => nemesis::inject_random_fault(sim, &mut self.admins),
             SimEvent::Stutter { node, period, until } => nemesis::stutter(sim, node, period, until),
             SimEvent::RevertFault(revert) => nemesis::revert_fault(sim, revert),
@@ -246,6 +216,28 @@ impl Simulation {
             }
             SimEvent::PurgeTick => purge::tick(sim),
             SimEvent::NextPhase => self.next_phase(),
+        }
+    }
+
+    /// Passes the response to an attempt, or `None` after its timeout, to the workload that owns the operation's ID.
+    fn finish_attempt(&mut self, id: u64, attempt: u32, response: Option<&bytes::Bytes>) {
+        let sim = &mut self.sim;
+        match (id, response) {
+            (FIRST_SITE_ID.., Some(bytes)) => self.site_script.handle_response(sim, id, attempt, bytes),
+            (FIRST_SITE_ID.., None) => self.site_script.handle_timeout(sim, id, attempt),
+            (liveness::FIRST_ID.., Some(bytes)) => self.probes.handle_response(sim, id, attempt, bytes),
+            (liveness::FIRST_ID.., None) => self.probes.handle_timeout(sim, id, attempt),
+            (FIRST_FEED_ID.., response) => self.feed_workload.handle_response(sim, id, response),
+            (attempts::FIRST_ID.., Some(bytes)) => {
+                let result = attempts::handle_response(sim, id, attempt, bytes);
+                self.deliver(result);
+            }
+            (attempts::FIRST_ID.., None) => {
+                let result = attempts::handle_timeout(sim, id, attempt);
+                self.deliver(result);
+            }
+            (_, Some(bytes)) => responses::handle_response(sim, id, attempt, bytes),
+            (_, None) => responses::handle_timeout(sim, id, attempt),
         }
     }
 

@@ -72,19 +72,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::KeepRemovedValue => with_model(options, Model::Set),
         SimBug::KeepDeletedCell => with_model(options, Model::Row),
         SimBug::IgnoreExistingCells => with_model(options, Model::Column),
-        // Lost frames make clients repeat an update after another one has changed the record.
-        SimBug::Duplicate(DuplicateBug::MatchReceiptByBytes) => {
-            with_http_model(options, Model::Record);
-            with_faults(options, &[], Durability::Os);
-            options.network.loss = 250_000;
-            options.load.budget_ms_min = 10;
-            options.load.budget_ms_max = 20;
-            options.remove_ordinary_clients();
-            let models = &mut options.load.models;
-            models.clients = 5;
-            models.removals = 500_000;
-            models.attempt_timeout_ms = 25;
-        }
+        SimBug::Duplicate(DuplicateBug::MatchReceiptByBytes) => with_repeated_updates(options),
         // Only a clock that is ahead can stamp a duplicate above the write that closes its receipt.
         SimBug::Duplicate(DuplicateBug::KeepNewerDuplicates) => {
             with_http_clients(options, &[Fault::Isolate, Fault::Freeze], 3);
@@ -129,15 +117,9 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             options.load.operations = 60;
         }
         SimBug::CommitBeforeFileFsync
-        | SimBug::Shard(InjectedBug::UnlinkBeforeFsync | InjectedBug::MergeBeforeStaging) => {
-            with_faults(options, &[Fault::PowerLoss], Durability::Sync);
-            options.files = Some(FileOptions::with_stalls(100_000, 100));
-        }
-        // A value is deleted and purged while a replica is still staging it.
-        SimBug::Shard(InjectedBug::NoChecksAfterStaging) => {
-            with_purging(options, &[]);
-            options.files = Some(FileOptions::with_stalls(20_000, 15_000));
-        }
+        | SimBug::Shard(
+            InjectedBug::UnlinkBeforeFsync | InjectedBug::MergeBeforeStaging | InjectedBug::NoChecksAfterStaging,
+        ) => file_scenario(options, bug),
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
     }
@@ -145,6 +127,32 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
     if overrides.registers {
         options.remove_ordinary_clients();
         options.load.registers.duration_ms_max = 60_000;
+    }
+}
+
+/// Loses so many frames that clients repeat an update after another one has changed the record.
+fn with_repeated_updates(options: &mut SimOptions) {
+    with_http_model(options, Model::Record);
+    with_faults(options, &[], Durability::Os);
+    options.network.loss = 250_000;
+    options.load.budget_ms_min = 10;
+    options.load.budget_ms_max = 20;
+    options.remove_ordinary_clients();
+    let models = &mut options.load.models;
+    models.clients = 5;
+    models.removals = 500_000;
+    models.attempt_timeout_ms = 25;
+}
+
+/// Adjusts the simulation options so that a bug injected into the handling of chunk files is likely to be detected.
+fn file_scenario(options: &mut SimOptions, bug: SimBug) {
+    if bug == SimBug::Shard(InjectedBug::NoChecksAfterStaging) {
+        // A value is deleted and purged while a replica is still staging it.
+        with_purging(options, &[]);
+        options.files = Some(FileOptions::with_stalls(20_000, 15_000));
+    } else {
+        with_faults(options, &[Fault::PowerLoss], Durability::Sync);
+        options.files = Some(FileOptions::with_stalls(100_000, 100));
     }
 }
 

@@ -156,7 +156,9 @@ fn objects_and_files_match_after_crashes_and_damage() {
             if missing == 0 { Ok(()) } else { Err(format!("{missing} are missing")) }
         });
     };
-    directories.iter().for_each(|directory| wait_for_chunks(directory, &objects, &|| {}));
+    for directory in &directories {
+        wait_for_chunks(directory, &objects, &|| {});
+    }
 
     // Reads through a node return the right bytes although all its files are corrupt, and repair them.
     cluster.nodes[0].kill();

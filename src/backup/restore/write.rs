@@ -203,7 +203,7 @@ impl EntryWriter<'_> {
                 stored => stored.map(|()| EntryOutcome::Restored).map_err(BackupError::from),
             }
         };
-        cluster.retry(attempt).await
+        Box::pin(cluster.retry(attempt)).await
     }
 
     /// Sends the bytes of the object, or the error of a blob. Returns `None` if the receiver has failed.

@@ -155,7 +155,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 outcome => Ok((manifest, outcome)),
             }
         };
-        let (manifest, outcome) = match committed.await {
+        let (manifest, outcome) = match Box::pin(committed).await {
             Ok(committed) => committed,
             Err(error) => {
                 let upload = Upload { reserved: lease.reserved, ..upload.clone() };

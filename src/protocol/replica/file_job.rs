@@ -190,7 +190,9 @@ impl FileJob {
             }
             FileTask::Check(check) => FileOutcome::Checked(check.run(dir, partition)),
             FileTask::Remove(names) => {
-                names.into_iter().for_each(|name| dir.remove(partition, name));
+                for name in names {
+                    dir.remove(partition, name);
+                }
                 FileOutcome::Removed
             }
         }
@@ -264,7 +266,9 @@ fn write(
     }
     let files: Result<_, _> = values.iter().map(|(name, value)| dir.write(partition, *name, value)).collect();
     if files.is_err() {
-        values.iter().for_each(|(name, _)| dir.remove(partition, *name));
+        for (name, _) in values {
+            dir.remove(partition, *name);
+        }
     }
     files
 }

@@ -116,7 +116,9 @@ impl FileRow {
             };
             row.put_slice(&[PLACE_FILE, codec]);
             row.put_u32(length);
-            [name.position, name.writer, name.counter].into_iter().for_each(|number| row.put_u64(number));
+            for number in [name.position, name.writer, name.counter] {
+                row.put_u64(number);
+            }
         }
         row.put_u64(item_hash(key, &row));
         Some(row.into())

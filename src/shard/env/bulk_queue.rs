@@ -266,7 +266,9 @@ impl ShardEnv {
         let expired: Vec<_> = waiting.extract_if(.., |frame| frame.deadline <= now).collect();
         queue.waiting = waiting.into();
         queue.waiting_bytes -= expired.iter().map(|frame| frame.bytes.len()).sum::<usize>();
-        expired.iter().for_each(|frame| self.drop_frame(peer, frame, now));
+        for frame in &expired {
+            self.drop_frame(peer, frame, now);
+        }
     }
 
     /// Announces the partitions of delayed copies as bulk repairs, so that no exchange fetches what is still queued.

@@ -46,7 +46,9 @@ fn peak_in_flight(cluster: &mut TestCluster, matches: impl Fn(&Packet) -> bool) 
         cluster.advance(Duration::from_millis(20));
         let packets = std::mem::take(&mut cluster.network);
         let count = packets.iter().filter(|packet| matches(packet)).count();
-        packets.into_iter().for_each(|packet| cluster.deliver(packet));
+        for packet in packets {
+            cluster.deliver(packet);
+        }
         count
     };
     (0..1_500).map(step).max().unwrap()
@@ -155,7 +157,9 @@ fn hints_size_their_window_by_the_link() {
         }
         assert_eq!(hint_count(&cluster), count);
         cluster.boot(owners[2], false);
-        fallbacks.iter().for_each(|at| set_link(&mut cluster, *at, owners[2], link));
+        for at in &fallbacks {
+            set_link(&mut cluster, *at, owners[2], link);
+        }
         let peak = peak_in_flight(&mut cluster, |packet| is(packet, Kind::Merge) && fallbacks.contains(&packet.from));
         assert_eq!(hint_count(&cluster), 0);
         peak

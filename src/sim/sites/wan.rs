@@ -197,7 +197,9 @@ fn start_burst(sim: &mut SimCluster, at: usize) {
         let bytes = (small_bytes + connection.bulk.take(BURST_BYTES - small_bytes, &mut sent)) as u64;
         if bytes > small_bytes as u64 {
             report_progress(sim, id, &mut connection);
-            sent.iter().for_each(|frame| report_sent(sim, frame));
+            for frame in &sent {
+                report_sent(sim, frame);
+            }
         }
         let pipe = &mut sim.network.wan.pipes[at];
         let end = sim.now + (bytes * SECOND).div_ceil(pipe.bytes_per_second);

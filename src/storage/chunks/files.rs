@@ -103,7 +103,9 @@ impl ChunkStore {
                 _ => {}
             }
         }
-        partitions.into_iter().for_each(|partition| store.create_partition(partition));
+        for partition in partitions {
+            store.create_partition(partition);
+        }
         Ok(store)
     }
 

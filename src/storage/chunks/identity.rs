@@ -211,14 +211,13 @@ impl ChunkDirectory {
             return Err(ChunkDirError::NotEmpty { path });
         }
         let is_new = id.is_empty();
-        let id = match record {
-            Some(record) => record.id,
-            None => {
-                // After a crash, the next process must recognize the file that this one is about to write.
-                let id = random_digits().map_err(unusable)?;
-                Record { id: id.clone(), fingerprints: Vec::new(), configured: configured.clone() }.store(meta)?;
-                id
-            }
+        let id = if let Some(record) = record {
+            record.id
+        } else {
+            // After a crash, the next process must recognize the file that this one is about to write.
+            let id = random_digits().map_err(unusable)?;
+            Record { id: id.clone(), fingerprints: Vec::new(), configured: configured.clone() }.store(meta)?;
+            id
         };
         let file = match existing {
             Some(file) => file,

@@ -131,7 +131,9 @@ fn files_are_listed_by_position_and_counted_across_restarts() {
     listed.sort_unstable();
     assert_eq!(listed, [1, 2, 3, 4].map(|number| (name(number), 5)));
     fs::remove_file(disks.path_of("hdd", name(0))).unwrap();
-    [0, 1].into_iter().for_each(|number| (&*store.chunks).remove(ZERO, name(number)));
+    for number in [0, 1] {
+        (&*store.chunks).remove(ZERO, name(number));
+    }
     assert_eq!(usage(&store), [4, 20]);
     disks.run("test ! -e hdd/p0000/00");
     drop(store);

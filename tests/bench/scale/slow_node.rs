@@ -152,8 +152,8 @@ async fn compare_pauses(
     pacing: Pacing,
     request: &impl AsyncFn(u64) -> Result<()>,
 ) -> Result<()> {
-    let pauses = pauses_ms.iter().map(|ms| Duration::from_millis(*ms));
-    let cycles: Vec<_> = pauses.map(|paused| Cycle { running: paused * 9, paused }).collect();
+    let lengths = pauses_ms.iter().map(|ms| Duration::from_millis(*ms));
+    let cycles: Vec<_> = lengths.map(|paused| Cycle { running: paused * 9, paused }).collect();
     // A round has at least one of each pause.
     let seconds = pauses_ms.iter().sum::<u64>().div_ceil(100).max(options.scaled(4));
     let mut healthy = Vec::new();

@@ -466,7 +466,7 @@ fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
             true => poll_once(fixture.objects.create_register(address.clone(), "garbage".into())).unwrap(),
             false => {
                 poll_once(fixture.objects.put_item(address.clone(), WriteMode::Put, "garbage".into(), Bytes::new()))
-                    .unwrap()
+                    .unwrap();
             }
         }
         for seed in 0..2 {

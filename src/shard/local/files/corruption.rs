@@ -56,8 +56,9 @@ impl SparedFiles {
         let changed = page.mismatches.iter().filter(|item| !item.is_absent());
         self.positions.extend(changed.filter_map(|item| file_position(&item.key, bits)));
         self.positions.extend([start].into_iter().chain(page.splits_hash.then_some(end)));
-        let is_due =
-            |file: FileName| pass.is_none_or(|pass| (file.counter.to_le_bytes()[0] ^ pass) % SCRUBS_PER_READ == 0);
+        let is_due = |file: FileName| {
+            pass.is_none_or(|pass| (file.counter.to_le_bytes()[0] ^ pass).is_multiple_of(SCRUBS_PER_READ))
+        };
         let mut rows = Vec::new();
         for (key, stored) in &page.file_rows {
             match ItemKey::from_bytes(key.clone()).zip(FileRow::decode(key, stored)) {
