@@ -172,8 +172,8 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
         .max_ack_delay(Some(ACK_DELAY_MAX));
     config
         .max_concurrent_uni_streams(VarInt::from_u32(0))
-        // Fairness would interleave the frames of all streams. With so few streams, priorities are sufficient.
-        .send_fairness(false)
+        // Without fairness, quinn stays with a stream until it has no data left, whatever the priority of the others.
+        .send_fairness(true)
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
         .initial_rtt(INITIAL_RTT)

@@ -54,6 +54,28 @@ async fn large_bulk_frame_does_not_delay_requests() {
     assert_eq!(frames[position].body.len(), 48 * MIB);
 }
 
+/// Regression test: without send fairness, quinn finished the bulk data that it had begun. The runtime has one thread,
+/// so the connection cannot get far between the check of its counters and the small write.
+#[tokio::test]
+async fn small_frame_interrupts_bulk_data_that_quic_is_sending() {
+    let fixture = Fixture::new();
+    let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
+    let server = fixture.serve(move |peer: &Peer, _: &FrameSender, _: Frame| {
+        tx.send(peer.connection().stats().udp_rx.bytes).unwrap();
+    });
+    let mut session = fixture.connect(Role::Node(PEER), &server).await.unwrap();
+    let connection = session.peer().connection().clone();
+    let (mut bulk, _replies) = connection.open_bi().await.unwrap();
+    bulk.set_priority(StreamClass::Bulk.priority()).unwrap();
+    bulk.write_chunk(untimed_frame(1, 7 * MIB)).await.unwrap();
+    while connection.stats().udp_tx.bytes < 100_000 {
+        tokio::task::yield_now().await;
+    }
+    session.send.write_chunk(untimed_frame(2, 0)).await.unwrap();
+    let received = within("the small frame", rx.recv()).await.unwrap();
+    assert!(received < 6 * MIB as u64, "the first frame was complete after {received} bytes");
+}
+
 /// The large replies are queued first, and are more than the queue of the normal stream could hold.
 #[tokio::test]
 async fn small_reply_overtakes_a_backlog_of_large_replies() {
