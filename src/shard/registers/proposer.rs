@@ -237,13 +237,14 @@ impl Proposer {
         }
     }
 
-    /// Fails the queued rewrites that would enlarge a manifest on a full disk, as new tags do. Their validation could
-    /// not tell them from those of object GC, because it does not have the stored item.
+    /// Fails the unproposed rewrites that would enlarge a manifest on a full disk, as new tags do. Their validation
+    /// could not tell them from those of object GC, because it does not have the stored item.
     fn reject_growth_on_full_disk(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>) {
         let Err(failure) = cx.shard.check_space_for_new("new values") else { return };
         let item = stored.map(|stored| &stored.item);
         let mut queue = Vec::from(std::mem::take(&mut self.queue));
-        for request in queue.extract_if(.., |request| request.enlarges_manifest(item)) {
+        let is_rejected = |request: &mut RegisterRequest| request.enlarges_manifest(item);
+        for request in self.batch.extract_if(.., is_rejected).chain(queue.extract_if(.., is_rejected)) {
             cx.shared.release(request).fail(cx.shard, cx.monitor, failure.clone());
         }
         self.queue = queue.into();
