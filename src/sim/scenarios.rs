@@ -28,9 +28,14 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
     match bug {
         // Without retries, every merge that has no new version comes from a read, so the bug affects only write-backs.
         SimBug::SkipWriteBack => {
+            options.disable_faults();
+            with_strict_item_requests(options);
+            (options.n, options.r, options.w) = (3, 2, 2);
+            options.network.loss = 300_000;
             options.load.attempts_max = 1;
-            options.network.duplicate = 0;
             options.load.late_retries = 0;
+            options.load.keys = 3;
+            options.load.readers = 20;
         }
         // These bugs matter after a disk was rolled back or lost writes, and before anti-entropy has repaired it.
         SimBug::TrustLostDisk => with_faults(options, &[Fault::RestoreBackup, Fault::Partition], Durability::Os),
@@ -417,19 +422,22 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         // Partitions move constantly while a few items are written and deleted.
         InjectedBug::IgnoreConfigMismatch
-        | InjectedBug::WriteCurrentSetOnly
-        | InjectedBug::ReadyWithoutExchange
         | InjectedBug::KeepObsoleteKeyHints
         | InjectedBug::KeepHintsOfFormerOwners => {
             with_rebalancing(options, &[Fault::ChangeLayout, Fault::OneWayCut, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
         }
+        InjectedBug::WriteCurrentSetOnly | InjectedBug::ReadyWithoutExchange => {
+            with_lossy_moves(options, &[Fault::ChangeLayout, Fault::OneWayCut, Fault::Partition]);
+            options.nemesis.interval_ms = 500;
+            options.load.chain_writers = 4;
+        }
         // A former owner learns late that the new replica set was promoted, and forms a read quorum alone.
         InjectedBug::ReadCurrentSetOnly => {
-            with_rebalancing(options, &[Fault::ChangeLayout, Fault::Partition, Fault::Delay]);
-            (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.partitions) = (100, 300, 8);
-            (options.n, options.r, options.w) = (2, 1, 2);
-            (options.load.keys, options.load.sloppy, options.load.think_us_max) = (3, 0, 100_000);
+            with_lossy_moves(options, &[Fault::ChangeLayout, Fault::Partition, Fault::Delay]);
+            options.nemesis.interval_ms = 300;
+            options.nemesis.duration_ms_max = 300;
+            options.load.readers = 20;
         }
         // With N = 1, different replica sets have no common owner that could mask the missing write-back.
         InjectedBug::WriteBackCurrentSetOnly => {
@@ -505,6 +513,7 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_registers(options, &[Fault::Partition]);
             with_abandoned_writes(options, 3);
             options.nemesis.duration_ms_max = 1_000;
+            options.network.loss = 150_000;
         }
         // An item's first proposal is lost on its way to both other owners.
         InjectedBug::ReadIgnoresFirstPromise => {
@@ -581,6 +590,28 @@ fn with_single_replica_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     with_rebalancing(options, kinds);
     (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
+}
+
+/// Configures moves with N = 1 on a network that loses a fifth of the frames, so that the old and the new owner often
+/// differ, and no other owner masks that.
+fn with_lossy_moves(options: &mut SimOptions, kinds: &[Fault]) {
+    with_rebalancing(options, kinds);
+    with_strict_item_requests(options);
+    (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
+    options.network.loss = 200_000;
+    options.load.keys = 20;
+    options.load.operations = 3_000;
+    options.load.think_us_max = 100_000;
+}
+
+/// Restricts the ordinary clients to strict requests for single items that never expire.
+const fn with_strict_item_requests(options: &mut SimOptions) {
+    let load = &mut options.load;
+    load.sloppy = 0;
+    load.scanners = 0;
+    load.range_readers = 0;
+    load.object_clients = 0;
+    load.expiring = 0;
 }
 
 /// Configures three nodes on which the purge horizon advances under light writes and deletes, with only the given
