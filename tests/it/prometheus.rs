@@ -109,8 +109,12 @@ fn expanded(expression: &str) -> String {
     expanded
 }
 
-/// Sends reads and writes until `stop` is set, covering single versions, siblings, absent items and invalid requests.
+/// Sends reads and writes until `stop` is set, covering siblings, absent items, chunk files and invalid requests.
 fn load(http_clients: &[HttpClient], s3: &S3Client, dynamodb: &DynamoDbClient, stop: &AtomicBool) {
+    wait_for("the bucket exists", || match s3.request("PUT", "/photos", None, b"").status {
+        200 => Ok(()),
+        status => Err(format!("status {status}")),
+    });
     for round in 0_u64.. {
         if stop.load(Ordering::Relaxed) {
             return;
@@ -131,6 +135,9 @@ fn load(http_clients: &[HttpClient], s3: &S3Client, dynamodb: &DynamoDbClient, s
         http.get("/v1/kv/UPPER/x");
         http.get("/readyz");
         s3.request("GET", "/nowhere/nothing", None, b"");
+        if round % 5 == 0 {
+            s3.request("PUT", "/photos/large", None, &vec![7; 256 * 1024]);
+        }
         dynamodb.call("DescribeTable", serde_json::json!({ "TableName": "nowhere" })).expect_err("the table is absent");
     }
 }
