@@ -14,7 +14,7 @@
 //! slow peer therefore cannot exhaust the memory of other nodes.
 //!
 //! Large frames have a stream of their own, with a longer queue and a different writer (see `bulk`). The requester
-//! chooses the stream of a request. If it has [announced](bulk_announcement) its bulk stream, the responder chooses the
+//! chooses the stream of a request. If it has announced its bulk stream, the responder chooses the
 //! stream of a reply by its size. Otherwise a reply takes the stream of its request.
 //!
 //! The responding side stops reading requests while more than 2 MiB of replies are queued for their stream. Queued
