@@ -34,6 +34,7 @@ const COMMIT: &str = env!("QUORATE_COMMIT");
 /// Seeds that once found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (17, "a client's own write that no replica had replaced an unseen sibling"),
+    (59_324_255_082, "the checker blamed a refusal that a watch had provoked before the feed was enabled"),
     (102, "the sibling count checker did not allow for siblings caused by stale reads"),
     (954, "the oracle treated a dot concurrent with a delete as replaced by it"),
     (143, "a hint was evaluated without the other hints that its coordinator had read"),
