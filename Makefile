@@ -38,13 +38,14 @@ NEXTEST := cargo nextest run $(LOCKED) --profile $(NEXTEST_PROFILE)
 DEV := --workspace --exclude quorate-sim
 SIM := --cargo-profile sim --package quorate-sim --package quorate-protocol
 RELEASE := --release --package quorate --test it
+SYSTEM := $(RELEASE) --config .cargo/system.toml
 # The default filter in .config/nextest.toml selects the quick tier. The system tier runs the rest.
 ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
 	or test(/^(sites::|watch::delete_is_delivered_|python::recipes_survive_)/) \
-	or test(/^chunk_files::chunk_directory_without_space_/) \
+	or test(/^chunk_files::(chunk_directory_without_space_|failing_chunk_disk_)/) \
 	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
 	or test(/^(bench_run::(stall_|open_loop_)|full_disk::(full_cluster_|s3_frees_)|image::pods_|s3::restic_)/))
 
@@ -62,7 +63,7 @@ run: deps-run ## start three nodes in one process; ARGS go to `quorate dev`, suc
 test: ## the quick tier: lints, unit tests, the simulator and quick process tests
 	@.ci/stages $@ deps-test fmt clippy build-dev unit doctest process build-sim sim
 
-test-system: ## the system tier: process tests on the release binary, third-party clients, containers; needs root
+test-system: ## the system tier: process tests on an optimized binary, third-party clients, containers; needs root
 	@.ci/stages $@ deps-system deny doc sim-system build-release process-system
 
 build: deps ## build `quorate` and `quorate-sim` in target/release
@@ -146,7 +147,7 @@ sim-system:
 	$(NEXTEST) $(SIM) $(ALL) -E 'not default() and not $(LONG_SIM)' $(ARGS)
 
 build-release:
-	$(NEXTEST) $(RELEASE) --no-run
+	$(NEXTEST) $(SYSTEM) --no-run
 
 # Most of these tests wait for timers, so four of them share two cores. .config/nextest.toml lists the exceptions.
 process-system:
@@ -155,7 +156,7 @@ process-system:
 	  echo '*** process-system: SKIPPED the backup to MinIO: put minio or micromamba on the PATH'
 	  skipped='test(::minio_)'
 	fi
-	NEXTEST_TEST_THREADS=4 $(NEXTEST) $(RELEASE) $(ALL) -E 'not default() and not $(LONG_PROCESS)'" and not $$skipped" $(ARGS)
+	NEXTEST_TEST_THREADS=4 $(NEXTEST) $(SYSTEM) $(ALL) -E 'not default() and not $(LONG_PROCESS)'" and not $$skipped" $(ARGS)
 
 # Open-ended runs.
 
