@@ -7,8 +7,9 @@
 //! An exchange synchronizes items one at a time at about 0.7 ms each, which would take hours for a full disk. A
 //! transfer instead copies pages of 256 KiB, each read by one iterator in key order.
 //!
-//! The source is the nearest owner that responds. Each page request needs the previous page's last key, so a long link
-//! is kept busy by transferring several partitions at once.
+//! The source is the nearest owner that responds. A more distant one is a *detour*, which one refusal does not justify
+//! and which ends after a while, because the rest of the partition would cross between sites. Each page request needs
+//! the previous page's last key, so a long link is kept busy by transferring several partitions at once.
 //!
 //! A transfer is only an optimization. The exchanges that follow pick up concurrent writes and anything that the
 //! transfer failed to copy. The cursor is persisted with each page, so a transfer resumes after a restart.
@@ -43,6 +44,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const ATTEMPTS_MAX: usize = 4;
 /// Delay before a partition transfer retries after a request for items failed or no owner was reachable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Time after which a detour ends. A nearer source that is still silent then wastes a tenth of the time.
+const DETOUR_TIME: Duration = Duration::from_secs(30);
 
 /// The progress of the bulk copy of one partition to this node.
 #[derive(Debug)]
@@ -53,6 +56,8 @@ struct TransferState {
     finished: bool,
     /// The node from which the partition is being copied, as an index into [`sources_of`].
     source_index: usize,
+    /// The time until which that node is used even if it is more distant than the first source.
+    detour_until: Instant,
     /// The number of consecutive times that a partition transfer has failed to fetch its next page of items.
     attempts: usize,
     /// The number of items received in a partition transfer that cannot be merged until their local copies have been
@@ -64,6 +69,14 @@ struct TransferState {
     requested_at: Instant,
     /// The time at which the partition transfer requests more items, or at which its outstanding request times out.
     wake_at: Instant,
+}
+
+impl TransferState {
+    /// Gives up the outstanding request, and turns to the next source.
+    fn switch_source(&mut self) {
+        self.pending_peer = None;
+        self.source_index += 1;
+    }
 }
 
 /// An item received in a partition transfer that is waiting for a read of the local copy.
@@ -105,7 +118,8 @@ impl PartitionTransfer {
     /// Switches the transfers that were waiting for `peer` to the next owner.
     pub(crate) fn handle_peer_down(&mut self, now: Instant, peer: PeerIndex) {
         for transfer in self.transfers.values_mut().filter(|transfer| transfer.pending_peer == Some(peer)) {
-            (transfer.pending_peer, transfer.source_index, transfer.wake_at) = (None, transfer.source_index + 1, now);
+            transfer.switch_source();
+            transfer.wake_at = now;
             self.wake_at = Some(now);
         }
     }
@@ -132,6 +146,7 @@ impl PartitionTransfer {
                 after,
                 finished: false,
                 source_index: 0,
+                detour_until: now,
                 attempts: 0,
                 pending_reads: 0,
                 pending_peer: None,
@@ -156,8 +171,9 @@ impl PartitionTransfer {
                     continue;
                 }
                 // The request timed out.
-                (transfer.pending_peer, transfer.source_index, transfer.attempts) =
-                    (None, transfer.source_index + 1, transfer.attempts + 1);
+                transfer.switch_source();
+                transfer.detour_until = now.after(DETOUR_TIME);
+                transfer.attempts += 1;
             }
             self.request_next_page(cx, partition);
         }
@@ -183,6 +199,10 @@ impl PartitionTransfer {
         let is_done = transfer.finished || transfer.attempts >= ATTEMPTS_MAX || others.is_empty();
         if is_done || !cx.local().has_partition(partition) {
             return self.finish(cx, partition);
+        }
+        let distance = |index: usize| cx.env().peers.distance(PeerIndex::new(others[index % others.len()]));
+        if transfer.detour_until <= cx.now().instant && distance(transfer.source_index) > distance(0) {
+            transfer.source_index = 0;
         }
         let up = |peer: &&u16| cx.env().peers.is_up(PeerIndex::new(**peer));
         let next = others.iter().cycle().skip(transfer.source_index % others.len()).take(others.len()).find(up);
@@ -223,7 +243,11 @@ impl PartitionTransfer {
         let Some(reply) = reply.and_then(|frame| PageReply::decode(frame.body.clone()).ok()) else {
             // An owner that serves many transfers is no reason to copy the rest item by item.
             transfer.attempts += usize::from(!frame.is_some_and(is_overloaded));
-            transfer.source_index += 1;
+            transfer.switch_source();
+            // The first refusal often means only that the source has yet to learn of the move.
+            if transfer.attempts > 1 {
+                transfer.detour_until = now.after(DETOUR_TIME);
+            }
             transfer.wake_at = now.after(RETRY_DELAY);
             return self.wake_by(now.after(RETRY_DELAY));
         };

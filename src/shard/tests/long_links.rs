@@ -7,7 +7,7 @@ use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::LinkStats;
 use quorate_protocol::types::{Address, Durability};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::Kind;
+use quorate_protocol::wire::{Frame, Kind};
 
 use super::anti_entropy::{assert_converged, drop_merges_to, put, run_exchanges, shard, three_nodes};
 use super::cluster::{Packet, TestCluster, TestDisk, address};
@@ -82,6 +82,27 @@ fn transfer_uses_the_nearest_owner_that_responds() {
         assert_eq!(far_pages > 0, is_silent);
         assert_eq!(shard(&cluster, 2).counters().transfer_received_items, 40);
     }
+}
+
+#[test]
+fn one_refusal_does_not_send_a_transfer_to_a_distant_owner() {
+    let mut cluster = three_nodes(Durability::Os);
+    put_all(&mut cluster, &items(40), 10);
+    cluster.swap_disk(2, TestDisk::bootstrapped(&cluster.views[2]));
+    set_link(&mut cluster, 1, 2, FAST);
+    let refused = (0..100).find_map(|_| {
+        cluster.advance(Duration::from_millis(20));
+        let mut packets = std::mem::take(&mut cluster.network);
+        let reply = packets.iter_mut().find(|packet| is(packet, Kind::PageReply));
+        let refused = reply.map(|reply| reply.frame = Frame::new(reply.frame.header, Bytes::new()));
+        for packet in packets {
+            cluster.deliver(packet);
+        }
+        refused
+    });
+    assert!(refused.is_some());
+    assert_eq!(peak_in_flight(&mut cluster, |packet| is(packet, Kind::Page) && packet.to == 1), 0);
+    assert_eq!(shard(&cluster, 2).counters().transfer_received_items, 40);
 }
 
 #[test]
