@@ -5,8 +5,9 @@
 //! counts toward read quorums and votes, and they have connected to it since it started. The exception is a node that
 //! cannot verify some of its partitions until a member returns, which may take days.
 //!
-//! The quorum condition counts members, not the owners of each partition. Otherwise two failures in a large cluster
-//! would take every node out of service, although most partitions and all sloppy writes are unaffected.
+//! The quorum condition is met by any one partition. Otherwise two failures in a large cluster would take every node
+//! out of service, although most partitions and all sloppy writes are unaffected. The nodes of a site that is cut off
+//! do fail it, however many they are, so that a load balancer turns to another site.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -15,8 +16,8 @@ use std::time::Duration;
 use quorate_config::ServerConfig;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::membership::MemberState;
-use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::PeerStatus;
 use quorate_shard::DiskLevel;
@@ -159,19 +160,17 @@ fn check_host(shared: &NodeShared) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the shards would send requests to enough members for the default quorums.
+/// Checks that the shards would send requests to enough owners of some partition for the default quorums.
 pub(crate) fn check_quorum(view: &View, peers: &[PeerStatus]) -> Result<(), String> {
     let is_down = |peer: &&PeerStatus| !peer.connected || peer.liveness == state_name(MemberState::Unreachable);
-    let down: Vec<&str> = peers.iter().filter(is_down).map(|peer| peer.name.as_str()).collect();
-    let reachable = 1 + peers.len() - down.len();
+    let down: Vec<&PeerStatus> = peers.iter().filter(is_down).collect();
+    let is_reachable = |owner: &NodeId| down.iter().all(|peer| peer.node != *owner);
     let quorum = usize::from(view.read_quorum.max(view.write_quorum)).min(view.layout.replica_set_size());
-    if reachable >= quorum {
+    if view.layout.partitions().any(|partition| view.layout.owners(partition).filter(is_reachable).count() >= quorum) {
         return Ok(());
     }
-    Err(format!(
-        "too few reachable members: {reachable} including this node, but a quorum needs {quorum}; cannot reach {}",
-        down.join(", ")
-    ))
+    let names: Vec<&str> = down.iter().map(|peer| peer.name.as_str()).collect();
+    Err(format!("too few reachable members: no partition has a quorum of {quorum}; cannot reach {}", names.join(", ")))
 }
 
 /// Returns whether a member appears to be running, but lacks a link to or from this node.

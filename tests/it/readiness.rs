@@ -62,6 +62,19 @@ fn node_is_not_ready_until_its_peers_have_connected_to_it() {
 }
 
 /// HTTP requests are never retried, and go to every node that was ready when it was last probed.
+/// Regression test: two nodes counted as a quorum, although they share no partition.
+#[test]
+fn zone_that_is_cut_off_is_not_ready() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 4, ..ClusterOptions::SMALL });
+    (0..4).for_each(|node| cluster.start_node(node));
+    cluster.create_with(&["--zone=n1=a", "--zone=n2=a", "--zone=n3=b", "--zone=n4=c"]).expect_code(0);
+    cluster.wait_all_ready();
+    (2..4).for_each(|node| cluster.nodes[node].kill());
+    wait_for_readyz(&cluster.http(0), "no partition has a quorum of 2").expect(503);
+    cluster.start_node(2);
+    wait_for_readyz(&cluster.http(0), "ready\n").expect(200);
+}
+
 #[test]
 fn rolling_restart_that_waits_for_readyz_fails_no_request() {
     const KEYS: u64 = 16;
