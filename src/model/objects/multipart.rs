@@ -2,7 +2,7 @@
 //!
 //! Each attempt to upload a part has its own chunks, so concurrent attempts cannot mix. Completion writes a part list,
 //! and then the manifest that references it. At most one completion of an upload ever writes a manifest. Attempts that
-//! its list omits are kept as long as the object.
+//! its list omits are kept as long as the object, unless they have failed and deleted their own chunks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -137,9 +137,19 @@ impl<I: RegisterStore> ObjectStore<I> {
         let address = part_address(upload.id, number, extent);
         self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
         let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now };
-        let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
-        writes.finish().await?;
-        let ObjectDigest { etag, headers: checksums, .. } = etag().map_err(ObjectError::Source)?.into();
+        let stored = async {
+            let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
+            writes.finish().await?;
+            Ok((size, etag().map_err(ObjectError::Source)?.into()))
+        };
+        let (size, ObjectDigest { etag, headers: checksums, .. }) = match Box::pin(stored).await {
+            Ok(stored) => stored,
+            // Nothing can complete this attempt. Its record stays, so that object GC finds the chunks that remain.
+            Err(error) => {
+                self.clean_up(self.delete_extent(extent, lease.reserved)).await;
+                return Err(error);
+            }
+        };
         let modified = self.items.now().as_millis();
         let listed = ListedPart { number, extent: Extent { id: extent, size }, etag, modified, checksums };
         let reserved = listed.extent.chunks();

@@ -35,8 +35,8 @@ use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
 use crate::registers::RegisterStore;
 
-/// The time that a failed put spends on abandoning its upload. During an outage, the error must not wait for that.
-const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a failed put or part spends on its cleanup. During an outage, the error must not wait for that.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial upper bound on the chunk count of an object upload. The bound is stored before the chunks, so that
 /// garbage collection can find them. It doubles whenever the upload reaches it.
 const RESERVED_INITIAL: u32 = 16;
@@ -159,11 +159,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             Ok(committed) => committed,
             Err(error) => {
                 let upload = Upload { reserved: lease.reserved, ..upload.clone() };
-                tokio::select! {
-                    biased;
-                    _ = self.abandon_if(bucket, &upload, lease.address, Condition::Present) => {}
-                    () = self.items.sleep(ABANDON_TIMEOUT) => {}
-                }
+                self.clean_up(self.abandon_if(bucket, &upload, lease.address, Condition::Present)).await;
                 return Err(error);
             }
         };
@@ -180,6 +176,15 @@ impl<I: RegisterStore> ObjectStore<I> {
         let keep_bucket = OptionFuture::from(outcome.is_ok().then(|| self.keep_bucket(bucket, created)));
         drop(join(delete_record, keep_bucket).await);
         self.committed_info((bucket, name), manifest, outcome?).await
+    }
+
+    /// Runs the `cleanup` of a failed write for at most [`CLEANUP_TIMEOUT`]. Object GC does the rest.
+    pub(super) async fn clean_up(&self, cleanup: impl Future) {
+        tokio::select! {
+            biased;
+            _ = cleanup => {}
+            () = self.items.sleep(CLEANUP_TIMEOUT) => {}
+        }
     }
 
     /// Describes the object that a put has stored. An earlier attempt of a copy may have read another source, so its

@@ -215,6 +215,18 @@ fn failed_aborted_and_orphaned_uploads_free_a_full_disk_within_minutes() {
 }
 
 #[test]
+fn failed_part_deletes_only_its_own_chunks() {
+    let fixture = Fixture::new();
+    let id = fixture.upload_one_part();
+    let before = fixture.memory.count(CHUNKS);
+    let torn = stream::iter([Ok(Bytes::from(vec![1; 3_500_000])), Err(io::Error::other("reset"))]);
+    let target = (&fixture.bucket, &object_name("a"), id);
+    poll_once(fixture.objects.put_part(target, 1, torn, || Ok(String::new()))).unwrap_err();
+    assert_eq!(fixture.memory.count(CHUNKS), before);
+    assert_eq!(poll_once(fixture.objects.parts(&fixture.bucket, &object_name("a"), id)).unwrap().len(), 1);
+}
+
+#[test]
 fn chunk_that_arrives_after_the_first_collection_is_deleted_by_the_second() {
     let fixture = Fixture::new();
     let upload = fixture.upload_one_part();
