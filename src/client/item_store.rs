@@ -202,6 +202,8 @@ impl TimedItemStore for ClientItemStore {
             };
             rounds += 1;
             let retry_after_ms = match &error {
+                // A full disk stays full for longer than any timeout.
+                ClientError::Rejected { failure, .. } if failure.code == FailureCode::DiskFull => return Err(error),
                 ClientError::Rejected { failure, .. } if failure.code.is_retryable() => failure.retry_after_ms,
                 _ => return Err(error),
             };

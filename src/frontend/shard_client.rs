@@ -53,7 +53,7 @@ pub enum RetryPolicy {
     /// Also retries reads, and in short attempts, so that the failure of another node costs time but causes no error.
     /// An overloaded node or a full disk still fails a request at once.
     UnlessOverloaded,
-    /// Retries every retryable failure, for operations that consist of many requests and are costly to start again.
+    /// Retries every failure that may pass, for operations that consist of many requests and are costly to start again.
     Persistent,
 }
 
@@ -71,8 +71,9 @@ impl RetryPolicy {
 
     fn should_retry(self, kind: Kind, code: FailureCode, attempts: Option<&OpenAttempts>) -> bool {
         match (self, code) {
-            (_, FailureCode::Stopping)
-            | (Self::FailFast | Self::UnlessOverloaded, FailureCode::Uninitialized | FailureCode::DiskFull) => false,
+            // A full disk stays full for longer than any timeout, and the shard has already tried the other owners.
+            (_, FailureCode::Stopping | FailureCode::DiskFull)
+            | (Self::FailFast | Self::UnlessOverloaded, FailureCode::Uninitialized) => false,
             (Self::FailFast, _) if kind != Kind::Update => false,
             // An overloaded node sheds a write, unless that would leave its outcome unknown.
             (Self::FailFast | Self::UnlessOverloaded, FailureCode::Overloaded) => {
@@ -252,6 +253,7 @@ impl ShardClient {
         let mut deadline = Instant::now() + timeout;
         let mut remaining = timeout;
         let mut retries = 0;
+        let mut cause = None;
         loop {
             request.attempt = attempts.as_deref_mut().map_or(Attempt::First, OpenAttempts::start);
             request.timeout = self.retries.attempt_timeout(kind, retries, remaining);
@@ -263,7 +265,7 @@ impl ShardClient {
                 _ => self.backend.submit(&request),
             };
             let was_sent = submitted.is_ok();
-            let failure = match receive_body(submitted, expected).await.and_then(&decode) {
+            let mut failure = match receive_body(submitted, expected).await.and_then(&decode) {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
@@ -277,8 +279,15 @@ impl ShardClient {
                 Some(delay) if self.retries.should_retry(kind, failure.code, attempts.as_deref()) => {
                     tokio::time::sleep(delay).await;
                 }
-                _ => return Err(failure),
+                _ => {
+                    // The last attempt has little time, so its timeout says less than an earlier error.
+                    if let Some(cause) = cause.filter(|_| failure.code == FailureCode::TimedOut) {
+                        failure.message = format!("{}; before that: {cause}", failure.message);
+                    }
+                    return Err(failure);
+                }
             }
+            cause = (failure.code != FailureCode::TimedOut).then_some(failure.message).or(cause);
             remaining = deadline.saturating_duration_since(Instant::now());
             retries += 1;
         }

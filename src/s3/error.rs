@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use axum::http::StatusCode;
 use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError, TagError};
 use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode};
@@ -66,6 +67,12 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
             FailureCode::BadInput | FailureCode::Conflict => Code::InvalidRequest,
             FailureCode::TooLarge => Code::EntityTooLarge,
             FailureCode::NotAllowed => Code::AccessDenied,
+            // SDKs would retry a 503.
+            FailureCode::DiskFull => {
+                let mut error = S3Error::with_message(Code::Custom("InsufficientStorage".into()), text);
+                error.set_status_code(StatusCode::INSUFFICIENT_STORAGE);
+                return error;
+            }
             _ => Code::ServiceUnavailable,
         },
     };

@@ -62,7 +62,8 @@ async fn send_with_headers(
 async fn put_stores_an_object_despite_transient_failures() {
     let (node, s3) = open();
     let content = "too long for a manifest ".repeat(1_000);
-    for (path, body, code) in [("/photos", "", FailureCode::DiskFull), ("/photos/cat", &content, FailureCode::TimedOut)]
+    for (path, body, code) in
+        [("/photos", "", FailureCode::Overloaded), ("/photos/cat", &content, FailureCode::TimedOut)]
     {
         node.fail(code, "once", Vec::new());
         let response = send(&s3, "PUT", path, body).await;
@@ -71,6 +72,8 @@ async fn put_stores_an_object_despite_transient_failures() {
     }
     assert_eq!(*send(&s3, "GET", "/photos/cat", "").await.body(), content);
     assert_eq!(s3.stats().received_bytes, content.len() as u64);
+    node.fail(FailureCode::DiskFull, "once", Vec::new());
+    assert_eq!(send(&s3, "PUT", "/full", "").await.status(), 507);
 }
 
 #[tokio::test]

@@ -305,6 +305,10 @@ fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
     wait_for_values(&cluster, 6);
 
     raise_reserves(&mut cluster);
+    wait_for("a put is refused for the full disk", || match s3.request("PUT", "/kept/new", None, &value(0)) {
+        response if response.status == 507 => Ok(()),
+        response => Err(response.to_string()),
+    });
     send("DELETE", "/gone/one", &[]).expect(204);
     wait_for("DeleteObjects deletes its key", || {
         let response = send("POST", "/gone?delete=", b"<Delete><Object><Key>many</Key></Object></Delete>").to_string();

@@ -44,10 +44,10 @@ async fn fail_fast_sends_gets_and_plain_puts_once() {
 }
 
 #[tokio::test]
-async fn persistent_retries_every_retryable_failure_unless_the_node_stops() {
+async fn persistent_retries_every_retryable_failure_unless_it_lasts() {
     let (node, store) = open(RetryPolicy::Persistent, TableOwner::Application);
     for code in FailureCode::ALL {
-        let is_retried = code.is_retryable() && code != FailureCode::Stopping;
+        let is_retried = code.is_retryable() && !matches!(code, FailureCode::Stopping | FailureCode::DiskFull);
         node.fail(code, "", Vec::new());
         assert_eq!(store.get(QUORUM.get(address("t"))).await.is_ok(), is_retried, "{code:?}");
         node.fail(code, "", Vec::new());
@@ -82,6 +82,14 @@ async fn persistent_limits_each_attempt_and_gives_up_at_the_timeout() {
     let failure = put(&store.with_timeout(3 * PERSISTENT_DELAY_MIN), "t", "x".into()).await.unwrap_err();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(node.submitted() <= 1 + 3);
+}
+
+#[tokio::test]
+async fn timeout_of_the_last_attempt_names_the_earlier_failure() {
+    let (node, store) = open(RetryPolicy::Persistent, TableOwner::Application);
+    node.script(ScriptedReply::FailThen(FailureCode::QuorumNotMet, FailureCode::TimedOut));
+    let failure = put(&store.with_timeout(PERSISTENT_DELAY_MAX), "t", "x".into()).await.unwrap_err();
+    assert!(failure.code == FailureCode::TimedOut && failure.message.contains("before that"), "{failure:?}");
 }
 
 #[tokio::test]

@@ -163,7 +163,7 @@ use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, decode_control};
 
 use self::forward::{Forwarder, forward_of_frame, on_forward_deadline};
 use self::idempotency::try_handle_retry;
@@ -511,7 +511,16 @@ impl RequestCoordinator {
             Some(Kind::PreReadReply) => self.reads.handle_pre_read_reply(replicator, cx, peer, &frame),
             Some(Kind::MergeReply) => return replicator.handle_merge_replies(cx, peer, frame),
             Some(Kind::HintReply) => return replicator.handle_hint_reply(cx, peer, &frame),
-            Some(Kind::Error) => self.reads.handle_peer_error(replicator, cx, peer, frame.header.correlation),
+            Some(Kind::Error) => {
+                let id = frame.header.correlation;
+                if let Some(operation) = replicator.in_flight.get_mut(id)
+                    && let Ok(Failure { code: FailureCode::DiskFull, message, .. }) =
+                        decode_control(&frame.body, "error")
+                {
+                    operation.disk_full = Some(message.into());
+                }
+                self.reads.handle_peer_error(replicator, cx, peer, id)
+            }
             // The peer has a different replica configuration. The request restarts once the two nodes agree.
             Some(Kind::ReplicaConfigReply) => return,
             // Treat a reply of an unexpected kind as no reply. The deadline still ends the operation.

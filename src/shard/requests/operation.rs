@@ -73,6 +73,8 @@ pub(crate) struct Operation {
     pub(crate) record: Bytes,
     /// The peer indexes of the fallbacks that have been contacted in the current phase.
     pub(crate) fallbacks: Vec<u16>,
+    /// The message of a replica that had no space, which explains a missed quorum.
+    pub(super) disk_full: Option<Box<str>>,
     pub(crate) stage: OperationStage,
     /// The bytes that this operation has charged to the shard's memory budget.
     pub(super) charged_bytes: usize,
@@ -116,6 +118,7 @@ impl Operation {
             write: None,
             record: Bytes::new(),
             fallbacks: Vec::new(),
+            disk_full: None,
             stage: OperationStage::Pending,
             charged_bytes: 0,
             timings: RequestTimings::default(),

@@ -100,9 +100,11 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
                     _ => format!("the write is stored on {stored_on} and may still take effect"),
                 };
                 let required = plural(operation.consistency.required, "copy");
+                let cause =
+                    operation.disk_full.as_ref().map(|it| format!("; a replica said: {it}")).unwrap_or_default();
                 let message = format!(
                     "write quorum not met: {ack_count} of {required} in {elapsed_ms} ms ({missing} did not \
-                     acknowledge); {outcome}; retry with the same write ID"
+                     acknowledge); {outcome}; retry with the same write ID{cause}"
                 );
                 Failure { stored, ..Failure::new(FailureCode::QuorumNotMet, message) }
             }
