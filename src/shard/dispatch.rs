@@ -378,6 +378,7 @@ impl Dispatcher {
         }
         cx.poll_scrubs();
         cx.poll_corrupt_files();
+        self.poll_stagings(cx);
         if self.registers.accepts_expiries() {
             self.purger.handle_tick(cx);
         }
@@ -403,10 +404,10 @@ impl Dispatcher {
     pub(crate) fn handle_file_job(&mut self, cx: &mut ShardContext<'_>, id: ReadId, outcome: FileOutcome) {
         match outcome {
             FileOutcome::Written(result) => {
-                let mut staged = cx.finish_staging(id, result);
-                while let Some(read) = staged.take().or_else(|| cx.poll_waiting_stagings()) {
+                if let Some(read) = cx.finish_staging(id, result) {
                     self.resume(cx, read);
                 }
+                self.poll_stagings(cx);
             }
             FileOutcome::Read(result) => {
                 let completed = cx.finish_file_read(id, result);
@@ -415,6 +416,12 @@ impl Dispatcher {
             FileOutcome::Page(page) => self.anti_entropy_server.handle_page(cx, id, page),
             FileOutcome::Checked(findings) => cx.finish_file_check(id, findings),
             FileOutcome::Removed => {}
+        }
+    }
+
+    fn poll_stagings(&mut self, cx: &mut ShardContext<'_>) {
+        while let Some(read) = cx.poll_stagings() {
+            self.resume(cx, read);
         }
     }
 

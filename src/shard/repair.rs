@@ -8,7 +8,7 @@
 //! more copies are missing from the join, an acknowledged write may be lost, which `quorate_lossy_repairs_total`
 //! counts. If one of those copies is only unavailable, the repair waits for it instead.
 
-use quorate_protocol::replica::{FileRow, ItemKey, RecordDigest, UnreadableCopy};
+use quorate_protocol::replica::{ItemKey, UnreadableCopy};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, ReadReply};
 
@@ -29,8 +29,7 @@ pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id
     }
 }
 
-/// Finishes a repair after all owners have replied and the local copy has been reread. If it is still corrupt, it is
-/// quarantined and replaced.
+/// Finishes a repair after the local copy has been reread. If it is still corrupt, it is quarantined and replaced.
 pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: &LocalCopy) {
     let Some(corrupt) = cx.local_mut().corrupt_mut().end_repair(key) else { return };
     // The copy is readable after all, or the reread failed without confirming the corruption.
@@ -41,14 +40,13 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
     let repaired = StoredItem::encode(corrupt.merged.clone());
     // A row whose record is restored exactly has lost no dot. Files are lost by the thousand, and a new actor for each
     // would fill the version vectors of the partition's other items.
-    let row = FileRow::decode(key.as_bytes(), &corrupt.record);
-    if row.is_none_or(|row| row.digest() != RecordDigest::of(key.as_bytes(), &repaired.record)) {
+    if !corrupt.is_restored_by(key, &repaired.record) {
         cx.handle_lost_records(partition);
+        cx.env_mut().counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env().lowest_write_quorum());
     }
     if corrupt.loses_votes(cx.env()) {
         cx.handle_lost_votes(partition);
     }
-    cx.env_mut().counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env().lowest_write_quorum());
     cx.env_mut().counters.corrupt_items_repaired += 1;
     cx.quarantine_item(partition, key, corrupt.record);
     if !repaired.item.is_empty() {

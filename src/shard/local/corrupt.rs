@@ -4,6 +4,9 @@
 //! Until all have replied, the copy stays in place and is reported as unreadable. Nothing is merged into it, and it is
 //! not used to coordinate writes or to repair other replicas.
 //!
+//! If only a chunk file is corrupt, its row still has the hash of the record. The first copy with that hash is exactly
+//! what was lost, so the repair needs no other owner.
+//!
 //! A repair does not wait for removed owners, because the move that replaces such an owner is itself waiting for this
 //! copy.
 
@@ -11,7 +14,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::replica::{ItemKey, decode_verified};
+use quorate_protocol::replica::{FileRow, ItemKey, RecordDigest, decode_verified};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
@@ -36,6 +39,10 @@ pub(crate) struct CorruptItem {
     pub(crate) record: Bytes,
     /// The owners that have not replied yet.
     waiting: BTreeSet<u16>,
+    /// The digest of the lost record, if its file row is intact.
+    digest: Option<RecordDigest>,
+    /// Whether an owner is down or has given no usable reply, so that only a copy with `digest` can end the repair.
+    lacks_owner: bool,
     /// The number of owners that could not read their copies of the item. `also_corrupt` counts the owners whose copies
     /// are corrupt too.
     unavailable: u8,
@@ -55,6 +62,11 @@ impl CorruptItem {
     /// item.
     pub(crate) const fn missing_copies(&self) -> u8 {
         1 + self.unavailable + self.also_corrupt
+    }
+
+    /// Returns whether `record` is the one that this node has lost.
+    pub(crate) fn is_restored_by(&self, key: &ItemKey, record: &[u8]) -> bool {
+        self.digest.is_some_and(|digest| digest == RecordDigest::of(key.as_bytes(), record))
     }
 
     /// Returns whether the repair counts as a loss of votes. The verification that follows finds out how many owners
@@ -104,8 +116,8 @@ impl CorruptItems {
         self.rpcs.remove(&rpc_id)
     }
 
-    /// Starts repairing a corrupt record by requesting the item from all other owners. Does nothing if one of them is
-    /// down or too many repairs are running.
+    /// Starts repairing a corrupt record by requesting the item from the other owners. Does nothing if too few of them
+    /// are up, or too many repairs are running.
     pub(super) fn start_repair(
         &mut self,
         now: Now,
@@ -119,16 +131,19 @@ impl CorruptItems {
             corrupt.record = record;
             return;
         }
-        let others: BTreeSet<u16> = env.remaining_owners(partition).collect();
-        let all_up = others.iter().all(|peer| env.peers.is_up(PeerIndex::new(*peer)));
-        if self.items.len() >= REPAIRS_MAX || others.is_empty() || !all_up {
+        let (up, down): (BTreeSet<u16>, BTreeSet<u16>) =
+            env.remaining_owners(partition).partition(|peer| env.peers.is_up(PeerIndex::new(*peer)));
+        let digest = FileRow::decode(key.as_bytes(), &record).map(|row| row.digest());
+        if self.items.len() >= REPAIRS_MAX || up.is_empty() || !down.is_empty() && digest.is_none() {
             return;
         }
         let corrupt = CorruptItem {
             partition,
             address: address.clone(),
             record,
-            waiting: others,
+            waiting: up,
+            digest,
+            lacks_owner: !down.is_empty(),
             unavailable: 0,
             also_corrupt: 0,
             has_incomplete_source: false,
@@ -174,8 +189,8 @@ impl CorruptItems {
 }
 
 impl ShardContext<'_> {
-    /// Merges an owner's reply into the repair of `key`. Returns the item's location and the merge of all replies,
-    /// once all owners have replied.
+    /// Merges an owner's reply into the repair of `key`. Returns the item's location and its repaired state, once
+    /// that is known.
     pub(crate) fn merge_repair_reply(
         &mut self,
         key: &ItemKey,
@@ -183,6 +198,15 @@ impl ShardContext<'_> {
         reply: Option<ReadReply>,
     ) -> Option<(PartitionId, Address, Siblings)> {
         let corrupt = self.local.corrupt.items.get_mut(key)?;
+        if let Some(ReadReply { result: ReadResult::Found(record), .. }) = &reply
+            && corrupt.is_restored_by(key, record)
+            && let Ok(item) = decode_verified(&corrupt.address, record)
+        {
+            corrupt.merged = item.clone();
+            corrupt.waiting.clear();
+            self.local.corrupt.rpcs.retain(|_, repaired| repaired != key);
+            return Some((corrupt.partition, corrupt.address.clone(), item));
+        }
         let initial_policy = self.env.initial_policy(corrupt.address.table());
         let restores_votes = corrupt.address.table().is_linearizable();
         corrupt.has_incomplete_source |=
@@ -205,9 +229,14 @@ impl ShardContext<'_> {
             }
             _ => None,
         };
-        // I4 (unknown is not absent): abandon the repair. The next read of the item starts a new one.
-        let Some(item) = item else {
-            self.local.corrupt.end_repair(key);
+        corrupt.lacks_owner |= item.is_none();
+        // I4 (unknown is not absent): abandon the repair, unless another owner may still have the exact record. The
+        // next read of the item starts a new one.
+        let Some(item) = item.filter(|_| !corrupt.lacks_owner) else {
+            corrupt.waiting.remove(&peer);
+            if corrupt.digest.is_none() || corrupt.waiting.is_empty() {
+                self.local.corrupt.end_repair(key);
+            }
             return None;
         };
         // The repair is abandoned at its deadline. Until then, no new one starts.

@@ -167,7 +167,7 @@ impl ShardContext<'_> {
     /// Returns the next operation that waited for `completed`, with the item as it was read or has since been written.
     /// Operations that need another disk read are queued behind that one.
     pub(crate) fn next_waiter(&mut self, completed: &mut CompletedRead) -> Option<ResumedRead> {
-        let ItemRead { partition, key, address, .. } = &completed.read;
+        let ItemRead { partition, key, address, row } = &completed.read;
         while let Some(waiter) = completed.waiters.pop_front() {
             let items = &self.local.items;
             let copy = match items.written.get(key) {
@@ -176,6 +176,13 @@ impl ShardContext<'_> {
                 _ if items.is_latched(key) && !self.env.has_bug(InjectedBug::BypassLatch) => None,
                 Some(stored) => Some(Ok(Some(stored.clone()))),
                 None if items.removed.contains(key) => Some(Ok(None)),
+                // A delete needs only the row, so it must not share the failure of a read of the files.
+                None if waiter.need == ReadNeed::Header
+                    && completed.copy.is_err()
+                    && let Some(header) = row.clone().and_then(StoredItem::from_row) =>
+                {
+                    Some(Ok(Some(header)))
+                }
                 None => self.satisfy(ItemRef::new(*partition, key), address, completed.copy.clone(), waiter.need),
             };
             match copy {

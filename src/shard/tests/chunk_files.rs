@@ -177,6 +177,36 @@ fn writes_beyond_the_staging_limit_wait_until_their_deadline() {
 }
 
 #[test]
+fn coordinator_whose_disk_stalls_forwards_its_puts_and_catches_up() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.nodes[0].disk.hold_file_jobs = true;
+    cluster.budget_ms = 10_000;
+    // One value is being written when the disk stalls, and one is waiting.
+    let requests = [1, 2].map(|id| cluster.send_put(0, &put(&chunk(&id.to_string()), id)));
+    cluster.advance(Duration::from_secs(6));
+    for request in requests {
+        cluster.wait_response(request).unwrap_put();
+    }
+    cluster.put(0, &put(&chunk("3"), 3)).unwrap_put();
+    assert_eq!(file_counts(&cluster), [0, 3, 3]);
+    release_file_jobs(&mut cluster, 0);
+    run_exchanges(&mut cluster);
+    assert_eq!(file_counts(&cluster), [3, 3, 3]);
+}
+
+#[test]
+fn delete_that_waits_behind_a_failing_read_still_succeeds() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    cluster.nodes[2].disk.files.is_failing = true;
+    cluster.nodes[2].disk.hold_file_jobs = true;
+    cluster.send_get(2, &chunk("k"), 1);
+    cluster.put(0, &delete(&chunk("k"), 2, &Bytes::new())).unwrap_put();
+    release_file_jobs(&mut cluster, 2);
+    assert!(cluster.stored_item(2, &chunk("k")).is_deleted());
+}
+
+#[test]
 fn i5_staging_rejects_a_value_that_was_corrupted_in_transit() {
     let mut cluster = three_nodes(Durability::Sync);
     cluster.send_put(0, &put(&chunk("k"), 1));
@@ -237,13 +267,32 @@ fn repair_counts_as_a_loss_of_records_only_if_it_changes_the_item() {
 }
 
 #[test]
-fn corrupt_file_is_repaired_once_the_other_owners_are_back() {
+fn one_equal_copy_repairs_a_corrupt_file_without_a_loss() {
+    for is_down in [true, false] {
+        let mut cluster = three_nodes(Durability::Sync);
+        cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+        flip_bits(&mut cluster, 1);
+        match is_down {
+            true => cluster.crash(0),
+            false => flip_bits(&mut cluster, 0),
+        }
+        scrub(&mut cluster, 1);
+        assert_eq!(values_in_files(&mut cluster, 1, &chunk("k")), [value(1)]);
+        assert_eq!(shard(&cluster, 1).counters().lossy_repairs, 0);
+    }
+}
+
+#[test]
+fn repair_without_an_equal_copy_waits_for_the_owner_that_is_down() {
     let mut cluster = three_nodes(Durability::Sync);
-    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    drop_merges_to(&mut cluster, 0);
+    cluster.put(1, &put(&chunk("k"), 1)).unwrap_put();
     flip_bits(&mut cluster, 1);
     cluster.crash(2);
+    heal_network(&mut cluster);
     scrub(&mut cluster, 1);
-    assert_eq!(shard(&cluster, 1).counters().chunk_files_corrupt, 1);
+    let counters = shard(&cluster, 1).counters();
+    assert_eq!((counters.chunk_files_corrupt, counters.corrupt_items_repaired), (1, 0));
     cluster.boot(2, false);
     run_exchanges(&mut cluster);
     assert_eq!(values_in_files(&mut cluster, 1, &chunk("k")), [value(1)]);
@@ -257,7 +306,9 @@ fn daily_scrubs_find_missing_files_at_once_and_corrupt_ones_within_a_month() {
     }
     cluster.nodes[0].disk.files.files.clear();
     flip_bits(&mut cluster, 1);
+    // A repair would read the other node's files.
     cluster.crash(2);
+    cluster.set_peer_up(0, 1, false);
     let corrupt = |cluster: &TestCluster, at| shard(cluster, at).counters().chunk_files_corrupt;
     for hour in 1..=30 * 24 {
         cluster.jump_time(Duration::from_hours(1));
@@ -325,6 +376,9 @@ fn full_chunk_directory_refuses_only_new_files() {
     cluster.put(0, &put(&chunk("merged"), 2)).unwrap_put();
     assert_eq!(file_counts(&cluster), [2, 2, 1]);
     assert!(cluster.stored_item(2, &chunk("merged")).is_empty());
+    let everywhere = PutRequest { consistency: Consistency::strict(3), ..put(&chunk("merged"), 2) };
+    let failure = cluster.repeat(0, &everywhere).unwrap_failure();
+    assert!(failure.code == FailureCode::QuorumNotMet && failure.message.contains("chunk directory"), "{failure:?}");
     cluster.nodes[0].shard.as_mut().unwrap().set_chunk_dir_level(DiskLevel::Reserve, DiskSpace::default());
     let failure = cluster.put(0, &put(&chunk("new"), 3)).unwrap_failure();
     assert!(failure.code == FailureCode::DiskFull && failure.message.contains("chunk directory"), "{failure:?}");

@@ -92,7 +92,7 @@ impl ChunkFiles {
     }
 
     /// Returns the time at which corrupt items are next read.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
+    pub(super) fn next_repair(&self) -> Option<Instant> {
         (!self.corrupt.is_empty()).then_some(self.repair_at)
     }
 
@@ -138,7 +138,7 @@ impl ShardContext<'_> {
     /// Reads some of the corrupt items, which starts their repair.
     pub(crate) fn poll_corrupt_files(&mut self) {
         let now = self.now.instant;
-        if self.local.files.next_wake().is_none_or(|at| at > now) {
+        if self.local.files.next_repair().is_none_or(|at| at > now) {
             return;
         }
         let files = &mut self.local.files;
@@ -151,8 +151,8 @@ impl ShardContext<'_> {
                 break;
             }
             *retry_at = now.after(RETRY_DELAY);
-            // A repair needs all other owners, and the items that wait for one must not keep the rest waiting.
-            if self.env.remaining_owners(*partition).all(|peer| self.env.peers.is_up(PeerIndex::new(peer))) {
+            // The items that wait for an owner must not keep the rest waiting.
+            if self.env.remaining_owners(*partition).any(|peer| self.env.peers.is_up(PeerIndex::new(peer))) {
                 due.push((*partition, key.clone()));
             }
         }

@@ -82,6 +82,8 @@ pub(crate) struct ChunkFiles {
     committing: Vec<u64>,
     writing: BTreeMap<ReadId, Staging>,
     writing_bytes: usize,
+    /// The time at which a write last ended, or started on an idle disk.
+    progress_at: Instant,
     /// The stagings that wait for `writing_bytes` to fall, in arrival order.
     waiting: VecDeque<Staging>,
     waiting_bytes: usize,
@@ -98,6 +100,10 @@ impl ChunkFiles {
     /// Creates the state of a new process. `writer` must be random, because a restored disk repeats any stored number.
     pub(super) fn new(writer: u64) -> Self {
         Self { writer, ..Self::default() }
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.next_repair().into_iter().chain(self.next_stall()).min()
     }
 
     pub(super) fn finish_commit(&mut self) {

@@ -2,6 +2,11 @@
 //!
 //! A shard writes a limited number of bytes at once, and further values wait in arrival order. A request that waits
 //! keeps its share of the memory budget of its stream or shard, so a slow disk slows down the senders.
+//!
+//! A disk that has stopped must not hold those requests for ever, because other owners can serve them. After
+//! [`STALL_TIMEOUT`] without a finished write, all stagings fail until the next write finishes.
+
+use core::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
@@ -21,6 +26,10 @@ use crate::local::{DiskLevel, ItemRef, LocalCopy, LocalRead, ShardContext};
 pub(super) const STAGED_BYTES_MAX: usize = 32 << 20;
 /// The bytes that may wait to be written. The memory budgets of requests normally stop the senders long before.
 const WAITING_BYTES_MAX: usize = 512 << 20;
+/// The time without a finished write after which the disk counts as stalled. It leaves half of a chunk write's time for
+/// another owner.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const STALLED: &str = "the disk of the chunk directory has stopped responding";
 
 /// The values that an operation is about to merge into a local copy.
 #[derive(Debug, Clone, Copy)]
@@ -80,6 +89,8 @@ pub(super) struct Staging {
     unverified: Option<UnverifiedValues>,
     /// The local copy from before the staging, for [`InjectedBug::MergeBeforeStaging`].
     stale_copy: Option<LocalCopy>,
+    /// Whether the operation has been resumed with an error, so that no row will name the files.
+    has_failed: bool,
 }
 
 impl Staging {
@@ -87,12 +98,16 @@ impl Staging {
         self.values.iter().map(|(id, ..)| id.bytes).sum()
     }
 
-    fn fail(self, files: &mut ChunkFiles, reason: &str) -> ResumedRead {
-        for (_, name, _) in &self.values {
-            files.unsettled.remove(&name.counter);
-        }
+    /// Returns the failed read for the operation, unless it has already failed.
+    fn fail(&mut self, reason: &str) -> Option<ResumedRead> {
         let waiter = ReadWaiter::new(self.ticket, ReadNeed::Record);
-        ResumedRead { partition: self.partition, key: self.key, waiter, copy: Err(staging_error(reason)) }
+        let read = || ResumedRead {
+            partition: self.partition,
+            key: self.key.clone(),
+            waiter,
+            copy: Err(staging_error(reason)),
+        };
+        (!std::mem::replace(&mut self.has_failed, true)).then(read)
     }
 }
 
@@ -100,6 +115,24 @@ impl ChunkFiles {
     /// Returns whether a value of `partition` is being staged.
     pub(crate) fn is_staging(&self, partition: PartitionId) -> bool {
         self.writing.values().chain(&self.waiting).any(|staging| staging.partition == partition)
+    }
+
+    fn is_stalled(&self, now: Instant) -> bool {
+        !self.writing.is_empty() && now.since(self.progress_at) >= STALL_TIMEOUT
+    }
+
+    /// Returns the time at which the operations that wait for the disk fail.
+    pub(super) fn next_stall(&self) -> Option<Instant> {
+        let has_waiters = self.writing.values().chain(&self.waiting).any(|staging| !staging.has_failed);
+        has_waiters.then(|| self.progress_at.after(STALL_TIMEOUT))
+    }
+
+    /// Ends a staging whose files are not being written, and that no row will name.
+    fn discard(&mut self, mut staging: Staging, reason: &str) -> Option<ResumedRead> {
+        for (_, name, _) in &staging.values {
+            self.unsettled.remove(&name.counter);
+        }
+        staging.fail(reason)
     }
 }
 
@@ -136,6 +169,9 @@ impl ShardContext<'_> {
         if values.is_empty() {
             return None;
         }
+        if self.local.files.is_stalled(self.now.instant) {
+            return Some(LocalRead::Ready(Err(staging_error(STALLED))));
+        }
         if self.local.files.waiting_bytes >= WAITING_BYTES_MAX {
             let reason = format!("too many bytes are waiting for the disk (limit: {WAITING_BYTES_MAX})");
             return Some(LocalRead::Ready(Err(staging_error(&reason))));
@@ -162,6 +198,7 @@ impl ShardContext<'_> {
             values: values.into_iter().map(|(id, value)| (id, name(), value)).collect(),
             unverified: unverified.map(|versions| UnverifiedValues { address: address.clone(), versions }),
             stale_copy: stale_copy.flatten(),
+            has_failed: false,
         };
         if files.waiting.is_empty() && files.writing_bytes < self.env.config.chunk_files.staged_bytes_max {
             self.start_writing(staging);
@@ -222,22 +259,31 @@ impl ShardContext<'_> {
         let id = self.next_read_id();
         let values = staging.values.iter().map(|(_, name, value)| (*name, value.clone())).collect();
         self.start_file_job(id, staging.partition, FileTask::Write(values, staging.unverified.take()));
+        if self.local.files.writing.is_empty() {
+            self.local.files.progress_at = self.now.instant;
+        }
         self.local.files.writing_bytes += staging.bytes();
         self.local.files.writing.insert(id, staging);
     }
 
-    /// Reads the local copy for an operation whose values have been written. Returns `None` if that read is pending.
+    /// Reads the local copy for an operation whose values have been written. Returns `None` if that read is pending,
+    /// or if the operation has already failed.
     pub(crate) fn finish_staging(&mut self, id: ReadId, result: Result<Vec<ChunkFile>, String>) -> Option<ResumedRead> {
         let staging = self.local.files.writing.remove(&id)?;
         self.local.files.writing_bytes -= staging.bytes();
+        self.local.files.progress_at = self.now.instant;
         let written = match result {
             Ok(written) => written,
             Err(reason) => {
                 self.env.counters.stagings_failed += 1;
-                return Some(staging.fail(&mut self.local.files, &reason));
+                return self.local.files.discard(staging, &reason);
             }
         };
         self.env.counters.chunk_files_written += written.len() as u64;
+        if staging.has_failed {
+            self.unlink(staging.partition, written.iter().map(|file| file.name).collect());
+            return self.local.files.discard(staging, STALLED);
+        }
         let Staging { partition, key, address, ticket, values, stale_copy, .. } = staging;
         let staged = values.iter().zip(written).map(|(it, file)| StagedFile { key: key.clone(), value: it.0, file });
         let waiter = ReadWaiter { ticket, need: ReadNeed::Record, staged: staged.collect() };
@@ -248,13 +294,22 @@ impl ShardContext<'_> {
         None
     }
 
-    /// Starts the waiting stagings that fit the limit now. Returns early with one whose deadline has passed.
-    pub(crate) fn poll_waiting_stagings(&mut self) -> Option<ResumedRead> {
+    /// Starts the waiting stagings that fit the limit now. Returns early with one that fails, because its deadline has
+    /// passed or the disk has stalled.
+    pub(crate) fn poll_stagings(&mut self) -> Option<ResumedRead> {
+        let files = &mut self.local.files;
+        if files.is_stalled(self.now.instant) {
+            let Some(staging) = files.waiting.pop_front() else {
+                return files.writing.values_mut().find_map(|staging| staging.fail(STALLED));
+            };
+            files.waiting_bytes -= staging.bytes();
+            return files.discard(staging, STALLED);
+        }
         while self.local.files.writing_bytes < self.env.config.chunk_files.staged_bytes_max {
             let staging = self.local.files.waiting.pop_front()?;
             self.local.files.waiting_bytes -= staging.bytes();
             if staging.deadline.is_some_and(|deadline| deadline <= self.now.instant) {
-                return Some(staging.fail(&mut self.local.files, "the disk was busy until the request's deadline"));
+                return self.local.files.discard(staging, "the disk was busy until the request's deadline");
             }
             self.start_writing(staging);
         }
