@@ -238,6 +238,7 @@ groups:
       - alert: QuorateCorruption
         expr: >-
           quorate_corrupt_column_families > 0 or increase(quorate_corruptions_detected_total[1h]) > 0
+          or increase(quorate_chunk_files_corrupt_total[1h]) > 0
           or sum without (reason) (increase(quorate_hints_orphaned_total{reason="corrupt"}[1h])) > 0
         for: 0m
         labels: { severity: page }

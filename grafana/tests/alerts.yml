@@ -693,6 +693,32 @@ tests:
           be failing.
         runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
           corrupt column families. See deploy/README.md#corruption.
+- name: a corrupt chunk file fires
+  interval: 1m
+  input_series:
+  - series: quorate_corrupt_column_families{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: '0x15'
+  - series: quorate_chunk_files_corrupt_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 0x5 1x10
+  alert_rule_test:
+  - eval_time: 5m
+    alertname: QuorateCorruption
+    exp_alerts: []
+  - eval_time: 8m
+    alertname: QuorateCorruption
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        instance: a:1
+        job: quorate
+        severity: page
+      exp_annotations:
+        summary: 'c: n1 detected corrupt data on its disk'
+        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+          be failing.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
+          corrupt column families. See deploy/README.md#corruption.
 - name: a corrupt hint fires
   interval: 1m
   input_series:

@@ -557,6 +557,8 @@ impl NodeShared {
             free: space.free,
             reserve: space.reserve,
             inodes,
+            stalled_for: stats.stalled_for,
+            last_error_age: stats.last_error_age,
         })
     }
 

@@ -106,12 +106,16 @@ pub struct StorageStats {
 
 /// The number and size of the chunk files, and stats of their writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
+#[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes the other fields")]
 pub struct ChunkStats {
     pub files: u64,
     pub bytes: u64,
     pub write_times: Histogram<Seconds>,
     pub io_errors: u64,
+    /// The time for which reads or writes have been running without one ending.
+    pub stalled_for: Duration,
+    /// The time since the last I/O error or corrupt file.
+    pub last_error_age: Option<Duration>,
 }
 
 /// The size and free space of a file system, in bytes.

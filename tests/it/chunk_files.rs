@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures_util::stream;
+use tempfile::TempDir;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::access_web::s3_client;
 use crate::clock_skew::set_clock;
-use crate::findings::{FULL_CHUNK_DIR, wait_for_agreement};
+use crate::findings::{FAILING_CHUNK_DIR, FULL_CHUNK_DIR, wait_for_agreement};
 use crate::full_disk::SmallDisk;
 use crate::objects::{MIB, split_content};
 use crate::support::backup::files_below;
@@ -175,6 +176,9 @@ fn objects_and_files_match_after_crashes_and_damage() {
         }
     });
 
+    cluster.nodes[0].wait_for_log("a chunk file is missing or corrupt");
+    cluster.nodes[0].wait_for_log("restored corrupt items");
+
     // A node is killed when object GC starts to delete the chunks of a deleted and of a replaced object.
     s3.request("DELETE", &format!("/{BUCKET}/object-0"), None, &[]).expect(204);
     let replacement = content(2 * MIB, 10);
@@ -245,6 +249,69 @@ fn chunk_directory_is_moved_and_its_loss_is_a_lost_disk() {
     cluster.start_node(0);
     cluster.wait_all_ready();
     wait_for_slowly("n1 has restored the files", || check_files(&cluster, 0, &hdd, &objects));
+
+    // Nothing reads the object, and the rows are intact, so only a scrub finds the gaps.
+    cluster.nodes[0].kill();
+    run("rm -r hdd/*");
+    cluster.nodes[0].add_argument("--accept-loss");
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    wait_for_slowly("n1 has refilled the directory", || check_files(&cluster, 0, &hdd, &objects));
+}
+
+/// An ext4 file system in a file, which is thawed and unmounted on drop.
+struct LoopDisk(TempDir);
+
+impl LoopDisk {
+    fn mount() -> Self {
+        let disk = Self(TempDir::new().expect("create a temporary directory"));
+        disk.run("truncate -s 512M image && mkfs.ext4 -q image && mkdir mount && mount -o loop image mount");
+        disk
+    }
+
+    fn run(&self, line: &str) {
+        shell(&format!("PATH=$PATH:/sbin; {line}"), self.0.path()).expect_code(0);
+    }
+}
+
+impl Drop for LoopDisk {
+    fn drop(&mut self) {
+        self.run("fsfreeze --unfreeze mount; umount --lazy mount; true");
+    }
+}
+
+/// I23 (a healthy majority serves), through the node whose disk fails.
+#[test]
+fn failing_chunk_disk_is_reported_and_fails_no_upload() {
+    let mut cluster = TestCluster::prepare(THREE_NODES);
+    // This is dropped first, because a process cannot be killed while it waits for a frozen disk.
+    let disk = LoopDisk::mount();
+    let directory = disk.0.path().join("mount");
+    set_chunk_dir(&mut cluster, 0, &directory);
+    let address = cluster.s3_address(0).to_string();
+    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
+    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.launch();
+    let s3 = s3_client(&cluster, "app");
+    wait_for("the bucket exists", || match s3.request("PUT", &format!("/{BUCKET}"), None, &[]).status {
+        200 => Ok(()),
+        status => Err(status.to_string()),
+    });
+    let mut objects = Objects::new();
+    for (seed, (fault, repair, summary)) in (0..).zip([
+        ("fsfreeze --freeze mount", "fsfreeze --unfreeze mount", "n1 has not responded for"),
+        ("chattr -R +i mount/p*", "chattr -R -i mount/p*", "n1 had an I/O error"),
+    ]) {
+        disk.run(fault);
+        let object = content(4 * MIB, seed);
+        s3.request("PUT", &format!("/{BUCKET}/{seed}"), None, &object).expect(200);
+        objects.insert(seed.to_string(), object);
+        let status = wait_for_agreement(&cluster, "client.toml", &[0], FAILING_CHUNK_DIR);
+        assert!(status.contains(summary), "{status}");
+        assert_objects(&cluster, &objects);
+        disk.run(repair);
+        wait_for_slowly("n1 has caught up", || check_files(&cluster, 0, &directory, &objects));
+    }
 }
 
 /// Fills the chunk directory of a single node on a tmpfs with these mount options, and empties it again.
@@ -290,7 +357,8 @@ fn fill_and_empty(mount_options: &str) {
         Ok(hashes) if hashes.is_empty() => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    shell("rm ballast-*", &directory).expect_code(0);
+    // There is no ballast if the uploads took the last inode before the node measured again.
+    shell("rm -f ballast-*", &directory).expect_code(0);
     wait_for("the node accepts chunks again", || if is_full(&cluster) { Err(String::new()) } else { Ok(()) });
     wait_for("an upload succeeds", || match put(&cluster, "again", &object) {
         output if output.code == Some(0) => Ok(()),

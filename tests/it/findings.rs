@@ -54,6 +54,8 @@ const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
 const FEWER_SHARDS: &[FindingKind] = &[ShardCountNotSet];
 /// `chunk_files.rs` provokes this kind, which needs a small file system.
 pub(crate) const FULL_CHUNK_DIR: &[FindingKind] = &[ChunkDirFull];
+/// `chunk_files.rs` provokes this kind, which needs a file system of its own.
+pub(crate) const FAILING_CHUNK_DIR: &[FindingKind] = &[ChunkDirFailing];
 /// The kinds that concern the profile of a command, which no node knows.
 const ONLY_IN_STATUS: [FindingKind; 2] = [OwnCertificateExpiring, StaleProfile];
 
@@ -148,6 +150,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         BLOCKED_SHARD_PORTS,
         HALF_UPGRADED_NODE,
         FULL_CHUNK_DIR,
+        FAILING_CHUNK_DIR,
     ];
     let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(FEWER_SHARDS).chain(NOT_PROVOKED).collect();
     assert_eq!(covered, FindingKind::ALL.iter().collect());

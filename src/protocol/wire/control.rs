@@ -504,6 +504,10 @@ pub struct ChunkUsage {
     pub reserve: u64,
     /// The inodes of the file system, unless it allocates them on demand.
     pub inodes: Option<InodeUsage>,
+    /// The time for which reads or writes have been running without one ending.
+    pub stalled_for: Duration,
+    /// The time since the last I/O error or corrupt file. A lack of space does not count.
+    pub last_error_age: Option<Duration>,
 }
 
 /// The numbers of inodes of a file system.

@@ -113,6 +113,9 @@ kinds! {
     BackupStale = "backup_stale", Critical,
         "a restore from that repository would lose all later writes",
         ["find out why the scheduled backup fails or does not run, and run `quorate backup create`"];
+    ChunkDirFailing = "chunk_dir_failing", Warning,
+        "other owners serve the affected chunks, which have one copy fewer",
+        ["read the node's log and `dmesg`; check the permissions and the disk of the chunk directory"];
     NodeUnverified = "node_unverified", Warning,
         "the node does not count toward read quorums until anti-entropy with all other owners has completed",
         ["repair any link_down of the node, start any member that is down, and wait; stop no other node meanwhile"];

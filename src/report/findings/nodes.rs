@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, plural};
-use quorate_protocol::wire::{NodeStatus, PeerStatus};
+use quorate_protocol::wire::{ChunkUsage, NodeStatus, PeerStatus};
 
 use super::{CONNECT_GRACE, Finding, FindingKind, Observation};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::member_status::{MemberStatus, full_chunk_dir};
 use crate::units;
 
+/// The time without a finished read or write from which a chunk directory is reported. Its node then stops writing.
+const CHUNK_STALL_MIN: Duration = Duration::from_secs(5);
+/// The time for which an I/O error in a chunk directory is reported, as in the alert `QuorateChunkIoErrors`.
+const CHUNK_ERROR_AGE_MAX: Duration = Duration::from_mins(10);
 /// The time for which a member must have been down before its removal is mentioned. It exceeds a reboot, a rollout and
 /// the replacement of a disk.
 const REMOVAL_ADVICE_AFTER: Duration = Duration::from_hours(1);
@@ -158,6 +162,14 @@ fn peer_problems(status: &NodeStatus, down: &BTreeSet<NodeId>, pairs: &mut BTree
     problems.take(PEER_FINDINGS_MAX).collect()
 }
 
+fn chunk_disk_problem(chunks: &ChunkUsage) -> Option<String> {
+    if chunks.stalled_for >= CHUNK_STALL_MIN {
+        return Some(format!("has not responded for {}", units::age(chunks.stalled_for)));
+    }
+    let age = chunks.last_error_age.filter(|age| *age < CHUNK_ERROR_AGE_MAX)?;
+    Some(format!("had an I/O error or a corrupt file {} ago", units::age(age)))
+}
+
 /// Returns the problems that a member reports about itself.
 fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     let name = &status.name;
@@ -176,6 +188,9 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
         let inodes = chunks.inodes.map(|it| format!("; {} inodes free, {} reserved", it.free, it.reserve));
         let inodes = inodes.unwrap_or_default();
         add(FindingKind::ChunkDirFull, format!("the chunk directory of {name} is nearly full ({space}{inodes})"));
+    }
+    if let Some(problem) = status.health.chunks.as_ref().and_then(chunk_disk_problem) {
+        add(FindingKind::ChunkDirFailing, format!("the chunk directory of {name} {problem}"));
     }
     // A node that has just been added is admitted once it has connected.
     let is_new = status.health.member_for.is_some_and(|time| time < CONNECT_GRACE);

@@ -87,6 +87,9 @@ pub(crate) struct ShardDriver<'db> {
     published_conditions: [bool; 3],
     /// Whether the shard has done any work since its last published report.
     report_stale: bool,
+    /// The counts of all repairs of corrupt items, and of the lossy ones, that have been logged.
+    logged_repairs: u64,
+    logged_lossy_repairs: u64,
     /// The purge progress that the shard last published to the other threads.
     purge_progress: Option<ShardProgress>,
     /// The time at which the shard was last given the measurements of its links.
@@ -137,6 +140,8 @@ impl<'db> ShardDriver<'db> {
             published_at: Instant::default(),
             published_conditions: [false; 3],
             report_stale: true,
+            logged_repairs: 0,
+            logged_lossy_repairs: 0,
             purge_progress: None,
             link_stats_at: Instant::default(),
             failed_sends: Vec::new(),
@@ -231,8 +236,24 @@ impl<'db> ShardDriver<'db> {
         ];
         let has_changed = std::mem::replace(&mut self.published_conditions, conditions) != conditions;
         if has_changed || self.report_stale && now.instant.since(self.published_at) >= PUBLISH_INTERVAL {
+            self.log_repairs();
             self.inbox.status_cache().publish(self.report(now));
             (self.published_at, self.report_stale) = (now.instant, false);
+        }
+    }
+
+    /// Logs the corrupt items that the shard has repaired since the last call.
+    fn log_repairs(&mut self) {
+        let counters = self.shard.counters();
+        let items = counters.corrupt_items_repaired - self.logged_repairs;
+        let lossy = counters.lossy_repairs - self.logged_lossy_repairs;
+        self.logged_repairs = counters.corrupt_items_repaired;
+        self.logged_lossy_repairs = counters.lossy_repairs;
+        if lossy > 0 {
+            tracing::error!(items = lossy, "items were corrupt on several nodes; acknowledged writes may be lost");
+        }
+        if items > lossy {
+            tracing::warn!(items = items - lossy, "restored corrupt items from other replicas; check the disk");
         }
     }
 

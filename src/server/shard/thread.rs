@@ -149,7 +149,8 @@ fn run(
 async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: ShardStartup) -> ShardExit {
     let ShardStartup { view, handle, config, accept_policy, ready } = startup;
     let mut storage = handle.storage();
-    let shard = match Shard::new(config, view.clone(), crate::entropy::random(), &mut storage) {
+    let accept_loss = config.accept_loss;
+    let mut shard = match Shard::new(config, view.clone(), crate::entropy::random(), &mut storage) {
         Ok(shard) => shard,
         Err(error) => {
             let reason = error.to_string();
@@ -157,6 +158,10 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
             return ShardExit::DiskFailed(reason);
         }
     };
+    // The chunk directory may lack files, and no exchange would notice.
+    if accept_loss {
+        shard.scrub(options.clock.now());
+    }
     let number = usize::from(options.number);
     let inbox = options.inboxes.get(number).cloned().expect("a node has an inbox per shard");
     let cx = LinkContext {

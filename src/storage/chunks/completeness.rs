@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use quorate_protocol::replica::{FileRow, ItemKey, ScanRange};
+use quorate_protocol::replica::{FileRow, ItemKey, ReadError, ScanRange};
 use quorate_protocol::types::{CHUNKS_TABLE, PartitionId};
 
 use super::files::{file_path, partition_path};
@@ -42,7 +42,8 @@ pub(super) fn find_missing(database: &Database, root: &Path, origin: Origin) -> 
     Ok(missing)
 }
 
-/// Unreadable rows are skipped. The database has recorded them as corrupt, and its rebuild discards them.
+/// Unreadable rows are skipped. The database has recorded them as corrupt, and its rebuild discards them. The files of
+/// the rows that follow an unreadable page are left to the scrub.
 fn check_partition(
     database: &Database,
     root: &Path,
@@ -50,7 +51,10 @@ fn check_partition(
     missing: &mut MissingFiles,
 ) -> io::Result<()> {
     let mut range = ScanRange { table: CHUNKS_TABLE.into(), after: None, limit: PAGE_ROWS };
-    while let Ok(page) = read_scan_page(database, partition, &range) {
+    let warn = |ReadError(error): &ReadError| {
+        tracing::warn!(%partition, error, "cannot check all chunk files; the next scrub checks the rest");
+    };
+    while let Ok(page) = read_scan_page(database, partition, &range).inspect_err(warn) {
         for key in page.items.into_iter().filter_map(|item| ItemKey::from_bytes(item.key)) {
             let stored = lookup(database, partition, &key).ok().flatten();
             let row = stored.and_then(|stored| FileRow::decode(key.as_bytes(), &stored));

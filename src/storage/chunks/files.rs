@@ -37,8 +37,39 @@ pub(crate) struct ChunkStore {
     partitions: Mutex<BTreeMap<PartitionId, Arc<PartitionDir>>>,
     /// The directories of dropped partitions that remain to be emptied.
     dropped: Mutex<Vec<PathBuf>>,
-    write_times: Mutex<Histogram<Seconds>>,
-    io_errors: AtomicU64,
+    health: Mutex<DiskHealth>,
+}
+
+/// The speed and the errors of the directory's disk.
+#[derive(Debug, Default)]
+struct DiskHealth {
+    write_times: Histogram<Seconds>,
+    /// Reads and writes are watched separately, because either can hang while the other works.
+    reads: Activity,
+    writes: Activity,
+    io_errors: u64,
+    corrupt_reads: u64,
+    last_error_at: Option<Instant>,
+}
+
+/// The running operations of one kind.
+#[derive(Debug, Default)]
+struct Activity {
+    running: usize,
+    /// The time since which some have been running without one ending.
+    busy_since: Option<Instant>,
+}
+
+impl Activity {
+    fn start(&mut self) {
+        self.running += 1;
+        self.busy_since.get_or_insert_with(Instant::now);
+    }
+
+    fn finish(&mut self) {
+        self.running -= 1;
+        self.busy_since = (self.running > 0).then(Instant::now);
+    }
 }
 
 /// The state of one partition's directory.
@@ -87,8 +118,7 @@ impl ChunkStore {
             database: Arc::clone(database),
             partitions: Mutex::default(),
             dropped: Mutex::default(),
-            write_times: Mutex::default(),
-            io_errors: AtomicU64::new(0),
+            health: Mutex::default(),
         };
         let partitions = database.partitions();
         let unusable = |source| ChunkDirError::Unusable { path: store.root().to_owned(), source };
@@ -179,8 +209,12 @@ impl ChunkStore {
             stats.chunks.bytes += bytes;
             stats.chunks.files += dir.files.load(Ordering::Relaxed);
         }
-        stats.chunks.write_times = *lock(&self.write_times);
-        stats.chunks.io_errors = self.io_errors.load(Ordering::Relaxed);
+        let health = lock(&self.health);
+        stats.chunks.write_times = health.write_times;
+        let busy_since = health.reads.busy_since.into_iter().chain(health.writes.busy_since).min();
+        stats.chunks.stalled_for = busy_since.map(|since| since.elapsed()).unwrap_or_default();
+        stats.chunks.io_errors = health.io_errors;
+        stats.chunks.last_error_age = health.last_error_at.map(|at| at.elapsed());
     }
 
     /// Returns the name and length of each file in one subdirectory, and corrects its counts.
@@ -284,10 +318,26 @@ impl ChunkStore {
             let root = self.root().display();
             self.database.fail(format!("the chunk directory {root} has become read-only; check its disk"));
         }
-        let errors = self.io_errors.fetch_add(1, Ordering::Relaxed) + 1;
-        if errors <= LOGGED_ERRORS_MAX || errors.is_power_of_two() {
+        if let Some(errors) = self.count_error(|health| &mut health.io_errors) {
             tracing::error!(path = %path.display(), %error, errors, "an operation in the chunk directory failed");
         }
+    }
+
+    /// Counts and logs a read that has found a file missing or corrupt.
+    pub(super) fn report_corrupt(&self, partition: PartitionId, file: Option<FileName>, error: &str) {
+        let path = file.map(|name| file_path(self.root(), partition, name)).unwrap_or_default();
+        if let Some(errors) = self.count_error(|health| &mut health.corrupt_reads) {
+            tracing::error!(path = %path.display(), error, errors, "a chunk file is missing or corrupt");
+        }
+    }
+
+    /// Increments a count of errors, and returns it if this one should be logged.
+    fn count_error(&self, count: fn(&mut DiskHealth) -> &mut u64) -> Option<u64> {
+        let mut health = lock(&self.health);
+        health.last_error_at = Some(Instant::now());
+        let count = count(&mut health);
+        *count += 1;
+        Some(*count).filter(|count| *count <= LOGGED_ERRORS_MAX || count.is_power_of_two())
     }
 }
 
@@ -296,11 +346,14 @@ impl ChunkDir for &ChunkStore {
         let started = Instant::now();
         let (codec, contents) = codec::encode(value);
         let length = u32::try_from(contents.len()).expect("decoding limits keep a value below 4 GiB");
-        self.write_durably(partition, name, &contents).map_err(|error| {
+        lock(&self.health).writes.start();
+        let written = self.write_durably(partition, name, &contents);
+        lock(&self.health).writes.finish();
+        written.map_err(|error| {
             self.report(&file_path(self.root(), partition, name), &error);
             format!("cannot write to the chunk directory: {error}")
         })?;
-        lock(&self.write_times).record_time(started.elapsed());
+        lock(&self.health).write_times.record_time(started.elapsed());
         Ok(ChunkFile { name, codec, length })
     }
 
@@ -312,7 +365,10 @@ impl ChunkDir for &ChunkStore {
         out: &mut Vec<u8>,
     ) -> Result<(), UnreadableCopy> {
         let path = file_path(self.root(), partition, file.name);
-        let Err(error) = read_file(&path, file, out) else { return Ok(()) };
+        lock(&self.health).reads.start();
+        let read = read_file(&path, file, out);
+        lock(&self.health).reads.finish();
+        let Err(error) = read else { return Ok(()) };
         let is_corrupt = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData);
         if !is_corrupt {
             self.report(&path, &error);

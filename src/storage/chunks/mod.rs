@@ -26,7 +26,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use quorate_protocol::replica::{FileJob, FileTask, ReadError, ReadId};
+use quorate_protocol::replica::{FileJob, FileOutcome, FileTask, ReadError, ReadId, UnreadableCopy};
 use quorate_protocol::types::PartitionId;
 
 pub(crate) use self::files::ChunkStore;
@@ -55,7 +55,17 @@ impl Job for ChunkJob {
     type Context = ChunkStore;
 
     fn run(self, mut store: &ChunkStore) {
-        (self.callbacks.completed)(ReadCompletion::File { id: self.id, outcome: self.job.run(&mut store) });
+        let partition = self.job.partition;
+        let first_file = match &self.job.task {
+            FileTask::Read(_, row) => row.files().next().map(|file| file.name),
+            _ => None,
+        };
+        let outcome = self.job.run(&mut store);
+        // The shard reads every item that a scrub has found, so this covers those too.
+        if let FileOutcome::Read(Err(UnreadableCopy::Corrupt(error))) = &outcome {
+            store.report_corrupt(partition, first_file, error);
+        }
+        (self.callbacks.completed)(ReadCompletion::File { id: self.id, outcome });
     }
 
     fn reject(self, error: ReadError) {
