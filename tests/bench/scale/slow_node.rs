@@ -25,6 +25,8 @@ const RUNNING: Duration = Duration::from_millis(10);
 const PAUSED_NODE: usize = 2;
 /// The number of requests that an application with a pool of threads can have in flight.
 const WORKERS: usize = 16;
+/// The time that a node gets to catch up after a round with pauses.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// The way in which requests are started.
 #[derive(Debug, Clone, Copy)]
@@ -160,7 +162,8 @@ async fn compare_pauses(
     let mut paused = Vec::new();
     let mut longest = Duration::ZERO;
     for _ in 0..options.scaled(3) {
-        cluster.wait_until_idle().await?;
+        // Waiting for idle disks would take a minute, until all memtables are flushed.
+        tokio::time::sleep(CATCH_UP).await;
         healthy.push(load::p99_ms(latencies(options, cluster, pacing, options.scaled(4), request).await?));
         let round =
             while_pausing(cluster, cycles.clone(), latencies(options, cluster, pacing, seconds, request)).await?;

@@ -66,6 +66,7 @@ class Cluster:
         self.links = links
         self.servers = {}
         self.token = ""
+        self.last_state = ""
 
     def __enter__(self):
         with contextlib.ExitStack() as stack:
@@ -100,8 +101,10 @@ class Cluster:
         self.s3_key = json.loads(self.admin("access", "key", "add", "app", "--json"))
 
         def is_ready(node):
-            is_serving = self.http("GET", "/readyz", node=node).ok
-            return is_serving and self.metric("quorate_peer_connected", [node]) >= len(nodes) - 1
+            response = self.http("GET", "/readyz", node=node)
+            connected = self.metric("quorate_peer_connected", [node])
+            self.last_state = f"{node} has {connected:.0f} peers, and /readyz says {response.body}"
+            return response.ok and connected >= len(nodes) - 1
 
         self.wait_for("the nodes to connect", lambda: all(map(is_ready, nodes)))
         self.wait_for("the bucket", lambda: self.s3("PUT", "/bench").ok)
@@ -127,7 +130,7 @@ class Cluster:
 
         if not poll(lambda: has_exited() or condition()) or has_exited():
             logs = [f"{log.name}:\n{log.read_text()[-2000:]}" for log in sorted(self.dir.glob("*.log"))]
-            raise RuntimeError("\n".join([f"failed to wait for {subject}", *logs]))
+            raise RuntimeError("\n".join([f"failed to wait for {subject}", self.last_state, *logs]))
 
     def run(self, *arguments):
         """Runs a command in site a, and returns its standard output."""
