@@ -87,7 +87,7 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
         let ready = cluster.http(0).get("/readyz");
         if ready.status == 503 { Ok(ready) } else { Err(ready.to_string()) }
     })
-    .expect_error(503, "not_ready", &["reachable members: 1 ", "a quorum needs 2", "n2", "n3"]);
+    .expect_error(503, "not_ready", &["no partition has a quorum of 2", "n2", "n3"]);
     assert_eq!(cluster.http(0).get("/healthz").expect(200).body, b"ok\n");
 
     // Both nodes restart and reconnect automatically, and no acknowledged write is lost.
