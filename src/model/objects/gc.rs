@@ -2,6 +2,8 @@
 //!
 //! Every step is idempotent, so any number of collectors may run concurrently.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::types::{Address, WallTime};
@@ -10,10 +12,11 @@ use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
 
 use super::error::ObjectError;
 use super::gc_record::{GcCause, GcGracePeriods, GcRecord, gc_record_address};
+use super::manifest::{Manifest, ManifestContent, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read::{manifest_address, references_upload};
 use super::store::{ObjectStore, StoreError, with_sort_key};
-use super::upload::{FIRST_PART, Upload, part_address, parts_table_address, upload_address};
+use super::upload::{FIRST_PART, Upload, part_address, part_list_address, parts_table_address, upload_address};
 use crate::registers::RegisterStore;
 
 /// The number of GC records that a pass processes concurrently. Each takes several round trips, so a bucket of small
@@ -51,6 +54,8 @@ enum GcAction {
     Collect,
     /// Keep the chunks, and delete the GC record.
     Keep,
+    /// Delete the chunks of the parts that the object omits, and the GC record.
+    Trim,
     /// Check again at the given time.
     Wait(WallTime),
 }
@@ -174,6 +179,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let collected = match action {
             GcAction::Collect => Some(self.delete_upload_data(bucket, gc_record).await?),
             GcAction::Keep => Some(0),
+            GcAction::Trim => Some(self.delete_omitted_parts(bucket, gc_record).await?),
             GcAction::Wait(until) => {
                 // Write the postponed record before deleting this one, so that one of them always exists.
                 self.schedule_gc(bucket, gc_record, until).await?;
@@ -206,7 +212,17 @@ impl<I: RegisterStore> ObjectStore<I> {
             self.abandon(bucket, &upload, address, &found).await?;
             return Ok(GcAction::Keep);
         }
-        Ok(if self.fence_manifest(bucket, &name, gc_record.upload).await? { GcAction::Keep } else { GcAction::Collect })
+        if self.fence_manifest(bucket, &name, gc_record.upload).await? {
+            return Ok(if gc_record.multipart { GcAction::Trim } else { GcAction::Keep });
+        }
+        if gc_record.multipart && !self.part_lists(gc_record.upload).await?.is_empty() {
+            // The upload may have been an object until a moment ago, so its downloads get a full grace period.
+            let created = self.items.now().as_millis();
+            let replaced = GcRecord { cause: GcCause::Replaced, created, ..gc_record.clone() };
+            self.schedule_gc(bucket, &replaced, replaced.first_due(&self.grace)).await?;
+            return Ok(GcAction::Keep);
+        }
+        Ok(GcAction::Collect)
     }
 
     /// Returns whether the manifest references an upload whose record was deleted. If not, it never will.
@@ -224,6 +240,34 @@ impl<I: RegisterStore> ObjectStore<I> {
             found = current;
         }
         Ok(references_upload(&found, upload)?)
+    }
+
+    /// Deletes the chunks of the attempts that a multipart object does not use. Returns the number of deleted chunks.
+    ///
+    /// The part records stay, because a repeated completion and the final collection need them.
+    async fn delete_omitted_parts(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
+        // If the object was replaced in the meantime, the GC record of that change covers all attempts.
+        let found = self.read(manifest_address(bucket, &ObjectName::new(&gc_record.name)?)).await?;
+        let manifest = Manifest::of(&found)?.filter(|manifest| manifest.upload() == Some(gc_record.upload));
+        let Some(Manifest { size, content: ManifestContent::Multipart { upload, list_hash }, .. }) = manifest else {
+            return Ok(0);
+        };
+        let list = self.read(part_list_address(upload, list_hash)).await?;
+        let Some(list) = list.versions.first() else { return Ok(0) };
+        let used: BTreeSet<u128> = PartList::decode(&list.value, size)?.extents.iter().map(|it| it.id).collect();
+        let mut chunks = 0;
+        for ((_, extent), part) in self.part_attempts(upload).await? {
+            if !used.contains(&extent) {
+                chunks += self.delete_extent(extent, part.reserved).await?;
+            }
+        }
+        Ok(chunks)
+    }
+
+    /// Reads the part lists that completions of an upload have written, whether or not they succeeded.
+    async fn part_lists(&self, upload: u128) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
+        let lists = RangeRequest::from(parts_table_address(upload, Bytes::new()));
+        self.read_all(RangeRequest { until: FIRST_PART.into(), ..lists }).await
     }
 
     /// Deletes the chunks of an object upload and the metadata of its parts. Returns the number of deleted chunks.
@@ -244,8 +288,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         if !is_settled {
             self.schedule_gc(bucket, gc_record, settled_at).await?;
         } else if gc_record.multipart {
-            let lists = RangeRequest::from(parts_table_address(upload, Bytes::new()));
-            for (address, _) in self.read_all(RangeRequest { until: FIRST_PART.into(), ..lists }).await? {
+            for (address, _) in self.part_lists(upload).await? {
                 self.delete_register(address).await?;
             }
         }

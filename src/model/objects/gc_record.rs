@@ -19,6 +19,10 @@
 //!   collector sees that the upload record is deleted, and then bumps the manifest's revision. After that, the manifest
 //!   either references the upload or never will.
 //!
+//! A completion also ends its multipart upload as abandoned. If the manifest references such an upload, no other part
+//! list can ever be committed, so the collector deletes the attempts that this one omits. If it does not, but the
+//! upload has a part list, the object may just have been replaced, and the collector treats it so.
+//!
 //! Clocks only decide how long downloads and idle uploads may take.
 //!
 //! # Limitations
@@ -75,7 +79,8 @@ pub enum GcCause {
     /// The object that the upload created was, or is about to be, replaced or deleted. This includes a put that
     /// lost to another writer and never wrote its manifest.
     Replaced,
-    /// The upload was aborted, or its writer has been inactive for too long.
+    /// The upload was aborted, or its writer has been inactive for too long. A completed multipart upload has this
+    /// cause too, for the parts that it has omitted.
     Abandoned,
 }
 

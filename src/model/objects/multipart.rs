@@ -1,8 +1,15 @@
 //! Multipart uploads, whose parts are sent in any order and then combined atomically.
 //!
 //! Each attempt to upload a part has its own chunks, so concurrent attempts cannot mix. Completion writes a part list,
-//! and then the manifest that references it. At most one completion of an upload ever writes a manifest. Attempts that
-//! its list omits are kept as long as the object, unless they have failed and deleted their own chunks.
+//! and then the manifest that references it. At most one completion of an upload ever writes a manifest.
+//!
+//! Every completion ends its upload with a GC record, for which object GC deletes the chunks of the attempts that the
+//! committed list omits. An attempt that is still receiving bytes by then deletes its own chunks when it ends.
+//!
+//! # Limitations
+//!
+//! If such a late attempt outlasts object GC's check and its writer is then killed, the chunks that it has written
+//! since that check stay as long as the object.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -137,13 +144,22 @@ impl<I: RegisterStore> ObjectStore<I> {
         let address = part_address(upload.id, number, extent);
         self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
         let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now };
+        let upload_record = upload_address(bucket, name, upload.id);
         let stored = async {
             let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
-            writes.finish().await?;
+            // If the upload still exists now, the GC record that ends it finds this attempt with all of its chunks.
+            let (written, refreshed) = join(writes.finish(), self.refresh(&upload_record)).await;
+            written.and(refreshed)?;
             Ok((size, etag().map_err(ObjectError::Source)?.into()))
         };
         let (size, ObjectDigest { etag, headers: checksums, .. }) = match Box::pin(stored).await {
             Ok(stored) => stored,
+            // Object GC may never visit this upload again. No completion can have selected an unfinished attempt.
+            Err(ObjectError::NoSuchUpload) => {
+                self.delete_extent(extent, lease.reserved).await?;
+                self.delete_register(lease.address).await?;
+                return Err(ObjectError::NoSuchUpload);
+            }
             // Nothing can complete this attempt. Its record stays, so that object GC finds the chunks that remain.
             Err(error) => {
                 self.clean_up(self.delete_extent(extent, lease.reserved)).await;
@@ -155,15 +171,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let reserved = listed.extent.chunks();
         let completed = Some(UploadedPart { size, etag: listed.etag.clone() });
         let part = PartRecord { reserved, touched: modified, completed, checksums: listed.checksums.clone() };
-        let written = self.write_if(lease.address, Condition::Present, Change::put(part.encode()));
-        // Meanwhile, mark the upload as active, and check that it still exists.
-        let (written, refreshed) = join(written, self.refresh(&upload_address(bucket, name, upload.id))).await;
-        if written?.is_err() {
+        if self.write_if(lease.address, Condition::Present, Change::put(part.encode())).await?.is_err() {
             // Object GC has collected this attempt, except for the chunks that were written since.
             self.delete_extent(extent, reserved).await?;
             return Err(ObjectError::NoSuchUpload);
         }
-        refreshed.map(|()| listed)
+        Ok(listed)
     }
 
     /// Lists the completed parts of a multipart upload by part number. If a part was uploaded several times, only the
@@ -232,7 +245,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let content = ManifestContent::Multipart { upload, list_hash };
         let Some(record) = record else { return self.find_completed((bucket, name, upload), Some(&etag)).await };
         let list = self.create_register(part_list_address(upload, list_hash), listed);
-        let mut labels = record.multipart.unwrap_or_default();
+        let mut labels = record.multipart.clone().unwrap_or_default();
         labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
         let info = match self.commit_after(list, (bucket, name), condition, Some(&manifest), preserved_time).await {
@@ -240,8 +253,9 @@ impl<I: RegisterStore> ObjectStore<I> {
             Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
             Err(error) => return Err(error),
         };
-        // The object is stored, so ignore a failure. Object GC removes a leftover record and keeps the chunks.
-        drop(self.delete_register(upload_address(bucket, name, upload)).await);
+        // Even if `attempts` are all selected, another may have begun since they were listed. The object is stored, so
+        // ignore a failure: object GC abandons a leftover upload record in the same way.
+        drop(self.abandon_if(bucket, &record, upload_address(bucket, name, upload), Condition::Present).await);
         Ok(info)
     }
 
@@ -318,7 +332,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Updates a multipart upload's stored last-activity time, so that it is not collected as abandoned. Skips the
-    /// write if that time is recent, because many parts can finish concurrently.
+    /// write if that time is recent, because many parts can finish concurrently. Fails with `NoSuchUpload` if the
+    /// upload has ended.
     async fn refresh(&self, address: &Address) -> Result<(), StoreError<I>> {
         let found = self.read(address.clone()).await?;
         let upload = Upload::of(&found)?.ok_or(ObjectError::NoSuchUpload)?;

@@ -53,7 +53,7 @@ fn parts_and_completions_take_few_round_trips_in_sequence() {
     fixture.memory.set_link(link);
     let part = fixture.objects.put_part((&fixture.bucket, &name, id), 1, zeros(64 << 10), || Ok(String::new()));
     assert_eq!(fixture.round_trips(part), 5);
-    assert_eq!(fixture.round_trips(fixture.complete(id, ALWAYS)), 7);
+    assert_eq!(fixture.round_trips(fixture.complete(id, ALWAYS)), 8);
 }
 
 /// With four chunks per upload, the queue would be 13 seconds long.

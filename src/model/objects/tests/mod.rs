@@ -5,6 +5,7 @@ mod invocations;
 mod links;
 mod listing;
 mod memory;
+mod omitted_parts;
 mod races;
 mod restore;
 mod tags;
@@ -323,7 +324,10 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     let sizes = object.parts().unwrap().iter().map(|part| part.size).collect::<Vec<_>>();
     assert_eq!(sizes, [&one, &two, &three].map(|part| part.len() as u64));
     assert!(fixture.get("a").unwrap() == [one, two, three].concat());
-    assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1 + 6, "an unused attempt is kept as long as the object");
+    assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1 + 6);
+    fixture.memory.advance(READERS_MS);
+    fixture.collect_garbage();
+    assert_eq!(fixture.memory.count(CHUNKS), 5 + 6 + 1, "the unused attempt is collected");
     // The client retries after losing the reply.
     assert_eq!(complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap().etag, "one-two-three");
     assert!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().is_empty());

@@ -32,7 +32,7 @@ impl Fixture {
 
     /// Lets every grace period pass, and returns the number of chunks that remain.
     pub(super) fn collect_all(&self) -> usize {
-        for _ in 0..2 {
+        for _ in 0..3 {
             self.memory.advance(IDLE_MULTIPART_MS);
             self.collect_garbage();
         }

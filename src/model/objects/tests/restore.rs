@@ -22,7 +22,7 @@ fn snapshot(size: usize, part_sizes: &[u64]) -> ObjectSnapshot {
 }
 
 impl Fixture {
-    fn restore(
+    pub(super) fn restore(
         &self,
         snapshot: &ObjectSnapshot,
         source: impl ByteSource,
