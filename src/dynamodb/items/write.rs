@@ -21,10 +21,12 @@ use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{Failure, FailureCode};
 
-use super::draft::{ItemDraft, ItemQuota, ItemWrite, Written};
+use super::draft::{Action, ItemDraft, ItemQuota, ItemWrite, Written};
 use super::settle::{Purpose, Replacement, StoredItem, next_try};
 use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
-use crate::tables::LeasedTable;
+use crate::indexes::{IndexKind, IndexStatus};
+use crate::streams::StreamStatus;
+use crate::tables::{LeasedTable, TableDefinition};
 use crate::value::Item;
 use crate::{Error, ErrorKind, InjectedBug, Requester, ResponseQuota, Store, indexes};
 
@@ -107,6 +109,19 @@ fn queue_error<S: Store>(error: &Error) -> Option<S::Error> {
         _ => return None,
     };
     Some(S::local_error(Failure::new(code, error.message.clone())))
+}
+
+/// Extends the `message` of a delete that a full disk has refused, with the reasons why it may need space in `table`.
+fn add_delete_remedies(message: &mut String, table: &TableDefinition) {
+    if table.open_stream().is_some() {
+        message.push_str("; a delete needs space for its stream record, so disable the stream with UpdateTable first");
+    } else if table.streams.iter().any(|stream| stream.status == StreamStatus::Disabling) {
+        message.push_str("; the item's last change may still need space in the stream, so delete other items first");
+    }
+    // A local index is backfilled only after a restore, and cannot be deleted.
+    for index in table.indexes.iter().filter(|it| it.kind == IndexKind::Global && it.status == IndexStatus::Creating) {
+        message.extend(["; the item may need space in the new index ", &index.name, ", so delete that index first"]);
+    }
 }
 
 impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
@@ -302,7 +317,13 @@ impl<S: Store> LeasedTable<S> {
     ) -> Result<Written, Error> {
         let mut waits = 0;
         loop {
-            let result = self.enqueue(address, write, None, requester, deadlines).await;
+            let mut result = self.enqueue(address, write, None, requester, deadlines).await;
+            if let Err(error) = &mut result
+                && error.kind == ErrorKind::InsufficientStorage
+                && matches!(write.action, Action::Delete { .. })
+            {
+                add_delete_remedies(&mut error.message, self.definition());
+            }
             if !matches!(&result, Err(error) if error.kind == ErrorKind::TransactionConflict) {
                 return result;
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::{join, join_all};
-use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
@@ -632,6 +632,31 @@ fn index_is_read_as_soon_as_it_is_active_and_not_once_it_is_replaced() {
     let (page, ()) =
         things.cluster.run(join(things.cluster.nodes[0].call("Query", read("Query", &json!({}))), replace));
     assert_eq!(page.unwrap_err().message, "The table does not have the specified index: whole");
+}
+
+#[test]
+fn delete_on_a_full_disk_names_the_new_index_and_succeeds_once_it_is_deleted() {
+    let things = Things::new();
+    let cluster = &things.cluster;
+    things.put(&thing(1, b"r"));
+    // With another ID, the index lacks the item's entry.
+    cluster.run(things.edit(|table| {
+        let index = table.indexes.iter_mut().find(|index| index.name == "whole").unwrap();
+        index.id = [7; 16].into();
+        index.status = IndexStatus::Creating;
+    }));
+    cluster.advance(SECOND);
+    cluster.set_hook(|request| {
+        let is_refused = request.value_bytes > 0 && request.table != DYNAMODB_CATALOG_TABLE;
+        is_refused.then_some(Fault::Fail(FailureCode::DiskFull))
+    });
+    let delete = || cluster.call("DeleteItem", json!({"TableName": "things", "Key": key(1)}));
+    let error = delete().unwrap_err();
+    assert!(error.kind == ErrorKind::InsufficientStorage && error.message.contains("new index whole"), "{error}");
+    let updates = json!([{"Delete": {"IndexName": "whole"}}]);
+    cluster.call("UpdateTable", json!({"TableName": "things", "GlobalSecondaryIndexUpdates": updates})).unwrap();
+    cluster.advance(SECOND);
+    delete().unwrap();
 }
 
 #[test]

@@ -595,6 +595,30 @@ fn interrupted_trimming_resumes_even_on_a_full_disk() {
 }
 
 #[test]
+fn delete_on_a_full_disk_names_the_stream_and_succeeds_once_it_is_disabled() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    fixture.increment(0, "settled").unwrap();
+    fixture.abandon("unpublished", 1);
+    cluster.set_hook(|request| {
+        let is_refused = request.value_bytes > 0 && request.table != DYNAMODB_CATALOG_TABLE;
+        is_refused.then_some(Fault::Fail(FailureCode::DiskFull))
+    });
+    let refusal = |k: &str| {
+        let error = cluster.call("DeleteItem", key(k)).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::InsufficientStorage, "{error}");
+        error.message
+    };
+    assert!(refusal("settled").contains("disable the stream"));
+    assert!(!fixture.increment(0, "settled").unwrap_err().message.contains("disable the stream"));
+    fixture.set_stream(None).unwrap();
+    cluster.advance(Duration::from_secs(1));
+    cluster.call("DeleteItem", key("settled")).unwrap();
+    assert_eq!(cluster.call("GetItem", key("settled")).unwrap().get("Item"), None);
+    assert!(refusal("unpublished").contains("delete other items first"));
+}
+
+#[test]
 fn publisher_that_stalls_past_a_trim_adds_no_duplicate_and_loses_nothing() {
     // The request of the first node that is delayed: the write of its item, of its slot, or a read of the log.
     let is_once = |bug, (kind, skipped, is_abandoned)| {
