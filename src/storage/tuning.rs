@@ -245,6 +245,9 @@ fn set_files(options: &mut Options, table_files_max: Option<usize>) {
     options.set_paranoid_checks(false);
     // -1 keeps all table and blob files open. Running out of file descriptors is an I/O error, which stops the node.
     options.set_max_open_files(table_files_max.map_or(-1, |limit| i32::try_from(limit).unwrap_or(i32::MAX)));
+    // Every flush appends to the MANIFEST, which by default grows to 1 GiB before it is rewritten. RocksDB raises this
+    // limit by itself if the live files need more.
+    options.set_max_manifest_file_size(4 * 1024 * 1024);
     // Keep up to 16 MiB of RocksDB's info log for post-mortem analysis.
     options.set_log_level(LogLevel::Info);
     options.set_keep_log_file_num(4);
