@@ -316,7 +316,6 @@ impl Store {
         self.compactor.request_stop();
         self.pool.stop();
         self.flusher.stop();
-        self.chunks.renew_stamp();
         self.syncer.stop();
         // A tool that opens the directory without booting must not hide an earlier unclean shutdown.
         if self.booted || self.found_clean {
@@ -328,6 +327,9 @@ impl Store {
             let failed = |failed: DiskFailure| MetaError::Failed { record: meta::CLEAN, message: failed.0 };
             synced.map_err(|error| CloseError::Meta { path, source: failed(error) })?;
         }
+        // The stamp comes after the marker, because writing it blocks for as long as the chunk disk does not respond.
+        tracing::info!("all writes are durable; closing the chunk directory");
+        self.chunks.renew_stamp();
         // The data is already durable in the log. Flushing only saves the next boot from replaying it.
         flusher::flush_all(&self.database);
         Ok(())

@@ -314,6 +314,26 @@ fn failing_chunk_disk_is_reported_and_fails_no_upload() {
     }
 }
 
+#[test]
+fn failing_chunk_disk_delays_the_exit_but_not_the_clean_shutdown_marker() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..THREE_NODES });
+    // This is dropped first, because a process cannot be killed while it waits for a frozen disk.
+    let disk = LoopDisk::mount();
+    set_chunk_dir(&mut cluster, 0, &disk.0.path().join("mount"));
+    cluster.launch();
+    let objects = Objects::from([("cat".to_owned(), content(MIB, 1))]);
+    put(&cluster, "cat", &objects["cat"]).expect_code(0);
+    disk.run("fsfreeze --freeze mount");
+    cluster.nodes[0].signal(Signal::TERM);
+    cluster.nodes[0].wait_for_log("all writes are durable; closing the chunk directory");
+    assert!(cluster.nodes[0].is_running(), "the stamp cannot have been written");
+    disk.run("fsfreeze --unfreeze mount");
+    assert!(cluster.nodes[0].wait().success());
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    assert_objects(&cluster, &objects);
+}
+
 /// Fills the chunk directory of a single node on a tmpfs with these mount options, and empties it again.
 fn fill_and_empty(mount_options: &str) {
     let Some(disk) = SmallDisk::mount_with(mount_options) else { return };
