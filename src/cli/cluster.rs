@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use accept_loss::AcceptLossArgs;
 use admin::AdminArgs;
@@ -18,6 +18,7 @@ pub(super) use change::{change_unconfirmed, ensure_reachable};
 use clap::{Args, Subcommand};
 pub(super) use desired::DesiredChange;
 use enable_formats::EnableFormatsArgs;
+use futures_util::future::join_all;
 pub(super) use name_value::NameValue;
 use name_value::last_value;
 use progress::ProgressArgs;
@@ -85,13 +86,19 @@ enum ClusterCommand {
 
 /// The lower bound of the default partition count. It is enough for twelve nodes with three replicas.
 const DEFAULT_PARTITIONS_MIN: u32 = 64;
+/// The time that new nodes have to confirm each other's disks, as a multiple of `--timeout`. It allows for a few failed
+/// connection attempts, because the nodes join one after another.
+const VERIFICATION_TIMEOUT_FACTOR: u32 = 6;
+/// The interval at which `create` checks whether the nodes are verified.
+const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Create a cluster from running, uninitialized nodes.
 ///
 /// Nothing is changed unless every node can reach the control and shard ports of all the others.
 ///
 /// The command is safe to repeat: existing members are unchanged, and the remaining nodes join. The exit code is 5 if a
-/// node has not answered, and may yet join.
+/// node has not answered, and may yet join. It is also 5 if the nodes of a new cluster have not confirmed each other's
+/// disks within six times the timeout. Until they have, the cluster does not survive the failure of a node.
 ///
 /// A member that lost its disk does not need this command, because it rejoins through its configured seeds. Listing
 /// only empty nodes always creates a new cluster.
@@ -363,10 +370,17 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
     };
     let plan = args.validate()?;
     let credentials = args.admin.credentials()?;
-    block_on(retry::retry_for(args.wait, async || create(&plan, &credentials, args.timeout).await))
+    let mut is_new = false;
+    block_on(retry::retry_for(args.wait, async || create(&plan, &credentials, args.timeout, &mut is_new).await))
 }
 
-async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration) -> anyhow::Result<CommandOutcome> {
+/// Makes one attempt of `cluster create`. `is_new` records whether this or an earlier attempt has found no cluster.
+async fn create(
+    plan: &CreatePlan,
+    credentials: &Credentials,
+    timeout: Duration,
+    is_new: &mut bool,
+) -> anyhow::Result<CommandOutcome> {
     let (controls, states) = connect_all(plan, credentials, timeout).await?;
     let spec = plan.cluster_spec(credentials.cluster(), &states).map_err(retry::PermanentError)?;
     if states.iter().any(|state| state.spec.is_none()) {
@@ -398,35 +412,9 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
         output::print(format!("{findings}nothing was changed; repeat the command without --dry-run\n").as_bytes())?;
         return Ok(CommandOutcome::Success);
     }
-    let mut outcome = CommandOutcome::Success;
-    let mut joined = Vec::new();
-    for ((control, state), planned) in controls.iter().zip(&states).zip(&plan.members) {
-        let result = match &state.spec {
-            Some(_) => {
-                joined.push(control);
-                "already a member".to_owned()
-            }
-            None => match bootstrap_node(control, &spec, level, metadata.as_ref()).await {
-                Ok(_) => {
-                    joined.push(control);
-                    "joined".to_owned()
-                }
-                Err(error @ ClientError::Unconfirmed { .. }) => {
-                    if outcome == CommandOutcome::Success {
-                        outcome = CommandOutcome::Unconfirmed;
-                    }
-                    error.to_string()
-                }
-                Err(error) => {
-                    outcome = CommandOutcome::Failed;
-                    format!("failed: {error}")
-                }
-            },
-        };
-        let label =
-            if state.name == planned.name { String::new() } else { format!(", configured name {}", state.name) };
-        writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
-    }
+    *is_new |= metadata.is_none();
+    let bootstrap = async |control: &AdminClient| bootstrap_node(control, &spec, level, metadata.as_ref()).await;
+    let (mut outcome, joined) = bootstrap_all(plan, &controls, &states, bootstrap, &mut report).await?;
     // The members serve requests already, so their settings cannot wait for the remaining nodes.
     match settings.store(&joined).await {
         Ok(line) => report.push_str(&line),
@@ -437,12 +425,24 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
             writeln!(report, "{}", output::error_text(&error))?;
         }
     }
+    // In an older cluster, a node that has lost its disk can be unverified for hours.
+    let must_wait = *is_new && outcome == CommandOutcome::Success;
+    let unverified = if must_wait { wait_until_verified(plan, &controls, timeout).await } else { Vec::new() };
+    if !unverified.is_empty() {
+        outcome = CommandOutcome::Unconfirmed;
+    }
     report.push_str(&findings);
-    report.push_str(&match outcome {
+    let conclusion = match outcome {
+        _ if !unverified.is_empty() => format!(
+            "the cluster exists, but these nodes are not verified yet: {}; make sure that all nodes are running, and \
+             check `quorate status`\n",
+            unverified.join(", ")
+        ),
         CommandOutcome::Success if metadata.is_some() => "next: check the nodes with `quorate status`\n".to_owned(),
         CommandOutcome::Success => next_steps(plan),
         _ => "run the same command again to add the remaining nodes; existing members are not affected\n".to_owned(),
-    });
+    };
+    report.push_str(&conclusion);
     output::print(report.as_bytes())?;
     for control in controls {
         control.close().await;
@@ -475,6 +475,68 @@ async fn plan_findings(
         Observation { planned: Some(planned), ..Observation::new(&members, &reports) },
         credentials,
     ))
+}
+
+/// Calls `bootstrap` for each node that is not a member yet, and reports the results. Returns the outcome, and the
+/// nodes that are members now.
+async fn bootstrap_all<'a>(
+    plan: &CreatePlan,
+    controls: &'a [AdminClient],
+    states: &[NodeState],
+    bootstrap: impl AsyncFn(&AdminClient) -> Result<NodeState, ClientError>,
+    report: &mut String,
+) -> anyhow::Result<(CommandOutcome, Vec<&'a AdminClient>)> {
+    let mut outcome = CommandOutcome::Success;
+    let mut joined = Vec::new();
+    for ((control, state), planned) in controls.iter().zip(states).zip(&plan.members) {
+        let result = match &state.spec {
+            Some(_) => {
+                joined.push(control);
+                "already a member".to_owned()
+            }
+            None => match bootstrap(control).await {
+                Ok(_) => {
+                    joined.push(control);
+                    "joined".to_owned()
+                }
+                Err(error @ ClientError::Unconfirmed { .. }) => {
+                    if outcome == CommandOutcome::Success {
+                        outcome = CommandOutcome::Unconfirmed;
+                    }
+                    error.to_string()
+                }
+                Err(error) => {
+                    outcome = CommandOutcome::Failed;
+                    format!("failed: {error}")
+                }
+            },
+        };
+        let label =
+            if state.name == planned.name { String::new() } else { format!(", configured name {}", state.name) };
+        writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
+    }
+    Ok((outcome, joined))
+}
+
+/// Waits until every node of a new cluster is verified. Returns the names of those that are not, or do not answer.
+///
+/// A new node counts toward read quorums only once all others have confirmed its disk. Until then, the failure of one
+/// node would leave the whole cluster without a read quorum.
+async fn wait_until_verified<'a>(plan: &'a CreatePlan, controls: &[AdminClient], timeout: Duration) -> Vec<&'a str> {
+    let started = Instant::now();
+    loop {
+        let statuses = join_all(controls.iter().map(AdminClient::status)).await;
+        let mut unverified = Vec::new();
+        for (status, planned) in statuses.into_iter().zip(&plan.members) {
+            if !status.is_ok_and(|status| !status.unverified) {
+                unverified.push(planned.name.as_str());
+            }
+        }
+        if unverified.is_empty() || started.elapsed() >= timeout.saturating_mul(VERIFICATION_TIMEOUT_FACTOR) {
+            return unverified;
+        }
+        tokio::time::sleep(VERIFICATION_POLL_INTERVAL).await;
+    }
 }
 
 async fn bootstrap_node(

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use clap::Parser as _;
 use quorate_client::test_util::{Behavior, FakeCluster};
@@ -438,6 +439,19 @@ fn cluster_create_resumes_and_rejects_a_different_spec() {
     assert_eq!(code, 2, "{text}");
     let (_, text) = cluster.try_quorate("cluster create n1=127.0.0.1:1 --admin-dir /nonexistent").unwrap_err();
     assert!(text.contains("quorate cert admin"), "{text}");
+}
+
+#[test]
+fn cluster_create_succeeds_with_an_unverified_node_only_if_the_cluster_existed() {
+    let cluster = TestCluster::new();
+    let dir = Path::display(cluster.dir.path()).to_string();
+    let nodes: Vec<String> =
+        (1..).zip(cluster.fake.addresses()).map(|(n, address)| format!("n{n}={address}")).collect();
+    let create = format!("cluster create {} --admin-dir {dir} --partitions 8", nodes.join(" "));
+    cluster.fake.nodes[1].is_unverified.store(true, Ordering::Relaxed);
+    assert_eq!(cluster.quorate(&format!("{create} --timeout 500ms")), CommandOutcome::Unconfirmed);
+    assert!(cluster.fake.nodes.iter().all(|node| node.spec.lock().unwrap().is_some()));
+    assert_eq!(cluster.quorate(&create), CommandOutcome::Success);
 }
 
 #[test]

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,8 +32,7 @@ use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, Token
 use quorate_protocol::wire::*;
 use quorate_transport::server_session::failure_frame;
 use quorate_transport::{
-    CloseCode, ConnectionPurpose, FrameSender, Peer, SegmentationOffload, SessionOptions, TransportStats, accept, bind,
-    server_config,
+    CloseCode, ConnectionPurpose, FrameSender, Peer, SessionOptions, TransportStats, accept, bind, server_config,
 };
 
 use crate::{wall_clock_now, *};
@@ -100,6 +99,7 @@ pub struct FakeNode {
     pub items: Mutex<BTreeMap<Bytes, Siblings>>,
     endpoints: Mutex<Vec<quinn::Endpoint>>,
     pub spec: Mutex<Option<ClusterSpec>>,
+    pub is_unverified: AtomicBool,
 }
 
 impl FakeNode {
@@ -222,6 +222,7 @@ impl FakeCluster {
                 items: Mutex::default(),
                 endpoints: Mutex::default(),
                 spec: Mutex::default(),
+                is_unverified: AtomicBool::default(),
             })
         });
         let nodes: Vec<_> = nodes.collect();
@@ -298,7 +299,7 @@ impl FakeCluster {
     pub async fn run(self: &Arc<Self>, node: &Arc<FakeNode>, shards: usize) {
         let credentials = self.credentials(Role::Node(node.id));
         let endpoint = |address, purpose| {
-            let config = server_config(quic_server_config(&credentials).unwrap(), purpose, SegmentationOffload::On);
+            let config = server_config(quic_server_config(&credentials).unwrap(), purpose);
             bind(address, Some(config), None)
         };
         let address = *node.address.lock().unwrap();
@@ -582,6 +583,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         hints: 4,
         hint_bytes: 5_000,
         uptime_s: 1,
+        unverified: node.is_unverified.load(Ordering::Relaxed),
         ..NodeStatus::sample()
     }
 }

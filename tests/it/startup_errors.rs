@@ -251,3 +251,21 @@ fn create_waits_for_a_late_node_but_not_for_wrong_arguments() {
     cluster.create_with(&["--wait", "1h"]).expect_code(0);
     cluster.create_with(&["--wait", "1h", "--replicas", "5"]).expect_code(1).expect_stderr(&["replicas (currently 3)"]);
 }
+
+/// Regression test: `cluster create` returned before the nodes had confirmed each other's disks. If one failed then,
+/// the others counted toward no read quorum until it returned.
+#[test]
+fn node_killed_right_after_create_leaves_the_others_verified() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.create_without_grants(3, &[]).expect_code(0);
+    cluster.nodes[2].kill();
+    let credentials = cluster.credentials("ops");
+    for node in 0..2 {
+        let status = runtime().block_on(async {
+            let admin = AdminClient::connect(&credentials, cluster.ports.control(node), Duration::from_secs(30)).await;
+            admin.unwrap().status().await.unwrap()
+        });
+        assert!(!status.unverified, "{} is unverified", status.name);
+    }
+}
