@@ -9,8 +9,7 @@ use quorate_pki::{Credentials, ExpectedNode, ReloadableCredentials, Role, TlsErr
 use quorate_protocol::types::{BootGeneration, DiskId, HostPort, NodeId};
 use quorate_protocol::wire::{Hello, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use quorate_transport::{
-    BindError, CloseCode, ConnectionPurpose, SegmentationOffload, Session, SessionOptions, TransportStats, connect,
-    resolve, try_each,
+    BindError, CloseCode, ConnectionPurpose, Session, SessionOptions, TransportStats, connect, resolve, try_each,
 };
 use tokio::runtime::Handle;
 
@@ -90,7 +89,7 @@ impl Dialer {
         purpose: ConnectionPurpose,
     ) -> Result<quinn::ClientConfig, TlsError> {
         let crypto = quic_client_config(&self.credentials.current(), expected)?;
-        Ok(quorate_transport::client_config(crypto, purpose, SegmentationOffload::On))
+        Ok(quorate_transport::client_config(crypto, purpose))
     }
 
     /// Returns the handshake message with which the client introduces itself to a node.

@@ -64,5 +64,5 @@ pub use reloadable::{CredentialsWatch, ReloadableCredentials};
 pub use revocation::RevocationSet;
 pub use serial::Issuance;
 pub use time::{CertTime, Validity};
-pub use tls::{TlsError, chain_identity, peer_identity};
+pub use tls::{TlsError, chain_identity};
 pub use verifier::{ExpectedNode, PeerError};

@@ -165,14 +165,6 @@ pub fn quic_client_config(credentials: &Credentials, expected: ExpectedNode) -> 
     Ok(QuicClientConfig::try_from(client_config(credentials, ALPN_QUIC, expected)?)?)
 }
 
-/// Returns the verified identity of the peer of a QUIC connection.
-///
-/// # Errors
-/// Returns [`PeerError::NoCertificate`] if the handshake has not completed.
-pub fn peer_identity(connection: &quinn::Connection) -> Result<Identity, PeerError> {
-    chain_identity(Some(&peer_chain(connection)?))
-}
-
 /// Returns the verified certificate chain of the peer of a QUIC connection.
 ///
 /// # Errors

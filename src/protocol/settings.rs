@@ -263,12 +263,6 @@ pub struct EffectiveSettings {
 }
 
 impl EffectiveSettings {
-    /// Returns the replication factor.
-    #[must_use]
-    pub const fn replicas(&self) -> u8 {
-        self.replicas
-    }
-
     /// Returns the value of a setting.
     #[must_use]
     pub const fn get(&self, setting: Setting) -> u64 {

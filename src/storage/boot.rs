@@ -33,8 +33,6 @@ pub struct BootInfo {
     pub generation: BootGeneration,
     /// The ID of the data directory.
     pub disk: DiskId,
-    /// Whether the directory had no identity yet, because the node is new or its disk was replaced.
-    pub fresh: bool,
     /// Whether the previous process closed the store cleanly. Also true for a fresh directory.
     pub clean: bool,
     /// Whether the operating system has kept running since the previous process started. False if that is unknown.
@@ -136,7 +134,6 @@ pub(crate) fn start(
     let boot = BootInfo {
         generation: BootGeneration::new(generation),
         disk: identity.disk,
-        fresh: found.is_none(),
         clean: found.is_none() || params.clean,
         same_kernel_boot,
         unsynced: params.unsynced,

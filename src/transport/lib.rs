@@ -85,7 +85,7 @@ pub use rpc::{CallError, PendingCall, PendingCalls};
 pub use rpc_client::RpcClient;
 pub use server_session::{RequestHandler, failure_frame};
 pub use session::{Peer, Session, SessionBudgets, SessionError, SessionOptions, WeakPeer};
-pub use settings::{ConnectionPurpose, SegmentationOffload, client_config, server_config};
+pub use settings::{ConnectionPurpose, client_config, server_config};
 pub use stats::{QuicStats, TransportStats};
 
 #[cfg(test)]

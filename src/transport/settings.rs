@@ -30,22 +30,12 @@ pub enum ConnectionPurpose {
     Client,
 }
 
-/// The setting for UDP generic segmentation offload (GSO), in which the kernel splits one send into several packets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum SegmentationOffload {
-    /// Sends up to ten packets per system call.
-    #[default]
-    On,
-    /// Sends packets individually, for hosts that advertise GSO but drop such sends (quinn-rs/quinn#1671).
-    Off,
-}
-
 /// Upper bound for MTU discovery, in bytes of UDP payload.
 ///
 /// quinn passes ten segments to the kernel per call. Above 64 KiB in total, the kernel returns an error that quinn
 /// treats as a failed MTU probe, so every full batch would be lost silently.
 pub const UDP_PAYLOAD_BYTES_MAX: u16 = 6500;
-/// Maximum number of GSO segments that quinn passes to the kernel in one call.
+/// Maximum number of segments that quinn passes to the kernel in one call, using generic segmentation offload (GSO).
 const SEGMENTS_MAX: u32 = 10;
 const _: () = assert!(UDP_PAYLOAD_BYTES_MAX as u32 * SEGMENTS_MAX < 65_536);
 /// Number of received packets whose acknowledgment may be delayed so that it can be piggybacked on a reply.
@@ -115,14 +105,10 @@ enum Side {
 
 /// Builds the QUIC configuration for accepting connections.
 #[must_use]
-pub fn server_config(
-    crypto: QuicServerConfig,
-    purpose: ConnectionPurpose,
-    offload: SegmentationOffload,
-) -> quinn::ServerConfig {
+pub fn server_config(crypto: QuicServerConfig, purpose: ConnectionPurpose) -> quinn::ServerConfig {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config
-        .transport_config(Arc::new(transport_config(purpose, Side::Server, offload)))
+        .transport_config(Arc::new(transport_config(purpose, Side::Server)))
         // Node addresses are fixed by the roster, so packets from a new address are not from the peer.
         .migration(false)
         .max_incoming(INCOMING_MAX)
@@ -133,13 +119,9 @@ pub fn server_config(
 
 /// Builds the QUIC configuration for outgoing connections.
 #[must_use]
-pub fn client_config(
-    crypto: QuicClientConfig,
-    purpose: ConnectionPurpose,
-    offload: SegmentationOffload,
-) -> quinn::ClientConfig {
+pub fn client_config(crypto: QuicClientConfig, purpose: ConnectionPurpose) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-    config.transport_config(Arc::new(transport_config(purpose, Side::Client, offload)));
+    config.transport_config(Arc::new(transport_config(purpose, Side::Client)));
     config
 }
 
@@ -162,7 +144,7 @@ pub(crate) fn enlarge_windows(peer: &Peer, purpose: ConnectionPurpose) {
     peer.set_send_window(send);
 }
 
-fn transport_config(purpose: ConnectionPurpose, side: Side, offload: SegmentationOffload) -> TransportConfig {
+fn transport_config(purpose: ConnectionPurpose, side: Side) -> TransportConfig {
     let mut config = TransportConfig::default();
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
@@ -178,8 +160,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
         .initial_rtt(INITIAL_RTT)
         .ack_frequency_config(Some(ack_frequency))
-        .mtu_discovery_config(Some(discovery))
-        .enable_segmentation_offload(offload == SegmentationOffload::On);
+        .mtu_discovery_config(Some(discovery));
     // Only the connecting side opens streams.
     let streams = match side {
         Side::Server => STREAMS_MAX,

@@ -348,6 +348,10 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, future).await.expect("timed out")
 }
 
+fn peer_identity(connection: &quinn::Connection) -> Identity {
+    chain_identity(Some(&peer_chain(connection).unwrap())).unwrap()
+}
+
 #[tokio::test]
 async fn mutual_tls_over_quic_identifies_both_peers() {
     let authority = authority(CLUSTER);
@@ -359,7 +363,7 @@ async fn mutual_tls_over_quic_identifies_both_peers() {
         let text = rx.read_to_end(64).await.unwrap();
         tx.write_all(&text).await.unwrap();
         tx.finish().unwrap();
-        let peer = peer_identity(&connection).unwrap();
+        let peer = peer_identity(&connection);
         connection.closed().await;
         peer
     });
@@ -369,7 +373,7 @@ async fn mutual_tls_over_quic_identifies_both_peers() {
     tx.write_all(b"hello").await.unwrap();
     tx.finish().unwrap();
     assert_eq!(within(rx.read_to_end(64)).await.unwrap(), b"hello");
-    assert_eq!(peer_identity(&connection).unwrap(), *server.identity());
+    assert_eq!(peer_identity(&connection), *server.identity());
     connection.close(0u32.into(), b"done");
     assert_eq!(within(echo).await.unwrap(), *client.identity());
 }

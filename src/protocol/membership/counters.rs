@@ -9,28 +9,20 @@ pub struct GossipCounters {
     pub sent: u64,
     /// Bytes of the datagrams sent.
     pub sent_bytes: u64,
-    /// Valid datagrams received.
-    pub received: u64,
     /// Datagrams and member tables that could not be decoded.
     pub malformed: u64,
     /// Gossip messages and updates ignored because their sender, subject or accuser is not in the member list.
     pub unknown: u64,
     /// Probes started.
     pub probes: u64,
-    /// Probes skipped because the member had recently replied to another request.
-    pub probes_skipped: u64,
     /// Failure detector probes deferred because the connection to the target was not up yet.
     pub probes_deferred: u64,
     /// Probes that received neither a direct nor an indirect ack.
     pub probes_failed: u64,
     /// Probes that succeeded only indirectly, which indicates a broken direct path.
     pub probes_relayed: u64,
-    /// Time from the start of a probe to the direct ack, indirect ack or other reply that completed it.
+    /// Time from the start of a probe to the direct or indirect ack that completed it.
     pub probe_times: Histogram<Seconds>,
-    /// Indirect probe requests for which neither an ack nor a nack arrived.
-    pub nacks_missing: u64,
-    /// Indirect probe requests rejected because too many were in progress.
-    pub relays_rejected: u64,
     /// Suspicions started, after a failed local probe or an update from another member.
     pub suspicions: u64,
     /// Times that a member was marked unreachable, after a local timeout or an update from another member.
@@ -41,14 +33,10 @@ pub struct GossipCounters {
     pub stale_accusations: u64,
     /// Times that the failure detector's timer ran so late that all suspicion timeouts were extended by the delay.
     pub stalls: u64,
-    /// Member updates dropped because the broadcast queue was full.
-    pub broadcasts_dropped: u64,
     /// Pings to unreachable members.
     pub retries: u64,
     /// Requests to fetch a peer's member list, partition layout or table of member states.
     pub fetches: u64,
-    /// Member tables of peers that were merged.
-    pub tables_merged: u64,
     /// Members that are currently suspect.
     pub suspected_now: u64,
     /// Members that are currently unreachable.

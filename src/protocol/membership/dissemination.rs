@@ -62,9 +62,8 @@ impl BroadcastQueue {
         self.entries.len()
     }
 
-    /// Queues an update about `subject`, replacing any earlier one. Returns `false` if the queue was full and another
-    /// update was dropped.
-    pub(super) fn push(&mut self, subject: MemberIndex, accuser: MemberIndex) -> bool {
+    /// Queues an update about `subject`, replacing any earlier one. A full queue drops its most often sent update.
+    pub(super) fn push(&mut self, subject: MemberIndex, accuser: MemberIndex) {
         self.remove(subject);
         let full = self.len() == BROADCASTS_MAX;
         if full && let Some(list) = self.lists.iter().rev().find(|list| list.tail != NONE) {
@@ -79,7 +78,6 @@ impl BroadcastQueue {
             _ => self.get_mut(second).prev = slot,
         }
         self.get_mut(slot).next = second;
-        !full
     }
 
     pub(super) fn remove(&mut self, subject: MemberIndex) {
@@ -232,12 +230,12 @@ mod tests {
     #[test]
     fn full_queue_drops_the_most_often_sent_update() {
         let mut broadcasts = BroadcastQueue::default();
-        assert!(broadcasts.push(MemberIndex::new(0), MemberIndex::new(0)));
+        broadcasts.push(MemberIndex::new(0), MemberIndex::new(0));
         transmit(&mut broadcasts, 9, 1);
         for subject in 1..BROADCASTS_MAX {
-            assert!(broadcasts.push(MemberIndex::new(subject), MemberIndex::new(0)));
+            broadcasts.push(MemberIndex::new(subject), MemberIndex::new(0));
         }
-        assert!(!broadcasts.push(MemberIndex::new(BROADCASTS_MAX), MemberIndex::new(0)));
+        broadcasts.push(MemberIndex::new(BROADCASTS_MAX), MemberIndex::new(0));
         assert_eq!(broadcasts.len(), BROADCASTS_MAX);
         let all = transmit(&mut broadcasts, 1, usize::MAX);
         assert_eq!(all, (1..=BROADCASTS_MAX).rev().collect::<Vec<_>>());

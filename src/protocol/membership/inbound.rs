@@ -26,7 +26,6 @@ impl Membership {
             self.counters.malformed += 1;
             return;
         };
-        self.counters.received += 1;
         // Apply the updates first, so that the reply carries any refutation.
         for update in &message.updates {
             self.apply_update(now, update);
@@ -73,7 +72,6 @@ impl Membership {
             return;
         };
         if self.relays.is_full() {
-            self.counters.relays_rejected += 1;
             return;
         }
         let sequence = self.next_sequence();
@@ -204,7 +202,6 @@ impl Membership {
             self.counters.malformed += 1;
             return;
         };
-        self.counters.tables_merged += 1;
         let unreachable = entries.iter().filter(|(_, _, state)| *state == MemberState::Unreachable).count();
         let cut_off = unreachable * 2 > entries.len();
         for (node, version, state) in entries {

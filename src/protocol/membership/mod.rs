@@ -183,8 +183,6 @@ pub struct Membership {
     compare_at: Instant,
     /// The time at which the connection to each disconnected member went down.
     down_since: BTreeMap<MemberIndex, Instant>,
-    /// The time of each member's last reply to a request outside of gossip.
-    last_reply_at: BTreeMap<MemberIndex, Instant>,
     /// The time at which a gossip update was last queued or the member list last changed.
     changed_at: Instant,
     fetched_at: BTreeMap<SyncTopic, Instant>,
@@ -237,7 +235,6 @@ impl Membership {
             gossip_at: now,
             compare_at,
             down_since: BTreeMap::new(),
-            last_reply_at: BTreeMap::new(),
             changed_at: now,
             fetched_at: BTreeMap::new(),
             reminder_budget: 0,
@@ -267,7 +264,6 @@ impl Membership {
         // A new member's link starts as down. The indices are ascending, so the map is built in one pass.
         let since = |id| before.find(id).map_or(Some(now), |member| self.down_since.get(&member).copied());
         self.down_since = ids.filter_map(|(index, id)| Some((MemberIndex::new(index), since(*id)?))).collect();
-        self.last_reply_at.clear();
         for (id, version, state) in before.iter() {
             if let Some(member) = self.table.find(id) {
                 self.table.set(member, version, state);
@@ -333,21 +329,6 @@ impl Membership {
         self.set_state(member, self.table.version(member), MemberState::Suspect);
         let sequence = self.next_sequence();
         self.send(member, MessageKind::Ping, sequence);
-    }
-
-    /// Records that `node` replied to a request, which counts as a successful probe. Do not call this for other
-    /// incoming traffic, which proves connectivity in only one direction.
-    pub fn handle_rpc_reply(&mut self, now: Instant, node: NodeId) {
-        let Some(member) = self.table.find(node).filter(|member| self.local_index != Some(*member)) else { return };
-        let before = self.last_reply_at.insert(member, now);
-        if self.probe.as_ref().is_some_and(|probe| probe.target == member) {
-            self.complete_probe(now);
-        }
-        // If the member is marked unreachable, ping it now so that it can refute. Replies are frequent, so do this only
-        // for the first one.
-        if before.is_none_or(|at| now.since(at) >= self.config.probe_interval) {
-            self.retries.expedite(member, now);
-        }
     }
 
     /// Returns whether `node` is alive, suspect or unreachable, or `None` if it is not a member.
@@ -417,8 +398,7 @@ impl Membership {
             self.gossip_at = self.gossip_at.max(now);
         }
         self.changed_at = now;
-        let dropped = !self.broadcasts.push(subject, accuser);
-        self.counters.broadcasts_dropped += u64::from(dropped);
+        self.broadcasts.push(subject, accuser);
     }
 
     fn set_state(&mut self, member: MemberIndex, version: MemberVersion, state: MemberState) {

@@ -27,15 +27,6 @@ impl RetrySchedule {
         self.schedule(member, config.retry_min, rng, now);
     }
 
-    /// Makes the next ping to `member` due now, without changing its backoff.
-    pub(super) fn expedite(&mut self, member: MemberIndex, now: Instant) {
-        if let Some((due, _)) = self.waits.get_mut(&member) {
-            self.due.remove(&(*due, member));
-            *due = now;
-            self.due.insert((now, member));
-        }
-    }
-
     pub(super) fn cancel(&mut self, member: MemberIndex) {
         if let Some((due, _)) = self.waits.remove(&member) {
             self.due.remove(&(due, member));

@@ -138,12 +138,6 @@ impl Membership {
                 self.counters.probes_deferred += 1;
                 continue;
             }
-            // Ping a suspect even if it replied recently, because the ping carries the accusation that it must refute.
-            let replied = self.last_reply_at.get(&member).is_some_and(|at| now.since(*at) < self.config.probe_interval);
-            if replied && state == MemberState::Alive {
-                self.counters.probes_skipped += 1;
-                return None;
-            }
             return Some(member);
         }
         None
@@ -170,7 +164,6 @@ impl Membership {
         self.counters.probes_failed += 1;
         // As in memberlist, a nack proves that this node can receive, so only missing nacks degrade its health.
         let missing = if requested == 0 { 1 } else { requested.saturating_sub(nacks) };
-        self.counters.nacks_missing += u64::from(requested.saturating_sub(nacks));
         self.health.degrade(missing);
         let version = self.table.version(probe.target);
         self.mark_suspect(now, probe.target, version, local_index);

@@ -17,12 +17,6 @@ impl ReadId {
     pub const fn new(value: u64) -> Self {
         Self(value)
     }
-
-    /// Returns the raw read ID.
-    #[must_use]
-    pub const fn as_u64(self) -> u64 {
-        self.0
-    }
 }
 
 /// A failure to read from local storage. It must never be treated as "not found".

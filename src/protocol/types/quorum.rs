@@ -4,11 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::limits::REPLICAS_MAX;
 
-/// A validated replication factor (`n`), read quorum (`r`) and write quorum (`w`), with `1 <= r <= n` and
-/// `1 <= w <= n`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// A read quorum (`r`) and a write quorum (`w`), each between 1 and the replication factor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quorum {
-    n: u8,
     r: u8,
     w: u8,
 }
@@ -52,13 +50,7 @@ impl Quorum {
         if w == 0 || w > n {
             return Err(QuorumError::Write { w, n });
         }
-        Ok(Self { n, r, w })
-    }
-
-    /// Returns the number of replicas of each partition.
-    #[must_use]
-    pub const fn n(self) -> u8 {
-        self.n
+        Ok(Self { r, w })
     }
 
     /// Returns the number of replies that a read needs.

@@ -22,7 +22,7 @@ use quorate_protocol::wire::{
 use quorate_transport::client_quota::within_fair_share;
 use quorate_transport::{
     AuthPolicy as _, CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer,
-    ReadGate, RequestHandler, SegmentationOffload, Session, SessionError, SessionOptions, client_config,
+    ReadGate, RequestHandler, Session, SessionError, SessionOptions, client_config,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -107,7 +107,7 @@ impl ControlContext {
     pub(crate) fn client_config(&self, expected: ExpectedNode) -> quinn::ClientConfig {
         let crypto = quic_client_config(&self.credentials.current(), expected)
             .expect("credentials are validated for TLS when they are loaded");
-        client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On)
+        client_config(crypto, ConnectionPurpose::Control)
     }
 }
 

@@ -358,7 +358,7 @@ const METRICS: &[Metric] = &[
         "quorate_probe_seconds",
         Distribution,
         &[],
-        "Time from a failure detector probe until a direct or indirect reply, or other traffic from the member.",
+        "Time from a failure detector probe until a direct or indirect reply.",
         |n, out| out.push_histogram(&[], &n.gossip.probe_times),
     ),
     counter("quorate_probes_total", "Number of failure detector probes started.", |n| n.gossip.probes),

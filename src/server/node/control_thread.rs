@@ -18,7 +18,7 @@ use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, decode_control};
 use quorate_shard::{ABSENT_AFTER, FeedConfig, ShardConfig};
 use quorate_storage::{RebuildReport, ShardCallbacks, Store, StoreOptions};
-use quorate_transport::{ConnectionPurpose, NodeSecret, SegmentationOffload, TransportStats, bind, server_config};
+use quorate_transport::{ConnectionPurpose, NodeSecret, TransportStats, bind, server_config};
 use tokio::sync::{mpsc, oneshot};
 
 use super::access_policy::PolicyFetches;
@@ -161,7 +161,7 @@ impl ControlPlane {
         let stats = Arc::new(TransportStats::default());
         phase_reporter.enter(NodePhase::OpeningPorts);
         let accepting = quic_server_config(&current.current())?;
-        let accepting = server_config(accepting, ConnectionPurpose::Control, SegmentationOffload::On);
+        let accepting = server_config(accepting, ConnectionPurpose::Control);
         let endpoint = bind(shared.config.listen, Some(accepting), Some(&secret))?;
         let mut shards = Vec::new();
         for number in 0..shared.config.shard_count() {

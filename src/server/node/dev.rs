@@ -4,6 +4,7 @@
 //!   DIR/certs/   ca, n1 n2 n3 .., client, admin   created once
 //!   DIR/n1 n2 .. data directories                 kept between runs
 //!   DIR/client.toml, admin.toml                   profiles for the command line
+//!   DIR/aws.env                                   the access key, as variables for the AWS CLI
 //! ```
 //!
 //! The node certificates define the set of nodes. When `quorate dev add` creates one, the running cluster starts that
@@ -79,8 +80,6 @@ pub struct DevOptions {
 pub struct DevCluster {
     /// The path of the client profile.
     pub profile: PathBuf,
-    /// The path of the administrator profile.
-    pub admin_profile: PathBuf,
     /// The names of the nodes, ordered by node number.
     pub names: Vec<String>,
     /// The control address of each node.
@@ -169,6 +168,7 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     let started = runner.start().and_then(|()| runner.bootstrap()).and_then(|()| {
         runner.wait_until_connected()?;
         runner.s3_key = runner.ensure_access()?;
+        runner.write_aws_variables()?;
         let cluster = runner.write_profiles(reused)?;
         runner.wait(|| ready(&cluster))
     });
@@ -322,21 +322,28 @@ impl DevRunner<'_> {
             };
             profile.write(&path).map(|()| path)
         };
-        let (profile, admin_profile) = (write("client.toml", "client")?, write("admin.toml", "admin")?);
+        let profile = write("client.toml", "client")?;
+        write("admin.toml", "admin")?;
         let s3 = numbers().find_map(|number| s3_address(self.options, number));
         let dynamodb = s3.map(dynamodb_address);
         let (id, secret) = self.s3_key.clone();
         let s3 = s3.map(|address| (address, id, secret));
-        Ok(DevCluster {
-            profile,
-            admin_profile,
-            names: numbers().map(node_name).collect(),
-            nodes,
-            http,
-            s3,
-            dynamodb,
-            reused,
-        })
+        Ok(DevCluster { profile, names: numbers().map(node_name).collect(), nodes, http, s3, dynamodb, reused })
+    }
+
+    /// Writes a shell script that makes AWS clients use the access key. A session token would belong to another key.
+    fn write_aws_variables(&self) -> Result<(), DevError> {
+        let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+        let (id, secret) = &self.s3_key;
+        let text = format!(
+            "export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}\n\
+             export AWS_REGION=us-east-1 AWS_DEFAULT_REGION=us-east-1\n\
+             unset AWS_SESSION_TOKEN AWS_PROFILE\n",
+            quote(id),
+            quote(secret)
+        );
+        let path = self.options.dir.join("aws.env");
+        fs::write(&path, text).map_err(|source| DevError::file(&path, source))
     }
 
     /// Gives every client full access, unless an administrator has changed those grants. Returns the ID and secret of

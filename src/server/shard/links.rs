@@ -12,8 +12,8 @@ use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
 use quorate_transport::{
-    ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, SegmentationOffload, SendError,
-    SessionOptions, StreamClass, TransportStats, client_config,
+    ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, SendError, SessionOptions, StreamClass,
+    TransportStats, client_config,
 };
 
 use super::inbox::{Inbox, ShardInput};
@@ -175,7 +175,7 @@ impl LinkOwner for ShardLink {
     fn connect_options(&self) -> ConnectOptions {
         let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
             .expect("credentials are validated for TLS when they are loaded");
-        let config = client_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
+        let config = client_config(crypto, ConnectionPurpose::Data);
         ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.shared.hello() }
     }
 

@@ -16,8 +16,8 @@ use quorate_protocol::wire::{Frame, Hello, Kind};
 use quorate_shard::{Shard, ShardConfig};
 use quorate_storage::ShardHandle;
 use quorate_transport::{
-    BindError, ConnectionPurpose, FrameSender, NodeSecret, Peer, SegmentationOffload, Session, SessionError,
-    TransportStats, bind, failure_frame, server_config,
+    BindError, ConnectionPurpose, FrameSender, NodeSecret, Peer, Session, SessionError, TransportStats, bind,
+    failure_frame, server_config,
 };
 use tokio::sync::oneshot;
 
@@ -116,7 +116,7 @@ fn run(
         let renewals = options.credentials.subscribe();
         let crypto = quic_server_config(&options.credentials.current())
             .expect("credentials are validated for TLS when they are loaded");
-        let config = server_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
+        let config = server_config(crypto, ConnectionPurpose::Data);
         let endpoint = match bind(options.address, Some(config), Some(&options.secret)) {
             Ok(endpoint) => endpoint,
             Err(error) => {
@@ -201,7 +201,7 @@ pub(crate) async fn reload_server_config(
     while renewals.changed().await.is_ok() {
         let credentials = renewals.borrow_and_update().clone();
         let crypto = quic_server_config(&credentials).expect("credentials are validated for TLS when they are loaded");
-        endpoint.set_server_config(Some(server_config(crypto, purpose, SegmentationOffload::On)));
+        endpoint.set_server_config(Some(server_config(crypto, purpose)));
     }
 }
 

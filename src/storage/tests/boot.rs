@@ -57,7 +57,6 @@ fn each_boot_increments_the_generation_and_keeps_the_disk_id() {
         store.finish_boot().unwrap();
         assert_eq!(boot.generation, BootGeneration::new(u64::try_from(generation).unwrap()));
         assert_eq!(boot.disk, DiskId::new(101), "the ID is assigned at the first boot");
-        assert_eq!(boot.fresh, generation == 1);
         assert_eq!(boot.same_kernel_boot, generation > 1);
         let identity = DiskIdentity { disk: DiskId::new(101), node: NodeId::new(1), cluster: ClusterId::new(2) };
         assert_eq!(store.meta().identity().unwrap(), Some(identity));

@@ -88,12 +88,12 @@ impl Fixture {
 
     pub(super) fn server_config(&self, purpose: ConnectionPurpose) -> quinn::ServerConfig {
         let crypto = quic_server_config(&self.credentials(Role::Node(SERVER))).unwrap();
-        server_config(crypto, purpose, SegmentationOffload::On)
+        server_config(crypto, purpose)
     }
 
     pub(super) fn client_config(&self, role: Role, purpose: ConnectionPurpose) -> quinn::ClientConfig {
         let crypto = quic_client_config(&self.credentials(role), ExpectedNode::AnyNode).unwrap();
-        client_config(crypto, purpose, SegmentationOffload::On)
+        client_config(crypto, purpose)
     }
 
     /// Serves on a free port until the test ends.

@@ -237,7 +237,7 @@ async fn expired_client_certificate_is_rejected_with_a_reason() {
     let leaf = fixture.authority.issue("x", client(), hour, then).unwrap();
     let expired = Credentials::from_leaf(&fixture.authority, &leaf, then).unwrap();
     let crypto = quorate_pki::tls::quic_client_config(&expired, ExpectedNode::AnyNode).unwrap();
-    let config = client_config(crypto, ConnectionPurpose::Client, SegmentationOffload::On);
+    let config = client_config(crypto, ConnectionPurpose::Client);
     let endpoint = bind(loopback(), None, None).unwrap();
     let options = SessionOptions::new(ConnectionPurpose::Client);
     let error = connect(&endpoint, config, server.address, None, &hello(None), options).await.unwrap_err().to_string();
@@ -250,7 +250,7 @@ async fn wrong_alpn_protocol_is_rejected_with_a_reason() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let tls = tls_client_config(&fixture.credentials(client()), ALPN_HTTP, ExpectedNode::AnyNode).unwrap();
-    let config = client_config(tls.try_into().unwrap(), ConnectionPurpose::Client, SegmentationOffload::On);
+    let config = client_config(tls.try_into().unwrap(), ConnectionPurpose::Client);
     let endpoint = bind(loopback(), None, None).unwrap();
     let options = SessionOptions::new(ConnectionPurpose::Client);
     let error = connect(&endpoint, config, server.address, None, &hello(None), options).await.unwrap_err().to_string();

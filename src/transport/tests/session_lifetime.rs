@@ -23,8 +23,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// Starts a server with reloadable credentials that reports each session's close reason.
 fn serve(credentials: ReloadableCredentials, close_reasons: std::sync::mpsc::Sender<String>) -> std::net::SocketAddr {
     let crypto = quic_server_config(&credentials.current()).unwrap();
-    let endpoint =
-        bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On)), None).unwrap();
+    let endpoint = bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Data)), None).unwrap();
     let address = endpoint.local_addr().unwrap();
     tokio::spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
@@ -43,7 +42,7 @@ fn serve(credentials: ReloadableCredentials, close_reasons: std::sync::mpsc::Sen
 
 async fn connect_with(credentials: &Credentials, address: std::net::SocketAddr) -> TestClient {
     let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).unwrap();
-    let config = client_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
+    let config = client_config(crypto, ConnectionPurpose::Data);
     let endpoint = bind(loopback(), None, None).unwrap();
     let options = SessionOptions::new(ConnectionPurpose::Data);
     let session = connect(&endpoint, config, address, Some(SERVER), &hello(None), options).await.unwrap();
@@ -107,7 +106,7 @@ struct ReloadingOwner {
 impl LinkOwner for ReloadingOwner {
     fn connect_options(&self) -> ConnectOptions {
         let crypto = quic_client_config(&self.credentials.current(), ExpectedNode::Node(SERVER)).unwrap();
-        let config = client_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
+        let config = client_config(crypto, ConnectionPurpose::Data);
         ConnectOptions { endpoint: self.endpoint.clone(), config, hello: hello(Some(PEER)) }
     }
     fn on_up(&self, _: &Peer) {

@@ -15,7 +15,7 @@ use quorate_protocol::types::{BootGeneration, DiskId, NodeId};
 use quorate_protocol::wire::{
     Failure, Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION, decode_control, encode_control,
 };
-use quorate_transport::{ConnectionPurpose, SegmentationOffload, bind, client_config, describe_close};
+use quorate_transport::{ConnectionPurpose, bind, client_config, describe_close};
 use tokio::net::UdpSocket;
 
 use crate::DEADLINE;
@@ -69,8 +69,8 @@ pub(crate) async fn initial_packets(credentials: &Credentials, count: usize) -> 
     let sink = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("failed to bind a UDP port");
     let address = sink.local_addr().expect("the socket is bound");
     let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).expect("the credentials are valid");
-    let (endpoint, config) =
-        (client_endpoint(), client_config(crypto, ConnectionPurpose::Client, SegmentationOffload::Off));
+    let endpoint = client_endpoint();
+    let config = client_config(crypto, ConnectionPurpose::Client);
     let mut packets = BTreeMap::new();
     let mut buffer = vec![0; 2048];
     while packets.len() < count {
@@ -101,7 +101,7 @@ impl RawConnection {
         window: Option<u32>,
     ) -> Result<Self, String> {
         let crypto = quic_client_config(credentials, ExpectedNode::AnyNode).expect("the credentials are valid");
-        let mut config = client_config(crypto, ConnectionPurpose::Client, SegmentationOffload::On);
+        let mut config = client_config(crypto, ConnectionPurpose::Client);
         if let Some(window) = window {
             let mut transport = TransportConfig::default();
             transport.stream_receive_window(window.into()).receive_window(window.into());

@@ -92,7 +92,6 @@ fn gossip_about_and_from_unknown_nodes_is_counted_and_ignored() {
     assert_eq!(membership.state(id(98)), None);
     assert_eq!(membership.state(id(2)), Some(MemberState::Alive));
     membership.handle_link(at(1), id(99), true);
-    membership.handle_rpc_reply(at(1), id(99));
     membership.handle_table(at(1), id(99), &Bytes::new());
     assert_eq!(membership.members().count(), 3);
 }
@@ -172,19 +171,6 @@ fn link_failure_cancels_the_probe_in_progress() {
         membership.handle_tick(membership.next_deadline());
     }
     assert_eq!(membership.counters().probes_failed, 0);
-}
-
-#[test]
-fn rpc_reply_replaces_a_probe() {
-    let mut membership = new_membership(0, 2, at(0));
-    for _ in 0..100 {
-        let now = membership.next_deadline();
-        membership.handle_rpc_reply(now, id(1));
-        membership.handle_tick(now);
-    }
-    assert_eq!(membership.counters().probes, 0);
-    assert!(membership.counters().probes_skipped > 5);
-    assert_eq!(membership.state(id(1)), Some(MemberState::Alive));
 }
 
 #[test]

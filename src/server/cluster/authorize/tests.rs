@@ -9,8 +9,8 @@ use quorate_protocol::ring::Member;
 use quorate_protocol::types::{ClusterId, DiskId};
 use quorate_protocol::wire::PROTOCOL_VERSION;
 use quorate_transport::{
-    ConnectionPurpose, NodeSecret, SegmentationOffload, SessionError, SessionOptions, TransportStats, accept, bind,
-    client_config, connect, server_config,
+    ConnectionPurpose, NodeSecret, SessionError, SessionOptions, TransportStats, accept, bind, client_config, connect,
+    server_config,
 };
 
 use super::*;
@@ -59,7 +59,7 @@ impl FakeProcess {
             let secret = NodeSecret::new([u8::try_from(disk).unwrap(); 32]);
             let endpoint = bind(from, None, Some(&secret)).unwrap();
             let crypto = quic_client_config(&credentials(ca, MEMBER), ExpectedNode::Node(ME)).unwrap();
-            let config = client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On);
+            let config = client_config(crypto, ConnectionPurpose::Control);
             let options = SessionOptions::new(ConnectionPurpose::Control);
             let session = connect(&endpoint, config, to, Some(ME), &hello(MEMBER, disk), options).await?;
             // The task below keeps the session open.
@@ -114,9 +114,7 @@ fn second_process_is_accepted_only_after_the_first_has_exited() {
     let authorizer = authorizer();
     let address = runtime.block_on(async {
         let crypto = quic_server_config(&credentials(&ca, ME)).unwrap();
-        let endpoint =
-            bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On)), None)
-                .unwrap();
+        let endpoint = bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Control)), None).unwrap();
         let address = endpoint.local_addr().unwrap();
         tokio::spawn(accept_all(endpoint, authorizer.clone()));
         address
