@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use quorate_client::Context;
+use quorate_client::{ClientError, Context, Versions};
 
 use crate::cluster::{Cluster, Servers, Usage, default_nodes};
 use crate::etcd::{EtcdClient, EtcdCluster, EtcdItem, MEMBERS};
@@ -18,19 +18,46 @@ const LINEARIZABLE: Keys = Keys::Distinct("items.cas");
 const KEY_COUNT: u64 = 20_000;
 const VALUE_BYTES: usize = 128;
 const IN_FLIGHT: usize = 64;
-const COUNTER_CLIENTS: usize = 256;
+const COUNTER_CLIENTS: usize = 16;
+/// The item that holds the counter, as a decimal number.
+const COUNTER: u64 = u64::MAX;
 const ROUND_SECONDS: u64 = 2;
 
 /// A store of numbered items.
 trait Store: Servers {
     /// The context or revision that a write passes to the next one. The default is that of a new item.
-    type Token: Default;
+    type Token: Clone + Default;
 
     /// Reads an item, and fails if it does not exist.
     async fn read(&self, item: u64) -> Result<()>;
 
     /// Replaces the value for which `token` was returned. A failed condition is an error.
     async fn write(&self, item: u64, token: Self::Token, value: Bytes) -> Result<Self::Token>;
+
+    async fn read_counter(&self) -> Result<Counter<Self::Token>>;
+
+    /// Sends one compare-and-set that increments `known`, and returns whether it applied. The reply updates `known`.
+    async fn try_increment(&self, client: u64, known: &mut Counter<Self::Token>) -> Result<bool>;
+}
+
+/// A value of the shared counter, and the token that replaces it.
+#[derive(Clone)]
+struct Counter<T> {
+    count: u64,
+    token: T,
+}
+
+impl<T> Counter<T> {
+    /// Parses a stored value, which is empty if the counter does not exist.
+    fn parse(value: &[u8], token: T) -> Result<Self> {
+        Ok(Self { count: if value.is_empty() { 0 } else { str::from_utf8(value)?.parse()? }, token })
+    }
+}
+
+impl Counter<Context> {
+    fn from_versions(found: &Versions) -> Result<Self> {
+        Self::parse(found.single().map_or(&[], |value| &value.bytes), found.context.clone())
+    }
 }
 
 /// A table with a cluster of its own, so that its background work is not attributed to another table.
@@ -60,6 +87,22 @@ impl Store for Table {
 
     async fn write(&self, item: u64, token: Context, value: Bytes) -> Result<Context> {
         Ok(self.cluster.client.put(self.keys.address(item), value).context(&token).send().await?.context)
+    }
+
+    async fn read_counter(&self) -> Result<Counter<Context>> {
+        Counter::from_versions(&self.cluster.client.get(self.keys.address(COUNTER)).send().await?)
+    }
+
+    async fn try_increment(&self, _: u64, known: &mut Counter<Context>) -> Result<bool> {
+        let count = known.count + 1;
+        let put = self.cluster.client.put(self.keys.address(COUNTER), count.to_string());
+        let result = put.context(&known.token).send().await;
+        let is_applied = result.is_ok();
+        *known = match result {
+            Err(ClientError::ConditionFailed(failure)) => Counter::from_versions(&failure.current)?,
+            result => Counter { count, token: result?.context },
+        };
+        Ok(is_applied)
     }
 }
 
@@ -92,6 +135,20 @@ impl Store for Etcd {
 
     async fn write(&self, item: u64, token: u64, value: Bytes) -> Result<u64> {
         self.client(item)?.compare_and_set(LINEARIZABLE.address(item).key(), token, &value).await
+    }
+
+    async fn read_counter(&self) -> Result<Counter<u64>> {
+        let found = self.client(0)?.get(LINEARIZABLE.address(COUNTER).key()).await?;
+        Counter::parse(&found.value, found.revision)
+    }
+
+    async fn try_increment(&self, client: u64, known: &mut Counter<u64>) -> Result<bool> {
+        let next = (known.count + 1).to_string().into_bytes();
+        let mut item = EtcdItem { value: Vec::new(), revision: known.token };
+        let address = LINEARIZABLE.address(COUNTER);
+        let is_applied = self.client(client)?.compare_exchange(address.key(), &mut item, next).await?;
+        *known = Counter::parse(&item.value, item.revision)?;
+        Ok(is_applied)
     }
 }
 
@@ -129,6 +186,27 @@ impl<S: Store> Workload<S> {
         let write = async |(): &mut (), number| self.write_next(number).await;
         closed_loop(&self.store, self.duration, &mut [(); IN_FLIGHT], write).await
     }
+
+    /// Has each client retry a compare-and-set of one counter without a pause, and verifies the final count. Only the
+    /// attempts that apply count as operations.
+    async fn increments(&self) -> Result<Round> {
+        let initial = self.store.read_counter().await?;
+        let added = Cell::new(0);
+        let mut clients: Vec<_> = (0..).zip(vec![initial.clone(); COUNTER_CLIENTS]).collect();
+        let mut round = closed_loop(&self.store, self.duration, &mut clients, async |(client, known), _| {
+            let is_applied = self.store.try_increment(*client, known).await?;
+            added.set(added.get() + u64::from(is_applied));
+            Ok(())
+        })
+        .await?;
+        let found = self.store.read_counter().await?.count;
+        let expected = initial.count + added.get();
+        ensure!(found == expected, "the counter is {found} instead of {expected}");
+        let attempts = round.operations / added.get() as f64;
+        round.per_second /= attempts;
+        round.per_operation.cpu_us *= attempts;
+        Ok(round)
+    }
 }
 
 pub(crate) async fn cpu_cost(options: &Options) -> Result<()> {
@@ -158,13 +236,12 @@ pub(crate) async fn versus_etcd(options: &Options) -> Result<()> {
     let ours = Workload::load(options, Table::start(options, LINEARIZABLE).await?).await?;
     let etcd = Etcd { cluster: EtcdCluster::start(&options.dir).await?, spread: Cell::new(1) };
     let theirs = Workload::load(options, etcd).await?;
-    let (cluster, etcd) = (&ours.store.cluster, &theirs.store);
+    let etcd = &theirs.store;
     compare("Linearizable reads", 2.0, etcd, async || ours.reads().await, async || theirs.reads().await).await?;
     let figure = "Compare-and-set on distinct keys";
     compare(figure, 1.3, etcd, async || ours.writes().await, async || theirs.writes().await).await?;
-    let figure = format!("Increments of one counter by {COUNTER_CLIENTS} clients");
-    let duration = ours.duration;
-    compare(&figure, 10.0, etcd, async || adds(cluster, duration).await, async || etcd_adds(etcd, duration).await).await
+    let figure = format!("Compare-and-set of one key by {COUNTER_CLIENTS} clients");
+    compare(&figure, 1.3, etcd, async || ours.increments().await, async || theirs.increments().await).await
 }
 
 /// Alternates between Quorate, etcd's leader and all etcd members, and compares Quorate with the faster of the two.
@@ -192,44 +269,4 @@ async fn compare(
     let measurements = format!("{quorate}; etcd's leader {leader}, all members {all}");
     report_at_least(format!("{figure}, Quorate / etcd {}", etcd.cluster.version), ratio, target, measurements);
     Ok(())
-}
-
-/// Runs a round of atomic additions, and verifies the final count.
-async fn adds(cluster: &Cluster, duration: Duration) -> Result<Round> {
-    let counter = Keys::Distinct("counters.cas").address(0);
-    let add = async |delta| cluster.client.add(counter.clone(), delta).send().await.map(|added| added.sum);
-    let expected = Cell::new(add(0).await?);
-    let round = closed_loop(cluster, duration, &mut [(); COUNTER_CLIENTS], async |(), _| {
-        add(1).await?;
-        expected.set(expected.get() + 1);
-        Ok(())
-    })
-    .await?;
-    let found = add(0).await?;
-    ensure!(found == expected.get(), "Quorate's counter is {found} instead of {}", expected.get());
-    Ok(round)
-}
-
-/// Runs a round of transactions that try to increment a counter, and verifies the final count. Only successful
-/// transactions count as operations.
-async fn etcd_adds(etcd: &Etcd, duration: Duration) -> Result<Round> {
-    const KEY: &[u8] = b"counter";
-    let count =
-        |item: &EtcdItem| anyhow::Ok(if item.revision == 0 { 0_u64 } else { str::from_utf8(&item.value)?.parse()? });
-    let (initial, added) = (etcd.client(0)?.get(KEY).await?, Cell::new(0));
-    let mut clients: Vec<_> = (0..).zip(vec![initial.clone(); COUNTER_CLIENTS]).collect();
-    let mut round = closed_loop(etcd, duration, &mut clients, async |(client, known), _| {
-        let next = (count(known)? + 1).to_string().into_bytes();
-        if etcd.client(*client)?.compare_exchange(KEY, known, next).await? {
-            added.set(added.get() + 1);
-        }
-        Ok(())
-    })
-    .await?;
-    let (found, expected) = (count(&etcd.client(0)?.get(KEY).await?)?, count(&initial)? + added.get());
-    ensure!(found == expected, "etcd's counter is {found} instead of {expected}");
-    let attempts = round.operations / added.get() as f64;
-    round.per_second /= attempts;
-    round.per_operation.cpu_us *= attempts;
-    Ok(round)
 }
