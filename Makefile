@@ -52,7 +52,8 @@ LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examp
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release \
-	deps-run deps-previous fuzz deps-fuzz soak-dynamodb deps-dynamodb bench-sites deps-sites
+	deps-run deps-previous fuzz deps-fuzz soak-dynamodb deps-dynamodb bench-sites deps-sites bench-ycsb \
+	deps-plots advisories deps-deny soak-mixed
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -81,24 +82,43 @@ image: deps ## build a container image with docker, podman or buildah; IMAGE set
 	cargo build --release $(LOCKED)
 	deploy/image "$(or $(CARGO_TARGET_DIR),target)/release/quorate" "$(IMAGE)"
 
-release: deps-release ## build the package, a tarball, the image and the Python wheel in target/dist, with checksums
+# The check for known vulnerabilities comes before the long build. Only SKIP_ADVISORIES=1 omits it.
+ADVISORIES := $(if $(filter 1,$(SKIP_ADVISORIES)),,advisories)
+
+release: $(ADVISORIES) deps-release ## build the package, tarball, image, wheel and bill of materials in target/dist
 	cargo build --release --locked
 	mkdir -p target
 	rm -rf target/dist
 	deploy/release "$(or $(CARGO_TARGET_DIR),target)/release/quorate" target/dist
+	[[ -n "$(ADVISORIES)" ]] || echo '*** release: SKIPPED the check for known vulnerabilities (SKIP_ADVISORIES=1)' >&2
+
+# cargo-deny fetches the advisory database with git, which can take it from a local clone instead.
+ifdef ADVISORY_DB
+advisories deny: export GIT_CONFIG_COUNT := 1
+advisories deny: export GIT_CONFIG_KEY_0 := url.file://$(abspath $(ADVISORY_DB)).insteadOf
+advisories deny: export GIT_CONFIG_VALUE_0 := https://github.com/RustSec/advisory-db
+endif
+
+advisories: deps-deny ## check the dependencies for known vulnerabilities; ADVISORY_DB names a clone of the database
+	@[[ -z "$(ADVISORY_DB)" ]] || git -C "$(ADVISORY_DB)" show --no-patch --format='advisories: the database is from %cs' main
+	cargo deny --locked --log-level error --workspace check advisories || {
+	  echo '*** advisories: the check failed or could not run; see deploy/install.md#release-artifacts' >&2
+	  exit 1
+	}
 
 deps: ## install missing compilers and compile the vendored RocksDB, once per machine
 	@.ci/deps build
 
 deps-compilers deps-run deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release \
-deps-previous deps-fuzz deps-dynamodb deps-sites:
+deps-previous deps-fuzz deps-dynamodb deps-sites deps-plots deps-deny:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
 
 clippy build-dev unit doctest process build-sim sim doc sim-system build-release: deps-test
 build-release: deps
-deny process-system: deps-system
+deny: deps-deny
+process-system: deps-system
 
 fmt:
 	cargo fmt --all --check
@@ -134,8 +154,7 @@ deny:
 	@echo 'cargo deny check bans licenses sources'
 	cargo deny --log-level error --workspace check bans licenses sources
 	if timeout 60 cargo deny --log-level off fetch db 2>/dev/null; then
-	  echo 'cargo deny check advisories'
-	  cargo deny --log-level error --workspace check advisories
+	  make advisories
 	else
 	  echo '*** deny: SKIPPED the check for known vulnerabilities: github.com/RustSec/advisory-db cannot be fetched'
 	fi
@@ -184,6 +203,11 @@ soak-dynamodb: deps-dynamodb ## run the AWS CLI, OpenTofu, Vault and libraries a
 	export PATH="$$DYNAMODB_CLIENTS/bin:$$PATH"
 	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture --test-threads 2 dynamodb::applications::$(ARGS)
 
+MINUTES ?= 60
+
+soak-mixed: deps ## load on all APIs under faults, ring changes and backups, for MINUTES (60); SEED repeats the faults
+	MINUTES=$(MINUTES) cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture endurance::
+
 FUZZ_TARGETS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
 FUZZ_SECONDS ?= 300
 # An input may take 5 seconds, and may be as long as a value. The targets limit their own allocations.
@@ -212,6 +236,10 @@ bench-scale: deps ## slow nodes, flushes, repair, objects and large data, in abo
 bench-sites: deps-sites $(if $(NEW_QUORATE),,deps) ## three sites on slow links, in six minutes; ARGS select scenarios
 	@[[ -n "$(NEW_QUORATE)" ]] || cargo build --release $(LOCKED)
 	exec python3 -B tests/bench/sites/main.py "$(or $(NEW_QUORATE),$(or $(CARGO_TARGET_DIR),target)/release/quorate)" $(ARGS)
+
+bench-ycsb: deps-plots $(if $(NEW_QUORATE),,deps) ## YCSB A to F and a killed node, in five minutes; draws the plots in src/docs
+	@[[ -n "$(NEW_QUORATE)" ]] || cargo build --release $(LOCKED)
+	exec /usr/bin/python3 -B tests/bench/ycsb.py "$(or $(NEW_QUORATE),$(or $(CARGO_TARGET_DIR),target)/release/quorate)" src/docs
 
 bench-etcd: deps-etcd ## compare linearizable tables with a three-member etcd cluster, in two minutes
 	@exec cargo bench $(LOCKED) --bench scale -- etcd $(ARGS)

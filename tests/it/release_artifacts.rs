@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use quorate_bench::cluster::PortBlock;
+
 use crate::support::command::shell_with_timeout;
 use crate::support::process::PROGRAM;
 
 #[test]
 fn artifacts_match_their_checksums_install_and_run() {
     let directory = tempfile::tempdir().unwrap();
+    let ports = PortBlock::reserve().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/release_artifacts.sh");
-    let line = format!("'{script}' '{PROGRAM}' {}", env!("CARGO_PKG_VERSION"));
-    shell_with_timeout(&line, directory.path(), Duration::from_secs(500)).expect_code(0);
+    let line = format!("'{script}' '{PROGRAM}' {} {}", env!("CARGO_PKG_VERSION"), ports.first());
+    shell_with_timeout(&line, directory.path(), Duration::from_secs(580)).expect_code(0);
 }
