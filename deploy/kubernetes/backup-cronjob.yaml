@@ -4,7 +4,7 @@ kind: CronJob
 metadata:
   name: quorate-backup
 spec:
-  # Change this to false after you have created the repository and the Secrets; see deploy/backup-schedule.md.
+  # Change this to false after you have created the repository and the Secrets; see deploy/backup.md.
   suspend: true
   schedule: "0 2 * * *"
   timeZone: Etc/UTC

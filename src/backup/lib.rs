@@ -2,7 +2,7 @@
 //!
 //! A backup is made by a client. It lists each partition from a quorum, compares the record hashes with those of the
 //! previous backup, and reads only the items that differ. A restore consists of ordinary writes, so it works for any
-//! cluster layout. `src/docs/backups.md` describes the design, and `deploy/backup.md` is the operator's guide.
+//! cluster layout. `src/docs/backup-internals.md` describes the design, and `deploy/backup.md` is the operator's guide.
 //!
 //! | Module | Contents |
 //! |---|---|

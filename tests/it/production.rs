@@ -1,6 +1,6 @@
 //! Runs the commands under "Three-node cluster" and "Other clients" in `deploy/install.md` verbatim, those under
-//! "Cluster changes" in `deploy/README.md`, and those under "systemd" in `deploy/backup-schedule.md`. Each server is a
-//! container with its own systemd, and uses the real package and unit files.
+//! "Cluster changes" in `deploy/README.md`, and those under "Scheduling with systemd" in `deploy/backup.md`. Each
+//! server is a container with its own systemd, and uses the real package and unit files.
 //!
 //! | In the documentation | In this test |
 //! |---|---|
@@ -201,7 +201,7 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
 #[test]
 fn documented_installation_and_cluster_changes_work_verbatim() {
     let (install_guide, runbook) = (page("deploy/install.md"), page("deploy/README.md"));
-    let backup = commands(&page("deploy/backup-schedule.md"), "systemd");
+    let backup = commands(&page("deploy/backup.md"), "Scheduling with systemd");
     let clients = commands(&install_guide, "Other clients");
     let commands = commands(&install_guide, "Three-node cluster");
     assert!((5..=COMMANDS_MAX).contains(&commands.len()), "{} commands: {commands:#?}", commands.len());
