@@ -96,7 +96,7 @@ impl SharedLog {
     }
 }
 
-fn random_below(limit: u32) -> u32 {
+pub(crate) fn random_below(limit: u32) -> u32 {
     getrandom::u32().expect("the system has entropy") % limit
 }
 
@@ -104,11 +104,11 @@ fn parse(value: &Bytes) -> i64 {
     String::from_utf8_lossy(value).parse().expect("only numbers are written")
 }
 
-fn state_of(read: &Versions) -> (Option<i64>, Revision) {
+pub(crate) fn state_of(read: &Versions) -> (Option<i64>, Revision) {
     (read.single().map(|value| parse(&value.bytes)), read.revision().expect("the table is linearizable"))
 }
 
-fn applied(written: &WriteResult) -> (Outcome, Revision) {
+pub(crate) fn applied(written: &WriteResult) -> (Outcome, Revision) {
     (Outcome::Applied, written.revision().expect("the table is linearizable"))
 }
 
@@ -125,7 +125,7 @@ async fn read_value(client: &Client, item: &Address) -> Option<i64> {
 }
 
 /// Returns the outcome of a write, or `None` if it stays unknown. A write that was not applied counts as canceled.
-async fn settle(
+pub(crate) async fn settle(
     client: &Client,
     item: &Address,
     result: Result<(Outcome, Revision), ClientError>,

@@ -28,6 +28,7 @@
 //! | `backup_repository` | Verifying and pruning backups, and corrupt repositories |
 //! | `release_artifacts` | The output of `make release` |
 //! | `backup_unknown` | Internal data that a backup cannot classify |
+//! | `release_data` | Data in every format, for `release_fixtures` and `upgrade` |
 //! | `release_fixtures` | The data directories, backups and exports of released versions |
 //! | `backup_real_data` | A backup of real data under faults, restored into another cluster |
 //! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
@@ -37,6 +38,7 @@
 //! | `http_tables` | Tables, deletes of whole keys, and batches of records and cells over HTTP |
 //! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
 //! | `cas_chaos` | Registers, counters and locks under faults and cluster changes |
+//! | `endurance` | An hour of load on all APIs under faults, in which memory, descriptors and disk use level off |
 //! | `lock_command` | `quorate lock` |
 //! | `watch` | The change feed and `quorate watch` |
 //! | `crash_recovery` | Crashes and restarts |
@@ -120,6 +122,7 @@ mod deletes;
 mod dev_command;
 mod disk_restore;
 mod dynamodb;
+mod endurance;
 mod feed_limits;
 mod file_permissions;
 mod findings;
@@ -137,6 +140,7 @@ mod objects;
 mod openapi;
 mod ordered;
 mod overload;
+mod pages;
 mod port_mapping;
 mod production;
 mod prometheus;
@@ -150,6 +154,7 @@ mod rebalance_speed;
 mod records_rows;
 mod rejoin;
 mod release_artifacts;
+mod release_data;
 mod release_fixtures;
 mod revocation;
 mod s3;

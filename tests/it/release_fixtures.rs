@@ -5,46 +5,28 @@
 //!     data/n1, n2, n3    the data directories of a killed cluster with two replicas, and hints for n3
 //!     backup/            a repository with a full and an incremental backup, and its key
 //!     export/            one export per table
-//!     expected.json      the contents as that version read them, credentials, a context token and a revision
+//!     expected.json      the contents as that version read them, and the fields of `Level1Data` and `Level2Data`
 //! ```
 //!
 //! Certificates would expire, so each run issues new ones for the same IDs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use quorate_protocol::types::Durability;
+use quorate_storage::{Store, StoreOptions};
 use serde_json::{Value as Json, json};
 
-use crate::chunk_files::chunk_files;
+use crate::release_data::{Level1Data, Level2Data, count_chunk_files};
 use crate::support::backup::{Repository, Site, assert_same, files_below};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
 use crate::support::process::{Process, Signal};
-use crate::support::s3::S3Client;
 use crate::wait_for;
 
 /// The directory of the fixtures, relative to the package root, in which Cargo runs tests.
 const RELEASES: &str = "tests/data/releases";
-const EXPORTED_TABLES: [&str; 3] = ["default", "names.cas", "sessions"];
-/// The configuration of the bucket `photos`. The lifecycle rule matches no object.
-const BUCKET_CONFIG: [(&str, &str); 3] = [
-    (
-        "cors",
-        "<CORSConfiguration><CORSRule><AllowedMethod>GET</AllowedMethod>\
-         <AllowedOrigin>https://app.example</AllowedOrigin></CORSRule></CORSConfiguration>",
-    ),
-    (
-        "lifecycle",
-        "<LifecycleConfiguration><Rule><ID>old</ID><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
-         <Expiration><Days>30</Days></Expiration></Rule></LifecycleConfiguration>",
-    ),
-    (
-        "policy",
-        r#"{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
-            "Resource": "arn:aws:s3:::photos/dir/*"}]}"#,
-    ),
-];
 
 /// The files of one released version.
 struct Fixture {
@@ -60,7 +42,9 @@ impl Fixture {
             Self { path, expected: serde_json::from_slice(&expected).expect("expected.json is invalid") }
         };
         let all: Vec<_> = fs::read_dir(RELEASES).expect("failed to list the fixtures").map(load).collect();
-        assert!(all.iter().any(|fixture| fixture.path.ends_with("0.2.0")));
+        for version in ["0.2.0", "0.3.0"] {
+            assert!(all.iter().any(|fixture| fixture.path.ends_with(version)), "release {version} has no fixture");
+        }
         all
     }
 
@@ -77,48 +61,35 @@ impl Fixture {
         lines
     }
 
-    /// Checks what [`Site::contents`] omits or shows only as bytes.
-    fn assert_readable(&self, site: &Site) {
-        assert_shows(site, "record get json", &["1.5", "null", "nested"]);
-        assert_shows(site, "record get ann", &["new", "zip"]);
-        assert_shows(site, "/photos?cors=", &["GET", "https://app.example"]);
-        assert_shows(site, "/photos?lifecycle=", &["Enabled", "old/", "<Days>30<"]);
-        let shop = S3Client::new(site.s3.http.address, &self.expected["shop_key"]);
-        shop.request("GET", "/photos/tiny", None, &[]).expect(200);
-        shop.request("PUT", "/photos/tiny", None, &[]).expect(403);
-        site.s3.http.get("/photos/dir/small").expect(200);
-        site.s3.http.get("/photos/tiny").expect(403);
-        let shop = site.cluster.http(0).with_token(self.expected["shop_token"].as_str());
-        shop.get("/v1/kv/default/empty").expect(200);
-        shop.get("/v1/kv/default/deleted").expect(404);
-        shop.get("/v1/kv/sessions/forever").expect(403);
+    fn level_1(&self) -> Level1Data {
+        Level1Data(self.expected.clone())
+    }
+
+    /// Returns `None` for release 0.2.
+    fn level_2(&self) -> Option<Level2Data> {
+        self.expected.get("level_2").cloned().map(Level2Data)
     }
 }
 
-/// Asserts that a command's output or, if `query` starts with a slash, an S3 response contains all of `expected`.
-fn assert_shows(site: &Site, query: &str, expected: &[&str]) {
-    let found = match query.starts_with('/') {
-        true => String::from_utf8_lossy(&site.s3.request("GET", query, None, &[]).expect(200).body).into_owned(),
-        false => site.run(query).text(),
+/// Makes a copied data directory count as the original, as it does in an upgrade. At level 2, a node resets the feed
+/// logs of a copy, and copies on all nodes are a majority loss.
+fn adopt_copy(path: PathBuf) {
+    let options = StoreOptions {
+        path,
+        chunk_dir: None,
+        accept_lost_chunks: false,
+        block_cache_bytes: 8 << 20,
+        item_cache_bytes: 1 << 20,
+        write_buffer_bytes: 16 << 20,
+        durability: Durability::Sync,
+        interval: Duration::from_secs(1),
+        read_threads: 1,
+        table_files_max: None,
     };
-    assert!(expected.iter().all(|text| found.contains(text)), "{query}: {found}");
-}
-
-/// Updates data of each kind that a fixture holds.
-fn assert_writable(site: &Site) {
-    for (write, read, expected) in [
-        ("add visits 1 --table names.cas", "get visits --table names.cas", &["43"][..]),
-        ("put deleted again", "get deleted", &["again"]),
-        ("set add ann joe --table friends", "set list ann --table friends", &["bob", "eve", "joe"]),
-        ("record set json added=later", "record get json", &["nested", "later"]),
-        ("row put row f:size=large", "row get row", &["new", "large"]),
-    ] {
-        site.run(write);
-        assert_shows(site, read, expected);
-    }
-    site.run("lock released -- true");
-    site.put_object("photos/large", b"replaced");
-    assert_shows(site, "/photos/large", &["replaced"]);
+    let mut store = Store::open(options).expect("failed to open the store");
+    let identity = store.meta().identity().expect("failed to read the identity").expect("the node has started before");
+    store.start_boot(identity.node, identity.cluster, identity.disk).expect("failed to claim the directory");
+    store.finish_boot().expect("failed to record the directory");
 }
 
 /// Prepares three nodes with the IDs of the fixtures. They find each other on new addresses through their seeds.
@@ -149,11 +120,30 @@ fn wait_for_hints(cluster: &TestCluster, accept: fn(u64) -> bool) {
     });
 }
 
+/// Release 0.2 cannot read chunk files. Its chunks stay in the database when the others get files.
+fn enable_level_2(site: &Site) {
+    let put_large = |name: &str| {
+        site.put_object(&format!("photos/{name}"), &vec![7; 200 << 10]);
+        count_chunk_files(site)
+    };
+    assert_eq!(put_large("at-level-1"), 0);
+    let objects = site.objects("photos");
+    site.run("cluster enable-formats");
+    assert_same(&site.objects("photos"), &objects);
+    assert_ne!(put_large("at-level-2"), 0);
+}
+
 #[test]
 fn released_data_directories_open_and_accept_writes() {
     for fixture in Fixture::all() {
         let mut cluster = prepare_cluster();
         fixture.copy("data", &cluster.path(""));
+        if fixture.level_2().is_some() {
+            cluster.enable_dynamodb();
+            for node in NAMES {
+                adopt_copy(cluster.path(node));
+            }
+        }
         let unset = fs::read_to_string(cluster.path("n1.toml")).unwrap().replace("shards = 1\n", "");
         fs::write(cluster.path("n1.toml"), unset).unwrap();
         (0..2).for_each(|node| cluster.start_node(node));
@@ -162,28 +152,20 @@ fn released_data_directories_open_and_accept_writes() {
         cluster.start_node(2);
         cluster.wait_all_ready();
         wait_for_hints(&cluster, |hints| hints == 0);
-        let site = Site { s3: S3Client::new(cluster.s3_address(0), &fixture.expected["app_key"]), cluster };
+        let site = Site::new(cluster, &fixture.expected["app_key"]);
         assert_same(&site.contents(), &fixture.contents("data"));
-        fixture.assert_readable(&site);
+        fixture.level_1().assert_readable(&site);
         assert_eq!(site.run("get unflushed").text(), "logged");
-
-        let http = site.cluster.http(0);
-        http.put("/v1/kv/default/cart", fixture.expected["cart_context"].as_str(), b"merged").expect(200);
-        assert_eq!(site.run("get cart").text(), "merged");
-        let revision = fixture.expected["alice_etag"].as_str().unwrap();
-        http.request("PUT", "/v1/kv/names.cas/alice", &[("if-match", revision)], b"19").expect(200);
-        // Release 0.2 cannot read chunk files. Its chunks stay in the database when the others get files.
-        let put_large = |name: &str| {
-            site.put_object(&format!("photos/{name}"), &vec![7; 200 << 10]);
-            NAMES.iter().flat_map(|node| chunk_files(&site.cluster.path(&format!("{node}/chunks")))).count()
-        };
-        assert_eq!(put_large("at-level-1"), 0);
-        let objects = site.objects("photos");
-        site.run("cluster enable-formats");
-        assert_same(&site.objects("photos"), &objects);
-        assert_ne!(put_large("at-level-2"), 0);
-        fixture.assert_readable(&site);
-        assert_writable(&site);
+        fixture.level_1().assert_contexts_valid(&site);
+        if let Some(data) = fixture.level_2() {
+            data.assert_readable(&site);
+            data.assert_logs_readable(&site);
+            Level2Data::assert_writable(&site);
+        } else {
+            enable_level_2(&site);
+            fixture.level_1().assert_readable(&site);
+        }
+        Level1Data::assert_writable(&site);
         // Repair from another replica must not hide an unreadable file. Only the copied directory is a known error.
         let logs: String = site.cluster.nodes.iter().map(Process::log).collect();
         assert_eq!(logs.lines().find(|line| line.contains("ERROR") && !line.contains("may be an older copy")), None);
@@ -195,11 +177,15 @@ fn released_backups_restore_and_accept_another_backup() {
     for fixture in Fixture::all() {
         let repository = Repository::at("repository").with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
         fixture.copy("backup", repository.dir.path());
-        let site = Site::small();
+        let site = Site::small_with_dynamodb();
         site.restore(&repository, "latest --exact-bucket-config");
         assert_same(&site.contents(), &fixture.contents("backup"));
-        fixture.assert_readable(&site);
-        assert_writable(&site);
+        fixture.level_1().assert_readable(&site);
+        if let Some(data) = fixture.level_2() {
+            data.assert_readable(&site);
+            Level2Data::assert_writable(&site);
+        }
+        Level1Data::assert_writable(&site);
         site.create(&repository);
         repository.run("verify --read-data");
     }
@@ -210,11 +196,13 @@ fn released_exports_import() {
     for fixture in Fixture::all() {
         let site = Site::small();
         fixture.copy("export", &site.cluster.path(""));
-        for table in EXPORTED_TABLES {
-            site.run(&format!("import {table}.jsonl"));
+        let files = files_below(&fixture.path.join("export"));
+        let tables: Vec<_> = files.iter().map(|file| file.trim_end_matches(".jsonl")).collect();
+        for file in &files {
+            site.run(&format!("import {file}"));
         }
         let [found, expected] = [site.contents(), fixture.contents("data")].map(|mut lines| {
-            lines.retain(|line| EXPORTED_TABLES.iter().any(|table| line.contains(&format!("\"table\":\"{table}\""))));
+            lines.retain(|line| tables.iter().any(|table| line.contains(&format!("\"table\":\"{table}\""))));
             lines
         });
         assert!(!expected.is_empty());
@@ -242,7 +230,7 @@ fn write_release_fixture() {
     site.cluster.wait_all_ready();
     wait_for_hints(&site.cluster, |hints| hints == 0);
     expected["data"] = json!(site.contents());
-    for table in EXPORTED_TABLES {
+    for table in ["default", "names.cas", "pages~4", "sessions"] {
         site.run(&format!("export --table {table} --output out/export/{table}.jsonl"));
     }
     let repository = Repository::local();
@@ -262,35 +250,16 @@ fn write_release_fixture() {
 /// Starts a cluster with every kind of data. Also returns the first fields of `expected.json`.
 fn start_filled_cluster() -> (Site, Json) {
     let mut cluster = prepare_cluster();
+    cluster.enable_dynamodb();
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create_with(&["--partitions", "2", "--replicas", "2"]).expect_code(0);
     cluster.wait_all_ready();
     let app_key = cluster.access("key add app --json").expect_code(0).json();
-    let site = Site { s3: S3Client::new(cluster.s3_address(0), &app_key), cluster };
-    site.fill_with_every_kind();
+    let site = Site::new(cluster, &app_key);
+    let mut expected = Level1Data::write(&site).0;
     site.fill("t", 0..3, 0);
-    for line in [
-        "add visits 40 --table names.cas",
-        "lock released -- true",
-        r#"record set json text=a number:=1.5 nothing:=null object:={"nested":[true]}"#,
-        "access grant shop read table:default table:sessions bucket:photos",
-        "access revoke shop table:sessions",
-    ] {
-        site.run(line);
-    }
-    for (name, document) in BUCKET_CONFIG {
-        let target = format!("/photos?{name}=");
-        let response = site.s3.request("PUT", &target, None, document.as_bytes());
-        assert!(response.status < 300, "{response}");
-    }
-    let http = site.cluster.http(0);
-    let expected = json!({
-        "app_key": app_key,
-        "shop_key": site.run("access key add shop --json").json(),
-        "shop_token": site.run("access token add shop").text().trim(),
-        "cart_context": http.get("/v1/kv/default/cart").context(),
-        "alice_etag": http.get("/v1/kv/names.cas/alice").header("etag"),
-    });
+    expected["level_2"] = Level2Data::write(&site).0;
+    expected["app_key"] = app_key;
     (site, expected)
 }
 
@@ -310,7 +279,7 @@ fn crash_with_hints(site: &mut Site) {
     }
     (0..3).for_each(|node| site.cluster.start_node(node));
     site.cluster.wait_all_ready();
-    for line in ["put unflushed logged", "delete k0 --table t", "add visits 2 --table names.cas"] {
+    for line in ["put unflushed logged", "delete k0 --table t", "add unflushed 2 --table names.cas"] {
         site.run(line);
     }
     site.cluster.nodes[2].kill();

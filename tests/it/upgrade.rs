@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::thread;
 
-use quorate_client::Client;
+use quorate_client::{Client, wall_clock_now};
+use quorate_pki::secrets::hash_token;
+use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::formats::FormatLevel::V2;
 use quorate_protocol::formats::FormatPhase;
 use serde_json::Value as Json;
@@ -15,8 +17,9 @@ use tokio::runtime::Runtime;
 use crate::formats::{TOO_OLD, admin, assert_prints, send_phase, storage_format};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::{change, progress};
-use crate::support::backup::{Repository, Site, assert_same, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::release_data::{Level1Data, Level2Data, count_chunk_files};
+use crate::support::backup::{Repository, Site, assert_same, id, random_bytes};
+use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
 use crate::support::command::{CliCommand, shell};
 use crate::support::http::HttpClient;
 use crate::support::process::{PROGRAM, Signal};
@@ -71,7 +74,7 @@ impl Load {
             in_round: Default::default(),
         };
         (0..3).for_each(|node| load.add_backend(cluster, node));
-        load.with_backend(0, |_, s3| s3.request("PUT", "/bucket", None, &[]).expect(200));
+        load.with_backend(0, |_, s3| s3.request("PUT", "/load", None, &[]).expect(200));
         load
     }
 
@@ -99,19 +102,19 @@ impl Load {
         let key = format!("{api:?}-{round}");
         match api {
             Api::Quic => self.runtime.block_on(async {
-                self.client.put(address("t", &key), key.clone()).strict().send().await.expect("a put failed");
-                self.client.add(address("t.cas", &counter), 1).send().await.expect("an addition failed");
+                self.client.put(address("load", &key), key.clone()).strict().send().await.expect("a put failed");
+                self.client.add(address("load.cas", &counter), 1).send().await.expect("an addition failed");
             }),
             Api::OldQuic => {
-                self.old_command.clone().args(["put", &key, &key, "--table", "t"]).run().expect_code(0);
-                self.old_command.clone().args(["add", &counter, "1", "--table", "t.cas"]).run().expect_code(0);
+                self.old_command.clone().args(["put", &key, &key, "--table", "load"]).run().expect_code(0);
+                self.old_command.clone().args(["add", &counter, "1", "--table", "load.cas"]).run().expect_code(0);
             }
             Api::Http => self.with_backend(round, |http, _| {
-                http.put(&format!("/v1/kv/t/{key}?quorum=strict"), None, key.as_bytes()).expect(200);
-                http.request("POST", &format!("/v1/kv/t.cas/{counter}?add=1"), &[], b"").expect(200);
+                http.put(&format!("/v1/kv/load/{key}?quorum=strict"), None, key.as_bytes()).expect(200);
+                http.request("POST", &format!("/v1/kv/load.cas/{counter}?add=1"), &[], b"").expect(200);
             }),
             Api::S3 => self.with_backend(round, |_, s3| {
-                s3.request("PUT", &format!("/bucket/{key}"), None, &random_bytes(round, OBJECT_BYTES)).expect(200);
+                s3.request("PUT", &format!("/load/{key}"), None, &random_bytes(round, OBJECT_BYTES)).expect(200);
             }),
         }
         self.assert_stored(api, round.saturating_sub(1));
@@ -122,14 +125,14 @@ impl Load {
         let key = format!("{api:?}-{round}");
         match api {
             Api::Quic | Api::OldQuic => {
-                let found = self.runtime.block_on(self.client.get(address("t", &key)).strict().send());
+                let found = self.runtime.block_on(self.client.get(address("load", &key)).strict().send());
                 assert_eq!(found.expect("a get failed").single().expect("a write was lost").bytes, key);
             }
             Api::Http => self.with_backend(round + 1, |http, _| {
-                assert_eq!(http.get(&format!("/v1/kv/t/{key}?quorum=strict")).expect(200).body, key.as_bytes());
+                assert_eq!(http.get(&format!("/v1/kv/load/{key}?quorum=strict")).expect(200).body, key.as_bytes());
             }),
             Api::S3 => self.with_backend(round + 1, |_, s3| {
-                let found = s3.request("GET", &format!("/bucket/{key}"), None, &[]).expect(200);
+                let found = s3.request("GET", &format!("/load/{key}"), None, &[]).expect(200);
                 assert!(found.body == random_bytes(round, OBJECT_BYTES), "{key} differs");
             }),
         }
@@ -178,18 +181,58 @@ fn assert_old_program_refuses_the_directory(cluster: &mut TestCluster, node: usi
     assert!(node.log().contains("a newer quorate wrote it, so use that version or a later one"));
 }
 
-#[test]
-fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
+/// Returns whether a table or bucket is not one of those that [`Load`] keeps changing.
+fn is_not_load(name: &str) -> bool {
+    !name.starts_with("load")
+}
+
+/// Starts three nodes of the previous release, whose command line issues the certificates and creates the cluster.
+fn launch_old_cluster() -> Site {
     let old = old_program();
-    let mut cluster = TestCluster::prepare(ClusterOptions { shards: 2, partitions: 4, ..ClusterOptions::DURABLE });
+    let mut cluster = TestCluster::prepare(ClusterOptions { shards: 2, ..ClusterOptions::DURABLE });
+    let command = CliCommand::new().program(&old).current_dir(&cluster.path(""));
+    let run = |line: &str| command.clone().args(line.split(' ')).run().expect_code(0);
+    fs::remove_dir_all(cluster.path("certs")).expect("failed to remove the certificates");
+    for identity in ["ca", "node n1", "node n2", "node n3", "client app", "admin ops"] {
+        run(&format!("cert {identity}"));
+    }
     for node in 0..3 {
         let s3 = cluster.s3_address(node).to_string();
         cluster.nodes[node].set_env("QUORATE_S3_LISTEN", s3);
         cluster.nodes[node].set_env("QUORATE_S3_TLS", "off");
-        cluster.nodes[node].set_program(&old);
+        start(&mut cluster, node, &old);
     }
-    cluster.launch();
-    let load = &Load::new(&cluster);
+    let members = [0, 1, 2].map(|node| format!("n{}={}", node + 1, cluster.address(node))).join(" ");
+    run(&format!("cluster create {members} --partitions 4 --admin ops --timeout 30s"));
+    cluster.write_profile("admin.toml", "ops");
+    run("--profile admin.toml access grant app admin table:* bucket:*");
+    // The command line cannot add a token with a given secret.
+    let app = "app".parse().expect("the name is valid");
+    let token = AccessPolicy::new_token(app, hash_token(TOKEN), wall_clock_now(), None);
+    (0..3).for_each(|node| cluster.change_access(node, &token));
+    cluster.wait_all_ready();
+    let key = run("--profile admin.toml access key add app --json").json();
+    Site { program: old, ..Site::new(cluster, &key) }
+}
+
+/// The previous release writes data of every model and a backup. The cluster is upgraded, rolled back, upgraded and
+/// enabled under load. The data must stay the same, every new feature must work, and the backup must restore.
+#[test]
+fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
+    let old = old_program();
+    let mut site = launch_old_cluster();
+    let data = Level1Data::write(&site);
+    let contents = site.contents();
+    let repository = Repository::at("repository");
+    site.backup(&repository, "init --key-file backup.key").run().expect_code(0);
+    let repository = repository.with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
+    let old_backup = id(&site.create(&repository));
+    let assert_unchanged = |site: &Site| {
+        assert_same(&site.contents_of(is_not_load), &contents);
+        data.assert_readable(site);
+    };
+
+    let load = &Load::new(&site.cluster);
     thread::scope(|scope| {
         // The workers stop when this is dropped, even by a panic.
         let running = Arc::new(());
@@ -203,21 +246,64 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
         }
         for (pass, program) in [PROGRAM, &old, PROGRAM].into_iter().enumerate() {
             for node in 0..3 {
-                load.stop(&mut cluster, node, Signal::TERM);
-                load.start(&mut cluster, node, program);
+                load.stop(&mut site.cluster, node, Signal::TERM);
+                load.start(&mut site.cluster, node, program);
                 // Every node rewrites its metadata, which the other release must read.
-                admin(&cluster, &format!("access grant shop read table:t{pass}{node}")).run().expect_code(0);
+                admin(&site.cluster, &format!("access grant shop read table:t{pass}{node}")).run().expect_code(0);
             }
+            program.clone_into(&mut site.program);
+            assert_unchanged(&site);
         }
-        enable_with_a_kill_at_each_stage(&mut cluster, load);
+        enable_with_a_kill_at_each_stage(&mut site.cluster, load);
+        // The previous release would have rejected these settings.
+        site.cluster.enable_dynamodb();
+        for node in 0..3 {
+            load.stop(&mut site.cluster, node, Signal::TERM);
+            load.start(&mut site.cluster, node, PROGRAM);
+        }
+        assert_unchanged(&site);
     });
     for api in APIS {
         (0..load.completed(api)).for_each(|round| load.assert_stored(api, round));
     }
     for api in [Api::Quic, Api::OldQuic, Api::Http] {
-        assert_eq!(cluster.http(0).get(&format!("/v1/kv/t.cas/{api:?}")).json(), load.completed(api));
+        assert_eq!(site.cluster.http(0).get(&format!("/v1/kv/load.cas/{api:?}")).json(), load.completed(api));
     }
     eprintln!("rounds: {:?}", APIS.map(|api| (api, load.completed(api))));
+
+    assert_new_features_work(&site, &repository);
+    data.assert_contexts_valid(&site);
+    Level1Data::assert_writable(&site);
+
+    let restored = Site::small();
+    restored.restore(&repository, &format!("{old_backup} --exact-bucket-config"));
+    assert_same(&restored.contents(), &contents);
+    data.assert_readable(&restored);
+}
+
+/// Uses every feature of level 2 in an upgraded cluster, and restores a new backup from its old repository.
+fn assert_new_features_work(site: &Site, repository: &Repository) {
+    assert_eq!(count_chunk_files(site), 0, "the chunks of the previous release stay in the database");
+    let old_objects = site.objects("photos");
+    let data = Level2Data::write(site);
+    data.assert_readable(site);
+    data.assert_logs_readable(site);
+    let objects = site.objects("photos");
+    assert!(old_objects.iter().all(|object| objects.contains(object)), "{objects:#?}");
+    let unexpired = site.run("access key add app --json --expires 1h").json();
+    let s3 = S3Client::new(site.s3.http.address, &unexpired);
+    wait_for("a key works until it expires", || match s3.request("GET", "/photos/raw", None, &[]) {
+        response if response.status == 200 => Ok(()),
+        response => Err(response.to_string()),
+    });
+
+    site.create(repository);
+    repository.run("verify --read-data");
+    let restored = Site::small_with_dynamodb();
+    restored.restore(repository, "latest");
+    assert_same(&restored.contents_of(is_not_load), &site.contents_of(is_not_load));
+    data.assert_readable(&restored);
+    Level2Data::assert_writable(site);
 }
 
 /// Sends the phases of the command one by one, so that each kill comes at a known stage.

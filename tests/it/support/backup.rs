@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::cluster::{ClusterOptions, TestCluster, path_string};
 use super::command::{CliCommand, CommandOutput};
+use super::process::PROGRAM;
 use super::s3::S3Client;
 use super::s3_proxy::ProxiedCommand;
 
@@ -22,9 +23,16 @@ pub(crate) const LARGE_OBJECT_BYTES: usize = 300 << 10;
 pub(crate) struct Site {
     pub(crate) cluster: TestCluster,
     pub(crate) s3: S3Client,
+    /// The binary that runs the administrator's commands.
+    pub(crate) program: String,
 }
 
 impl Site {
+    /// Wraps a running cluster. `key` is the output of `quorate access key add --json`.
+    pub(crate) fn new(cluster: TestCluster, key: &Json) -> Self {
+        Self { s3: S3Client::new(cluster.s3_address(0), key), cluster, program: PROGRAM.to_owned() }
+    }
+
     pub(crate) fn start(nodes: usize, partitions: u32) -> Self {
         Self::launch(TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL }), partitions)
     }
@@ -32,6 +40,13 @@ impl Site {
     /// Starts one node with two partitions.
     pub(crate) fn small() -> Self {
         Self::start(1, 2)
+    }
+
+    /// Like [`Self::small`], and the node serves the DynamoDB API.
+    pub(crate) fn small_with_dynamodb() -> Self {
+        let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+        cluster.enable_dynamodb();
+        Self::launch(cluster, 2)
     }
 
     pub(crate) fn launch(mut cluster: TestCluster, partitions: u32) -> Self {
@@ -42,12 +57,12 @@ impl Site {
         cluster.create_with(&["--partitions", &partitions.to_string()]).expect_code(0);
         cluster.wait_all_ready();
         let key = cluster.access("key add app --json").expect_code(0).json();
-        Self { s3: S3Client::new(cluster.s3_address(0), &key), cluster }
+        Self::new(cluster, &key)
     }
 
     /// Returns a command of the administrator. The arguments in `line` are separated by spaces.
     pub(crate) fn command(&self, line: &str) -> CliCommand {
-        self.cluster.command("admin.toml").args(line.split(' '))
+        self.cluster.command("admin.toml").program(&self.program).args(line.split(' '))
     }
 
     /// Runs a command of the administrator, and asserts that it succeeds.
@@ -57,7 +72,7 @@ impl Site {
 
     /// Returns a `quorate backup` subcommand.
     pub(crate) fn backup(&self, repository: &Repository, line: &str) -> CliCommand {
-        repository.command(line).env("QUORATE_PROFILE", self.cluster.path("admin.toml"))
+        repository.command(line).program(&self.program).env("QUORATE_PROFILE", self.cluster.path("admin.toml"))
     }
 
     /// Creates a backup and returns its summary.
@@ -149,11 +164,19 @@ impl Site {
 
     /// Returns sorted lines that describe all table settings, versions of items, buckets and objects.
     pub(crate) fn contents(&self) -> Vec<String> {
-        let mut lines: Vec<_> = self.run("export").text().lines().filter_map(preserved_fields).collect();
-        let buckets = self.s3.request("GET", "/", None, &[]).expect(200).body;
-        lines.extend(elements(&buckets, "Bucket"));
-        for bucket in elements(&buckets, "Name") {
-            lines.extend(self.objects(&bucket).iter().map(|object| format!("{bucket} {object}")));
+        self.contents_of(|_| true)
+    }
+
+    /// Like [`Self::contents`], but only for the items and objects of the tables and buckets with a selected name.
+    pub(crate) fn contents_of(&self, is_selected: fn(&str) -> bool) -> Vec<String> {
+        let export = self.run("export").text();
+        let mut lines: Vec<_> = export.lines().filter_map(|line| preserved_fields(line, is_selected)).collect();
+        for entry in elements(&self.s3.request("GET", "/", None, &[]).expect(200).body, "Bucket") {
+            let bucket = elements(entry.as_bytes(), "Name").concat();
+            if is_selected(&bucket) {
+                lines.extend(self.objects(&bucket).iter().map(|object| format!("{bucket} {object}")));
+                lines.push(entry);
+            }
         }
         lines.sort();
         lines
@@ -197,12 +220,14 @@ impl Site {
     }
 }
 
-/// Reduces a line of an export to the fields that a restore preserves. Returns `None` for internal data.
-fn preserved_fields(line: &str) -> Option<String> {
+/// Reduces a line of an export to the fields that a restore preserves. Returns `None` for internal data, and for the
+/// items of a table that is not selected.
+fn preserved_fields(line: &str, is_selected: fn(&str) -> bool) -> Option<String> {
     let mut fields: serde_json::Map<String, Json> = serde_json::from_str(line).expect("an export is JSON");
     let table = fields.get("table").and_then(Json::as_str).unwrap_or_default().to_owned();
     fields.retain(|name, _| !["context", "dot", "revision", "export_end"].contains(&name.as_str()));
-    (!fields.is_empty() && !table.starts_with("quorate.")).then(|| Json::Object(fields).to_string())
+    let is_kept = !fields.is_empty() && !table.starts_with("quorate.") && is_selected(&table);
+    is_kept.then(|| Json::Object(fields).to_string())
 }
 
 /// Returns the content of each XML element named `tag`.

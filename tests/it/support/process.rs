@@ -149,6 +149,13 @@ impl Process {
         status.vmhwm.expect("a running process reports VmHWM") * 1024
     }
 
+    /// Returns the targets of the running process's file descriptors, such as a path or `socket:[1234]`.
+    pub(crate) fn open_files(&self) -> Vec<PathBuf> {
+        let child = self.child.as_ref().expect("the process was started");
+        let entries = fs::read_dir(format!("/proc/{}/fd", child.id())).expect("failed to list the file descriptors");
+        entries.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok()).collect()
+    }
+
     /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let what = format!("the process logging to {} exits", self.log.display());

@@ -19,6 +19,8 @@ use tokio::runtime::Runtime;
 use super::workload::address;
 use crate::wait_for;
 
+/// The table of the shared keys.
+pub(crate) const SHARED_TABLE: &str = "shared";
 /// The number of keys in use at one time.
 const WINDOW: u64 = 4;
 /// The window moves by one key after this many operations.
@@ -31,6 +33,7 @@ type ReadContext = (quorate_client::Context, quorate_history::Context);
 
 /// The history of all strict requests to one cluster.
 pub(crate) struct StrictWorkload {
+    prefix: String,
     started: Instant,
     items: Mutex<BTreeMap<u64, ItemHistory>>,
     operations: AtomicU64,
@@ -39,7 +42,13 @@ pub(crate) struct StrictWorkload {
 
 impl StrictWorkload {
     pub(crate) fn new() -> Arc<Self> {
+        Self::with_prefix("")
+    }
+
+    /// Creates a workload whose keys start with `prefix`.
+    pub(crate) fn with_prefix(prefix: &str) -> Arc<Self> {
         Arc::new(Self {
+            prefix: prefix.to_owned(),
             started: Instant::now(),
             items: Mutex::default(),
             operations: 0.into(),
@@ -53,20 +62,22 @@ impl StrictWorkload {
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while !stop.load(Ordering::Relaxed) {
             ticker.tick().await;
-            let operation = self.operations.fetch_add(1, Ordering::Relaxed);
-            let mut rng = Xoshiro256PlusPlus::seed_from_u64(operation);
-            let key = operation / OPERATIONS_PER_KEY + rng.next_u64() % WINDOW;
-            let value = (rng.next_u64() % 3 < 2).then_some(operation);
-            match rng.next_u64() % 4 {
-                0 => drop(self.read(&client, key).await),
-                1 => {
-                    if let Ok(context) = self.read(&client, key).await {
-                        self.write(&client, key, value, Some(context)).await;
-                    }
-                }
-                _ => self.write(&client, key, value, None).await,
-            }
+            drop(self.run_operation(&client).await);
         }
+    }
+
+    /// Reads a key, writes it, or does both. Panics if the checker rejects the read.
+    pub(crate) async fn run_operation(&self, client: &Client) -> Result<(), ClientError> {
+        let operation = self.operations.fetch_add(1, Ordering::Relaxed);
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(operation);
+        let key = operation / OPERATIONS_PER_KEY + rng.next_u64() % WINDOW;
+        let value = (rng.next_u64() % 3 < 2).then_some(operation);
+        let context = match rng.next_u64() % 4 {
+            0 => return self.read(client, key).await.map(drop),
+            1 => Some(self.read(client, key).await?),
+            _ => None,
+        };
+        self.write(client, key, value, context).await
     }
 
     /// Reads and checks every key that has ever been used, including those of earlier faults.
@@ -84,7 +95,7 @@ impl StrictWorkload {
 
     async fn read(&self, client: &Client, key: u64) -> Result<ReadContext, ClientError> {
         let began = self.now();
-        let reply = client.get(key_address(key)).strict().send().await?;
+        let reply = client.get(self.address(key)).strict().send().await?;
         let decode = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().expect("every value has eight bytes"));
         let values = reply.values.iter().map(|value| decode(&value.bytes)).collect();
         // No value expires, so the wall clocks do not matter.
@@ -96,11 +107,17 @@ impl StrictWorkload {
     }
 
     /// Puts `value`, or deletes the key if there is none.
-    async fn write(&self, client: &Client, key: u64, value: Option<u64>, context: Option<ReadContext>) {
+    async fn write(
+        &self,
+        client: &Client,
+        key: u64,
+        value: Option<u64>,
+        context: Option<ReadContext>,
+    ) -> Result<(), ClientError> {
         let (token, context) = context.unzip();
         let mut request = match value {
-            Some(value) => client.put(key_address(key), value.to_be_bytes().to_vec()),
-            None => client.delete(key_address(key)),
+            Some(value) => client.put(self.address(key), value.to_be_bytes().to_vec()),
+            None => client.delete(self.address(key)),
         };
         if let Some(token) = &token {
             request = request.context(token);
@@ -109,10 +126,14 @@ impl StrictWorkload {
         let handle = self.with_item(key, |item| item.begin_write(write));
         // The client library does not report whether it retried, so assume that it does.
         self.with_item(key, |item| item.allow([(handle, Exception::Repeated)]));
-        if request.strict().send().await.is_ok() {
-            self.with_item(key, |item| item.acknowledge(handle, self.now()));
-            self.acked_writes.fetch_add(1, Ordering::Relaxed);
-        }
+        request.strict().send().await?;
+        self.with_item(key, |item| item.acknowledge(handle, self.now()));
+        self.acked_writes.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn address(&self, key: u64) -> Address {
+        address(SHARED_TABLE, &format!("{}{key}", self.prefix))
     }
 
     fn with_item<T>(&self, key: u64, action: impl FnOnce(&mut ItemHistory) -> T) -> T {
@@ -124,8 +145,4 @@ impl StrictWorkload {
     fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).expect("a test lasts minutes")
     }
-}
-
-fn key_address(key: u64) -> Address {
-    address("shared", &key.to_string())
 }

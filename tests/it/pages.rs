@@ -1,0 +1,58 @@
+//! Runs the README and the tutorial as typed, with `pages.py`. The README's Python example is in `python.rs`.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::dev_command::DevProcess;
+use crate::support::command::shell_with_timeout;
+use crate::support::process::PROGRAM;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+fn read(page: &str) -> String {
+    fs::read_to_string(Path::new(ROOT).join(page)).expect("failed to read the page")
+}
+
+/// Runs `page` in a directory that stands for a checkout after `make run`.
+///
+/// The AWS CLI is that of `.ci/deps`, and pip takes its packages from the wheels that `.ci/deps` has downloaded.
+fn run(page: &str, directory: &Path) {
+    fs::create_dir(directory.join("target")).expect("failed to create the directory");
+    for (original, link) in [(PROGRAM, "target/quorate"), (&format!("{ROOT}/src"), "src")] {
+        symlink(original, directory.join(link)).expect("failed to create the link");
+    }
+    fs::copy(Path::new(ROOT).join("LICENSE"), directory.join("LICENSE")).expect("failed to copy the file");
+    fs::write(directory.join("page.md"), page).expect("failed to write the page");
+    let line = format!(
+        "prefix() {{ $1 -c 'import sys; print(sys.prefix)'; }}; \
+         PATH=\"$PATH:$(prefix python-aws)/bin\" PIP_NO_INDEX=1 PIP_FIND_LINKS=\"$(prefix python-client)/wheels\" \
+         python3 -B '{ROOT}/tests/it/pages.py' page.md"
+    );
+    let output = shell_with_timeout(&line, directory, Duration::from_secs(400)).expect_code(0);
+    assert_eq!(output.text(), format!("{} commands match\n", page.matches("\n$ ").count()));
+}
+
+/// Only the ports differ from the page.
+#[test]
+fn readme_works_as_typed_on_a_dev_cluster() {
+    let mut dev = DevProcess::new(&[]);
+    dev.start();
+    let readme = read("README.md");
+    let (_, examples) = readme.split_once("\n```console\n").expect("the README has no example");
+    let (examples, _) = examples.split_once("```sh\n").expect("the Python example does not follow");
+    let mut page = format!("```console\n{examples}");
+    for offset in [0, 1, 80, 81] {
+        page = page.replace(&format!(".1:{}", 7400 + offset), &format!(".1:{}", dev.ports.first() + offset));
+    }
+    run(&page, dev.dir.path());
+}
+
+/// Only the loopback addresses differ from the page.
+#[test]
+fn tutorial_works_as_typed() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let network = format!("127.65.{}.", std::process::id() % 256);
+    run(&read("src/docs/tutorial.md").replace("127.0.1.", &network), dir.path());
+}

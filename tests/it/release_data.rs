@@ -1,0 +1,300 @@
+//! Data in every format, which the fixtures and the upgrade test write with one release and read with a later one.
+//!
+//! No check depends on the time that has passed since the data was written.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde_json::{Value as Json, json};
+
+use crate::chunk_files::chunk_files;
+use crate::support::backup::{Site, random_bytes};
+use crate::support::cluster::NAMES;
+use crate::support::dynamodb::DynamoDbClient;
+use crate::support::http::HttpClient;
+use crate::support::s3::S3Client;
+use crate::{wait_for, wait_for_slowly};
+
+/// The configuration of the bucket `photos`. The lifecycle rule matches no object.
+const BUCKET_CONFIG: [(&str, &str); 3] = [
+    (
+        "cors",
+        "<CORSConfiguration><CORSRule><AllowedMethod>GET</AllowedMethod>\
+         <AllowedOrigin>https://app.example</AllowedOrigin></CORSRule></CORSConfiguration>",
+    ),
+    (
+        "lifecycle",
+        "<LifecycleConfiguration><Rule><ID>old</ID><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
+         <Expiration><Days>30</Days></Expiration></Rule></LifecycleConfiguration>",
+    ),
+    (
+        "policy",
+        r#"{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
+            "Resource": "arn:aws:s3:::photos/dir/*"}]}"#,
+    ),
+];
+/// The expiry time of the DynamoDB items that stay, in the year 9999.
+const DISTANT_EXPIRY: u64 = 253_402_300_799;
+
+/// Asserts that a command's output or, if `query` starts with a slash, an S3 response contains all of `expected`.
+fn assert_shows(site: &Site, query: &str, expected: &[&str]) {
+    let found = match query.starts_with('/') {
+        true => String::from_utf8_lossy(&site.s3.request("GET", query, None, &[]).expect(200).body).into_owned(),
+        false => site.run(query).text(),
+    };
+    assert!(expected.iter().all(|text| found.contains(text)), "{query}: {found}");
+}
+
+/// Returns the number of chunk files in a cluster of three nodes.
+pub(crate) fn count_chunk_files(site: &Site) -> usize {
+    NAMES.iter().flat_map(|node| chunk_files(&site.cluster.path(&format!("{node}/chunks")))).count()
+}
+
+/// The data that release 0.2 can write. The field has credentials, a context token and a revision.
+pub(crate) struct Level1Data(pub(crate) Json);
+
+impl Level1Data {
+    pub(crate) fn write(site: &Site) -> Self {
+        site.fill_with_every_kind();
+        for line in [
+            "add visits 42 --table names.cas",
+            "lock released -- true",
+            r#"record set json text=a number:=1.5 nothing:=null object:={"nested":[true]}"#,
+            "access grant shop read table:default table:sessions bucket:photos",
+            "access revoke shop table:sessions",
+            "cert admin leaked",
+        ] {
+            site.run(line);
+        }
+        for (name, document) in BUCKET_CONFIG {
+            let target = format!("/photos?{name}=");
+            let response = site.s3.request("PUT", &target, None, document.as_bytes());
+            assert!(response.status < 300, "{response}");
+        }
+        let http = site.cluster.http(0);
+        Self(json!({
+            "shop_key": site.run("access key add shop --json").json(),
+            "shop_token": site.run("access token add shop").text().trim(),
+            "cart_context": http.get("/v1/kv/default/cart").context(),
+            "alice_etag": http.get("/v1/kv/names.cas/alice").header("etag"),
+        }))
+    }
+
+    /// Checks what [`Site::contents`] omits or shows only as bytes.
+    pub(crate) fn assert_readable(&self, site: &Site) {
+        assert_shows(site, "record get json", &["1.5", "null", "nested"]);
+        assert_shows(site, "record get ann", &["new", "zip"]);
+        assert_shows(site, "/photos?cors=", &["GET", "https://app.example"]);
+        assert_shows(site, "/photos?lifecycle=", &["Enabled", "old/", "<Days>30<"]);
+        let shop = S3Client::new(site.s3.http.address, &self.0["shop_key"]);
+        shop.request("GET", "/photos/tiny", None, &[]).expect(200);
+        shop.request("PUT", "/photos/tiny", None, &[]).expect(403);
+        site.s3.http.get("/photos/dir/small").expect(200);
+        site.s3.http.get("/photos/tiny").expect(403);
+        let shop = site.cluster.http(0).with_token(self.0["shop_token"].as_str());
+        shop.get("/v1/kv/default/empty").expect(200);
+        shop.get("/v1/kv/default/deleted").expect(404);
+        shop.get("/v1/kv/sessions/forever").expect(403);
+    }
+
+    /// Writes with the context token and the revision, which are valid only in the original cluster.
+    pub(crate) fn assert_contexts_valid(&self, site: &Site) {
+        let http = site.cluster.http(0);
+        http.put("/v1/kv/default/cart", self.0["cart_context"].as_str(), b"merged").expect(200);
+        assert_eq!(site.run("get cart").text(), "merged");
+        let revision = self.0["alice_etag"].as_str().expect("expected a revision");
+        http.request("PUT", "/v1/kv/names.cas/alice", &[("if-match", revision)], b"19").expect(200);
+    }
+
+    /// Updates data of each kind.
+    pub(crate) fn assert_writable(site: &Site) {
+        for (write, read, expected) in [
+            ("add visits 1 --table names.cas", "get visits --table names.cas", &["43"][..]),
+            ("put deleted again", "get deleted", &["again"]),
+            ("set add ann joe --table friends", "set list ann --table friends", &["bob", "eve", "joe"]),
+            ("record set json added=later", "record get json", &["nested", "later"]),
+            ("row put row f:size=large", "row get row", &["new", "large"]),
+        ] {
+            site.run(write);
+            assert_shows(site, read, expected);
+        }
+        site.run("lock released -- true");
+        site.put_object("photos/large", b"replaced");
+        assert_shows(site, "/photos/large", &["replaced"]);
+    }
+}
+
+/// The data that needs format level 2. The field has a watch cursor and an expired access key.
+pub(crate) struct Level2Data(pub(crate) Json);
+
+impl Level2Data {
+    /// Uses each feature of level 2, in a cluster of three nodes that has [`Level1Data`] and serves the DynamoDB API.
+    pub(crate) fn write(site: &Site) -> Self {
+        let checkpoint = site.run("watch --table watched --exit-after 0").json();
+        for line in [
+            "put logged v --table watched",
+            "put c v --table pages~4",
+            "put a v --table pages~4",
+            "put d v --table pages~4",
+            "put b v --table pages~4",
+            "put touched v --ttl 1h",
+            "touch touched --ttl never",
+            "put k v --table full",
+            "quota set table:full 0",
+            "quota set principal:shop 500",
+            "cluster set value_bytes_max=2MiB",
+            "access grant app admin dynamodb:*",
+        ] {
+            site.run(line);
+        }
+
+        let as_leaked = site.cluster.quorate().args(["access", "list", "--admin", "leaked"]);
+        as_leaked.clone().run().expect_code(0);
+        site.run("access cert revoke admin/leaked");
+        as_leaked.run().expect_stderr(&["was revoked"]);
+
+        // A chunk file is compressed only if its first 16 KiB shrink.
+        let files = count_chunk_files(site);
+        site.put_object("photos/compressed", &vec![7; 128 << 10]);
+        site.put_object("photos/raw", &raw_chunk());
+        assert!(count_chunk_files(site) > files);
+
+        write_orders(&dynamodb(site));
+        let expired_key = site.run("access key add app --json --expires 1ms").json();
+        Self(json!({ "cursor": checkpoint["cursor"], "expired_key": expired_key }))
+    }
+
+    /// Checks the data that a backup includes.
+    pub(crate) fn assert_readable(&self, site: &Site) {
+        assert_eq!(site.run("scan --table pages~4 --from b --until d").text(), "b\t\tv\nc\t\tv\n");
+        let touched = site.run("get touched --json").json();
+        assert!(touched["versions"][0].is_object() && touched["versions"][0]["expires_at"].is_null(), "{touched}");
+        assert_shows(site, "quota list --json", &["table:full", "principal:shop", "\"limit\":500"]);
+        assert_eq!(site.run("cluster settings --json").json()["value_bytes_max"]["source"], "cluster");
+        assert_shows(site, "access cert list --json", &["admin/leaked"]);
+        assert!(site.s3.request("GET", "/photos/raw", None, &[]).expect(200).body == raw_chunk());
+        wait_for_open_orders(&dynamodb(site), &json!([order("a", "open", DISTANT_EXPIRY)]));
+
+        let expired = S3Client::new(site.s3.http.address, &self.0["expired_key"]);
+        wait_for("the key is refused", || match expired.request("GET", "/", None, &[]) {
+            response if response.status == 403 && response.to_string().contains("has expired") => Ok(()),
+            response => Err(response.to_string()),
+        });
+    }
+
+    /// Checks the data that only the original cluster has: the feed logs, and the DynamoDB table's TTL and stream.
+    pub(crate) fn assert_logs_readable(&self, site: &Site) {
+        let cursor = self.0["cursor"].as_str().expect("expected a cursor");
+        assert_shows(site, &format!("watch --table watched --cursor {cursor} --exit-after 1"), &["\"logged\""]);
+
+        let client = dynamodb(site);
+        let ttl = wait_for("the table is described", || call(&client, "DescribeTimeToLive", orders(json!({}))));
+        assert_eq!(ttl["TimeToLiveDescription"]["AttributeName"], "expires");
+        // Earlier records may be trimmed meanwhile, which invalidates an iterator.
+        wait_for_slowly("the stream has the record", || find_in_stream(&client, &order("a", "open", DISTANT_EXPIRY)));
+        site.run("dynamodb verify Orders");
+    }
+
+    /// Updates the DynamoDB table, and checks that the setting and the storage quota apply to writes.
+    pub(crate) fn assert_writable(site: &Site) {
+        let client = dynamodb(site);
+        let put = json!({ "Put": orders(json!({ "Item": order("a", "paid", DISTANT_EXPIRY) })) });
+        call(&client, "TransactWriteItems", json!({ "TransactItems": [put] })).expect("the transaction failed");
+        wait_for_open_orders(&client, &json!([]));
+
+        let http = site.cluster.http(0);
+        http.put("/v1/kv/default/large", None, &vec![7; (1 << 20) + 1]).expect(200);
+        let refusal = wait_for_slowly("the quota applies", || match http.put("/v1/kv/full/k", None, b"v") {
+            response if response.status == 413 => Ok(response),
+            response => Err(response.to_string()),
+        });
+        refusal.expect_error(413, "too_large", &["table:full"]);
+    }
+}
+
+/// Returns a chunk whose file is not compressed, but which takes little space in a backup and in git.
+fn raw_chunk() -> Vec<u8> {
+    let mut chunk = random_bytes(0, 16 << 10);
+    chunk.resize(128 << 10, 0);
+    chunk
+}
+
+fn dynamodb(site: &Site) -> DynamoDbClient {
+    let http = HttpClient::new(site.cluster.dynamodb_address(0));
+    DynamoDbClient { http, key_id: site.s3.key_id.clone(), secret: site.s3.secret.clone() }
+}
+
+fn call(client: &DynamoDbClient, operation: &str, request: Json) -> Result<Json, String> {
+    client.call(operation, request).map_err(|error| format!("{operation}: {error:?}"))
+}
+
+/// Adds the name of the table to a request.
+fn orders(mut request: Json) -> Json {
+    request["TableName"] = json!("Orders");
+    request
+}
+
+fn order(id: &str, state: &str, expires: u64) -> Json {
+    json!({ "id": { "S": id }, "state": { "S": state }, "expires": { "N": expires.to_string() } })
+}
+
+/// Creates a table with an index, a TTL and a stream, lets one item expire, and writes two others in a transaction.
+fn write_orders(client: &DynamoDbClient) {
+    let key = |name: &str| json!([{ "AttributeName": name, "KeyType": "HASH" }]);
+    let attributes = ["id", "state"].map(|name| json!({ "AttributeName": name, "AttributeType": "S" }));
+    let index = json!({ "IndexName": "ByState", "KeySchema": key("state"), "Projection": { "ProjectionType": "ALL" } });
+    let table = orders(json!({
+        "KeySchema": key("id"),
+        "AttributeDefinitions": attributes,
+        "GlobalSecondaryIndexes": [index],
+        "StreamSpecification": { "StreamEnabled": true, "StreamViewType": "NEW_AND_OLD_IMAGES" },
+        "BillingMode": "PAY_PER_REQUEST",
+    }));
+    wait_for("the node knows the grant", || call(client, "CreateTable", table.clone()));
+    let ttl = json!({ "TimeToLiveSpecification": { "Enabled": true, "AttributeName": "expires" } });
+    call(client, "UpdateTimeToLive", orders(ttl)).expect("failed to set the TTL");
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970").as_secs();
+    call(client, "PutItem", orders(json!({ "Item": order("expired", "open", now - 60) }))).expect("the put failed");
+    wait_for_open_orders(client, &json!([]));
+
+    // A stream is trimmed up to a mark that is a day old. The sweeper has taken its first mark before it deleted the
+    // item, and takes the next after 15 minutes, so the following records outlast the trimming of a fixture.
+    let puts = [("a", "open"), ("b", "paid")].map(|(id, state)| {
+        let item = order(id, state, DISTANT_EXPIRY);
+        json!({ "Put": orders(json!({ "Item": item, "ConditionExpression": "attribute_not_exists(id)" })) })
+    });
+    // The conditions would cancel the repeat if its token were not recognized.
+    for _ in 0..2 {
+        let request = json!({ "TransactItems": puts, "ClientRequestToken": "first" });
+        call(client, "TransactWriteItems", request).expect("the transaction failed");
+    }
+}
+
+/// Waits until the index has exactly these open orders. A restored table first rebuilds its index.
+fn wait_for_open_orders(client: &DynamoDbClient, expected: &Json) {
+    let query = orders(json!({
+        "IndexName": "ByState",
+        "KeyConditionExpression": "#state = :open",
+        "ExpressionAttributeNames": { "#state": "state" },
+        "ExpressionAttributeValues": { ":open": { "S": "open" } },
+    }));
+    wait_for_slowly(&format!("the open orders are {expected}"), || {
+        let page = call(client, "Query", query.clone())?;
+        if page["Items"] == *expected { Ok(()) } else { Err(page.to_string()) }
+    });
+}
+
+/// Succeeds if the first page of a shard has a record whose new image is `item`.
+fn find_in_stream(client: &DynamoDbClient, item: &Json) -> Result<(), String> {
+    let table = call(client, "DescribeTable", orders(json!({})))?;
+    let arn = &table["Table"]["LatestStreamArn"];
+    let stream = call(client, "DescribeStream", json!({ "StreamArn": arn }))?;
+    for shard in stream["StreamDescription"]["Shards"].as_array().expect("a stream has shards") {
+        let start = json!({ "StreamArn": arn, "ShardId": shard["ShardId"], "ShardIteratorType": "TRIM_HORIZON" });
+        let page = call(client, "GetRecords", call(client, "GetShardIterator", start)?)?;
+        let records = page["Records"].as_array().expect("a page has records");
+        if records.iter().any(|record| record["dynamodb"]["NewImage"] == *item) {
+            return Ok(());
+        }
+    }
+    Err(format!("no record has {item}"))
+}
