@@ -24,11 +24,11 @@ fn run(page: &str, directory: &Path) {
         symlink(original, directory.join(link)).expect("failed to create the link");
     }
     fs::copy(Path::new(ROOT).join("LICENSE"), directory.join("LICENSE")).expect("failed to copy the file");
-    fs::write(directory.join("page.md"), page).expect("failed to write the page");
+    fs::write(directory.join("page.txt"), page).expect("failed to write the page");
     let line = format!(
         "prefix() {{ $1 -c 'import sys; print(sys.prefix)'; }}; \
          PATH=\"$PATH:$(prefix python-aws)/bin\" PIP_NO_INDEX=1 PIP_FIND_LINKS=\"$(prefix python-client)/wheels\" \
-         python3 -B '{ROOT}/tests/it/pages.py' page.md"
+         python3 -B '{ROOT}/tests/it/pages.py' page.txt"
     );
     let output = shell_with_timeout(&line, directory, Duration::from_secs(400)).expect_code(0);
     assert_eq!(output.text(), format!("{} commands match\n", page.matches("\n$ ").count()));
