@@ -183,12 +183,6 @@ impl View {
         }
     }
 
-    /// Returns whether the table may contain versions that were written under last-writer-wins.
-    #[must_use]
-    pub fn may_have_lww_versions(&self, table: &TableName) -> bool {
-        !self.tables.is_empty() && self.tables.entry(table.as_str()).is_some()
-    }
-
     /// Returns the table's latest settings known to this node.
     #[must_use]
     pub fn settings(&self, table: &TableName) -> TableSettings {

@@ -442,6 +442,8 @@ impl Siblings {
     ///
     /// Duplicates can replace each other's writes in a cycle, and dropping all of them would lose every write. A
     /// duplicate therefore stays if it has closed the receipt of another write, and nothing later has closed its own.
+    /// This always spares the latest closing write, because a write that replaces it has a greater timestamp and closes
+    /// the same receipts.
     ///
     /// A last-writer-wins version is removed only if it is older than the closing write. A newer one may have won
     /// against that write, so removing it could lose both.

@@ -15,15 +15,13 @@
 //!   earlier write. Rejecting the write instead would make the item impossible to update or delete until that date. The
 //!   item keeps its future timestamps, and its tombstone is purged only after the clocks pass them.
 //!
-//! The same holds in a table that keeps siblings, because timestamps order the attributes of a record. Only a delete
-//! returns to the present there, so that its tombstone can be purged. It does not in a table that may have been LWW
-//! earlier: an LWW version must never have a greater timestamp than the version that replaced it.
+//! The same holds in a table that keeps siblings. There, timestamps order the attributes of a record, and decide which
+//! duplicate of retried writes survives a cycle.
 //!
 //! # Limitations
 //!
 //! A put that cannot read a quorum of owners does not outrank a far-future version, unless its context covers it.
 
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
@@ -57,17 +55,9 @@ pub(crate) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
 /// Returns the timestamp for a new version, given the `latest` timestamp that it must exceed.
 ///
 /// Fails if the table is LWW and `latest` is `Hlc::MAX`, because no write could win over that timestamp.
-pub(super) fn next_timestamp(
-    now: WallTime,
-    latest: Hlc,
-    policy: ConflictPolicy,
-    may_return_to_present: bool,
-) -> Result<Hlc, Failure> {
-    let is_far_ahead = || latest.ahead_of(now) > HLC_AHEAD_MAX;
+pub(super) fn next_timestamp(now: WallTime, latest: Hlc, policy: ConflictPolicy) -> Result<Hlc, Failure> {
     match policy {
-        ConflictPolicy::Siblings if latest == Hlc::MAX || may_return_to_present && is_far_ahead() => {
-            Ok(Hlc::ZERO.tick(now))
-        }
+        ConflictPolicy::Siblings if latest == Hlc::MAX => Ok(Hlc::ZERO.tick(now)),
         ConflictPolicy::LastWriterWins if latest == Hlc::MAX => {
             let message = "cannot overwrite the item in a last-writer-wins table: a faulty node gave it the maximum \
                  timestamp; use a different key";

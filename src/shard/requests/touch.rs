@@ -86,7 +86,7 @@ pub(super) fn apply_touch(
     }
     validate_vector_size(item)?;
     let cut = cx.env().purge.cut.wall_time();
-    let mut hlc = next_timestamp(cut, item.hlc(), policy, false)?;
+    let mut hlc = next_timestamp(cut, item.hlc(), policy)?;
     let stamp = Hlc::at(above_cut(cx, now));
     for original in &originals {
         let Version { write_id, dot, .. } = *original;

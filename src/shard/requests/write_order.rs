@@ -165,9 +165,7 @@ impl<'a> WriteOrder<'a> {
         let pre_read = self.put.stage.checked_pre_read().filter(|_| self.put.is_overwrite(self.policy));
         let found = pre_read.filter(|_| !self.env.has_bug(InjectedBug::StampBelowPreRead)).map(|it| it.latest);
         let latest = outranked.chain(found).fold(self.put.context.hlc, Hlc::max);
-        let request = &self.put.request;
-        let is_unordered = request.mode.is_delete() && !self.env.view.may_have_lww_versions(request.address.table());
-        next_timestamp(self.time, latest, self.policy, is_unordered)
+        next_timestamp(self.time, latest, self.policy)
     }
 
     /// Returns whether concurrent overwrites may replace the attempt's version.

@@ -531,7 +531,7 @@ fn lww_item_with_future_timestamp_stays_writable_and_deletable() {
 /// Regression test for seed 1798547956991. Timestamps order the attributes of a record, so a replacement with a lower
 /// timestamp lost against the old attributes in a concurrent update.
 #[test]
-fn future_timestamp_passes_to_the_next_value_but_not_to_a_tombstone() {
+fn future_timestamp_passes_to_every_later_write() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.nodes.iter_mut().for_each(|node| node.shard.as_mut().unwrap().set_clock_bounds(ClockBounds::NONE));
@@ -541,9 +541,10 @@ fn future_timestamp_passes_to_the_next_value_but_not_to_a_tombstone() {
     let future = cluster.stored_item(0, &k).hlc();
     cluster.now.wall_time = wall_time;
     cluster.put(1, &PutRequest { mode: WriteMode::Replace, ..put_request(&k, 2, "next", &no_context()) }).unwrap_put();
-    assert!(cluster.stored_item(1, &k).hlc() > future);
+    let next = cluster.stored_item(1, &k).hlc();
+    assert!(next > future);
     cluster.put(2, &delete_request(&k, 3, WriteMode::DeleteCurrent, &no_context())).unwrap_put();
-    assert!(cluster.stored_item(2, &k).hlc() < future);
+    assert!(cluster.stored_item(2, &k).hlc() > next);
 }
 
 /// The clock of n1 is a day ahead of the clocks of the other members.

@@ -11,7 +11,7 @@ use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
 use super::cluster::{TestCluster, address, put_request, table_address};
 use super::hinted_handoff::{KeyFixture, five_nodes, sloppy_put};
 use super::overwrite::{generated_overwrite, overwrite_request};
-use super::purge::{assert_values, delete, isolate};
+use super::purge::{assert_values, delete, delete_request, isolate};
 use crate::InjectedBug;
 
 /// A write ID without a time.
@@ -279,5 +279,47 @@ fn overwrites_whose_attempts_replace_each_other_are_not_all_lost() {
         }
         converge(&mut cluster);
         assert_values(&mut cluster, &k, if bug.is_some() { &[] } else { &["a", "b"] });
+    }
+}
+
+/// Each coordinator closes the receipt of a write that the other executes last. n1 does so with a wrong clock.
+#[test]
+fn delete_after_a_wrong_clock_survives_a_cycle_of_duplicates() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    cluster.drop_filter = Box::new(|_| true);
+    let delete_id = WriteId::generate(cluster.now.wall_time, 1).as_u128();
+    let delete =
+        |token: &Bytes| PutRequest { consistency: Consistency::sloppy(1), ..delete_request(&k, delete_id, token) };
+    let retried = lone_overwrite(&mut cluster, &k, "retried");
+    cluster.repeat(2, &delete(&Bytes::new())).unwrap_put();
+    cluster.put(2, &retried).unwrap_put();
+
+    cluster.repeat(0, &retried).unwrap_put();
+    let present = cluster.now.wall_time;
+    cluster.now.wall_time = WallTime::from_millis(present.as_millis() + 3_600_000);
+    cluster.sample_clocks(0);
+    let future = lone_overwrite(&mut cluster, &k, "future");
+    let token = cluster.put(0, &future).unwrap_put().token;
+    cluster.now.wall_time = present;
+    cluster.sample_clocks(0);
+    let dot = cluster.put(0, &delete(&token)).unwrap_put().dot;
+
+    converge(&mut cluster);
+    assert!((0..3).all(|at| cluster.stored_item(at, &k).version(dot).is_some()));
+}
+
+/// Next to a sibling, the context that a put returns covers only the new version, and not the dot of the receipt.
+#[test]
+fn put_takes_over_the_receipts_that_its_predecessor_closed() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    cluster.put(0, &put_request(&k, 1, "sibling", &Bytes::new())).unwrap_put();
+    let mut token = cluster.repeat(0, &put_request(&k, 2, "retried", &Bytes::new())).unwrap_put().token;
+    for id in 3..6 {
+        let reply = cluster.put(0, &put_request(&k, id, "next", &token)).unwrap_put();
+        let item = cluster.stored_item(0, &k);
+        assert_eq!(item.receipts().entries()[0].covered_at, Some(item.version(reply.dot).unwrap().hlc), "put {id}");
+        token = reply.token;
     }
 }
