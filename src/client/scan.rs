@@ -13,6 +13,7 @@
 use std::sync::Arc;
 
 use quorate_model::item_store::ScanStore as _;
+use quorate_model::scan::fetch_pages;
 use quorate_protocol::replica::{Listing, ListingStep, ScanEntry};
 use quorate_protocol::types::Address;
 
@@ -65,7 +66,8 @@ impl Scan {
                 ListingStep::Fetch(request) => request,
             };
             let store = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
-            self.listing.add_page(store.scan(request).await?);
+            let pages = fetch_pages(self.listing.with_read_ahead(request), |request| store.scan(request)).await?;
+            self.listing.add_pages(pages);
         }
     }
 }

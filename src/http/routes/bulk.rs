@@ -16,10 +16,11 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::future::join_all;
 use quorate_frontend::ClientIdentity;
 use quorate_model::item_store::QuorumOptions;
+use quorate_model::scan::fetch_pages;
 use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition};
 use quorate_protocol::replica::{Listing, ListingStep};
 use quorate_protocol::types::{Address, Strictness, TableName, plural};
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::{Failure, FailureCode, ScanRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -188,10 +189,14 @@ impl<'a> BulkRun<'a> {
                     return Ok(Some(BulkCursor::Partition(left)));
                 }
                 ListingStep::Fetch(request) => {
-                    let page = self.state.shards.scan(self.client, &request, self.step_timeout()).await?;
+                    let shards = &self.state.shards;
+                    let client = self.client;
+                    let timeout = self.step_timeout();
+                    let scan = |request: ScanRequest| async move { shards.scan(client, &request, timeout).await };
+                    let pages = fetch_pages(listing.with_read_ahead(request), scan).await?;
                     // A page with items is progress only once one of its keys is done.
-                    is_started |= page.items.is_empty();
-                    listing.add_page(page);
+                    is_started |= pages.first().is_some_and(|(_, page)| page.items.is_empty());
+                    listing.add_pages(pages);
                 }
             }
         }

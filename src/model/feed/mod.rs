@@ -44,6 +44,7 @@ pub use self::cursor::{WatchCursor, WatchCursorError};
 use self::reader::{Reader, Request, Response};
 use crate::item_store::ScanStore;
 use crate::registers::SpawningStore;
+use crate::scan::fetch_pages;
 
 /// Maximum number of shards in a cluster that can be watched. Each costs a request in flight and about 20 bytes of the
 /// cursor.
@@ -231,7 +232,7 @@ impl<S: FeedStore> Watch<S> {
         self
     }
 
-    /// Returns the memory of the open entries, the delivered states and the current page of a snapshot. It omits the
+    /// Returns the memory of the open entries, the delivered states and the current pages of a snapshot. It omits the
     /// replies that wait for [`Watch::next`].
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
@@ -300,8 +301,8 @@ impl<S: FeedStore> Watch<S> {
                     let (reply, error) = split(store.get(GetRequest { address: address.clone(), consistency }).await);
                     (Response::Get(address, reply), error)
                 }
-                Request::Scan(request) => {
-                    let (reply, error) = split(store.scan(request).await);
+                Request::Scan(requests) => {
+                    let (reply, error) = split(fetch_pages(requests, |request| store.scan(request)).await);
                     (Response::Scan(reply), error)
                 }
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Address, ClusterId, Instant, NodeId, TableName};
+use quorate_protocol::types::{Address, ClusterId, Instant, NodeId, PartitionId, TableName};
 use quorate_protocol::wire::{ChangesReply, ChangesRequest, FeedMembers, GetReply, LogEntry, ScanReply, ScanRequest};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -62,7 +62,8 @@ impl Scope {
 pub(super) enum Request {
     Changes(PollId, ChangesRequest),
     Get(Address),
-    Scan(ScanRequest),
+    /// The requests for the next pages of the snapshot, which are sent concurrently.
+    Scan(Vec<ScanRequest>),
 }
 
 /// The reply to a [`Request`], or `None` if the request failed.
@@ -70,7 +71,7 @@ pub(super) enum Request {
 pub(super) enum Response {
     Changes(PollId, Option<ChangesReply>),
     Get(Address, Option<GetReply>),
-    Scan(Option<ScanReply>),
+    Scan(Option<Vec<(PartitionId, ScanReply)>>),
 }
 
 /// The state of a watch.
@@ -214,10 +215,10 @@ impl Reader {
             }
             Response::Get(address, Some(item)) => return Ok(self.handle_item(now, ItemChange { address, item })),
             Response::Get(address, None) => self.failing_for = self.items.handle_failure(now, address),
-            Response::Scan(page) => {
+            Response::Scan(pages) => {
                 let snapshot = self.snapshot.as_mut().expect("a snapshot ends after its last page");
-                match page {
-                    Some(page) => snapshot.handle_page(now, page),
+                match pages {
+                    Some(pages) => snapshot.handle_pages(now, pages),
                     None => self.failing_for = snapshot.handle_failure(now),
                 }
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{Listing, ListingStep};
-use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::wire::{LoggedState, ScanReply, ScanRequest};
 
 use super::WatchCursorError;
@@ -25,7 +25,7 @@ pub(super) struct Snapshot {
     listing: Listing,
     progress: Progress<SnapshotCursor>,
     entries: u64,
-    /// The size of the last page, which the listing holds until the next one arrives.
+    /// The size of the pages that the listing held after the last reply.
     page_bytes: usize,
     /// The earliest time of the next request, or `None` while one is in flight.
     scan_at: Option<Instant>,
@@ -65,8 +65,8 @@ impl Snapshot {
         self.scan_at.filter(|_| is_open && self.progress.open_bytes() < OPEN_BYTES_MAX)
     }
 
-    /// Adds listed items to `items`, and returns the request for the next page if that is needed.
-    pub(super) fn poll(&mut self, now: Instant, items: &mut PendingItems) -> Option<ScanRequest> {
+    /// Adds listed items to `items`, and returns the requests for the next pages if those are needed.
+    pub(super) fn poll(&mut self, now: Instant, items: &mut PendingItems) -> Option<Vec<ScanRequest>> {
         while self.next_scan_at()? <= now {
             self.entries += 1;
             match self.listing.take_next() {
@@ -75,7 +75,7 @@ impl Snapshot {
                 ListingStep::End => self.progress.add_page(self.entries, SnapshotCursor::Finished, 0),
                 ListingStep::Fetch(request) => {
                     self.scan_at = None;
-                    return Some(request);
+                    return Some(self.listing.with_read_ahead(request));
                 }
             }
         }
@@ -88,9 +88,9 @@ impl Snapshot {
         self.progress.add_page(self.entries, end, items.add(now, address, entry));
     }
 
-    pub(super) fn handle_page(&mut self, now: Instant, page: ScanReply) {
-        self.page_bytes = page.items.iter().map(|item| size_of_val(item) + item.key.len()).sum();
-        self.listing.add_page(page);
+    pub(super) fn handle_pages(&mut self, now: Instant, pages: Vec<(PartitionId, ScanReply)>) {
+        self.listing.add_pages(pages);
+        self.page_bytes = self.listing.buffered_bytes();
         self.scan_at = Some(now);
         self.failures = Failures::default();
     }

@@ -73,6 +73,7 @@ struct Fixture {
     changes: Vec<(u16, Option<u64>)>,
     cursor: Option<WatchCursor>,
     reads: usize,
+    scan_round_trips: usize,
     stalls: usize,
 }
 
@@ -93,6 +94,7 @@ impl Fixture {
             changes: Vec::new(),
             cursor: None,
             reads: 0,
+            scan_round_trips: 0,
             stalls: 0,
         };
         (1..=3).for_each(|node| fixture.join(node));
@@ -193,7 +195,10 @@ impl Fixture {
                 let item = Some(self.get(&address)).filter(|_| !self.are_reads_failing);
                 Response::Get(address, item)
             }
-            Request::Scan(request) => Response::Scan(Some(self.scan(&request))),
+            Request::Scan(requests) => {
+                self.scan_round_trips += 1;
+                Response::Scan(Some(requests.iter().map(|request| (request.partition, self.scan(request))).collect()))
+            }
         };
         let has_failed = matches!(response, Response::Changes(_, None) | Response::Get(_, None));
         if let Some(change) = self.reader.handle_response(self.now, response)? {
@@ -551,6 +556,17 @@ fn interrupted_snapshot_continues_and_includes_later_writes() {
     assert_eq!(fixture.changes.len(), 1_001);
     let mirror: BTreeMap<_, _> = fixture.changes.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
     assert_eq!(mirror, fixture.items);
+}
+
+#[test]
+fn snapshot_of_64_empty_partitions_takes_eight_round_trips() {
+    let mut fixture = Fixture::new(WatchStart::Snapshot);
+    let scope = Scope { order: ScanOrder { partitions: 64, ..ORDER }, ..scope() };
+    fixture.reader = Reader::new(scope, WatchStart::Snapshot, fixture.now).unwrap();
+    fixture.reader.add_members(&[NodeId::new(1)]).unwrap();
+    fixture.run(3 * SECOND).unwrap();
+    assert!(!fixture.cursor.unwrap().is_in_snapshot());
+    assert_eq!(fixture.scan_round_trips, 8);
 }
 
 #[test]

@@ -3,11 +3,35 @@
 use std::slice;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_protocol::replica::{Listing, ListingStep};
+use quorate_protocol::types::PartitionId;
+use quorate_protocol::wire::{ScanReply, ScanRequest};
 
 use super::merge::{CONCURRENCY_MAX, PageReader, Source};
 use super::{Position, ScanError};
 use crate::item_store::ScanStore;
+
+/// Sends the requests of [`Listing::with_read_ahead`] concurrently, and returns the pages for [`Listing::add_pages`].
+///
+/// # Errors
+/// Fails only if the first request fails. The listing repeats any other when it reaches that partition.
+pub async fn fetch_pages<E, F: Future<Output = Result<ScanReply, E>>>(
+    requests: Vec<ScanRequest>,
+    scan: impl FnMut(ScanRequest) -> F,
+) -> Result<Vec<(PartitionId, ScanReply)>, E> {
+    let partitions: Vec<PartitionId> = requests.iter().map(|request| request.partition).collect();
+    let replies = join_all(requests.into_iter().map(scan)).await;
+    let mut pages = Vec::new();
+    for (partition, reply) in partitions.into_iter().zip(replies) {
+        match reply {
+            Ok(page) => pages.push((partition, page)),
+            Err(error) if pages.is_empty() => return Err(error),
+            Err(_) => {}
+        }
+    }
+    Ok(pages)
+}
 
 impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
     /// Reads the page from a table in hash order. Returns whether it is the last.
@@ -60,10 +84,11 @@ impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
                 }
             }
             if let ListingStep::Fetch(request) = step {
-                let reply = self.store.scan(request).await?;
+                let store = self.store;
+                let pages = fetch_pages(listing.with_read_ahead(request), |request| store.scan(request)).await?;
                 // Empty partitions are free, because no cursor could mark the progress through them.
-                self.work_left = self.work_left.saturating_sub(reply.items.len());
-                listing.add_page(reply);
+                self.work_left = self.work_left.saturating_sub(pages.iter().map(|(_, page)| page.items.len()).sum());
+                listing.add_pages(pages);
             }
         }
     }

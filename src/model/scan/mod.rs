@@ -27,6 +27,7 @@ use quorate_protocol::types::{Address, Consistency, TableKindError, TableName, e
 use quorate_protocol::wire::{Failure, FailureCode, GetReply, RANGE_BYTES_MAX, RANGE_ITEMS_MAX};
 
 use self::collect::{Collector, Content};
+pub use self::listed::fetch_pages;
 use self::merge::PageReader;
 use crate::item_store::ScanStore;
 use crate::row::{Cell, CellError, CellSelection, VERSIONS_MAX};

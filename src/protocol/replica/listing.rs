@@ -3,10 +3,13 @@
 //! All nodes list a partition in the same order: by table, key hash, key and sort key. [`Listing`] does no I/O. It
 //! returns scan requests, which the Rust client or the HTTP API executes. The shard decides which owners must reply
 //! (`shard/replica/scan.rs`).
+//!
+//! A request covers one partition, so a small table would cost a round trip for each. While its pages are short, a
+//! listing therefore also requests the first keys of the next partitions: see [`Listing::with_read_ahead`].
 
 use core::fmt;
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::str::FromStr;
 
 use base64::Engine;
@@ -22,6 +25,10 @@ use crate::wire::{CursorError, ScanReply, ScanRequest, ScannedItem};
 
 /// The number of keys per scan request. A reply takes about 45 KiB with short keys and never more than 5 MiB.
 const PAGE_KEYS: u16 = 1_024;
+/// The maximum number of partitions that a listing reads ahead. With the current one, it has 16 requests in flight.
+const READ_AHEAD_PARTITIONS_MAX: usize = 15;
+/// The number of keys per request that reads ahead. Together, those replies are smaller than one full page.
+const READ_AHEAD_KEYS: u16 = 64;
 
 /// Returns the number of owners that a scan of ordinary tables needs, given the cluster's N, R and W. They overlap
 /// every write quorum and every majority.
@@ -116,6 +123,10 @@ pub struct Listing {
     more: bool,
     /// The item key after which the listing continues.
     cursor: Bytes,
+    /// The first pages of the partitions that were read ahead.
+    ahead: BTreeMap<PartitionId, ScanReply>,
+    /// The number of consecutive pages that ended their partition within [`READ_AHEAD_KEYS`].
+    short_pages: usize,
 }
 
 /// The next step in listing a table: an item, a page to fetch, or the end.
@@ -123,7 +134,8 @@ pub struct Listing {
 pub enum ListingStep {
     /// An item that at least one owner stores. It may be a tombstone.
     Item(ScanEntry),
-    /// The caller must send this request and pass the reply to [`Listing::add_page`].
+    /// The caller must send this request and pass the reply to [`Listing::add_page`], or use
+    /// [`Listing::with_read_ahead`].
     Fetch(ScanRequest),
     /// The listing is complete.
     End,
@@ -166,6 +178,8 @@ impl Listing {
             items: VecDeque::new(),
             more: true,
             cursor: Bytes::new(),
+            ahead: BTreeMap::new(),
+            short_pages: 0,
         }
     }
 
@@ -175,10 +189,20 @@ impl Listing {
         self.partitions.len()
     }
 
+    /// Returns the memory of the items that have been received but not yet returned.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        let ahead = self.ahead.values().flat_map(|page| &page.items);
+        self.items.iter().chain(ahead).map(|item| size_of_val(item) + item.key.len()).sum()
+    }
+
     /// Skips the rest of the current partition.
     pub fn skip_partition(&mut self) {
         self.partitions.pop_front();
         (self.items, self.more, self.cursor) = (VecDeque::new(), true, Bytes::new());
+        if let Some(page) = self.partitions.front().and_then(|next| self.ahead.remove(next)) {
+            self.add_page(page);
+        }
     }
 
     /// Advances the listing past all items with the key of `address`, which must not precede the last returned item.
@@ -203,9 +227,10 @@ impl Listing {
                 {
                     return ListingStep::Item(ScanEntry { address, hash, bytes, live });
                 }
-            } else if self.more && self.seek_prefix(partition) {
-                let (table, after) = (self.table.clone(), self.cursor.clone());
-                return ListingStep::Fetch(ScanRequest { partition, limit: PAGE_KEYS, table, after, use_quorum: true });
+            } else if self.more
+                && let Some(request) = self.request(partition, &self.cursor, PAGE_KEYS)
+            {
+                return ListingStep::Fetch(request);
             } else {
                 self.skip_partition();
             }
@@ -213,20 +238,39 @@ impl Listing {
         ListingStep::End
     }
 
-    /// In an ordered table, advances the cursor to the next place in `partition` where keys with the prefix can be.
-    /// Returns `false` if there is none.
-    fn seek_prefix(&mut self, partition: PartitionId) -> bool {
+    /// Returns the request of a [`ListingStep::Fetch`], followed by requests for the first keys of the next partitions.
+    /// The caller sends them concurrently, and passes the replies to [`Self::add_pages`].
+    ///
+    /// The listing reads one partition ahead for each consecutive short page. The number of requests thus doubles with
+    /// each round trip in a small table, and a caller that stops early has wasted at most half of them.
+    #[must_use]
+    pub fn with_read_ahead(&self, request: ScanRequest) -> Vec<ScanRequest> {
+        let next = self.partitions.iter().skip(1).take(self.short_pages.min(READ_AHEAD_PARTITIONS_MAX));
+        let missing = next.filter(|partition| !self.ahead.contains_key(*partition));
+        let ahead = missing.filter_map(|partition| self.request(*partition, &Bytes::new(), READ_AHEAD_KEYS));
+        std::iter::once(request).chain(ahead).collect()
+    }
+
+    /// Returns the request for the keys of `partition` that follow `after`, unless none of them can have the prefix.
+    fn request(&self, partition: PartitionId, after: &Bytes, limit: u16) -> Option<ScanRequest> {
+        let after = self.seek_prefix(partition, after)?;
+        Some(ScanRequest { partition, limit, table: self.table.clone(), after, use_quorum: true })
+    }
+
+    /// Returns the next place in `partition`, from `after` on, where keys with the prefix can be. Only an ordered table
+    /// allows skipping any keys.
+    fn seek_prefix(&self, partition: PartitionId, after: &Bytes) -> Option<Bytes> {
         let Some((last_byte, start)) = self.prefix.split_last().filter(|_| !self.stripes.is_empty()) else {
-            return true;
+            return Some(after.clone());
         };
-        let cursor = ItemKey::parse(&self.cursor);
+        let cursor = ItemKey::parse(after);
         let is_past_prefix = |key: &Bytes| *key > self.prefix && !key.starts_with(&self.prefix);
         let stripes = self.stripes.iter().filter(|stripe| self.order.partition(stripe) == partition);
         let next =
             stripes.map(|stripe| (stripe.table(), KeyHash::of(stripe, self.order.hash_seed))).find(|(_, hash)| {
                 cursor.as_ref().is_none_or(|(at, address)| at < hash || at == hash && !is_past_prefix(address.key()))
             });
-        let Some((table, hash)) = next else { return false };
+        let (table, hash) = next?;
         // A scan request starts after a valid item key, so find the greatest one before the prefix.
         let mut key = start.to_vec();
         if let Some(lower) = last_byte.checked_sub(1) {
@@ -237,18 +281,28 @@ impl Listing {
         let before = match (key.is_empty(), hash.to_bits().checked_sub(1)) {
             (false, _) => last_item_key(table, key.into(), hash),
             (true, Some(lower)) => last_item_key(table, self.prefix.clone(), KeyHash::from_bits(lower)),
-            (true, None) => return true,
+            (true, None) => return Some(after.clone()),
         };
-        if index_order(&before) > index_order(&self.cursor) {
-            self.cursor = before;
-        }
-        true
+        Some(if index_order(&before) > index_order(after) { before } else { after.clone() })
     }
 
     /// Adds a page of item keys to the listing, received in reply to a [`ListingStep::Fetch`].
     pub fn add_page(&mut self, page: ScanReply) {
+        let is_short = !page.more && page.items.len() <= usize::from(READ_AHEAD_KEYS);
+        self.short_pages = if is_short { self.short_pages + 1 } else { 0 };
         self.more = page.more;
         self.items = page.items.into();
+    }
+
+    /// Adds the replies to the requests of [`Self::with_read_ahead`]. A missing page is requested again.
+    pub fn add_pages(&mut self, pages: Vec<(PartitionId, ScanReply)>) {
+        for (partition, page) in pages {
+            if self.partitions.front() == Some(&partition) {
+                self.add_page(page);
+            } else {
+                self.ahead.insert(partition, page);
+            }
+        }
     }
 }
 
@@ -342,6 +396,62 @@ impl FromStr for KeysCursor {
 mod tests {
     use super::*;
     use crate::wire::Body;
+
+    /// Lists a table of `keys` items, and checks the result. Reading ahead fails for the partition `failing`. Returns
+    /// the number of requests in each round trip.
+    fn round_trips(partitions: u32, keys: u32, failing: Option<PartitionId>) -> Vec<usize> {
+        let order = ScanOrder { hash_seed: 1, partitions };
+        let address = |key: u32| Address::new("t".into(), key.to_string().into(), Bytes::new()).unwrap();
+        let stored: BTreeMap<_, _> =
+            (0..keys).map(address).map(|at| ((order.partition(&at), order.position(&at)), at)).collect();
+        let serve = |request: &ScanRequest| {
+            let mut rest = stored
+                .keys()
+                .filter(|(partition, _)| *partition == request.partition)
+                .map(|(_, position)| position.0.as_bytes().clone())
+                .filter(|key| request.after.is_empty() || index_order(key) > index_order(&request.after))
+                .map(|key| ScannedItem { key, hash: None, bytes: 1, live: true });
+            let items = rest.by_ref().take(usize::from(request.limit)).collect();
+            (request.partition, ScanReply { items, more: rest.next().is_some() })
+        };
+        let mut listing = Listing::with_prefix(order, &TableName::new("t".into()).unwrap(), Bytes::new(), None);
+        let mut listed = Vec::new();
+        let mut rounds = Vec::new();
+        loop {
+            match listing.take_next() {
+                ListingStep::Item(entry) => listed.push(entry.address),
+                ListingStep::Fetch(request) => {
+                    let mut requests = listing.with_read_ahead(request);
+                    rounds.push(requests.len());
+                    requests.retain(|request| request.limit == PAGE_KEYS || Some(request.partition) != failing);
+                    listing.add_pages(requests.iter().map(serve).collect());
+                }
+                ListingStep::End => break,
+            }
+        }
+        assert!(listed.iter().eq(stored.values()));
+        rounds
+    }
+
+    #[test]
+    fn small_table_is_listed_in_order_in_few_round_trips() {
+        assert_eq!(round_trips(64, 200, None), [1, 2, 4, 8, 16, 16, 16, 1]);
+    }
+
+    #[test]
+    fn large_table_is_not_read_ahead() {
+        assert_eq!(round_trips(4, 6_000, None), [1; 8]);
+    }
+
+    #[test]
+    fn partitions_around_the_size_of_a_short_page_are_listed_completely() {
+        assert!(round_trips(64, 64 * u32::from(READ_AHEAD_KEYS), None).iter().any(|requests| *requests > 1));
+    }
+
+    #[test]
+    fn failed_read_ahead_repeats_only_the_failed_request() {
+        assert_eq!(round_trips(64, 200, Some(PartitionId::new(20))).iter().sum::<usize>(), 65);
+    }
 
     #[test]
     fn scans_overlap_writes_and_the_reads_that_follow_them() {

@@ -90,6 +90,11 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_547_959_885, "the checker overlooked that a slow node caps the time in a write ID"),
     (1_798_553_011_803, "two attempts of one S3 request were renumbered to the same write ID"),
     (1_798_553_904_074, "the checker took a clock to be ahead only if it was ahead of the true time"),
+    (1_798_667_756_891, "the snapshot of a small table took one round trip between sites for each partition"),
+    (
+        1_798_667_758_870,
+        "duplicates of retried writes dropped each other after a delete returned the item's timestamp to the present",
+    ),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
