@@ -10,7 +10,6 @@ use crate::chunk_files::chunk_files;
 use crate::support::backup::{Site, random_bytes};
 use crate::support::cluster::NAMES;
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::http::HttpClient;
 use crate::support::s3::S3Client;
 use crate::{wait_for, wait_for_slowly};
 
@@ -158,7 +157,7 @@ impl Level2Data {
         site.put_object("photos/raw", &raw_chunk());
         assert!(count_chunk_files(site) > files);
 
-        write_orders(&dynamodb(site));
+        write_orders(&site.dynamodb());
         let expired_key = site.run("access key add app --json --expires 1ms").json();
         Self(json!({ "cursor": checkpoint["cursor"], "expired_key": expired_key }))
     }
@@ -172,7 +171,7 @@ impl Level2Data {
         assert_eq!(site.run("cluster settings --json").json()["value_bytes_max"]["source"], "cluster");
         assert_shows(site, "access cert list --json", &["admin/leaked"]);
         assert!(site.s3.request("GET", "/photos/raw", None, &[]).expect(200).body == raw_chunk());
-        wait_for_open_orders(&dynamodb(site), &json!([order("a", "open", DISTANT_EXPIRY)]));
+        wait_for_open_orders(&site.dynamodb(), &json!([order("a", "open", DISTANT_EXPIRY)]));
 
         let expired = S3Client::new(site.s3.http.address, &self.0["expired_key"]);
         wait_for("the key is refused", || match expired.request("GET", "/", None, &[]) {
@@ -186,7 +185,7 @@ impl Level2Data {
         let cursor = self.0["cursor"].as_str().expect("expected a cursor");
         assert_shows(site, &format!("watch --table watched --cursor {cursor} --exit-after 1"), &["\"logged\""]);
 
-        let client = dynamodb(site);
+        let client = site.dynamodb();
         let ttl = wait_for("the table is described", || call(&client, "DescribeTimeToLive", orders(json!({}))));
         assert_eq!(ttl["TimeToLiveDescription"]["AttributeName"], "expires");
         // Earlier records may be trimmed meanwhile, which invalidates an iterator.
@@ -196,7 +195,7 @@ impl Level2Data {
 
     /// Updates the DynamoDB table, and checks that the setting and the storage quota apply to writes.
     pub(crate) fn assert_writable(site: &Site) {
-        let client = dynamodb(site);
+        let client = site.dynamodb();
         let put = json!({ "Put": orders(json!({ "Item": order("a", "paid", DISTANT_EXPIRY) })) });
         call(&client, "TransactWriteItems", json!({ "TransactItems": [put] })).expect("the transaction failed");
         wait_for_open_orders(&client, &json!([]));
@@ -216,11 +215,6 @@ fn raw_chunk() -> Vec<u8> {
     let mut chunk = random_bytes(0, 16 << 10);
     chunk.resize(128 << 10, 0);
     chunk
-}
-
-fn dynamodb(site: &Site) -> DynamoDbClient {
-    let http = HttpClient::new(site.cluster.dynamodb_address(0));
-    DynamoDbClient { http, key_id: site.s3.key_id.clone(), secret: site.s3.secret.clone() }
 }
 
 fn call(client: &DynamoDbClient, operation: &str, request: Json) -> Result<Json, String> {

@@ -155,7 +155,8 @@ impl Load {
         let old_nodes = (0..3).filter(|other| *other != node && cluster.nodes[*other].program() != Path::new(PROGRAM));
         let paused: Vec<_> = old_nodes.map(|other| self.backends[other].write()).collect();
         cluster.nodes[node].signal(signal);
-        cluster.nodes[node].wait();
+        let status = cluster.nodes[node].wait();
+        assert!(status.success() || signal == Signal::KILL, "n{} has failed to shut down: {status}", node + 1);
         drop(paused);
         self.wait_for_progress();
     }
@@ -268,6 +269,10 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
     }
     for api in [Api::Quic, Api::OldQuic, Api::Http] {
         assert_eq!(site.cluster.http(0).get(&format!("/v1/kv/load.cas/{api:?}")).json(), load.completed(api));
+    }
+    let grants = site.run("access list shop").text();
+    for pass in 0..3 {
+        assert!((0..3).all(|node| grants.contains(&format!("table:t{pass}{node}"))), "a grant was lost:\n{grants}");
     }
     eprintln!("rounds: {:?}", APIS.map(|api| (api, load.completed(api))));
 

@@ -1,8 +1,9 @@
 //! An hour of load on all APIs under faults, cluster changes and backups. `make soak-mixed` runs it.
 //!
 //! The test runs in *rounds*. Each starts the workloads on fresh keys, deletes the keys of the previous round, injects
-//! one fault, and checks the histories. Every workload must make progress during and after the fault. The live data
-//! stays bounded, so the memory, file descriptors and disk use of the nodes must level off (`resources`).
+//! one fault, and checks the histories. Every workload must make progress after the fault, and on a healthy node also
+//! during a kill, a pause or a network fault. Failed requests are only counted. The live data stays bounded, so the
+//! memory, file descriptors and disk use of the nodes must level off (`resources`).
 //!
 //! `MINUTES` sets the duration, which is exceeded until every kind of fault has occurred equally often. `SEED` repeats
 //! the random choices of faults, but not the requests or their timing.
@@ -27,7 +28,7 @@ use crate::support::backup::{Repository, Site};
 use crate::support::fault_proxy::ProxyPeer::{Clients, Node};
 use crate::support::process::Signal;
 use crate::support::proxied_cluster::{NAMES, ProxiedCluster};
-use crate::wait_for_within;
+use crate::{wait_for_slowly, wait_for_within};
 
 const FIRST_MEMBERS: [usize; 3] = [0, 1, 2];
 /// The faults that recur, each once per cycle and in random order.
@@ -230,7 +231,8 @@ fn mixed_load_survives_faults_and_resources_level_off() {
 
     // This backup reuses the files of those that were made under load.
     injector.back_up();
-    let site = Site::small();
+    let site = Site::small_with_dynamodb();
     site.restore(&injector.repository, "latest");
     previous.unwrap().check_pages_and_objects(&site.cluster.client(&load.runtime), &site.s3);
+    wait_for_slowly("the restored accounts have their index", || load.bank.check_index(&site.dynamodb()));
 }

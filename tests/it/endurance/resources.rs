@@ -1,7 +1,8 @@
 //! Samples of the nodes' memory, file descriptors and disk use, and the check that they level off.
 //!
 //! Flushes, compactions, hints and garbage collection make most of them rise and fall. The check therefore compares
-//! peaks: that of the last third of the run with that of the middle third. Steady growth from zero would add 50%.
+//! peaks: that of the last third of the run with that of the middle third. It cannot detect a leak that stays
+//! within the tolerance, which for each directory is at least 8 MiB in a third of the run.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;

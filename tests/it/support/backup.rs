@@ -12,6 +12,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::cluster::{ClusterOptions, TestCluster, path_string};
 use super::command::{CliCommand, CommandOutput};
+use super::dynamodb::DynamoDbClient;
+use super::http::HttpClient;
 use super::process::PROGRAM;
 use super::s3::S3Client;
 use super::s3_proxy::ProxiedCommand;
@@ -58,6 +60,12 @@ impl Site {
         cluster.wait_all_ready();
         let key = cluster.access("key add app --json").expect_code(0).json();
         Self::new(cluster, &key)
+    }
+
+    /// Returns a client of the first node's DynamoDB API, with the access key of the S3 client.
+    pub(crate) fn dynamodb(&self) -> DynamoDbClient {
+        let http = HttpClient::new(self.cluster.dynamodb_address(0));
+        DynamoDbClient { http, key_id: self.s3.key_id.clone(), secret: self.s3.secret.clone() }
     }
 
     /// Returns a command of the administrator. The arguments in `line` are separated by spaces.
