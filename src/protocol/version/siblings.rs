@@ -324,12 +324,13 @@ impl Siblings {
     }
 
     /// Removes the versions that `is_replaced` selects, on behalf of a write with the timestamp `stamp`. The caller
-    /// must then [`put`](Self::put) that write.
+    /// must then [`put`](Self::put) that write. It takes over the receipts that those versions have closed.
     ///
     /// A context cannot select versions individually, because it covers all earlier dots of an actor.
     pub fn replace(&mut self, stamp: Hlc, is_replaced: impl Fn(&Version) -> bool) {
         for replaced in self.versions.extract_if(.., |version| is_replaced(version)) {
             self.vector.add(replaced.dot, stamp);
+            self.receipts.close(stamp, |receipt| receipt.covered_at == Some(replaced.hlc));
         }
     }
 
@@ -442,15 +443,15 @@ impl Siblings {
     ///
     /// Duplicates can replace each other's writes in a cycle, and dropping all of them would lose every write. A
     /// duplicate therefore stays if it has closed the receipt of another write, and nothing later has closed its own.
-    /// This always spares the latest closing write, because a write that replaces it has a greater timestamp and closes
-    /// the same receipts.
+    /// This always spares the latest closing write, because a write that replaces it has a greater timestamp and takes
+    /// over its receipts.
     ///
     /// A last-writer-wins version is removed only if it is older than the closing write. A newer one may have won
     /// against that write, so removing it could lose both.
     ///
     /// A removed dot enters the version vector, which then also covers its actor's earlier writes. That is safe because
     /// items are replicated whole, so each of those is either replaced already or still a version of this item.
-    fn drop_duplicates(&mut self, initial_policy: ConflictPolicy) {
+    pub fn drop_duplicates(&mut self, initial_policy: ConflictPolicy) {
         let Self { versions, receipts, vector, .. } = self;
         versions.retain(|version| {
             let Some(closed_at) = receipts.closed_at(version.write_id) else { return true };

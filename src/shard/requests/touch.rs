@@ -101,8 +101,13 @@ pub(super) fn apply_touch(
         return Ok(dot);
     }
     let expires_at = resolve_expiry(cx, &put.request, arrival);
-    item.replace(hlc, |version| version.is_live(now));
     for original in originals {
+        // Reads hide the duplicates of a value, and under last-writer-wins all other versions.
+        let is_shown_as_original = |version: &Version| {
+            policy == ConflictPolicy::LastWriterWins
+                || (version.write_id, version.checksum) == (original.write_id, original.checksum)
+        };
+        item.replace(hlc, |version| version.is_live(now) && is_shown_as_original(version));
         dot = cx.mint(operation.partition, &operation.key, existing);
         let preserved_time = Some(original.write_time());
         let policy_flipped = policy != initial_policy;
@@ -110,6 +115,7 @@ pub(super) fn apply_touch(
         item.put(&CausalContext::default(), copy, initial_policy);
         hlc = hlc.tick(cut);
     }
+    item.drop_duplicates(initial_policy);
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
 }

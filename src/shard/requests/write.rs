@@ -201,8 +201,6 @@ fn add_version(
     }
     let replaceable = order.is_replaceable();
     let is_contended = order.replaces_concurrent(item);
-    // The client's previous write may have closed receipts whose dots the context does not cover.
-    let previous = context.own.and_then(|dot| item.version(dot)).map(|version| version.hlc);
     item.replace(hlc, |version| order.replaces(version) && !context.covers(version.dot));
     cx.env_mut().counters.concurrent_overwrites += u64::from(is_contended);
     let dot = cx.mint(operation.partition, &operation.key, existing);
@@ -225,9 +223,7 @@ fn add_version(
     // With this bug, no version has the time of a receipt, so the exception for duplicates never applies.
     let closed_at = if cx.env().has_bug(InjectedBug::DropEveryDuplicate) { hlc.tick(WallTime::default()) } else { hlc };
     let touched = touched_writes(item);
-    item.close_receipts(closed_at, initial_policy, |receipt| {
-        previous.is_some() && receipt.covered_at == previous || closes_receipt(cx.env(), put, receipt, &touched)
-    });
+    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt, &touched));
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
 }

@@ -13,6 +13,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
 use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
+use super::overwrite::overwrite_request;
 use super::purge::isolate;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -295,4 +296,28 @@ fn touches_among_random_writes_lose_nothing_and_converge() {
         assert!(live[0] == live[1] && live[1] == live[2], "{k:?}: {live:?}");
         assert_eq!(values(&read(&mut cluster, &k)), last, "{k:?}");
     }
+}
+
+/// n1 and n3 run two overwrites in opposite order, so that each closes the receipt of the other's last write.
+#[test]
+fn touched_value_survives_a_cycle_of_duplicates() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    cluster.drop_filter = Box::new(|_| true);
+    let [a, b, earlier] = [(1, "a"), (2, "b"), (3, "earlier")].map(|(unique, value)| PutRequest {
+        consistency: Consistency::sloppy(1),
+        ..overwrite_request(&k, timed_id(&cluster, unique), value)
+    });
+    cluster.repeat(2, &b).unwrap_put();
+    cluster.put(2, &a).unwrap_put();
+    // One more write gives b the later timestamp.
+    cluster.put(0, &earlier).unwrap_put();
+    cluster.repeat(0, &a).unwrap_put();
+    cluster.put(0, &b).unwrap_put();
+
+    isolate(&mut cluster, 2);
+    cluster.put(0, &PutRequest { consistency: Consistency::strict(2), ..touch(&k, 4, MINUTE) }).unwrap_put();
+    heal_network(&mut cluster);
+    run_exchanges(&mut cluster);
+    assert_eq!(values(&read(&mut cluster, &k)), ["b"]);
 }
