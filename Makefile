@@ -131,6 +131,9 @@ clippy:
 build-dev:
 	$(NEXTEST) $(DEV) --no-run
 
+# Many tests wait for timers or the disk, so two share a core.
+unit process: export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
+
 # The tests of `quorate-protocol` run in the `sim` stage, because the planner is slow without optimization.
 unit:
 	$(NEXTEST) $(DEV) -E 'not binary(=it) and not package(=quorate-protocol)' $(ARGS)
