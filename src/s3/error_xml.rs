@@ -13,7 +13,7 @@ use quick_xml::escape::partial_escape;
 use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode};
 
-use crate::xml::needs_reference;
+use crate::xml::{DECLARATION, needs_reference};
 
 /// The maximum number of characters in an element. Messages quote the request, and errors reserve no memory.
 const TEXT_CHARS_MAX: usize = 1200;
@@ -59,7 +59,7 @@ pub(super) fn listener_error(failure: &Failure) -> Response<Bytes> {
 }
 
 fn encode(elements: &[(&str, &str)]) -> String {
-    let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?><Error>");
+    let mut xml = format!("{DECLARATION}<Error>");
     for (name, text) in elements {
         // A client that cannot parse a control character would also miss the error code.
         let text = format!("{text:.TEXT_CHARS_MAX$}").replace(needs_reference, "?");

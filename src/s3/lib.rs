@@ -10,6 +10,7 @@
 //! | `operations` | Select the operation, and refuse the headers and parameters that it does not evaluate. |
 //! | `transfer` | Reserve memory for the bodies. |
 //! | `buckets`, `objects`, `lists`, `multipart` | Run the operation on `quorate_model::objects`. |
+//! | `keep_alive` | Begin the response early if a copy takes long. |
 //!
 //! `tasks` holds object GC and the other background tasks. They share [`S3Shared`] with the requests.
 //!
@@ -27,6 +28,7 @@ mod buckets;
 mod checksum;
 mod error;
 mod error_xml;
+mod keep_alive;
 mod lists;
 mod multipart;
 mod objects;

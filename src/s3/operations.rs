@@ -50,7 +50,7 @@ pub(super) struct Operation {
     pub(super) name: &'static str,
     /// The value of the `route` label in metrics.
     pub(super) route: &'static str,
-    method: Method,
+    pub(super) method: Method,
     scope: Scope,
     /// The query parameter that selects the operation, or an empty string.
     subresource: &'static str,
@@ -286,6 +286,10 @@ impl Operation {
             self.validate_header(name, value)?;
         }
         validate_checksum_headers(headers)
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        self.scope == Scope::Copy
     }
 
     fn accepts_parameter(&self, name: &str) -> bool {

@@ -22,7 +22,12 @@ pub(super) fn empty(status: StatusCode) -> Response {
 
 /// Returns a response with status 200 and an XML body. Fields of `document` that S3 sends as headers are omitted.
 pub(super) fn xml(document: &impl s3s::xml::Serialize) -> Response {
-    let mut response = Response::new(Body::from(super::xml::serialize(document)));
+    xml_body(Body::from(super::xml::serialize(document)))
+}
+
+/// Returns a response with status 200, whose body is XML.
+pub(super) fn xml_body(body: Body) -> Response {
+    let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     response
 }

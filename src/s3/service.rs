@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use quorate_frontend::system::wall_clock;
 use quorate_frontend::{HttpPeer, Router};
 use quorate_protocol::wire::{ClientInterface, Failure};
-use s3s::{S3Result, s3_error};
+use s3s::{S3Error, S3Result, s3_error};
 
 use crate::address::{HostNameGuard, S3Address};
 use crate::auth::{self, S3Caller, SignatureVerifier};
@@ -26,7 +26,7 @@ use crate::query::Query;
 use crate::request::{S3Request, parse_invocation};
 use crate::response::{self, set_header};
 use crate::state::S3Shared;
-use crate::transfer;
+use crate::{keep_alive, transfer};
 
 /// The path of the readiness check for load balancers. No bucket can have this name.
 const HEALTH_PATH: &str = "/_health";
@@ -46,6 +46,19 @@ struct RequestContext {
     /// The `route` label in metrics.
     route: &'static str,
     cors: Option<CorsRequest>,
+}
+
+/// A request that has passed the checks that precede its operation.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+enum AdmittedRequest {
+    /// A health check or a CORS preflight request, which has no operation.
+    Answered(Response),
+    Operation {
+        operation: &'static Operation,
+        request: S3Request,
+        /// The size of the body, if it is known.
+        body_bytes: Option<u64>,
+    },
 }
 
 impl S3Shared {
@@ -88,18 +101,26 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     // SDKs log the request ID, which lets operators find the failure in the server log.
     let id = format!("{:016X}", service.next_request_id.fetch_add(1, Ordering::Relaxed));
     let mut context = RequestContext { route: "s3 (other)", cors: None };
-    let mut response = service.handle(&peer, request, &mut context).await.unwrap_or_else(|error| {
-        if error.status_code() == Some(StatusCode::INTERNAL_SERVER_ERROR) {
-            let (path, error) = (uri.path(), error.message());
-            tracing::warn!(%id, path, error, "an S3 request failed with an internal error");
+    let admitted = service.admit(&peer, request, &mut context).await;
+    let is_copy = matches!(&admitted, Ok(AdmittedRequest::Operation { operation, .. }) if operation.is_copy());
+    let route = context.route;
+    let finish = {
+        let service = service.clone();
+        let id = id.clone();
+        async move {
+            let result = async { service.run(admitted?).await }.await;
+            let response = result.unwrap_or_else(|error| report_error(&error, uri.path(), &id));
+            let interface = (route != HEALTH_PATH).then_some(ClientInterface::S3);
+            service.shared.backend.counters().record_route(route, interface, response.status(), started.elapsed());
+            response
         }
-        error_response(&error, uri.path(), &id)
-    });
+    };
+    let mut response = if is_copy { keep_alive::respond(Box::pin(finish)).await } else { finish.await };
     if let Some(cors) = context.cors {
         cors.add_headers(&service.shared, response.headers_mut()).await;
     }
     // SDKs find the region of a bucket with an unsigned `HeadBucket`, and take it from the denial.
-    if context.route == "s3 HeadBucket" && response.status() != StatusCode::NOT_FOUND {
+    if route == "s3 HeadBucket" && response.status() != StatusCode::NOT_FOUND {
         set_header(response.headers_mut(), "x-amz-bucket-region", REGION);
     }
     cors::add_vary(response.headers_mut());
@@ -108,9 +129,15 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     if is_head && let Some(length) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
-    let interface = (context.route != HEALTH_PATH).then_some(ClientInterface::S3);
-    service.shared.backend.counters().record_route(context.route, interface, response.status(), started.elapsed());
     response
+}
+
+/// Returns the response for an error, and logs the error if it is internal.
+fn report_error(error: &S3Error, path: &str, id: &str) -> Response {
+    if error.status_code() == Some(StatusCode::INTERNAL_SERVER_ERROR) {
+        tracing::warn!(%id, path, error = error.message(), "an S3 request failed with an internal error");
+    }
+    error_response(error, path, id)
 }
 
 impl S3Service {
@@ -119,20 +146,26 @@ impl S3Service {
         S3Address::parse(domain, request.headers(), request.uri().path())
     }
 
-    async fn handle(&self, peer: &HttpPeer, mut request: Request, context: &mut RequestContext) -> S3Result<Response> {
+    /// Parses, authenticates and authorizes a request.
+    async fn admit(
+        &self,
+        peer: &HttpPeer,
+        mut request: Request,
+        context: &mut RequestContext,
+    ) -> S3Result<AdmittedRequest> {
         let method = request.method().clone();
         auth::join_repeated_headers(request.headers_mut());
         let mut address = match self.address(&request) {
             Err(_) if request.uri().path() == HEALTH_PATH && matches!(method, Method::GET | Method::HEAD) => {
                 context.route = HEALTH_PATH;
-                return self.health();
+                return self.health().map(AdmittedRequest::Answered);
             }
             address => address?,
         };
         if let Some(bucket) = &address.bucket {
             if method == Method::OPTIONS {
                 context.route = "s3 (preflight)";
-                return cors::preflight(&self.shared, bucket, request.headers()).await;
+                return cors::preflight(&self.shared, bucket, request.headers()).await.map(AdmittedRequest::Answered);
             }
             context.cors = CorsRequest::new(bucket, &method, request.headers());
         }
@@ -171,11 +204,19 @@ impl S3Service {
             trailers,
             body,
         };
+        Ok(AdmittedRequest::Operation { operation, request, body_bytes })
+    }
+
+    async fn run(&self, admitted: AdmittedRequest) -> S3Result<Response> {
+        let (operation, request, body_bytes) = match admitted {
+            AdmittedRequest::Answered(response) => return Ok(response),
+            AdmittedRequest::Operation { operation, request, body_bytes } => (operation, request, body_bytes),
+        };
         self.host_names.check(&request).await?;
         let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
         let response = request.caller.run(operation, &request).await?;
-        transfer::charge_response(&request, &method, charge, response).await
+        transfer::charge_response(&request, &operation.method, charge, response).await
     }
 
     fn health(&self) -> S3Result<Response> {

@@ -13,6 +13,8 @@ use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use crate::error_xml;
 
+/// The start of every response document.
+pub(super) const DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
 /// The maximum number of elements in a document: 10,000 parts with a number, an ETag and five checksums each.
 const ELEMENTS_MAX: usize = 80_001;
 /// The maximum nesting of elements. Lifecycle rules need the most, which is six levels.
@@ -169,9 +171,8 @@ pub(super) fn needs_reference(character: char) -> bool {
 
 /// Serializes a response document.
 pub(super) fn serialize(document: &impl s3s::xml::Serialize) -> String {
-    let mut bytes = Vec::new();
-    let mut serializer = s3s::xml::Serializer::new(&mut bytes);
-    serializer.decl().and_then(|()| document.serialize(&mut serializer)).expect("writing to a Vec cannot fail");
+    let mut bytes = Vec::from(DECLARATION);
+    document.serialize(&mut s3s::xml::Serializer::new(&mut bytes)).expect("writing to a Vec cannot fail");
     escape_controls(String::from_utf8(bytes).expect("a document consists of strings"))
 }
 

@@ -8,18 +8,20 @@ mod transfers;
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quorate_frontend::NodeItemStore;
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::{CliCommand, CommandOutput, shell_with_timeout};
+use crate::support::fault_proxy::{LinkFault, ProxyPeer};
 use crate::support::process::Signal;
+use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::s3::S3Client;
 use crate::{wait_for, wait_for_slowly};
 
 /// The timeout of a shell command, long enough for a backup on a busy machine.
-const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A cluster with S3 listeners on loopback, and an access key for them.
 struct S3Cluster {
@@ -113,6 +115,22 @@ fn requests_mean_what_they_mean_at_aws_or_are_refused() {
 #[test]
 fn one_of_several_racing_conditional_writes_wins() {
     S3Cluster::start(ClusterOptions::SMALL).run_script("conditions.py");
+}
+
+#[test]
+fn slow_copies_outlast_the_read_timeout_and_report_their_result() {
+    let (cluster, proxy) = ProxiedCluster::prepare().into_parts();
+    let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"");
+    let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
+    let client = S3Client::new(s3.cluster.s3_address(0), &key);
+    let content: Vec<u8> = (0..=u8::MAX).cycle().take(16 << 20).collect();
+    client.request("PUT", "/files", None, b"").expect(200);
+    client.request("PUT", "/files/source", None, &content).expect(200);
+    let distant = LinkFault { delay: Duration::from_millis(500), ..LinkFault::default() };
+    for peer in ProxiedCluster::peers(&[1, 2, 3, 4]) {
+        proxy.set_fault(ProxyPeer::Node(0), peer, distant);
+    }
+    s3.run_script("slow_copy.py");
 }
 
 #[test]

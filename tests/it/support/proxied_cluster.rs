@@ -54,6 +54,11 @@ impl ProxiedCluster {
         Self { cluster, proxy }
     }
 
+    /// Returns the cluster, and the proxy without which its nodes cannot communicate.
+    pub(crate) fn into_parts(self) -> (TestCluster, FaultProxy) {
+        (self.cluster, self.proxy)
+    }
+
     /// Returns the control address of a node that bypasses the proxy.
     pub(crate) fn real_address(&self, node: usize) -> SocketAddr {
         self.ports.control(node)

@@ -1,0 +1,45 @@
+//! Responses that begin before their operation has ended, so that the client's read timeout does not expire.
+//!
+//! A copy sends nothing until all its bytes are stored, and each retry starts over. As at AWS, a slow one therefore
+//! gets status 200 early, then white space, and then its result or an `Error` document. The SDKs expect both.
+
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
+use tokio::time::timeout;
+
+use crate::response;
+use crate::xml::DECLARATION;
+
+/// The time within which a failure still gets its own status. It is a third of the usual shortest read timeout.
+const STATUS_DELAY: Duration = Duration::from_secs(10);
+const SPACE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns the response of `operation`, or an early one if that takes long. The early response passes on only the XML
+/// body. Dropping it cancels the operation.
+pub(super) async fn respond(mut operation: BoxFuture<'static, Response>) -> Response {
+    if let Ok(response) = timeout(STATUS_DELAY, &mut operation).await {
+        return response;
+    }
+    let rest = stream::unfold(Some(operation), |operation| async {
+        let mut operation = operation?;
+        Some(match timeout(SPACE_INTERVAL, &mut operation).await {
+            Ok(response) => (root_element(response).await, None),
+            Err(_) => (Ok(Bytes::from_static(b" ")), Some(operation)),
+        })
+    });
+    // XML allows white space only after the declaration.
+    let declaration = stream::iter([Ok(Bytes::from_static(DECLARATION.as_bytes()))]);
+    response::xml_body(Body::from_stream(declaration.chain(rest)))
+}
+
+/// Returns the XML document of a response without its declaration.
+async fn root_element(response: Response) -> Result<Bytes, axum::Error> {
+    let document = to_bytes(response.into_body(), usize::MAX).await?;
+    let element = document.strip_prefix(DECLARATION.as_bytes()).expect("every document starts with the declaration");
+    Ok(document.slice_ref(element))
+}

@@ -1,0 +1,42 @@
+"""Copies that outlast the client's read timeout. The caller has stored `files/source` and slowed the links."""
+
+import hashlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from botocore.exceptions import ClientError
+from client import client
+
+READ_TIMEOUT = 13
+SOURCE = {"Bucket": "files", "CopySource": "files/source"}
+
+s3 = client(read_timeout=READ_TIMEOUT, retries={"max_attempts": 0})
+etag = f'"{hashlib.md5(bytes(range(256)) * (1 << 16)).hexdigest()}"'
+upload = s3.create_multipart_upload(Bucket="files", Key="parts")["UploadId"]
+
+
+def slow(operation, **arguments):
+    """Returns the response or the error of a copy, which must have needed the early response."""
+    started = time.monotonic()
+    try:
+        response = operation(**SOURCE, **arguments)
+    except ClientError as error:
+        response = error.response
+    assert time.monotonic() - started > READ_TIMEOUT, f"the links are too fast for this test: {response}"
+    assert response["ResponseMetadata"]["RequestId"], response
+    return response
+
+
+with ThreadPoolExecutor() as pool:
+    whole = pool.submit(slow, s3.copy_object, Key="whole")
+    part = pool.submit(slow, s3.upload_part_copy, Key="parts", UploadId=upload, PartNumber=1)
+    loser = pool.submit(slow, s3.copy_object, Key="taken", IfNoneMatch="*")
+    time.sleep(5)  # The condition must still hold when the copy begins.
+    s3.put_object(Bucket="files", Key="taken", Body=b"first")
+
+assert whole.result()["CopyObjectResult"]["ETag"] == etag, whole.result()
+assert part.result()["CopyPartResult"]["ETag"] == etag, part.result()
+assert loser.result()["Error"]["Code"] == "PreconditionFailed", loser.result()
+assert s3.head_object(Bucket="files", Key="whole")["ETag"] == etag
+assert s3.get_object(Bucket="files", Key="taken")["Body"].read() == b"first"
+print("done")
