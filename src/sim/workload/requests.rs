@@ -12,6 +12,7 @@ use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, ch
 use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, WriteMode};
 
 use super::http::{BURST_WRITES, FOLLOW_UP_CHANCE};
+use super::registers::attempts::random_member;
 use super::sessions::{ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, WRITES_PER_KEY_MAX};
 use crate::bugs::SimBug;
 use crate::checkers::black_box;
@@ -122,6 +123,14 @@ pub(crate) fn choose_node(sim: &mut SimCluster, session_idx: usize) -> u16 {
     let preferred_node = sim.workload.sessions[session_idx].preferred_node;
     if sim.workload.sessions[session_idx].kind == SessionKind::Gateway || sim.workload.rng.chance(700_000) {
         return preferred_node;
+    }
+    random_node(sim)
+}
+
+/// Returns any node, but in the final audit only a member, because a removed node can never answer.
+pub(super) fn random_node(sim: &mut SimCluster) -> u16 {
+    if sim.phase == RunPhase::Check {
+        return random_member(sim);
     }
     u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes")
 }
@@ -417,8 +426,7 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     let (kind, body) = encode_request(sim, &operation.kind, 1, operation.strictness);
     let header = Header::new(kind, id, operation.budget_ms, sim.nodes[0].view.layout.id()).as_repeat();
     let bytes = Frame::new(header, body.into()).to_bytes();
-    let node =
-        u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes");
+    let node = random_node(sim);
     let after = sim.workload.rng.between(1, LATE_RETRY_MS_MAX) * MS;
     sim.events.push(sim.now + after, SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes });
 }

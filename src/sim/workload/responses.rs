@@ -234,8 +234,7 @@ fn retry(sim: &mut SimCluster, id: u64, failure: &Failure) {
     if operation.attempt >= max_attempts {
         return abandon_operation(sim, id, failure);
     }
-    let node =
-        u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes");
+    let node = requests::random_node(sim);
     requests::send_attempt(sim, id, node);
 }
 
