@@ -95,6 +95,8 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         1_798_667_758_870,
         "duplicates of retried writes dropped each other after a delete returned the item's timestamp to the present",
     ),
+    (1_798_677_332_432, "the final audit sent its requests to nodes that had been removed"),
+    (1_798_677_333_613, "the checker blamed a dead node for the backlog of an overloaded link"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.

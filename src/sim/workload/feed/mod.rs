@@ -27,6 +27,7 @@ use crate::checkers::feed::is_within_tolerance;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
 use crate::event::{MS, SimEvent};
+use crate::sites;
 
 /// The time in which watchers must catch up while a node is down. It allows for noticing that the node has stopped, and
 /// for one request that times out there.
@@ -152,6 +153,8 @@ impl FeedWorkload {
         }
         if !std::mem::replace(&mut self.is_script_finished, true) && faults::finish(sim, script) {
             sim.stats.feed.outages += 1;
+            // The deadline is for the delay that the node causes, and not for a link that the load has overloaded.
+            sites::heal(sim);
             self.start_audit(sim, OUTAGE_AUDIT_NS);
         }
         self.poll_audit(sim)
