@@ -45,7 +45,7 @@ ALL := --ignore-default-filter
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
 	or test(/^(sites::|watch::delete_is_delivered_|python::recipes_survive_)/) \
-	or test(/^chunk_files::(chunk_directory_without_space_|failing_chunk_disk_)/) \
+	or test(/^chunk_files::(chunk_directory_without_space_|failing_chunk_disk_)/) or test(/^s3::slow_copies_/) \
 	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
 	or test(/^(bench_run::(stall_|open_loop_)|full_disk::(full_cluster_|s3_frees_)|image::pods_|s3::restic_)/))
 

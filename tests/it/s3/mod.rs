@@ -121,11 +121,6 @@ fn one_of_several_racing_conditional_writes_wins() {
 fn slow_copies_outlast_the_read_timeout_and_report_their_result() {
     let (cluster, proxy) = ProxiedCluster::prepare().into_parts();
     let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"");
-    let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
-    let client = S3Client::new(s3.cluster.s3_address(0), &key);
-    let content: Vec<u8> = (0..=u8::MAX).cycle().take(16 << 20).collect();
-    client.request("PUT", "/files", None, b"").expect(200);
-    client.request("PUT", "/files/source", None, &content).expect(200);
     let distant = LinkFault { delay: Duration::from_millis(500), ..LinkFault::default() };
     for peer in ProxiedCluster::peers(&[1, 2, 3, 4]) {
         proxy.set_fault(ProxyPeer::Node(0), peer, distant);

@@ -1,17 +1,21 @@
-"""Copies that outlast the client's read timeout. The caller has stored `files/source` and slowed the links."""
+"""Copies that outlast the client's read timeout. The caller has delayed the packets of the first node."""
 
 import hashlib
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
-from client import client
+from client import client, endpoints
 
 READ_TIMEOUT = 13
 SOURCE = {"Bucket": "files", "CopySource": "files/source"}
 
+content = bytes(range(256)) * (1 << 18)
+etag = f'"{hashlib.md5(content).hexdigest()}"'
+client(endpoints[1]).create_bucket(Bucket="files")
+client(endpoints[1]).put_object(Bucket="files", Key="source", Body=content)
+
 s3 = client(read_timeout=READ_TIMEOUT, retries={"max_attempts": 0})
-etag = f'"{hashlib.md5(bytes(range(256)) * (1 << 16)).hexdigest()}"'
 upload = s3.create_multipart_upload(Bucket="files", Key="parts")["UploadId"]
 
 
