@@ -97,7 +97,7 @@ fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("operations.py");
     s3.run_script("tags_and_checksums.py");
-    s3.run_script("responses.py");
+    s3.run_script("response_fields.py");
 }
 
 #[test]
