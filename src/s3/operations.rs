@@ -285,6 +285,7 @@ impl Operation {
             let value = value.map_err(|_| invalid_argument(name, "", "the value of the header is not valid UTF-8"))?;
             self.validate_header(name, value)?;
         }
+        acl::validate_headers(headers)?;
         validate_checksum_headers(headers)
     }
 

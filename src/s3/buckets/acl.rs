@@ -45,12 +45,18 @@ pub(crate) async fn put_for_object(request: &S3Request) -> S3Result<Response> {
     Ok(response::empty(StatusCode::OK))
 }
 
+/// Refuses a canned ACL together with a grant, as Amazon S3 does.
+pub(crate) fn validate_headers(headers: &HeaderMap) -> S3Result<()> {
+    match header_text(headers, "x-amz-acl").and(header_text(headers, GRANT_FULL_CONTROL)) {
+        Some(_) => Err(s3_error!(InvalidRequest, "Specifying both Canned ACLs and Header Grants is not allowed")),
+        None => Ok(()),
+    }
+}
+
 /// Parses the ACL in the headers.
 pub(crate) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
-    let has_grant = header_text(headers, GRANT_FULL_CONTROL).is_some();
     match header_text(headers, "x-amz-acl") {
-        None => Ok(has_grant.then_some(BucketAcl::Private)),
-        Some(_) if has_grant => Err(s3_error!(InvalidRequest, "specify either x-amz-acl or {GRANT_FULL_CONTROL}")),
+        None => Ok(header_text(headers, GRANT_FULL_CONTROL).map(|_| BucketAcl::Private)),
         Some("private" | "bucket-owner-full-control" | "bucket-owner-read") => Ok(Some(BucketAcl::Private)),
         Some("public-read") => Ok(Some(BucketAcl::PublicRead)),
         Some(other @ ("public-read-write" | "authenticated-read" | "aws-exec-read" | "log-delivery-write")) => {

@@ -61,6 +61,8 @@ EXPECTED_FAILURES = {
     "a copy range must be written bytes=0-3, as in Amazon S3, not 0-3": """
         test_multipart_upload_with_copy_key test_multipart_etag_quotes_stripped""",
     "an ETag with only one of its two quotes is rejected": "test_put_object_if_match",
+    "StartAfter is returned whenever it was sent, as the API reference says": """
+        test_list_objects_v2_truncated_response_start_after""",
     "a listing has a Prefix even if it is empty, as in Amazon S3": "test_list_objects_truncated_response",
     # These tests use random bucket names, so they pass whenever creation order and name order happen to agree.
     BY_NAME: "test_list_buckets test_list_buckets_with_max_buckets",

@@ -233,6 +233,7 @@ def check_errors():
         ("InvalidPartOrder", "CompleteMultipartUpload", complete(*parts[::-1])),
         ("InvalidRange", "GetObject", {"Key": KEY, "Range": "bytes=9-"}),
         ("InvalidRequest", "PutBucketAcl", {"ACL": "private", "GrantFullControl": "id=quorate"}),
+        ("InvalidRequest", "PutObject", {"Key": KEY, "ACL": "private", "GrantFullControl": "id=quorate"}),
         ("KeyTooLongError", "PutObject", {"Key": "a" * 1025}),
         ("MalformedACLError", "PutBucketAcl", {"AccessControlPolicy": {"Grants": [{}]}}),
         ("MalformedXML", "CompleteMultipartUpload", complete()),
