@@ -167,8 +167,7 @@ impl Fixture {
 
     /// Takes one checkpoint or request. Returns `false` if there is neither.
     fn step(&mut self) -> Result<bool, FeedError> {
-        if let Some(cursor) = self.reader.poll_checkpoint(self.now)? {
-            self.cursor = Some(cursor);
+        if self.take_checkpoint()? {
             return Ok(true);
         }
         match self.reader.poll_request(self.now) {
@@ -176,8 +175,15 @@ impl Fixture {
                 self.waiting.push(request);
             }
             Some(request) => self.serve(request)?,
-            None => return Ok(false),
+            // The search for a request may have ended the snapshot.
+            None => return self.take_checkpoint(),
         }
+        Ok(true)
+    }
+
+    fn take_checkpoint(&mut self) -> Result<bool, FeedError> {
+        let Some(cursor) = self.reader.poll_checkpoint(self.now)? else { return Ok(false) };
+        self.cursor = Some(cursor);
         Ok(true)
     }
 
