@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{FusedFuture as _, FutureExt as _};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_pki::CredentialsWatch;
 use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::types::{HostPort, NodeId};
@@ -81,7 +82,7 @@ pub trait LinkOwner {
     fn on_datagram(&self, datagram: Bytes) {
         drop(datagram);
     }
-    /// Called when the connection makes progress with large frames.
+    /// Called when the connection makes progress with frames that wait for the link.
     fn on_link_event(&self, _event: LinkEvent) {}
     /// Returns a watch that signals reloads of the local TLS credentials, or `None` if they never change.
     fn reloads(&self) -> Option<CredentialsWatch> {
@@ -291,8 +292,8 @@ impl Link {
                 if state.up.is_none() && state.address != *address {
                     return Interruption::AddressChanged;
                 }
-                if state.inbound_process.take().is_some_and(&is_outdated_by) {
-                    return Interruption::PeerRestarted;
+                if let Some(process) = state.inbound_process.take().filter(|process| is_outdated_by(*process)) {
+                    return Interruption::PeerRestarted(process);
                 }
             }
             self.0.notify.notified().await;
@@ -306,7 +307,7 @@ impl Link {
 enum Interruption {
     Stopped,
     AddressChanged,
-    PeerRestarted,
+    PeerRestarted(ProcessId),
 }
 
 /// The background task that keeps a QUIC connection to one node open. It performs the I/O, reconnects after failures
@@ -334,39 +335,61 @@ impl<O: LinkOwner> LinkDriver<O> {
             let address = self.link.0.lock().address.clone();
             let interruption = match self.try_connect(&address).await {
                 Ok((senders, client_session)) => self.run_connected(&address, senders, client_session).await,
-                Err(AttemptError::Error(error)) => {
-                    self.options.stats.record(TransportEvent::Rejected);
-                    self.link.set_down(&error.to_string());
-                    tracing::debug!(peer = %self.options.node, %address, %error, "failed to connect to the peer");
-                    None
-                }
+                Err(AttemptError::Failed) => None,
                 Err(AttemptError::Interrupted(interruption)) => Some(interruption),
             };
             match interruption {
                 Some(Interruption::Stopped) => return,
-                Some(Interruption::AddressChanged | Interruption::PeerRestarted) => {}
+                Some(Interruption::AddressChanged | Interruption::PeerRestarted(_)) => {}
                 None => self.wait_backoff(&address).await,
             }
         }
     }
 
-    /// Makes one attempt to connect to the node. A stop request, an address change or a peer restart can end the
-    /// attempt early.
+    /// Tries to connect to the node. A stop request or an address change ends this early.
+    ///
+    /// If the peer connects to this node meanwhile, another attempt starts, because earlier ones may have missed it.
+    /// Those continue: on a long link, two nodes would otherwise keep aborting each other's handshakes.
     async fn try_connect(&self, address: &HostPort) -> Result<(SessionSenders, ClientSession), AttemptError> {
-        let started = Instant::now();
-        // Earlier inbound sessions came from the process that this attempt will reach.
+        // Earlier inbound sessions came from the process that the first attempt will reach.
         self.link.0.lock().inbound_process = None;
         let is_name = address.ip().is_none();
-        let inbound_ip = self.link.0.lock().inbound_ip.take().filter(|_| is_name);
-        // An attempt that relies on DNS alone may be using the IP address of the previous process.
-        let is_outdated_by = |_| (is_name && inbound_ip.is_none()) || started.elapsed() >= SLOW_ATTEMPT_THRESHOLD;
-        tokio::select! {
-            biased;
-            interruption = self.link.wait_interrupted(address, is_outdated_by) => {
-                Err(AttemptError::Interrupted(interruption))
+        let mut latest_process = None;
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            let started = Instant::now();
+            let inbound_ip = self.link.0.lock().inbound_ip.take().filter(|_| is_name);
+            attempts.push(self.dial(address, inbound_ip));
+            // An attempt that relies on DNS alone may be using the IP address of the previous process.
+            let is_outdated_by = |_| (is_name && inbound_ip.is_none()) || started.elapsed() >= SLOW_ATTEMPT_THRESHOLD;
+            loop {
+                tokio::select! {
+                    biased;
+                    interruption = self.link.wait_interrupted(address, is_outdated_by) => match interruption {
+                        Interruption::PeerRestarted(process) => {
+                            latest_process = Some(process);
+                            break;
+                        }
+                        _ => return Err(AttemptError::Interrupted(interruption)),
+                    },
+                    opened = attempts.next() => match opened.ok_or(AttemptError::Failed)? {
+                        Ok(opened) => {
+                            // An earlier attempt may have reached the previous process, which `run_sessions` detects.
+                            let mut state = self.link.0.lock();
+                            state.inbound_process = state.inbound_process.or(latest_process);
+                            return Ok(opened);
+                        }
+                        Err(error) => self.record_failure(address, &error),
+                    },
+                }
             }
-            opened = self.dial(address, inbound_ip) => opened.map_err(AttemptError::Error),
         }
+    }
+
+    fn record_failure(&self, address: &HostPort, error: &SessionError) {
+        self.options.stats.record(TransportEvent::Rejected);
+        self.link.set_down(&error.to_string());
+        tracing::debug!(peer = %self.options.node, %address, %error, "failed to connect to the peer");
     }
 
     /// Opens a session at one of the IP addresses of `address`, or at the one reported by [`Link::on_inbound_ip`].
@@ -473,7 +496,8 @@ impl<O: LinkOwner> LinkDriver<O> {
                     // session.
                     Ok((_, client_session)) => {
                         SessionError::Done.close_connection(client_session.peer().connection());
-                        return Self::close_interrupted(&peer, Interruption::PeerRestarted);
+                        let process = client_session.peer().hello().process_id();
+                        return Self::close_interrupted(&peer, Interruption::PeerRestarted(process));
                     }
                     Err(error) => {
                         tracing::warn!(peer = %self.options.node, %address, %error, "failed to renew a session");
@@ -502,7 +526,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         let reason = match interruption {
             Interruption::Stopped => "the link was stopped",
             Interruption::AddressChanged => "the node's address has changed",
-            Interruption::PeerRestarted => "the node has restarted",
+            Interruption::PeerRestarted(_) => "the node has restarted",
         };
         SessionError::Done.close_connection(peer.connection());
         (reason.to_owned(), Some(interruption))
@@ -519,11 +543,11 @@ impl<O: LinkOwner> LinkDriver<O> {
     }
 }
 
-/// Time after which a pending outgoing connection attempt counts as slow. A slow attempt is restarted as soon as the
-/// peer connects to this node.
+/// Time after which a pending outgoing connection attempt counts as slow. Another one then starts as soon as the
+/// peer connects to this node. With the timeout of an attempt, this limits how many run at once.
 ///
-/// A slow attempt sent its packets before the peer was listening, and QUIC retransmits them with exponential backoff. A
-/// more recent attempt will retransmit within this time anyway.
+/// A slow attempt may have sent its packets before the peer was listening, and QUIC retransmits them with exponential
+/// backoff. A more recent attempt will retransmit within this time anyway.
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(100);
 /// Time for which a replaced QUIC connection stays open to receive outstanding replies. Longer than a typical request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -577,7 +601,7 @@ async fn wait_reloaded(reloads: &mut Option<CredentialsWatch>) {
 
 /// The reason that an attempt to open a QUIC connection to a node failed or was abandoned.
 enum AttemptError {
-    Error(SessionError),
+    Failed,
     Interrupted(Interruption),
 }
 

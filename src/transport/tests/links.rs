@@ -196,7 +196,7 @@ async fn link_reconnects_on_inbound_session_from_node_with_new_disk() {
 /// Because of QUIC's retransmission backoff, an attempt that began before the node started could take seconds to
 /// succeed.
 #[tokio::test]
-async fn slow_attempt_restarts_on_an_inbound_session() {
+async fn slow_attempt_is_repeated_on_an_inbound_session() {
     let fixture = Fixture::new();
     let unresponsive = UdpSocket::bind(loopback()).unwrap();
     let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
@@ -211,7 +211,27 @@ async fn slow_attempt_restarts_on_an_inbound_session() {
         owner.attempts() > 1
     })
     .await;
-    assert_eq!(link.status().last_error, None, "the first attempt should be interrupted, not fail");
+    assert_eq!(link.status().last_error, None, "the second attempt should not wait for the first to fail");
+}
+
+/// Regression test: each attempt of two distant nodes made the other abandon its own just before it had succeeded.
+#[tokio::test]
+async fn inbound_sessions_do_not_abort_a_slow_handshake() {
+    let fixture = Fixture::new();
+    let endpoint = bind(loopback(), Some(fixture.server_config(ConnectionPurpose::Data)), None).unwrap();
+    let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
+    let session = SessionOptions { handshake_timeout: DEADLINE * 2, ..SessionOptions::new(ConnectionPurpose::Data) };
+    let options = LinkOptions { session, ..link_options(endpoint.local_addr().unwrap(), ConnectionPurpose::Data) };
+    let (link, driver) = Link::new(options, owner.clone());
+    tokio::spawn(driver);
+    let first = within("the first attempt", endpoint.accept()).await.unwrap();
+    wait_until("two more attempts", || {
+        link.on_inbound_session(hello(Some(SERVER)).process_id());
+        owner.attempts() > 2
+    })
+    .await;
+    let _session = accept(first, &hello(Some(SERVER)), &allow_all, session, &TransportStats::default()).await.unwrap();
+    wait_until("the link", || link.is_up()).await;
 }
 
 #[tokio::test]
