@@ -133,11 +133,13 @@ pub enum SimBug {
     CommitBeforeFileFsync,
     /// Shards take every peer to be nearby.
     IgnoreDistance,
+    /// Violates I36 (congestion is not failure): links send all small frames in order, and report no backlog of them.
+    QueueLateFrames,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 49] = [
+    const HARNESS_BUGS: [Self; 50] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -187,6 +189,7 @@ impl SimBug {
         Self::ScanOmitsDisputed,
         Self::CommitBeforeFileFsync,
         Self::IgnoreDistance,
+        Self::QueueLateFrames,
     ];
 
     /// Returns all bugs that can be injected.

@@ -15,7 +15,7 @@ use crate::bugs::SimBug;
 use crate::chunk_files::FileOptions;
 use crate::delayed_attempts::add_http_clients;
 use crate::options::{Fault, Overrides, SimOptions};
-use crate::sites::{self, options::SiteScenario};
+use crate::sites::options::{self as sites, SiteScenario};
 use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
@@ -67,11 +67,10 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_faults(options, &[Fault::Partition], options.durability);
             options.load.ordered_tables = true;
         }
-        SimBug::IgnoreDistance => {
-            sites::options::use_script(options, overrides.sites.unwrap_or(SiteScenario::RoundTrips));
-        }
+        SimBug::IgnoreDistance => sites::use_script(options, overrides.sites.unwrap_or(SiteScenario::RoundTrips)),
+        SimBug::QueueLateFrames => sites::use_script(options, overrides.sites.unwrap_or(SiteScenario::SmallWrites)),
         SimBug::Shard(InjectedBug::TimeOutQueuedFrames | InjectedBug::HideBacklog) => {
-            sites::options::use_script(options, SiteScenario::Uploads);
+            sites::use_script(options, SiteScenario::Uploads);
         }
         SimBug::PatchAsOverwrite => with_model(options, Model::Record),
         SimBug::KeepRemovedValue => with_model(options, Model::Set),

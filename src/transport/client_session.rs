@@ -1,7 +1,6 @@
 //! The requesting side of a session, which has a normal stream and a lower-priority bulk stream.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -13,8 +12,8 @@ use tokio::time::Instant;
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
 use crate::frame_stream::{
-    BacklogDetector, BulkWriter, FrameSender, ReadControl, SendError, SendQueueReceiver, StreamClass, WeakSender,
-    bulk_announcement, read_frames, write_frames,
+    BacklogDetector, BulkWriter, FrameSender, NormalWriter, ReadControl, SendError, SendQueueReceiver, StreamClass,
+    WeakSender, bulk_announcement, read_frames,
 };
 use crate::server_session::check_supported;
 use crate::session::{Peer, Session};
@@ -32,13 +31,10 @@ pub struct SessionSenders {
 }
 
 impl SessionSenders {
-    /// Queues a frame on the given stream without blocking. A frame of the bulk stream is dropped if it would miss the
+    /// Queues a frame on the given stream without blocking. A frame that has to wait is dropped if it would miss the
     /// deadline that its header sets.
     pub fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), SendError> {
-        let budget_ms =
-            if class == StreamClass::Bulk { Frame::from_trusted(frame.clone()).header.budget_ms } else { 0 };
-        let timeout = (budget_ms > 0).then(|| Duration::from_millis(budget_ms.into()));
-        self.sender(class).try_send_within(frame, timeout)
+        self.sender(class).try_send(frame)
     }
 
     /// Returns the sender for the given stream.
@@ -69,7 +65,7 @@ pub(crate) trait ReplyHandler {
     fn on_frame(&self, frame: Frame);
     /// Handles a QUIC datagram. Only connections for gossip and administration carry datagrams.
     fn on_datagram(&self, datagram: Bytes);
-    /// Handles progress on the bulk stream.
+    /// Handles progress with frames that wait for the link.
     fn on_link_event(&self, _event: LinkEvent) {}
 }
 
@@ -143,7 +139,8 @@ impl ClientSession {
                 writer.run(queue).await.map(|()| ClientTaskOutcome::WriterDone)
             }
             ClientTask::Write(StreamClass::Normal, stream, queue) => {
-                write_frames(queue, stream).await.map(|()| ClientTaskOutcome::WriterDone)
+                let writer = NormalWriter::new(&peer, stream, |event| handler.on_link_event(event));
+                writer.run(queue).await.map(|()| ClientTaskOutcome::WriterDone)
             }
             ClientTask::Read(class, stream) => {
                 let decoder = FrameDecoder::new(frame_bytes_max);

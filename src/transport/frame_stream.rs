@@ -2,38 +2,35 @@
 //!
 //! ```text
 //!   try_send -> [ frame frame frame .. ]  -> writer: swaps the queue for an empty one,
-//!                 at most 4 MiB, counted     coalesces small frames, writes the batch, sleeps
+//!                 bounded, and counted       coalesces small frames, writes the batch, sleeps
 //!                 until QUIC accepts them
 //! ```
-//!
-//! Batching needs no timer. Under load, frames accumulate while the writer or the connection driver waits to be
-//! scheduled; on an idle stream, a frame is sent immediately. Small frames are coalesced because quinn keeps written
-//! data as a list of chunks, which it traverses for every packet.
 //!
 //! Sending never blocks. It fails immediately if the queue is full, and the requester treats the result as unknown. A
 //! slow peer therefore cannot exhaust the memory of other nodes.
 //!
-//! Large frames have a stream of their own, with a longer queue and a different writer (see `bulk`). The requester
-//! chooses the stream of a request. If it has announced its bulk stream, the responder chooses the
-//! stream of a reply by its size. Otherwise a reply takes the stream of its request.
+//! Small and large frames have separate streams and writers (see `normal` and `bulk`). The requester chooses the stream
+//! of a request. If it has announced its bulk stream, the responder chooses the stream of a reply by its size.
+//! Otherwise a reply takes the stream of its request. Frames of different sizes can overtake each other.
 //!
-//! The responding side stops reading requests while more than 2 MiB of replies are queued for their stream. Queued
+//! The responding side stops reading requests while the queue for their replies is more than half full. Queued
 //! replies and partial frames of clients also count toward a [`memory_budget`](crate::memory_budget).
 //!
 //! # Invariants
 //!
-//! A queue never holds more than [`SEND_QUEUE_BYTES_MAX`], or [`BULK_QUEUE_BYTES_MAX`] for a bulk stream, except that
-//! an empty queue accepts one frame of any size.
+//! A queue never holds more than its `SendQueue::capacity`, except that an empty queue accepts one frame of any size.
 
 mod bulk;
+pub(crate) mod normal;
+mod queued_frame;
+mod unacked;
 mod window;
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::latency::{BACKLOG_AFTER, PROGRESS_INTERVAL};
+use quorate_protocol::latency::{BACKLOG_AFTER, PROGRESS_INTERVAL, SHORT_FRAME_BYTES};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, WireError, encode_control};
@@ -41,6 +38,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub(crate) use self::bulk::BulkWriter;
+pub(crate) use self::normal::NormalWriter;
+use self::queued_frame::QueuedFrame;
+use self::unacked::UnackedBytes;
 pub(crate) use self::window::SharedWindow;
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
@@ -48,21 +48,18 @@ use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
 use crate::session_error::SessionError;
 
-/// Maximum number of unwritten bytes in a stream's send queue: about 32 ms at 1 Gbit/s.
+/// Maximum number of unwritten bytes in the send queue of a normal stream to a client: about 32 ms at 1 Gbit/s.
 pub const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of unwritten bytes in the send queue of a normal stream to a node: about 1 s at 100 Mbit/s.
+pub(crate) const NODE_QUEUE_BYTES_MAX: usize = 12 * 1024 * 1024;
 /// Maximum number of unwritten bytes in the send queue of a bulk stream: about 5 s at 100 Mbit/s.
 pub const BULK_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The part of a send queue that only short frames may use, so that a flood of values leaves room for reads and errors.
+pub(crate) const HEADROOM_BYTES: usize = 64 * 1024;
 /// The correlation ID of a [`bulk_announcement`].
 pub(crate) const ANNOUNCEMENT_CORRELATION: u64 = u64::MAX - 1;
 /// Time after which a peer that reads no replies is disconnected, to free the memory that the queued replies occupy.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of a frame that is coalesced with adjacent frames.
-///
-/// Measured with 1,024 frames in flight, coalescing reduces the CPU time per round trip from 1.17 us to 0.39 us for 100
-/// bytes, and from 2.1 us to 1.6 us for 1 KiB. Frames of 4 KiB gain nothing.
-const SMALL_FRAME_BYTES: usize = 2048;
-/// Maximum size of a chunk of coalesced frames. A chunk stays in memory until its last byte is acknowledged.
-const COALESCED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of chunks per stream read. A chunk is the stream data of one packet, at most 6,500 bytes.
 const CHUNKS_MAX: usize = 32;
 /// Number of frames that a reader delivers before it yields: about 100 us of work, so that packets are acknowledged in
@@ -146,7 +143,7 @@ impl WeakSender {
 }
 
 impl FrameSender {
-    /// Creates a send queue and returns its sender and the receiver for [`write_frames`].
+    /// Creates a send queue and returns its sender and the receiver for a [`NormalWriter`].
     pub(crate) fn new() -> (Self, SendQueueReceiver) {
         Self::with_quota(StreamClass::Normal, None)
     }
@@ -189,7 +186,7 @@ impl FrameSender {
         self.try_send_within(frame, None)
     }
 
-    /// Like [`Self::try_send`], but a bulk stream drops the frame if it cannot deliver it within `timeout`.
+    /// Like [`Self::try_send`], but the frame is dropped if it waits for its link and cannot arrive within `timeout`.
     pub fn try_send_within(&self, frame: Bytes, timeout: Option<Duration>) -> Result<(), SendError> {
         let queue = self.queue_for(frame.len());
         let mut backlog = queue.lock();
@@ -200,18 +197,14 @@ impl FrameSender {
         let is_bulk = queue.class == StreamClass::Bulk && frame.len() > BULK_FRAME_BYTES;
         let try_reserve = if is_bulk { ClientQuota::try_reserve_bulk } else { ClientQuota::try_reserve };
         let reserve = || queue.quota.as_ref().is_none_or(|quota| try_reserve(quota, frame.len()));
-        let limit = if queue.class == StreamClass::Bulk { BULK_QUEUE_BYTES_MAX } else { SEND_QUEUE_BYTES_MAX };
-        if (waiting > 0 && waiting + frame.len() > limit) || !reserve() {
+        let headroom = if frame.len() > SHORT_FRAME_BYTES { HEADROOM_BYTES } else { 0 };
+        if (waiting > 0 && waiting + frame.len() + headroom > queue.capacity()) || !reserve() {
             return Err(SendError::Full { waiting });
-        }
-        if queue.class == StreamClass::Bulk {
-            let at = Instant::now();
-            backlog.times.push_back(QueuedAt { at, deadline: timeout.map(|timeout| at + timeout) });
         }
         backlog.bytes = waiting + frame.len();
         // The writer always takes the entire queue, so it only needs a wakeup when the queue was empty.
         let was_empty = backlog.frames.is_empty();
-        backlog.frames.push(frame);
+        backlog.frames.push(QueuedFrame { bytes: frame, queued_at: Instant::now(), timeout });
         drop(backlog);
         if was_empty {
             queue.filled.notify_one();
@@ -275,19 +268,10 @@ struct SendQueue {
 /// The lock-protected contents of a send queue: its frames, byte count and phase.
 #[derive(Debug, Default)]
 struct Backlog {
-    frames: Vec<Bytes>,
+    frames: Vec<QueuedFrame>,
     /// The number of unwritten bytes in `frames` and in the frames that the stream's writer has already dequeued.
     bytes: usize,
     phase: QueuePhase,
-    /// For a bulk stream, the times of the frames that its writer has not begun.
-    times: VecDeque<QueuedAt>,
-}
-
-/// The time at which a frame was queued, and the time after which it is of no use.
-#[derive(Debug)]
-struct QueuedAt {
-    at: Instant,
-    deadline: Option<Instant>,
 }
 
 /// The lifecycle stage of a send queue: open, flushing its last frames, or closed.
@@ -307,9 +291,20 @@ impl SendQueue {
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the limit on the unwritten bytes. Only a client's normal stream has a quota.
+    const fn capacity(&self) -> usize {
+        match (self.class, &self.quota) {
+            (StreamClass::Bulk, _) => BULK_QUEUE_BYTES_MAX,
+            (StreamClass::Normal, Some(_)) => SEND_QUEUE_BYTES_MAX,
+            (StreamClass::Normal, None) => NODE_QUEUE_BYTES_MAX,
+        }
+    }
+
+    /// Returns whether the queue is closed, or holds at most half as much as a normal stream to the same peer may.
     fn is_drained(&self) -> bool {
         let backlog = self.lock();
-        backlog.bytes <= SEND_QUEUE_BYTES_MAX / 2 || backlog.phase == QueuePhase::Closed
+        let capacity = if self.quota.is_some() { SEND_QUEUE_BYTES_MAX } else { NODE_QUEUE_BYTES_MAX };
+        backlog.bytes <= capacity / 2 || backlog.phase == QueuePhase::Closed
     }
 
     fn shut_down(&self, phase: QueuePhase) {
@@ -330,13 +325,14 @@ impl SendQueue {
 
     /// Moves all frames from the send queue into `batch`, which must be empty. Returns whether the queue is open,
     /// finishing or closed.
-    fn take_batch(&self, batch: &mut Vec<Bytes>) -> QueuePhase {
+    fn take_batch(&self, batch: &mut Vec<QueuedFrame>) -> QueuePhase {
         let mut backlog = self.lock();
         std::mem::swap(&mut backlog.frames, batch);
         backlog.phase
     }
 
-    fn on_written(&self, bytes: usize) {
+    /// Frees the capacity of bytes that were written or dropped.
+    fn release(&self, bytes: usize) {
         let mut backlog = self.lock();
         assert!(backlog.bytes >= bytes, "wrote more bytes than were queued");
         backlog.bytes -= bytes;
@@ -360,64 +356,6 @@ impl SendQueue {
             quota.release(bytes);
         }
     }
-}
-
-/// Writes queued frames until the last sender is dropped, then finishes the stream.
-pub(crate) async fn write_frames(queue: SendQueueReceiver, mut stream: quinn::SendStream) -> Result<(), SessionError> {
-    let mut batch = Vec::new();
-    loop {
-        let phase = queue.0.take_batch(&mut batch);
-        if batch.is_empty() {
-            if phase != QueuePhase::Open {
-                // A stream that the peer has stopped counts as finished.
-                return stream.finish().or(Ok(()));
-            }
-            queue.0.filled.notified().await;
-            continue;
-        }
-        coalesce(&mut batch);
-        // Like `write_all_chunks`, but frees queue capacity after each partial write.
-        let mut rest = batch.as_mut_slice();
-        while !rest.is_empty() {
-            let written = queue.0.limit_stall(stream.write_chunks(rest)).await?.map_err(write_error)?;
-            queue.0.on_written(written.bytes);
-            rest = &mut rest[written.chunks..];
-        }
-        batch.clear();
-    }
-}
-
-/// Concatenates each run of small frames into chunks of at most `COALESCED_BYTES_MAX`.
-pub(crate) fn coalesce(batch: &mut Vec<Bytes>) {
-    let mut kept = 0;
-    let mut next = 0;
-    while next < batch.len() {
-        let run = small_run_len(&batch[next..]);
-        let chunk = if run > 1 {
-            let run = &batch[next..next + run];
-            let mut chunk = Vec::with_capacity(run.iter().map(Bytes::len).sum());
-            for frame in run {
-                chunk.extend_from_slice(frame);
-            }
-            Bytes::from(chunk)
-        } else {
-            std::mem::take(&mut batch[next])
-        };
-        next += run.max(1);
-        batch[kept] = chunk;
-        kept += 1;
-    }
-    batch.truncate(kept);
-}
-
-/// Returns the number of leading small frames that fit into one coalesced chunk.
-fn small_run_len(frames: &[Bytes]) -> usize {
-    let mut bytes = 0;
-    let fits = |frame: &&Bytes| {
-        bytes += frame.len();
-        frame.len() <= SMALL_FRAME_BYTES && bytes <= COALESCED_BYTES_MAX
-    };
-    frames.iter().take_while(fits).count()
 }
 
 fn write_error(error: quinn::WriteError) -> SessionError {
@@ -519,7 +457,7 @@ impl<'a> ReadControl<'a> {
             paused = true;
         }
         if let Some(replies) = self.reply_sender()
-            && replies.queued_bytes() > SEND_QUEUE_BYTES_MAX / 2
+            && !replies.0.0.is_drained()
         {
             wait_or_closed(replies.wait_drained(), connection).await?;
             paused = true;

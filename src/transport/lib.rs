@@ -8,7 +8,7 @@
 //!   shard, control thread or client
 //!      |  try_send: never blocks, fails if the queue is full       ^  on_frame: a direct call
 //!      v                                                           |
-//!   send queue (4 MiB) --> writer: one write --> QUIC --> reader: splits chunks into frames;
+//!   bounded send queue --> writer: one write --> QUIC --> reader: splits chunks into frames;
 //!                                                         pauses while its ReadGate is closed
 //! ```
 //!

@@ -14,8 +14,8 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, 
 use crate::backpressure::ReadGate;
 use crate::close_code::describe_close;
 use crate::frame_stream::{
-    ANNOUNCEMENT_CORRELATION, BulkWriter, FrameSender, ReadControl, ReadProgress, SendError, SendQueueReceiver,
-    SharedWindow, StreamClass, WeakSender, read_frames, write_frames,
+    ANNOUNCEMENT_CORRELATION, BulkWriter, FrameSender, NormalWriter, ReadControl, ReadProgress, SendError,
+    SendQueueReceiver, SharedWindow, StreamClass, WeakSender, read_frames,
 };
 use crate::memory_budget::ClientQuota;
 use crate::partial_frame::PartialFrame;
@@ -209,7 +209,7 @@ impl<H: RequestHandler> ServerSession<H> {
             }
             ServerTask::Read(stream, sender) => self.read(stream, sender).await.map(|()| ServerTaskOutcome::Finished),
             ServerTask::Write(StreamClass::Normal, stream, queue) => {
-                write_frames(queue, stream).await.map(|()| ServerTaskOutcome::Finished)
+                NormalWriter::new(&self.peer, stream, |_| {}).run(queue).await.map(|()| ServerTaskOutcome::Finished)
             }
             ServerTask::Write(StreamClass::Bulk, stream, queue) => {
                 self.write_bulk(stream, queue).await.map(|()| ServerTaskOutcome::Finished)

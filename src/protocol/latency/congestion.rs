@@ -1,7 +1,7 @@
 //! Evidence that a reply is late only because a link is busy: I36 (congestion is not failure).
 //!
-//! The transport reports its progress with large frames as [`LinkEvent`]s. An owner reports in its pongs that its own
-//! large frames wait for its links to other owners. Each kind of evidence expires soon, so a peer that stops is not
+//! The transport reports its progress with queued frames as [`LinkEvent`]s. An owner reports in its pongs that its own
+//! frames wait for its links to other owners. Each kind of evidence expires soon, so a peer that stops is not
 //! excused for long.
 
 use core::time::Duration;
@@ -12,7 +12,7 @@ use crate::wire::Header;
 
 /// Minimum interval between two reports of a stream's progress.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
-/// Time after which large frames that wait for a link, or that arrive without a break, are a backlog.
+/// Time after which frames that wait for a link, or that arrive without a break, are a backlog.
 pub const BACKLOG_AFTER: Duration = Duration::from_millis(50);
 /// Interval at which a request whose timeout was postponed checks its link again.
 pub const POSTPONEMENT: Duration = Duration::from_millis(50);
@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time beyond the usual pause after which a link has stopped delivering. It covers repeated losses.
 const STALL_MARGIN: Duration = Duration::from_millis(500);
 
-/// The transport's progress with large frames on one link.
+/// The transport's progress with queued frames on one link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkEvent {
     /// The link has taken more bytes of a large request.
@@ -36,6 +36,11 @@ pub enum LinkEvent {
     Sent(u64),
     /// More bytes of a backlog of large replies have arrived.
     Receiving,
+    /// The link has taken more of a backlog of small requests.
+    Saturated {
+        /// The number of them that were too late, and were dropped instead.
+        dropped: u32,
+    },
 }
 
 /// A reason for which a peer's replies may be late.
@@ -45,8 +50,10 @@ pub enum Congestion {
     Outbound,
     /// The link is delivering a backlog of large replies from the peer.
     Inbound,
-    /// The peer's own large requests wait for its links to other nodes.
+    /// The peer's own requests wait for its links to other nodes.
     Onward,
+    /// The link is delivering a backlog of small requests to the peer.
+    Saturated,
 }
 
 impl<P: Ord + Copy> LatencyTracker<P> {
@@ -55,6 +62,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         let state = self.peers.entry(peer).or_default();
         match event {
             LinkEvent::Sending | LinkEvent::Sent(_) => state.congested_at[Congestion::Outbound as usize] = Some(now),
+            LinkEvent::Saturated { .. } => state.congested_at[Congestion::Saturated as usize] = Some(now),
             LinkEvent::Receiving => {
                 state.congested_at[Congestion::Inbound as usize] = Some(now);
                 // The reply to the timed read may be part of the backlog.

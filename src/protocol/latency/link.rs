@@ -51,7 +51,7 @@ impl LinkStats {
     }
 }
 
-/// The time that a large frame has spent in a queue, and the time until its deadline.
+/// The time that a frame has spent in a queue, and the time until its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueTime {
     /// The time since the frame was queued.

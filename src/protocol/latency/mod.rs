@@ -42,6 +42,7 @@
 mod congestion;
 mod hedge;
 mod link;
+mod scheduler;
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -50,6 +51,7 @@ pub use self::congestion::{BACKLOG_AFTER, Congestion, LinkEvent, POSTPONEMENT, P
 use self::hedge::HedgeBudgets;
 pub use self::hedge::WaitingRequest;
 pub use self::link::{Distance, LinkStats, QueueTime};
+pub use self::scheduler::{FrameScheduler, SHORT_FRAME_BYTES};
 use crate::types::Instant;
 use crate::types::limits::BULK_FRAME_BYTES;
 
@@ -142,7 +144,7 @@ struct PeerLatency {
     /// The time until which a peer that was silent is presumed to be working through its backlog.
     backlog_until: Instant,
     /// The time of the latest evidence of each `Congestion`.
-    congested_at: [Option<Instant>; 3],
+    congested_at: [Option<Instant>; 4],
     /// The time by which the large frames sent to the peer should have been transferred.
     transfer_until: Instant,
     /// The punctual time that would make up for the peer's late replies. It does not change while the peer is slow.

@@ -514,7 +514,7 @@ pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
     send_reply_within(sender, bytes, None);
 }
 
-/// Like [`send_reply`], but a large reply is replaced by an error if its link cannot deliver it within `timeout`.
+/// Like [`send_reply`], but the reply is replaced by an error if its link cannot deliver it within `timeout`.
 fn send_reply_within(sender: &FrameSender, bytes: Bytes, timeout: Option<Duration>) {
     let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
     let kind = bytes.get(KIND_OFFSET).copied().and_then(Kind::from_u8);
@@ -565,7 +565,7 @@ const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
 /// The backlog of a stream above which it takes no pages of feed logs. One write can end hundreds of polls at once, and
 /// their pages must leave room for other replies. Their watches retry.
 const POLL_BACKLOG_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX / 4;
-/// The time for which a large reply may wait for its link even if its request's deadline is nearer, as that of a long
+/// The time for which a reply may wait for its link even if its request's deadline is nearer, as that of a long
 /// poll is.
 const REPLY_WAIT_MIN: Duration = Duration::from_millis(100);
 /// The retry delay suggested when replies back up because of slow readers or a slow network.

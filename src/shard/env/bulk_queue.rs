@@ -10,6 +10,9 @@
 //! enough to keep the link busy, so most of a backlog can still be dropped. A state machine asks
 //! [`ShardEnv::is_in_transit`] before it acts on a timeout.
 //!
+//! Smaller requests are too many to track. They wait in the transport, which reports only that it has a backlog
+//! of them ([`ShardEnv::is_saturated`]).
+//!
 //! A dropped frame is not reported as a failure, which would make its sender try another node and add more load. The
 //! sender's deadline ends the wait.
 //!
@@ -51,6 +54,8 @@ const DEPARTED_MAX: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct BulkQueues {
     peers: BTreeMap<PeerIndex, PeerQueue>,
+    /// The peers whose links have a backlog of small requests, and the partitions of the copies since the last tick.
+    saturated: BTreeMap<PeerIndex, BTreeSet<PartitionId>>,
     /// The limit on the waiting bytes for one peer. All peers together may have twice as many.
     bytes_max: usize,
     /// The time of the next check of the deadlines, or `None` if no frame is queued.
@@ -64,6 +69,8 @@ struct PeerQueue {
     waiting_bytes: usize,
     in_transport: Vec<QueuedFrame>,
     departed: VecDeque<DepartedFrame>,
+    /// The time from which the delayed copies of a partition may be announced again.
+    announce_at: BTreeMap<PartitionId, Instant>,
 }
 
 /// A large request that has not left yet.
@@ -74,7 +81,6 @@ struct QueuedFrame {
     bytes: Bytes,
     queued_at: Instant,
     deadline: Instant,
-    announce_at: Instant,
 }
 
 /// A large request that has left or was dropped.
@@ -88,7 +94,7 @@ struct DepartedFrame {
 
 impl BulkQueues {
     pub(crate) const fn new(bytes_max: usize) -> Self {
-        Self { peers: BTreeMap::new(), bytes_max, tick_at: None }
+        Self { peers: BTreeMap::new(), saturated: BTreeMap::new(), bytes_max, tick_at: None }
     }
 
     pub(crate) const fn next_wake(&self) -> Option<Instant> {
@@ -103,6 +109,7 @@ impl BulkQueues {
     /// Forgets the frames for a peer that went down.
     pub(crate) fn clear(&mut self, peer: PeerIndex) {
         self.peers.remove(&peer);
+        self.saturated.remove(&peer);
     }
 
     /// Withdraws a request unless the transport has it. Returns whether it was large and has never been sent.
@@ -173,7 +180,7 @@ impl ShardEnv {
     /// Moves the outbox to `ready`, except for the large requests that must wait for room on their links.
     pub(crate) fn release_outbox(&mut self, now: Instant, ready: &mut Vec<Output>) {
         let is_large = |output: &Output| matches!(output, Output::Send { bytes, .. } if bytes.len() > BULK_FRAME_BYTES);
-        if !self.outbox.iter().any(is_large) {
+        if self.bulk.saturated.is_empty() && !self.outbox.iter().any(is_large) {
             return ready.append(&mut self.outbox);
         }
         for output in std::mem::take(&mut self.outbox) {
@@ -181,12 +188,19 @@ impl ShardEnv {
                 Output::Send { peer, partition, bytes, .. } if bytes.len() > BULK_FRAME_BYTES => {
                     let header = Frame::from_trusted(bytes.clone()).header;
                     let deadline = now.after(budget_of(&header));
-                    let announce_at = now.after(ANNOUNCE_AFTER);
-                    let frame = QueuedFrame { header, partition, bytes, queued_at: now, deadline, announce_at };
+                    let frame = QueuedFrame { header, partition, bytes, queued_at: now, deadline };
                     match self.bulk.push(peer, frame) {
                         Ok(()) => self.hand_over(peer, now, ready),
                         Err(frame) => self.drop_frame(peer, &frame, now),
                     }
+                }
+                Output::Send { peer, partition, ref bytes, .. } => {
+                    if let Some(partitions) = self.bulk.saturated.get_mut(&peer)
+                        && is_copy(&Frame::from_trusted(bytes.clone()).header)
+                    {
+                        partitions.insert(partition);
+                    }
+                    ready.push(output);
                 }
                 output => ready.push(output),
             }
@@ -202,6 +216,11 @@ impl ShardEnv {
         ready: &mut Vec<Output>,
     ) {
         self.peers.latency.record_link_event(peer, event, now);
+        if let LinkEvent::Saturated { dropped } = event {
+            self.counters.late_frames_dropped += u64::from(dropped);
+            self.bulk.saturated.entry(peer).or_default();
+            self.bulk.tick_at.get_or_insert(now.after(TICK_INTERVAL));
+        }
         if let LinkEvent::Sent(correlation) = event
             && let Some(queue) = self.bulk.peers.get_mut(&peer)
             && let Some(frame) = queue.take_from_transport(correlation)
@@ -235,7 +254,7 @@ impl ShardEnv {
 
     /// Drops a frame. If the link has stopped delivering, its sender need not wait for the deadline.
     fn drop_frame(&mut self, peer: PeerIndex, frame: &QueuedFrame, now: Instant) {
-        self.counters.large_frames_dropped += 1;
+        self.counters.late_frames_dropped += 1;
         let is_delivering = self.peers.latency.is_congested(peer, Congestion::Outbound, now);
         let wait_from = if is_delivering { frame.deadline } else { frame.queued_at };
         let departed = DepartedFrame { correlation: frame.header.correlation, wait_from, is_dropped: true };
@@ -250,9 +269,16 @@ impl ShardEnv {
         for peer in self.bulk.peers.keys().copied().collect::<Vec<_>>() {
             self.expire_frames(peer, now.instant);
             self.hand_over(peer, now.instant, ready);
-            self.announce_delayed_copies(peer, now);
+            self.announce_copies(peer, self.delayed_partitions(peer, now.instant), now);
         }
-        let has_frames = self.bulk.peers.values().any(|queue| queue.pending().next().is_some());
+        for (peer, partitions) in std::mem::take(&mut self.bulk.saturated) {
+            if self.peers.latency.is_congested(peer, Congestion::Saturated, now.instant) {
+                self.bulk.saturated.insert(peer, BTreeSet::new());
+                self.announce_copies(peer, partitions, now);
+            }
+        }
+        let has_frames =
+            !self.bulk.saturated.is_empty() || self.bulk.peers.values().any(|queue| queue.pending().next().is_some());
         self.bulk.tick_at = has_frames.then(|| now.instant.after(TICK_INTERVAL));
     }
 
@@ -271,24 +297,31 @@ impl ShardEnv {
         }
     }
 
+    /// Returns the partitions of the large copies that wait for a link that delivers.
+    fn delayed_partitions(&self, peer: PeerIndex, now: Instant) -> BTreeSet<PartitionId> {
+        let is_delivering = self.peers.latency.is_congested(peer, Congestion::Outbound, now);
+        let frames = self.bulk.peers.get(&peer).filter(|_| is_delivering).into_iter().flat_map(PeerQueue::pending);
+        let delayed = frames.filter(|frame| is_copy(&frame.header) && now.since(frame.queued_at) >= ANNOUNCE_AFTER);
+        delayed.map(|frame| frame.partition).collect()
+    }
+
     /// Announces the partitions of delayed copies as bulk repairs, so that no exchange fetches what is still queued.
-    fn announce_delayed_copies(&mut self, peer: PeerIndex, now: Now) {
-        if !self.peers.latency.is_congested(peer, Congestion::Outbound, now.instant) {
-            return;
-        }
-        let Some(queue) = self.bulk.peers.get_mut(&peer) else { return };
-        let mut partitions = BTreeSet::new();
-        for frame in queue.in_transport.iter_mut().chain(&mut queue.waiting) {
-            let is_copy = matches!(Kind::from_u8(frame.header.kind), Some(Kind::Merge | Kind::Accept));
-            if is_copy && frame.announce_at <= now.instant {
-                frame.announce_at = now.instant.after(ANNOUNCE_INTERVAL);
-                partitions.insert(frame.partition);
+    fn announce_copies(&mut self, peer: PeerIndex, partitions: BTreeSet<PartitionId>, now: Now) {
+        for partition in partitions {
+            let announce_at = self.bulk.peers.entry(peer).or_default().announce_at.entry(partition).or_default();
+            if *announce_at <= now.instant {
+                *announce_at = now.instant.after(ANNOUNCE_INTERVAL);
+                let pair = ExchangePair { partition, peer: peer.as_u16() };
+                self.send_rpc(now, pair, Kind::BulkRepair, &BulkRepair { partition });
             }
         }
-        for partition in partitions {
-            let pair = ExchangePair { partition, peer: peer.as_u16() };
-            self.send_rpc(now, pair, Kind::BulkRepair, &BulkRepair { partition });
-        }
+    }
+
+    /// Returns whether the link to `peer` is delivering a backlog of small requests.
+    ///
+    /// Any one of them may have been dropped, so this must not postpone a timeout beyond the request's deadline.
+    pub(crate) fn is_saturated(&self, peer: PeerIndex) -> bool {
+        self.bulk.saturated.contains_key(&peer)
     }
 
     /// Returns whether a large request to `peer` is queued on a link that delivers, or has arrived less than
@@ -305,14 +338,15 @@ impl ShardEnv {
         }
     }
 
-    /// Returns whether a link that delivers has a backlog of large requests. The shard's pongs report that.
+    /// Returns whether a link that delivers has a backlog of requests. The shard's pongs report that.
     pub(crate) fn has_backlog(&self, now: Instant) -> bool {
+        let has_large_backlog = |(peer, queue): (&PeerIndex, &PeerQueue)| {
+            queue.pending().next().is_some_and(|oldest| now.since(oldest.queued_at) >= BACKLOG_AFTER)
+                && self.peers.latency.is_congested(*peer, Congestion::Outbound, now)
+        };
         self.bulk.tick_at.is_some()
             && !self.has_bug(InjectedBug::HideBacklog)
-            && self.bulk.peers.iter().any(|(peer, queue)| {
-                queue.pending().next().is_some_and(|oldest| now.since(oldest.queued_at) >= BACKLOG_AFTER)
-                    && self.peers.latency.is_congested(*peer, Congestion::Outbound, now)
-            })
+            && (!self.bulk.saturated.is_empty() || self.bulk.peers.iter().any(has_large_backlog))
     }
 
     /// Returns whether the reply to a background request may still be part of a backlog of large replies, although its
@@ -320,4 +354,9 @@ impl ShardEnv {
     pub(crate) fn may_be_receiving(&self, peer: PeerIndex, waited: Duration, now: Instant) -> bool {
         waited < RECEIVE_TIME_MAX && self.peers.latency.is_congested(peer, Congestion::Inbound, now)
     }
+}
+
+/// Returns whether a request carries a copy of an item to one of its owners.
+fn is_copy(header: &Header) -> bool {
+    matches!(Kind::from_u8(header.kind), Some(Kind::Merge | Kind::Accept))
 }

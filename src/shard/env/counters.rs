@@ -68,8 +68,8 @@ counters! {
     hedges: u64 => "quorate_hedged_reads_total",
     /// Number of forwarded writes that were repeated at another owner because the first one was silent.
     hedged_writes: u64 => "quorate_hedged_writes_total",
-    /// Number of large requests to peers that were dropped because their link could not deliver them in time.
-    large_frames_dropped: u64 => "quorate_large_frames_dropped_total",
+    /// Number of requests to peers that were dropped because their link could not deliver them in time.
+    late_frames_dropped: u64 => "quorate_late_frames_dropped_total",
     /// Number of writes whose coordinator first had to fetch versions that the client had already seen.
     fetches: u64 => "quorate_context_fetches_total",
     /// Number of read repairs sent to replicas that returned outdated data.

@@ -144,6 +144,7 @@ impl VoteCollector {
             let waits_for_link = |slot: &Slot| {
                 let peer = self.owners.peer(*slot);
                 cx.env().is_in_transit(peer, self.correlation, RESEND_AFTER, now)
+                    || cx.env().is_saturated(peer)
                     || cx.env().peers.latency.is_congested(peer, Congestion::Inbound, now)
             };
             let delayed: SlotSet = pending.iter().filter(waits_for_link).collect();

@@ -370,9 +370,13 @@ fn waits_for_link(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
             + env.peers.latency.round_trip(env.owners(forward.partition).peers()) * FORWARD_TIMEOUT_FACTOR;
         return env.is_in_transit(forward.peer, forward.id, reply_wait, now) || is_congested(Congestion::Onward);
     }
-    // The backlog may not include this reply, so the last quarter of the time is left for another owner.
+    // The backlog may not explain the wait, so the last quarter of the time is left for another owner.
     let has_time = forward.deadline.since(now) > now.since(forward.sent_at) / 3;
-    !forward.kind.is_write() && has_time && is_congested(Congestion::Inbound)
+    if !forward.kind.is_write() {
+        return has_time && is_congested(Congestion::Inbound);
+    }
+    let has_free_link = forward.candidates.iter().any(|peer| env.peers.is_up(*peer) && !env.is_saturated(*peer));
+    (env.is_saturated(forward.peer) || is_congested(Congestion::Onward)) && (has_time || !has_free_link)
 }
 
 /// Returns whether an owner that has not been tried is up.

@@ -436,6 +436,10 @@ fn waits_for_link(cx: &ShardContext<'_>, operation: &Operation, slot: Slot) -> b
     let peer = operation.owners.peer(slot);
     let is_busy = |congestion| env.peers.latency.is_congested(peer, congestion, now);
     let patience = BUSY_LINK_WAIT.min(operation.deadline.since(now));
+    // If another owner has stored its copy, the fault may be with this one, and a waiting client gets its fallback.
+    let is_stored = |slot| operation.write.as_ref().is_some_and(|write| write.is_stored(slot));
+    let is_straggler = operation.stage == OperationStage::Pending && operation.remote_slots().any(is_stored);
     env.is_in_transit(peer, operation.id, env.peers.reply_wait(peer), now)
+        || env.is_saturated(peer) && !is_straggler
         || now.since(operation.sent_at) < patience && (is_busy(Congestion::Outbound) || is_busy(Congestion::Inbound))
 }

@@ -109,6 +109,24 @@ fn write_on_a_stalled_link_moves_to_another_owner() {
     links.cluster.wait_response(request).unwrap_put();
 }
 
+/// Only the first owner's links are saturated, and they drop its copies.
+#[test]
+fn small_write_waits_for_a_saturated_owner_but_leaves_time_for_another() {
+    let mut links = SlowLinks::new(10_000);
+    let saturated = Some(LinkEvent::Saturated { dropped: 0 });
+    links.run(1, saturated);
+    links.cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+    let request = links.cluster.send_put(links.forwarder, &put_request(&address("k"), 1, "v", &Bytes::new()));
+    links.cluster.deliver_all();
+    links.cluster.drop_filter = Box::new(|_| false);
+    links.run(7, saturated);
+    assert_eq!(links.total(|it| it.puts + it.fallback_requests), 1);
+    assert!(!links.cluster.responses.contains_key(&request));
+    links.run(1, saturated);
+    assert!(links.cluster.responses.contains_key(&request));
+    links.cluster.wait_response(request).unwrap_put();
+}
+
 /// A peer with a stuck disk still acknowledges packets.
 #[test]
 fn write_that_has_arrived_is_hinted_although_the_link_stays_busy() {

@@ -92,8 +92,8 @@ struct SimArgs {
     #[arg(long, value_name = "N", conflicts_with_all = ["detector", "dynamodb"])]
     #[arg(value_parser = clap::value_parser!(u16).range(..=64))]
     watchers: Option<u16>,
-    /// Spread the nodes over sites: mixed keeps the load of the seed; uploads, round-trips, outage, new-node and
-    /// rebuild replace it with a script [default: mixed in some seeds].
+    /// Spread the nodes over sites: mixed keeps the load of the seed; uploads, small-writes, overload, round-trips,
+    /// outage, new-node and rebuild replace it with a script [default: mixed in some seeds].
     #[arg(long, value_name = "SCENARIO", conflicts_with = "detector", value_parser = parse_site_scenario)]
     sites: Option<SiteScenario>,
     /// Store the values of ordinary tables in chunk files.

@@ -18,7 +18,7 @@ pub(crate) const RTT_MS_CHOICES: [u64; 6] = [1, 4, 12, 30, 80, 160];
 /// The link rates from which the other runs choose, in Mbit/s.
 pub(crate) const MBIT_CHOICES: [u64; 5] = [2, 5, 20, 100, 1_000];
 /// The capacity of a stream's send queue in the transport.
-const QUEUE_BYTES: usize = 4 * 1024 * 1024;
+const QUEUE_BYTES: usize = 12 * 1024 * 1024;
 
 /// The load of a run with several sites.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,6 +28,10 @@ pub enum SiteScenario {
     Mixed,
     /// Large puts saturate the links while small requests run.
     Uploads,
+    /// Like `Uploads`, with values that are too small for the bulk stream.
+    SmallWrites,
+    /// Like `SmallWrites`, with more of them in flight than the links can deliver within their timeout.
+    Overload,
     /// A client in each site times every kind of request.
     RoundTrips,
     /// A site is cut off while the others take writes, and returns.
@@ -40,8 +44,21 @@ pub enum SiteScenario {
 
 impl SiteScenario {
     /// All scenarios.
-    pub const ALL: [Self; 6] =
-        [Self::Mixed, Self::Uploads, Self::RoundTrips, Self::Outage, Self::NewNode, Self::Rebuild];
+    pub const ALL: [Self; 8] = [
+        Self::Mixed,
+        Self::Uploads,
+        Self::SmallWrites,
+        Self::Overload,
+        Self::RoundTrips,
+        Self::Outage,
+        Self::NewNode,
+        Self::Rebuild,
+    ];
+
+    /// Returns whether the scenario fills the links with puts.
+    pub(crate) const fn saturates_links(self) -> bool {
+        matches!(self, Self::Uploads | Self::SmallWrites | Self::Overload)
+    }
 
     /// Returns the name of the scenario on the command line.
     #[must_use]
@@ -49,6 +66,8 @@ impl SiteScenario {
         match self {
             Self::Mixed => "mixed",
             Self::Uploads => "uploads",
+            Self::SmallWrites => "small-writes",
+            Self::Overload => "overload",
             Self::RoundTrips => "round-trips",
             Self::Outage => "outage",
             Self::NewNode => "new-node",
@@ -109,7 +128,7 @@ fn add_sites(options: &mut SimOptions, overrides: &Overrides) {
         rtt_ms: [(); 3].map(|()| rng.pick(&RTT_MS_CHOICES)),
         mbit: [(); 3].map(|()| rng.pick(&MBIT_CHOICES)),
         // The values of these runs are too small to fill a queue of the real size.
-        queue_bytes: rng.pick(&[QUEUE_BYTES / 16, QUEUE_BYTES]),
+        queue_bytes: rng.pick(&[QUEUE_BYTES / 48, QUEUE_BYTES]),
     };
     options.network.latency_us_min = options.network.latency_us_min.min(100);
     options.network.latency_us_max = options.network.latency_us_max.min(2_000);
@@ -136,6 +155,9 @@ pub(crate) fn use_script(options: &mut SimOptions, scenario: SiteScenario) {
         SiteScenario::Uploads => {
             options.sites.mbit = [if options.seed.is_multiple_of(2) { 100 } else { 20 }; 3];
             options.sites.rtt_ms = if options.seed % 4 < 2 { RTT_MS } else { [1; 3] };
+        }
+        SiteScenario::SmallWrites | SiteScenario::Overload => {
+            options.sites.mbit = [if options.seed.is_multiple_of(2) { 20 } else { 5 }; 3];
         }
         SiteScenario::NewNode => {
             options.nodes += 1;

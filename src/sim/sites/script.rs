@@ -79,6 +79,8 @@ pub struct SiteStats {
     pub puts_in_one_site: u64,
     /// The number of bytes that a script has uploaded, or that its new or rebuilt node has received.
     pub payload_bytes: u64,
+    /// The number of bytes in the puts that failed in an overload. Their coordinators still replicate them later.
+    pub excess_bytes: u64,
     /// The number of bytes sent between sites for that, until all owners had all data.
     pub cost_bytes: u64,
     /// The duration of the uploads, or the time that a node or a site needed to catch up, in milliseconds.
@@ -96,6 +98,7 @@ impl SiteStats {
         self.failed_chunk_attempts += run.failed_chunk_attempts;
         self.puts_in_one_site += run.puts_in_one_site;
         self.payload_bytes += run.payload_bytes;
+        self.excess_bytes += run.excess_bytes;
         self.cost_bytes += run.cost_bytes;
         self.duration_ms += run.duration_ms;
         self.shared_write_ms = self.shared_write_ms.max(run.shared_write_ms);
@@ -137,6 +140,17 @@ impl SiteScript {
                 // The chunks in flight take under 4 s to send.
                 let chunks = if sim.options.sites.mbit[0] < 100 { 8 } else { 32 };
                 (0..chunks).for_each(|_| self.add_client(sim, 0, &[Step::Insert(CHUNK_BYTES)], 2));
+                (0..4).for_each(|node| self.add_client(sim, node, SMALL_STEPS, 1_000));
+            }
+            scenario @ (SiteScenario::SmallWrites | SiteScenario::Overload) => {
+                // The values in flight take 0.8 s to send, or 4 s in an overload.
+                let (steps, writers) = match sim.options.sites.mbit[0] {
+                    20 => (&[Step::Insert(48_000)], 42),
+                    _ => (&[Step::Insert(6_000)], 84),
+                };
+                let (writers, rounds) =
+                    if scenario == SiteScenario::Overload { (5 * writers, 4) } else { (writers, 10) };
+                (0..writers).for_each(|_| self.add_client(sim, 0, steps, rounds));
                 (0..4).for_each(|node| self.add_client(sim, node, SMALL_STEPS, 1_000));
             }
             SiteScenario::RoundTrips => (0..3).for_each(|node| self.add_client(sim, node, &TIMED_STEPS, 30)),
@@ -196,8 +210,8 @@ impl SiteScript {
             let is_in_one_site = sites.all(|site| Some(site) == first);
             sim.stats.sites.puts_in_one_site += u64::from(is_in_one_site);
         }
-        if client.step().is_chunk() {
-            sim.stats.sites.payload_bytes += CHUNK_BYTES as u64;
+        if let Step::Insert(bytes) = client.step() {
+            sim.stats.sites.payload_bytes += bytes as u64;
             sim.stats.sites.duration_ms = (sim.now - self.since) / MS;
         }
         self.finish_request(sim, at, reply);
@@ -205,6 +219,10 @@ impl SiteScript {
 
     fn handle_failure(&mut self, sim: &mut SimCluster, at: usize, error: &str) {
         let client = &mut self.clients[at];
+        if let (SiteScenario::Overload, Step::Insert(bytes)) = (sim.options.sites.scenario, client.step()) {
+            sim.stats.sites.excess_bytes += bytes as u64;
+            return self.finish_request(sim, at, None);
+        }
         self.last_error = format!("{:?} through n{}: {error}", client.step(), client.node + 1);
         sim.log(|| self.last_error.clone());
         if !client.step().is_chunk() {
@@ -238,8 +256,8 @@ impl SiteScript {
             sim.report_violation(Checker::Convergence, format!("the scenario {} does not end", scenario.name()));
         }
         let has_load_ended = match (scenario, self.stage) {
-            (SiteScenario::Uploads, _) => {
-                self.clients.iter().all(|client| client.is_done() || !client.step().is_chunk())
+            _ if scenario.saturates_links() => {
+                self.clients.iter().all(|client| client.is_done() || !matches!(client.step(), Step::Insert(_)))
             }
             (SiteScenario::Outage, Stage::Load) if sim.now > 2 * START_NS => {
                 super::cut_off(sim, lost_site(sim), OUTAGE_NS);
@@ -285,7 +303,7 @@ impl SiteScript {
     fn check(&mut self, sim: &mut SimCluster) {
         let scenario = sim.options.sites.scenario;
         sim.stats.sites.cost_bytes = sim.stats.sites.bytes - self.bytes_before;
-        if scenario != SiteScenario::Uploads {
+        if !scenario.saturates_links() {
             sim.stats.sites.duration_ms = (sim.now - self.since) / MS;
         }
         if matches!(scenario, SiteScenario::NewNode | SiteScenario::Rebuild) {
@@ -295,19 +313,24 @@ impl SiteScript {
             sim.stats.sites.payload_bytes = records.map(|record| record.len() as u64).sum();
         }
         let stats = sim.stats.sites;
-        let costs_over = |percent: u64| stats.cost_bytes * 100 > stats.payload_bytes * percent;
+        let costs_over = |percent: u64| stats.cost_bytes * 100 > (stats.payload_bytes + stats.excess_bytes) * percent;
         let capacity = sim.options.sites.mbit[0] * MBIT * stats.duration_ms / 1_000;
         // Two copies leave the site. Among nearby sites, a put may also be forwarded to another one.
-        let upload_percent_max = if sim.options.sites.rtt_ms == RTT_MS { 220 } else { 310 };
+        let upload_percent_max = match scenario {
+            // A put that times out may have been repeated at another owner, or have arrived just too late.
+            SiteScenario::Overload => 300,
+            _ if sim.options.sites.rtt_ms == RTT_MS => 220,
+            _ => 310,
+        };
         let problem = match scenario {
             _ if stats.failed_requests + stats.failed_chunk_attempts > 0 => {
                 format!("requests failed, lastly {}", self.last_error)
             }
             _ if stats.puts_in_one_site > 0 => "puts were acknowledged by one site alone".to_owned(),
-            SiteScenario::Uploads if costs_over(upload_percent_max) => {
+            _ if scenario.saturates_links() && costs_over(upload_percent_max) => {
                 format!("the bytes between sites exceeded {upload_percent_max}% of the uploads")
             }
-            SiteScenario::Uploads if stats.payload_bytes * 100 < capacity * 65 => {
+            _ if scenario.saturates_links() && stats.payload_bytes * 100 < capacity * 65 => {
                 "the uploads reached less than 65% of the rate of a link".to_owned()
             }
             SiteScenario::RoundTrips => match self.find_slow_request(sim) {
@@ -322,7 +345,7 @@ impl SiteScript {
             }
             _ => return,
         };
-        let checker = if scenario == SiteScenario::Uploads { Checker::Congestion } else { Checker::Distance };
+        let checker = if scenario.saturates_links() { Checker::Congestion } else { Checker::Distance };
         sim.report_violation(checker, format!("{problem}; {:?}", sim.stats.sites));
     }
 

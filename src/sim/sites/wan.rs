@@ -8,17 +8,19 @@
 //!
 //! A pipe is one direction of a link. All connections between the two sites share it, and take turns sending one burst
 //! each. As in the transport, a connection joins two shards, and has a bounded queue for each of its two streams.
+//! Small frames leave in the order of a `FrameScheduler`, and late requests among them are dropped.
 //!
 //! # Limitations
 //!
 //! Congestion control is ideal: a pipe never idles while a frame waits, and drops nothing. Gossip has the distance of
-//! a link, but does not queue. Frames within a site do not queue either.
+//! a link, but does not queue. Frames within a site do not queue either. Late replies are still sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::latency::{BACKLOG_AFTER, LinkEvent, LinkStats, PROGRESS_INTERVAL};
+use quorate_protocol::latency::{BACKLOG_AFTER, FrameScheduler, LinkEvent, LinkStats, PROGRESS_INTERVAL, QueueTime};
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
+use quorate_protocol::wire::{Frame, Header};
 
 use super::options::{MBIT, SiteOptions};
 use crate::bugs::SimBug;
@@ -62,6 +64,11 @@ struct SendQueue {
 }
 
 impl SendQueue {
+    fn push(&mut self, frame: InFlightFrame) {
+        self.bytes += frame.bytes.len();
+        self.frames.push_back(frame);
+    }
+
     /// Sends up to `limit` bytes, and returns their number. The frames that this completes are added to `sent`.
     fn take(&mut self, limit: usize, sent: &mut Vec<InFlightFrame>) -> usize {
         let taken = limit.min(self.bytes);
@@ -78,6 +85,9 @@ impl SendQueue {
 /// One direction of a connection that has frames to send.
 #[derive(Debug, Default)]
 struct Connection {
+    /// The small frames that have not been begun, each with the time at which it was queued.
+    waiting: FrameScheduler<(InFlightFrame, u64)>,
+    waiting_bytes: usize,
     small: SendQueue,
     bulk: SendQueue,
     /// The start of the current measurement of the rate, and the bytes sent since.
@@ -148,7 +158,7 @@ impl Wan {
     pub(crate) fn has_room(&self, frame: &InFlightFrame) -> bool {
         let Some(connection) = self.connections.get(&ConnectionId::of(frame)) else { return true };
         let is_large = frame.bytes.len() > BULK_FRAME_BYTES;
-        let queued = if is_large { connection.bulk.bytes } else { connection.small.bytes };
+        let queued = if is_large { connection.bulk.bytes } else { connection.small.bytes + connection.waiting_bytes };
         let capacity = self.options.queue_bytes * if is_large { BULK_QUEUE_FACTOR } else { 1 };
         queued == 0 || queued + frame.bytes.len() <= capacity
     }
@@ -168,9 +178,14 @@ pub(crate) fn enqueue(sim: &mut SimCluster, frame: &InFlightFrame) -> bool {
         wan.pipes[at].turns.push_back(id);
         Connection { sample_start: sim.now, ..Connection::default() }
     });
-    let queue = if frame.bytes.len() > BULK_FRAME_BYTES { &mut connection.bulk } else { &mut connection.small };
-    queue.bytes += frame.bytes.len();
-    queue.frames.push_back(frame.clone());
+    if frame.bytes.len() > BULK_FRAME_BYTES {
+        connection.bulk.push(frame.clone());
+    } else if sim.options.bug == Some(SimBug::QueueLateFrames) {
+        connection.small.push(frame.clone());
+    } else {
+        connection.waiting_bytes += frame.bytes.len();
+        connection.waiting.push(frame.bytes.len(), (frame.clone(), sim.now));
+    }
     if wan.pipes[at].burst.is_none() {
         start_burst(sim, at);
     }
@@ -189,9 +204,11 @@ fn start_burst(sim: &mut SimCluster, at: usize) {
     while let Some(id) = sim.network.wan.pipes[at].turns.pop_front() {
         let mut connection = sim.network.wan.connections.remove(&id).expect("a connection with a turn has frames");
         let first = connection.small.frames.front().or(connection.bulk.frames.front());
+        let first = first.or(connection.waiting.peek().map(|(frame, _)| frame));
         if !first.is_some_and(|frame| sim.network.is_open(frame)) {
             continue;
         }
+        take_waiting(sim, at, id, &mut connection);
         let mut sent = Vec::new();
         let small_bytes = connection.small.take(BURST_BYTES, &mut sent);
         let bytes = (small_bytes + connection.bulk.take(BURST_BYTES - small_bytes, &mut sent)) as u64;
@@ -213,11 +230,45 @@ fn start_burst(sim: &mut SimCluster, at: usize) {
             sim.network.wan.rates.insert((id.from.0, id.from.1, id.to.0), rate);
             report_to_shard(sim, SimShardId { node: id.from.0, shard: id.from.1 }, id.to.0);
         }
-        if connection.small.bytes + connection.bulk.bytes > 0 {
+        if connection.waiting_bytes + connection.small.bytes + connection.bulk.bytes > 0 {
             sim.network.wan.pipes[at].turns.push_back(id);
             sim.network.wan.connections.insert(id, connection);
         }
         return;
+    }
+}
+
+/// Selects the small frames of a connection's next burst, and reports a backlog of requests to their shard.
+fn take_waiting(sim: &mut SimCluster, pipe: usize, id: ConnectionId, connection: &mut Connection) {
+    let pipe = &sim.network.wan.pipes[pipe];
+    let bytes_per_second = pipe.bytes_per_second / (pipe.turns.len() as u64 + 1);
+    let link = LinkStats { min_rtt: Duration::from_nanos(2 * pipe.delay), bytes_per_second };
+    let mut dropped = 0;
+    let mut is_backlog = false;
+    while connection.small.bytes < BURST_BYTES
+        && let Some((mut frame, queued_at)) = connection.waiting.pop()
+    {
+        connection.waiting_bytes -= frame.bytes.len();
+        let waited = Duration::from_nanos(sim.now - queued_at);
+        if waited >= BACKLOG_AFTER && !id.is_response && !frame.garbage {
+            is_backlog = true;
+            let Frame { header, body } = parse_frame(&frame.bytes);
+            let remaining = Duration::from_millis(header.budget_ms.into()).saturating_sub(waited);
+            let time = (header.budget_ms > 0).then_some(QueueTime { waited, remaining });
+            if time.is_some_and(|time| time.is_too_late(link, connection.small.bytes + frame.bytes.len())) {
+                dropped += 1;
+                continue;
+            }
+            if let Some(budget_ms) = time.and_then(QueueTime::new_budget_ms) {
+                frame.bytes = Frame::new(Header { budget_ms, ..header }, body).to_bytes();
+            }
+        }
+        connection.waiting.record_sent(frame.bytes.len());
+        connection.small.push(frame);
+    }
+    if is_backlog {
+        let input = ShardInput::LinkEvent { peer: id.to.0, event: LinkEvent::Saturated { dropped } };
+        sim.push_input(SimShardId { node: id.from.0, shard: id.from.1 }, input);
     }
 }
 

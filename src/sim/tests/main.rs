@@ -96,7 +96,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
         "duplicates of retried writes dropped each other after a delete returned the item's timestamp to the present",
     ),
     (1_798_677_332_432, "the final audit sent its requests to nodes that had been removed"),
-    (1_798_677_333_613, "the checker blamed a dead node for the backlog of an overloaded link"),
+    (1_798_677_333_613, "the checker expected a link of 2 Mbit/s to carry large items within 300 ms"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
@@ -109,7 +109,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x38fe_9e61_0e32_ecaf;
+const OPTIONS_HASH: u64 = 0x4314_dedc_0aff_8693;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -273,6 +273,13 @@ fn assert_sites_pass(scenario: SiteScenario, seeds: std::ops::Range<u64>) -> Sim
 fn i36_uploads_fail_no_request_and_cross_each_link_once() {
     let stats = assert_sites_pass(SiteScenario::Uploads, 0..4).sites;
     assert!(stats.payload_bytes == 160 << 20 && stats.requests > 1_000, "{stats:?}");
+}
+
+/// The seeds write values of 48 kB over 20 Mbit/s, and of 6 kB over 5 Mbit/s.
+#[test]
+fn i36_small_writes_fail_only_where_they_exceed_their_link() {
+    assert!(assert_sites_pass(SiteScenario::SmallWrites, 0..2).sites.payload_bytes > 20 << 20);
+    assert!(assert_sites_pass(SiteScenario::Overload, 0..2).sites.excess_bytes > 0);
 }
 
 #[test]
@@ -672,6 +679,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
     (SimBug::Shard(InjectedBug::GroupEndsAtTombstone), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::GroupIgnoresPeerRows), &[Checker::AckedWrites], 19, 400),
+    (SimBug::QueueLateFrames, &[Checker::Congestion], 0, 10),
     (SimBug::IgnoreDistance, &[Checker::Distance], 0, 10),
     (SimBug::Shard(InjectedBug::TimeOutQueuedFrames), &[Checker::Congestion], 1, 10),
     (SimBug::Shard(InjectedBug::HideBacklog), &[Checker::Congestion], 1, 10),

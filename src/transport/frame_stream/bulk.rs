@@ -4,19 +4,18 @@
 //! small frame could not even be written while large ones fill it. This writer therefore passes frames to QUIC in
 //! slices, and keeps the unacknowledged ones below the send window and near the congestion window.
 //!
-//! The rest waits in the send queue, where it can still be dropped. A request that is too late for its deadline is
-//! dropped, because its sender gives up anyway. Such a reply is replaced by an error.
+//! The rest waits in the send queue, where it can still be dropped (see `queued_frame`).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::{Bytes, BytesMut};
-use quorate_protocol::latency::{LinkEvent, PROGRESS_INTERVAL, QueueTime};
-use quorate_protocol::wire::{Failure, FailureCode, Frame, HEADER_BYTES, Header, Kind};
-use tokio::sync::Notify;
+use bytes::Bytes;
+use quorate_protocol::latency::{LinkEvent, PROGRESS_INTERVAL};
+use quorate_protocol::wire::Frame;
 use tokio::time::Instant;
 
-use super::{QueuePhase, QueuedAt, SendQueue, SendQueueReceiver, SharedWindow, WeakSender, failure_frame, write_error};
+use super::{
+    QueuePhase, QueuedFrame, SendQueue, SendQueueReceiver, SharedWindow, UnackedBytes, WeakSender, write_error,
+};
 use crate::session::Peer;
 use crate::session_error::SessionError;
 
@@ -27,32 +26,6 @@ const SLICES: usize = 8;
 /// Maximum size of a slice.
 const SLICE_BYTES_MAX: usize = 256 * 1024;
 
-/// The bytes of a bulk stream that QUIC has accepted and the peer has not acknowledged.
-#[derive(Debug, Default)]
-struct Unacked {
-    bytes: AtomicUsize,
-    released: Notify,
-}
-
-/// A slice that counts as unacknowledged until QUIC drops it.
-struct Slice {
-    bytes: Bytes,
-    unacked: Arc<Unacked>,
-}
-
-impl AsRef<[u8]> for Slice {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for Slice {
-    fn drop(&mut self) {
-        self.unacked.bytes.fetch_sub(self.bytes.len(), Ordering::AcqRel);
-        self.unacked.released.notify_one();
-    }
-}
-
 /// The writer of one bulk stream.
 pub(crate) struct BulkWriter<'a, F> {
     peer: &'a Peer,
@@ -62,7 +35,7 @@ pub(crate) struct BulkWriter<'a, F> {
     on_event: F,
     /// The send window of an accepted connection.
     window: Option<&'a SharedWindow>,
-    unacked: Arc<Unacked>,
+    unacked: Arc<UnackedBytes>,
     report_at: Instant,
 }
 
@@ -95,37 +68,18 @@ impl<'a, F: Fn(LinkEvent)> BulkWriter<'a, F> {
         }
     }
 
-    async fn write_frame(&mut self, queue: &SendQueue, frame: Bytes) -> Result<(), SessionError> {
-        let QueuedAt { at, deadline } = queue.lock().times.pop_front().expect("each frame of a bulk queue has a time");
-        let Frame { mut header, mut body } = Frame::from_trusted(frame.clone());
-        let is_reply = Kind::from_u8(header.kind).is_some_and(Kind::is_reply);
-        let now = Instant::now();
-        let time = deadline.map(|deadline| QueueTime { waited: now - at, remaining: deadline - now });
-        let ahead = self.unacked.bytes.load(Ordering::Acquire);
-        if time.is_some_and(|time| time.is_too_late(self.peer.link_stats(), ahead + frame.len())) {
-            queue.on_written(frame.len());
-            if is_reply {
-                self.write_slice(queue, late_reply_failure(&header)).await?;
-            }
-        } else {
-            match time.filter(|_| !is_reply).and_then(QueueTime::new_budget_ms) {
-                Some(budget_ms) => {
-                    header.budget_ms = budget_ms;
-                    let mut encoded = BytesMut::with_capacity(HEADER_BYTES);
-                    header.encode(body.len(), &mut encoded);
-                    self.write_slice(queue, encoded.freeze()).await?;
-                    queue.on_written(HEADER_BYTES);
-                }
-                None => body = frame,
-            }
-            while !body.is_empty() {
-                let slice = body.split_to(body.len().min(self.unacked_max() / SLICES).min(SLICE_BYTES_MAX));
+    async fn write_frame(&mut self, queue: &SendQueue, frame: QueuedFrame) -> Result<(), SessionError> {
+        let chunks = frame.to_chunks(self.peer.link_stats(), self.unacked.get(), Instant::now());
+        queue.release(frame.bytes.len() - chunks.iter().map(Bytes::len).sum::<usize>());
+        for mut chunk in chunks {
+            while !chunk.is_empty() {
+                let slice = chunk.split_to(chunk.len().min(self.unacked_max() / SLICES).min(SLICE_BYTES_MAX));
                 let bytes = slice.len();
                 self.write_slice(queue, slice).await?;
-                queue.on_written(bytes);
+                queue.release(bytes);
             }
         }
-        (self.on_event)(LinkEvent::Sent(header.correlation));
+        (self.on_event)(LinkEvent::Sent(Frame::from_trusted(frame.bytes).header.correlation));
         Ok(())
     }
 
@@ -140,18 +94,12 @@ impl<'a, F: Fn(LinkEvent)> BulkWriter<'a, F> {
     async fn write_slice(&mut self, queue: &SendQueue, bytes: Bytes) -> Result<(), SessionError> {
         let len = bytes.len();
         let write = async {
-            while self.unacked.bytes.load(Ordering::Acquire) + len.min(UNACKED_BYTES_MIN) > self.unacked_max() {
-                tokio::select! {
-                    biased;
-                    () = self.unacked.released.notified() => {}
-                    error = self.peer.connection().closed() => return Err(write_error(error.into())),
-                }
+            while self.unacked.get() + len.min(UNACKED_BYTES_MIN) > self.unacked_max() {
+                self.unacked.wait_released(self.peer.connection()).await?;
             }
             // Flow control credit goes to the writer that asks first, whatever its priority.
             self.normal.yield_to_writer().await;
-            self.unacked.bytes.fetch_add(len, Ordering::AcqRel);
-            let slice = Bytes::from_owner(Slice { bytes, unacked: self.unacked.clone() });
-            self.stream.write_chunk(slice).await.map_err(write_error)
+            self.stream.write_chunk(self.unacked.track(bytes, len)).await.map_err(write_error)
         };
         queue.limit_stall(write).await??;
         let now = Instant::now();
@@ -164,11 +112,4 @@ impl<'a, F: Fn(LinkEvent)> BulkWriter<'a, F> {
         }
         Ok(())
     }
-}
-
-/// Returns the error that replaces a reply. Its code does not rule out that the request took effect.
-fn late_reply_failure(reply: &Header) -> Bytes {
-    let text = "the reply was dropped because the link could not deliver it within the request's timeout; request less \
-        data at once, or use a longer timeout";
-    failure_frame(reply.correlation, &Failure::new(FailureCode::TimedOut, text))
 }

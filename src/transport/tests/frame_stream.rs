@@ -11,14 +11,15 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, decode_control};
 
 use super::fixture::*;
-use crate::frame_stream::{BacklogDetector, ReadProgress, SEND_QUEUE_BYTES_MAX, coalesce};
+use crate::frame_stream::normal::coalesce;
+use crate::frame_stream::{BacklogDetector, HEADROOM_BYTES, NODE_QUEUE_BYTES_MAX, ReadProgress};
 use crate::{CloseCode, FrameSender, MemoryBudget, Peer, ReadGate, SendError, StreamClass};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
 #[tokio::test]
-async fn pipelined_frames_are_echoed_in_order() {
+async fn pipelined_frames_of_one_size_are_echoed_in_order() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
     let conn = fixture.open_client(Role::Node(PEER), &server).await;
@@ -30,8 +31,9 @@ async fn pipelined_frames_are_echoed_in_order() {
     }
     conn.wait_for_replies(usize::try_from(count).unwrap()).await;
     let frames = conn.received.frames.lock().unwrap();
-    assert!(frames.iter().map(|frame| frame.header.correlation).eq(0..count));
-    assert!(frames.iter().all(|frame| frame.body.len() == if frame.header.correlation % 7 == 0 { 3000 } else { 90 }));
+    let with_size = |bytes| frames.iter().filter(move |it| it.body.len() == bytes).map(|it| it.header.correlation);
+    assert!(with_size(3000).eq((0..count).step_by(7)));
+    assert!(with_size(90).eq((0..count).filter(|n| n % 7 != 0)));
 }
 
 #[tokio::test]
@@ -121,6 +123,26 @@ async fn large_frames_that_miss_their_deadline_are_not_sent() {
     assert_eq!((reply.header.correlation, failure.code), (2, FailureCode::TimedOut));
 }
 
+/// Regression test: small frames were all sent, in order, however long they had waited for the link.
+#[tokio::test]
+async fn backlog_of_small_frames_is_overtaken_and_dropped_when_late() {
+    let fixture = Fixture::new();
+    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+        sender.try_send(frame(Kind::GetReply, request.header.correlation, "")).unwrap();
+    });
+    let conn = fixture.open_client(Role::Node(PEER), &server).await;
+    let sender = conn.senders.sender(StreamClass::Normal);
+    // The runtime has one thread, so the writer finds all of these at once. They exceed two congestion windows.
+    for n in 1..=160 {
+        sender.try_send_within(untimed_frame(n, 60 * KIB), (n % 2 == 1).then_some(Duration::ZERO)).unwrap();
+    }
+    sender.try_send(untimed_frame(0, 0)).unwrap();
+    conn.wait_for_replies(81).await;
+    let replies: Vec<_> = conn.received.frames.lock().unwrap().iter().map(|it| it.header.correlation).collect();
+    assert_eq!(replies, (0..=160).step_by(2).collect::<Vec<_>>());
+    assert_eq!(sender.queued_bytes(), 0);
+}
+
 #[test]
 fn backlog_is_reported_only_while_reads_keep_ending_within_a_frame() {
     let start = tokio::time::Instant::now();
@@ -155,14 +177,14 @@ async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
         match conn.senders.send(StreamClass::Normal, chunk.clone()) {
             Ok(()) => sent += 1,
             Err(SendError::Full { waiting }) => {
-                assert!(waiting <= SEND_QUEUE_BYTES_MAX);
+                assert!(waiting <= NODE_QUEUE_BYTES_MAX);
                 full += 1;
                 tokio::task::yield_now().await;
             }
             Err(SendError::Closed) => panic!("closed: {:?}", conn.received.close_reason()),
         }
     }
-    // 4 MiB in the queue, 8 MiB in the send window, 16 MiB in the receive window, plus one read batch.
+    // 12 MiB in the queue, 8 MiB in the send window, 8 MiB in the stream's receive window, plus one read batch.
     assert!(sent * chunk.len() <= 30 * MIB, "{sent} frames were queued");
     assert!(sent * chunk.len() >= 4 * MIB, "{sent} frames were queued");
     assert!(received.load(Ordering::Relaxed) < sent);
@@ -188,20 +210,22 @@ async fn paused_reader_detects_a_closed_connection() {
 #[test]
 fn empty_queue_accepts_one_oversized_frame() {
     let (sender, queue) = FrameSender::new();
-    sender.try_send(vec![0; SEND_QUEUE_BYTES_MAX + 1].into()).unwrap();
-    let waiting = SEND_QUEUE_BYTES_MAX + 1;
+    sender.try_send(vec![0; NODE_QUEUE_BYTES_MAX + 1].into()).unwrap();
+    let waiting = NODE_QUEUE_BYTES_MAX + 1;
     assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(SendError::Full { waiting }));
     drop(queue);
     assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(SendError::Closed));
 }
 
 #[test]
-fn queue_accepts_frames_up_to_its_limit() {
+fn only_short_frames_can_fill_a_queue_to_its_limit() {
     let (sender, _queue) = FrameSender::new();
-    let half = Bytes::from(vec![0; SEND_QUEUE_BYTES_MAX / 2]);
+    let half = Bytes::from(vec![0; (NODE_QUEUE_BYTES_MAX - HEADROOM_BYTES) / 2]);
     sender.try_send(half.clone()).unwrap();
     sender.try_send(half.clone()).unwrap();
-    assert_eq!(sender.queued_bytes(), SEND_QUEUE_BYTES_MAX);
+    assert!(sender.try_send(half.slice(..KIB)).is_err());
+    while sender.try_send(half.slice(..128)).is_ok() {}
+    assert_eq!(sender.queued_bytes(), NODE_QUEUE_BYTES_MAX);
     assert!(sender.try_send(Bytes::from_static(b"x")).is_err());
     assert!(sender.is_open());
 }

@@ -285,6 +285,38 @@ def one_thin_link(program):
         measure_uploads(cluster, "one link of 20 Mbit/s", streams=8, seconds=10, rate_target=0.65)
 
 
+def small_writes(program):
+    """Puts of 48 KiB that fill links of 20 Mbit/s, and then far more of them than can arrive in time."""
+    value = OBJECT[: 48 * KIB]
+    with Cluster(program, unequal_links(mbit=20)) as cluster:
+
+        def small_put(n):
+            return cluster.http("PUT", f"/v1/kv/t/{n}", VALUE)
+
+        def write_until(end):
+            responses = []
+            while time.monotonic() < end:
+                responses.append(cluster.http("PUT", f"/v1/kv/values/{os.urandom(8).hex()}", value))
+            return responses
+
+        tcp = cluster.network.tcp_rate("a", "b")
+        alone = percentile([response.ms for response in require_success(run_all(small_put, 60, threads=4))], 90)
+        meter = TrafficMeter(cluster)
+        # Their values take 0.6 and 4 s to cross a link. A request has 2 s, and one that times out may be repeated.
+        for writers, traffic_target in [(32, 2.5), (200, 3)]:
+            label = f"{writers} writers of 48 KiB"
+            with in_background(small_put, per_second=10) as small, ThreadPoolExecutor(writers) as pool:
+                start = time.monotonic()
+                responses = list(itertools.chain(*pool.map(write_until, [start + 10] * writers)))
+                rate = sum(response.ok for response in responses) * len(value) / (time.monotonic() - start)
+            measurements = f"{rate / MIB:.1f} MiB/s, {tcp / MIB:.1f} MiB/s"
+            report(f"Rate of {label} / TCP", rate / tcp, measurements, at_least=0.65)
+            if writers == 32:
+                report_failures(f"Failed puts of {label}", responses)
+            meter.report(f"bytes of {label}", len(responses) * len(value), traffic_target)
+            report_small_puts(label, small, alone)
+
+
 def outage(program):
     """The nearest site is cut off under load, and returns."""
     links = unequal_links()
@@ -330,5 +362,16 @@ def two_sites(program):
 
 SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
-    for scenario in [latency, client, traffic, uploads, thin_links, short_links, one_thin_link, outage, two_sites]
+    for scenario in [
+        latency,
+        client,
+        traffic,
+        uploads,
+        thin_links,
+        short_links,
+        one_thin_link,
+        small_writes,
+        outage,
+        two_sites,
+    ]
 }

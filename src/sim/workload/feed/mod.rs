@@ -153,7 +153,8 @@ impl FeedWorkload {
         }
         if !std::mem::replace(&mut self.is_script_finished, true) && faults::finish(sim, script) {
             sim.stats.feed.outages += 1;
-            // The deadline is for the delay that the node causes, and not for a link that the load has overloaded.
+            // The deadline is for the delay that the node causes. A thin link can need longer than that to repair the
+            // failed writes, and longer than the timeout of a read to carry one large item.
             sites::heal(sim);
             self.start_audit(sim, OUTAGE_AUDIT_NS);
         }
