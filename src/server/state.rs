@@ -540,6 +540,7 @@ impl NodeShared {
             client_certificates: self.client_certificates(reader),
             feed: self.feed_usage(),
             chunks: self.chunk_usage(),
+            corrupt_column_families: self.storage_stats.snapshot().corrupt,
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }

@@ -8,6 +8,7 @@ use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
 use quorate_protocol::types::NodeId;
 use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 
+use crate::findings::{CORRUPT_DATABASE, wait_for_agreement};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
@@ -84,6 +85,8 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     for http in [cluster.http(0), cluster.http(2)] {
         assert_eq!(http.metric("quorate_corrupt_column_families").to_bits(), 0.0_f64.to_bits(), "corruption spread");
     }
+    let status = wait_for_agreement(&cluster, "client.toml", &[0], CORRUPT_DATABASE);
+    assert!(status.contains("the database of n2 has corrupt files"), "{status}");
     // The node keeps running and accepts writes.
     for key in 0..20 {
         cluster.http(1).put(&item_path("sst", &format!("after {key}")), None, b"after").expect(200);

@@ -56,6 +56,8 @@ const FEWER_SHARDS: &[FindingKind] = &[ShardCountNotSet];
 pub(crate) const FULL_CHUNK_DIR: &[FindingKind] = &[ChunkDirFull];
 /// `chunk_files.rs` provokes this kind, which needs a file system of its own.
 pub(crate) const FAILING_CHUNK_DIR: &[FindingKind] = &[ChunkDirFailing];
+/// `corruption.rs` provokes this kind.
+pub(crate) const CORRUPT_DATABASE: &[FindingKind] = &[DatabaseCorrupt];
 /// The kinds that concern the profile of a command, which no node knows.
 const ONLY_IN_STATUS: [FindingKind; 2] = [OwnCertificateExpiring, StaleProfile];
 
@@ -151,6 +153,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         HALF_UPGRADED_NODE,
         FULL_CHUNK_DIR,
         FAILING_CHUNK_DIR,
+        CORRUPT_DATABASE,
     ];
     let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(FEWER_SHARDS).chain(NOT_PROVOKED).collect();
     assert_eq!(covered, FindingKind::ALL.iter().collect());

@@ -483,6 +483,8 @@ pub struct NodeHealth {
     pub feed: Option<FeedUsage>,
     /// The usage of the node's chunk directory.
     pub chunks: Option<ChunkUsage>,
+    /// The number of column families with a corrupt block, which the next start rebuilds.
+    pub corrupt_column_families: u64,
 }
 
 /// The contents of a node's chunk directory, and the space that its file system has left.

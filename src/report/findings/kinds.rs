@@ -113,6 +113,9 @@ kinds! {
     BackupStale = "backup_stale", Critical,
         "a restore from that repository would lose all later writes",
         ["find out why the scheduled backup fails or does not run, and run `quorate backup create`"];
+    DatabaseCorrupt = "database_corrupt", Warning,
+        "other owners serve the affected items, which have one copy fewer until the node restarts",
+        ["check the disk with `dmesg` and `smartctl`; restart the node, which rebuilds the data, or replace the disk"];
     ChunkDirFailing = "chunk_dir_failing", Warning,
         "other owners serve the affected chunks, which have one copy fewer",
         ["read the node's log and `dmesg`; check the permissions and the disk of the chunk directory"];

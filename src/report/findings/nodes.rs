@@ -203,6 +203,9 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     if status.health.dynamodb_plain_http {
         add(FindingKind::DynamoDbWithoutTls, format!("{name} serves the DynamoDB API to other hosts without TLS"));
     }
+    if status.health.corrupt_column_families > 0 {
+        add(FindingKind::DatabaseCorrupt, format!("the database of {name} has corrupt files"));
+    }
     if status.unverified {
         add(FindingKind::NodeUnverified, format!("{name} may be missing acknowledged writes"));
     }
