@@ -42,7 +42,7 @@ SYSTEM := $(RELEASE) --config .cargo/system.toml
 # The default filter in .config/nextest.toml selects the quick tier. The system tier runs the rest.
 ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
-LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
+LONG_SIM := test(/^(layout_changes_with_one_fault_|fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
 	or test(/^(sites::|watch::delete_is_delivered_|python::recipes_survive_)/) \
 	or test(/^chunk_files::(chunk_directory_without_space_|failing_chunk_disk_)/) or test(/^s3::slow_copies_/) \

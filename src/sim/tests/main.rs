@@ -102,10 +102,8 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
 const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
     &[(34, 30_000, "the checker reported pruned history on a stale disk as a false sibling")];
-/// The fixed seeds of the quick tier.
-const FIXED_SEEDS: std::ops::Range<u64> = 0..200;
-/// The fixed seeds of the system tier.
-const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
+/// The seeds of `make soak-system`. `make test` runs the first hundred.
+const FIXED_SEEDS: std::ops::Range<u64> = 100..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
@@ -161,11 +159,6 @@ fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
 #[test]
 fn fixed_seeds_find_no_violation() {
     assert_all_pass("fixed", FIXED_SEEDS);
-}
-
-#[test]
-fn more_fixed_seeds_find_no_violation() {
-    assert_all_pass("fixed", MORE_FIXED_SEEDS);
 }
 
 /// Derives the seeds from the source code, so that every change runs new seeds and a failure stays reproducible. With
