@@ -35,6 +35,8 @@ const VALUE_BYTES: usize = 8 + 4 + 1;
 const BUFFER_BYTES: usize = 4096;
 /// Approximate limit on the keys that a scrub page holds in memory. Only keys far longer than their records reach it.
 const SCRUB_KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Size of a scrub page's last record up to which the next one is read too. Large values would all be read twice.
+const LOOK_AHEAD_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of mismatches in a scrub page, which bounds the batch that corrects them.
 const MISMATCHES_MAX: usize = 1_024;
 /// The factor by which a scrub page of file rows covers more bytes than one of records, since few files are read.
@@ -299,7 +301,7 @@ pub struct ScrubPage {
     pub next: Option<Bytes>,
     /// The key and value of each file row in the page, including corrupt ones.
     pub file_rows: Vec<(Bytes, Bytes)>,
-    /// Whether an item after the page has the key hash of `next`.
+    /// Whether an item after the page may have the key hash of `next`.
     pub splits_hash: bool,
 }
 
@@ -320,8 +322,12 @@ impl ScrubRange {
                 page.file_rows.push((key.clone(), Bytes::copy_from_slice(record)));
             }
             key_bytes += key.len();
-            // Stop before advancing, which would read the next value.
             if cost >= self.bytes || key_bytes >= SCRUB_KEY_BYTES_MAX {
+                // Files are removed on this evidence, so it must come from the records. The index may lack a row.
+                page.splits_hash = record.len() > LOOK_AHEAD_BYTES_MAX || {
+                    cursor.advance();
+                    cursor.row().is_some_and(|(next, _)| next.get(..=HASH_BYTES) == key.get(..=HASH_BYTES))
+                };
                 page.next = Some(key);
                 break;
             }
@@ -334,8 +340,7 @@ impl ScrubRange {
             if row.key <= self.after {
                 let target = self.first_row_in_table(key, &row.key);
                 cursor.seek(&target);
-            } else if let Some(last) = page.next.as_ref().filter(|last| row.key > last) {
-                page.splits_hash |= row.key.get(..=HASH_BYTES) == last.get(..=HASH_BYTES);
+            } else if page.next.as_ref().is_some_and(|last| row.key > last) {
                 let target = key.next_table();
                 cursor.seek(&target);
             } else {
