@@ -94,7 +94,10 @@ impl SimFiles {
             FileTask::Write(values, _) if bug == Some(SimBug::CommitBeforeFileFsync) => {
                 self.unsynced.extend(values.iter().map(|(name, _)| (partition, *name)));
             }
-            FileTask::Remove(names) => self.corrupt.retain(|(_, name), _| !names.contains(name)),
+            // A changed file that cannot be removed stays corrupt, and a fault may bring back its row.
+            FileTask::Remove(names) => {
+                self.corrupt.retain(|at, _| !names.contains(&at.1) || is_failing && self.dir.files.contains_key(at));
+            }
             _ => {}
         }
         self.dir.is_failing = is_failing;

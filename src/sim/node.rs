@@ -96,6 +96,8 @@ pub(crate) struct SimNode {
     pub(crate) removed: bool,
     /// Whether the node's processes start without a feed log.
     pub(crate) is_feed_log_off: bool,
+    /// The total number of shards that the node had before changes of its shard count. Their hints are kept.
+    pub(crate) former_shards: usize,
     pub(crate) view: Arc<View>,
     /// The newest cluster metadata that the node has received.
     pub(crate) metadata: ClusterMetadata,
@@ -140,6 +142,7 @@ impl SimNode {
             cloned: false,
             removed: false,
             is_feed_log_off: false,
+            former_shards: 0,
             view,
             metadata,
             supported_level: FormatLevel::LATEST,

@@ -143,7 +143,8 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
             sim.report_violation(Checker::Bounds, message);
             return;
         }
-        let limit = sim.options.hint_bytes_max * node.shards.len() as u64;
+        // The limit of a simulated shard is fixed, whereas a server divides one limit among its shards.
+        let limit = sim.options.hint_bytes_max * (node.shards.len() + node.former_shards) as u64;
         // Hints for former owners are redirected to the new owners, regardless of the limit.
         let limit = if sim.options.has_rebalancing() { limit * u64::from(sim.options.nodes) } else { limit };
         // The total is usually within the per-target limit, which avoids parsing the keys.

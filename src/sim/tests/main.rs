@@ -97,6 +97,9 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     ),
     (1_798_677_332_432, "the final audit sent its requests to nodes that had been removed"),
     (1_798_677_333_613, "the checker expected a link of 2 Mbit/s to carry large items within 300 ms"),
+    (1_798_692_935_205, "a scrub removed the file of a row in its next page, because the index had lost that row"),
+    (1_798_692_922_680, "the simulator took a corrupt file for intact after its removal had failed"),
+    (1_798_692_927_997, "the checker expected a node to drop hints when it got fewer shards"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.

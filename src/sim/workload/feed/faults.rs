@@ -48,7 +48,9 @@ pub(crate) fn enable_log(sim: &mut SimCluster, node_idx: u16) {
 pub(crate) fn change_shards(sim: &mut SimCluster, node_idx: u16) {
     let count = 1 + sim.nemesis_rng.index(4);
     restart(sim, node_idx, &format!("it gets {count} shards"));
-    sim.nodes[usize::from(node_idx)].shards.resize_with(count, SimShard::default);
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    node.former_shards += node.shards.len();
+    node.shards.resize_with(count, SimShard::default);
     sim.feed_history.record_loss(node_idx, sim.now + MS);
 }
 
