@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::formats::{admin, start_at_level_1};
-use crate::rebalance::{REBALANCE_TIMEOUT, change, progress};
+use crate::rebalance::{REBALANCE_TIMEOUT, change, cluster_command, progress};
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::{DEADLINE, wait_for_within};
@@ -115,9 +115,11 @@ fn i34_scans_equal_a_sorted_map_during_kills_and_moves() {
     model.write_and_scan(10);
 
     cluster.wait_ready(&[0, 1, 2]);
+    // The moves cannot finish without the new owner. The pause keeps them from finishing before it is killed.
+    cluster_command(&cluster, &["pause"]).expect_code(0);
     change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
-    // The moves can finish without one of the old owners, but not without the new one.
     cluster.nodes[3].kill();
+    cluster_command(&cluster, &["resume"]).expect_code(0);
     model.write_and_scan(20);
     assert_eq!(progress(&cluster)["done"], false, "the scans must overlap the moves");
     cluster.start_node(3);
