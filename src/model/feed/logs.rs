@@ -22,6 +22,8 @@ const OPEN_BYTES_MAX: usize = 4 * 1024 * 1024;
 const LOG_OPEN_BYTES_MIN: usize = 16 * 1024;
 /// The interval at which a log that is closed or turned off is polled. Such a log replies at once.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for which a new watch waits for several members that are down. Their return will expire its cursor.
+const START_WAIT: Duration = Duration::from_secs(5);
 /// The `sole_until` of a log whose shard still owns a partition alone.
 const FOREVER: LogTime = LogTime::from_millis(u64::MAX);
 
@@ -174,7 +176,10 @@ impl Logs {
 
     /// Returns whether the first checkpoint can be taken. A new watch needs the positions of all members, or of all but
     /// one that has failed or `is_late`. A resumed one waits for a response of each log, unless that `is_late`.
-    pub(super) fn try_start(&mut self, is_late: bool) -> Result<bool, FeedError> {
+    ///
+    /// After `START_WAIT`, a majority is enough. The first missing member then counts as lost, and each other one is a
+    /// second loss when it returns or is removed.
+    pub(super) fn try_start(&mut self, now: Instant, is_late: bool) -> Result<bool, FeedError> {
         if !self.is_starting {
             return Ok(is_late || self.members.values().flatten().all(|log| log.has_responded));
         }
@@ -183,14 +188,13 @@ impl Logs {
         if off > usize::from(self.replicas > 1 && self.members.len() > 1) {
             return Err(FeedError::TurnedOff);
         }
-        let has_failed = |log: &Log| log.is_off || log.failures.any();
-        match missing[..] {
-            [] => self.is_starting = false,
-            [(node, logs)] if self.is_redundant(*node) && (is_late || logs.iter().any(has_failed)) => {
-                self.lost = Some(*node);
-                self.is_starting = false;
-            }
-            _ => {}
+        let is_given_up = |log: &Log| match missing.len() {
+            1 => is_late || log.is_off || log.failures.any(),
+            count => 2 * count < self.members.len() && log.failures.duration(now) >= START_WAIT,
+        };
+        if missing.iter().all(|(node, logs)| self.is_redundant(**node) && logs.iter().any(is_given_up)) {
+            self.lost = missing.first().map(|(node, _)| **node);
+            self.is_starting = false;
         }
         Ok(!self.is_starting)
     }
