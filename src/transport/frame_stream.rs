@@ -18,7 +18,7 @@
 //!
 //! # Invariants
 //!
-//! A queue never holds more than its `SendQueue::capacity`, except that an empty queue accepts one frame of any size.
+//! A queue never grows beyond its `SendQueue::capacity`, except that an empty queue accepts one frame of any size.
 
 mod bulk;
 pub(crate) mod normal;
@@ -50,8 +50,13 @@ use crate::session_error::SessionError;
 
 /// Maximum number of unwritten bytes in the send queue of a normal stream to a client: about 32 ms at 1 Gbit/s.
 pub const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum number of unwritten bytes in the send queue of a normal stream to a node: about 1 s at 100 Mbit/s.
-pub(crate) const NODE_QUEUE_BYTES_MAX: usize = 12 * 1024 * 1024;
+/// Maximum number of unwritten bytes in the send queue of a normal stream to a node. It holds the 1,024 requests that a
+/// shard starts for its clients, so that a busy link refuses none of them: I36 (congestion is not failure).
+pub(crate) const NODE_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The same limit for a node that has stopped reading. Late frames are dropped only from a queue that moves.
+pub(crate) const STALLED_QUEUE_BYTES_MAX: usize = 12 * 1024 * 1024;
+/// Time without progress after which that limit applies. It exceeds the round trip of a congested link.
+pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of unwritten bytes in the send queue of a bulk stream: about 5 s at 100 Mbit/s.
 pub const BULK_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The part of a send queue that only short frames may use, so that a flood of values leaves room for reads and errors.
@@ -189,6 +194,7 @@ impl FrameSender {
     /// Like [`Self::try_send`], but the frame is dropped if it waits for its link and cannot arrive within `timeout`.
     pub fn try_send_within(&self, frame: Bytes, timeout: Option<Duration>) -> Result<(), SendError> {
         let queue = self.queue_for(frame.len());
+        let now = Instant::now();
         let mut backlog = queue.lock();
         if backlog.phase != QueuePhase::Open {
             return Err(SendError::Closed);
@@ -198,13 +204,15 @@ impl FrameSender {
         let try_reserve = if is_bulk { ClientQuota::try_reserve_bulk } else { ClientQuota::try_reserve };
         let reserve = || queue.quota.as_ref().is_none_or(|quota| try_reserve(quota, frame.len()));
         let headroom = if frame.len() > SHORT_FRAME_BYTES { HEADROOM_BYTES } else { 0 };
-        if (waiting > 0 && waiting + frame.len() + headroom > queue.capacity()) || !reserve() {
+        let is_full = |moved_at| waiting + frame.len() + headroom > queue.capacity(waiting, moved_at, now);
+        if backlog.moved_at.is_some_and(is_full) || !reserve() {
             return Err(SendError::Full { waiting });
         }
         backlog.bytes = waiting + frame.len();
+        backlog.moved_at.get_or_insert(now);
         // The writer always takes the entire queue, so it only needs a wakeup when the queue was empty.
         let was_empty = backlog.frames.is_empty();
-        backlog.frames.push(QueuedFrame { bytes: frame, queued_at: Instant::now(), timeout });
+        backlog.frames.push(QueuedFrame { bytes: frame, queued_at: now, timeout });
         drop(backlog);
         if was_empty {
             queue.filled.notify_one();
@@ -271,6 +279,8 @@ struct Backlog {
     frames: Vec<QueuedFrame>,
     /// The number of unwritten bytes in `frames` and in the frames that the stream's writer has already dequeued.
     bytes: usize,
+    /// The time at which `bytes` last fell or stopped being zero. It is `None` while the queue is empty.
+    moved_at: Option<Instant>,
     phase: QueuePhase,
 }
 
@@ -292,18 +302,20 @@ impl SendQueue {
     }
 
     /// Returns the limit on the unwritten bytes. Only a client's normal stream has a quota.
-    const fn capacity(&self) -> usize {
+    fn capacity(&self, waiting: usize, moved_at: Instant, now: Instant) -> usize {
+        let is_stalled = waiting >= STALLED_QUEUE_BYTES_MAX && now - moved_at >= STALLED_AFTER;
         match (self.class, &self.quota) {
             (StreamClass::Bulk, _) => BULK_QUEUE_BYTES_MAX,
             (StreamClass::Normal, Some(_)) => SEND_QUEUE_BYTES_MAX,
+            (StreamClass::Normal, None) if is_stalled => STALLED_QUEUE_BYTES_MAX,
             (StreamClass::Normal, None) => NODE_QUEUE_BYTES_MAX,
         }
     }
 
-    /// Returns whether the queue is closed, or holds at most half as much as a normal stream to the same peer may.
+    /// Returns whether the queue is closed, or holds at most half as much as a stalled normal stream to the peer may.
     fn is_drained(&self) -> bool {
         let backlog = self.lock();
-        let capacity = if self.quota.is_some() { SEND_QUEUE_BYTES_MAX } else { NODE_QUEUE_BYTES_MAX };
+        let capacity = if self.quota.is_some() { SEND_QUEUE_BYTES_MAX } else { STALLED_QUEUE_BYTES_MAX };
         backlog.bytes <= capacity / 2 || backlog.phase == QueuePhase::Closed
     }
 
@@ -336,6 +348,7 @@ impl SendQueue {
         let mut backlog = self.lock();
         assert!(backlog.bytes >= bytes, "wrote more bytes than were queued");
         backlog.bytes -= bytes;
+        backlog.moved_at = (backlog.bytes > 0).then(Instant::now);
         drop(backlog);
         self.release_quota(bytes);
         self.drained.notify_waiters();

@@ -17,7 +17,7 @@ pub(crate) const RTT_MS: [u64; 3] = [30, 80, 60];
 pub(crate) const RTT_MS_CHOICES: [u64; 6] = [1, 4, 12, 30, 80, 160];
 /// The link rates from which the other runs choose, in Mbit/s.
 pub(crate) const MBIT_CHOICES: [u64; 5] = [2, 5, 20, 100, 1_000];
-/// The capacity of a stream's send queue in the transport.
+/// The capacity of a stream's send queue in the transport, when its peer has stalled.
 const QUEUE_BYTES: usize = 12 * 1024 * 1024;
 
 /// The load of a run with several sites.

@@ -8,7 +8,8 @@
 //!
 //! A pipe is one direction of a link. All connections between the two sites share it, and take turns sending one burst
 //! each. As in the transport, a connection joins two shards, and has a bounded queue for each of its two streams.
-//! Small frames leave in the order of a `FrameScheduler`, and late requests among them are dropped.
+//! Small frames leave in the order of a `FrameScheduler`, and late requests among them are dropped. A backlog of them
+//! leaves a quarter of each burst to large frames.
 //!
 //! # Limitations
 //!
@@ -210,7 +211,9 @@ fn start_burst(sim: &mut SimCluster, at: usize) {
         }
         take_waiting(sim, at, id, &mut connection);
         let mut sent = Vec::new();
-        let small_bytes = connection.small.take(BURST_BYTES, &mut sent);
+        let is_delayed = |(_, queued_at): &(_, u64)| Duration::from_nanos(sim.now - queued_at) >= BACKLOG_AFTER;
+        let bulk_share = if connection.waiting.peek().is_some_and(is_delayed) { BURST_BYTES / 4 } else { 0 };
+        let small_bytes = connection.small.take(BURST_BYTES - bulk_share.min(connection.bulk.bytes), &mut sent);
         let bytes = (small_bytes + connection.bulk.take(BURST_BYTES - small_bytes, &mut sent)) as u64;
         if bytes > small_bytes as u64 {
             report_progress(sim, id, &mut connection);

@@ -6,6 +6,9 @@
 //!
 //! Data that QUIC has accepted can be neither overtaken nor dropped, so the writer keeps only about two congestion
 //! windows unacknowledged. The other frames wait in a [`FrameScheduler`] until they are too late (see `queued_frame`).
+//!
+//! During such a backlog, QUIC always has small frames to send, and would never get to the bulk stream. The writer
+//! therefore sends a third of its bytes at that stream's priority, which leaves large frames a quarter of the link.
 
 use std::sync::Arc;
 
@@ -13,7 +16,7 @@ use bytes::Bytes;
 use quorate_protocol::latency::{BACKLOG_AFTER, FrameScheduler, LinkEvent, PROGRESS_INTERVAL};
 use tokio::time::Instant;
 
-use super::{QueuePhase, QueuedFrame, SendQueue, SendQueueReceiver, UnackedBytes, write_error};
+use super::{QueuePhase, QueuedFrame, SendQueue, SendQueueReceiver, StreamClass, UnackedBytes, write_error};
 use crate::session::Peer;
 use crate::session_error::SessionError;
 
@@ -28,6 +31,8 @@ const COALESCED_BYTES_MAX: usize = 64 * 1024;
 const UNACKED_BYTES_MIN: usize = 64 * 1024;
 /// The granularity with which unacknowledged bytes are counted. Each step costs an allocation.
 const TRACKING_STEP_BYTES: usize = 16 * 1024;
+/// The bytes of a backlog after which its priority can change.
+const PRIORITY_STEP_BYTES: usize = 64 * 1024;
 
 /// The writer of one normal stream.
 pub(crate) struct NormalWriter<'a, F> {
@@ -41,6 +46,8 @@ pub(crate) struct NormalWriter<'a, F> {
     unacked: Arc<UnackedBytes>,
     /// The bytes written since the last chunk that `unacked` tracks.
     untracked: usize,
+    /// The bytes of delayed frames that have been taken from `waiting`, modulo three priority steps.
+    delayed_bytes: usize,
     report_at: Instant,
 }
 
@@ -54,6 +61,7 @@ impl<'a, F: Fn(LinkEvent)> NormalWriter<'a, F> {
             chunks: Vec::new(),
             unacked: Arc::default(),
             untracked: 0,
+            delayed_bytes: 0,
             report_at: Instant::now(),
         }
     }
@@ -97,7 +105,7 @@ impl<'a, F: Fn(LinkEvent)> NormalWriter<'a, F> {
         limit.max(UNACKED_BYTES_MIN).saturating_sub(self.unacked.get())
     }
 
-    /// Moves waiting frames to `chunks` until they fill `room`, and reports a backlog.
+    /// Moves waiting frames to `chunks` until they fill `room`, sets their priority, and reports a backlog.
     fn take_waiting(&mut self, queue: &SendQueue, room: usize) {
         let now = Instant::now();
         let mut taken = 0;
@@ -114,13 +122,20 @@ impl<'a, F: Fn(LinkEvent)> NormalWriter<'a, F> {
             }
             self.waiting.record_sent(bytes);
             taken += bytes;
-            is_backlog |= now - frame.queued_at >= BACKLOG_AFTER;
+            if now - frame.queued_at >= BACKLOG_AFTER {
+                is_backlog = true;
+                self.delayed_bytes = (self.delayed_bytes + bytes) % (3 * PRIORITY_STEP_BYTES);
+            }
             self.chunks.extend(chunks.into_iter().filter(|chunk| !chunk.is_empty()));
         }
         if self.waiting.peek().is_none() {
             // This frees the memory of a burst.
             self.waiting = FrameScheduler::default();
+            self.delayed_bytes = 0;
         }
+        let class = if self.delayed_bytes < 2 * PRIORITY_STEP_BYTES { StreamClass::Normal } else { StreamClass::Bulk };
+        // The next write reports a closed stream.
+        self.stream.set_priority(class.priority()).unwrap_or_default();
         if dropped > 0 || is_backlog && now >= self.report_at {
             self.report_at = now + PROGRESS_INTERVAL;
             (self.on_event)(LinkEvent::Saturated { dropped });

@@ -12,7 +12,9 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, 
 
 use super::fixture::*;
 use crate::frame_stream::normal::coalesce;
-use crate::frame_stream::{BacklogDetector, HEADROOM_BYTES, NODE_QUEUE_BYTES_MAX, ReadProgress};
+use crate::frame_stream::{
+    BacklogDetector, HEADROOM_BYTES, NODE_QUEUE_BYTES_MAX, ReadProgress, STALLED_AFTER, STALLED_QUEUE_BYTES_MAX,
+};
 use crate::{CloseCode, FrameSender, MemoryBudget, Peer, ReadGate, SendError, StreamClass};
 
 const KIB: usize = 1024;
@@ -143,6 +145,19 @@ async fn backlog_of_small_frames_is_overtaken_and_dropped_when_late() {
     assert_eq!(sender.queued_bytes(), 0);
 }
 
+/// Regression test: a busy link refused requests from 12 MiB on, so that sloppy writes turned to fallbacks.
+#[tokio::test]
+async fn link_that_delivers_accepts_all_requests_of_a_shard() {
+    let fixture = Fixture::new();
+    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+        sender.try_send(frame(Kind::GetReply, request.header.correlation, "")).unwrap();
+    });
+    let conn = fixture.open_client(Role::Node(PEER), &server).await;
+    let request = untimed_frame(1, 60 * KIB);
+    (0..1024).for_each(|_| conn.senders.send(StreamClass::Normal, request.clone()).unwrap());
+    conn.wait_for_replies(1024).await;
+}
+
 #[test]
 fn backlog_is_reported_only_while_reads_keep_ending_within_a_frame() {
     let start = tokio::time::Instant::now();
@@ -184,8 +199,8 @@ async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
             Err(SendError::Closed) => panic!("closed: {:?}", conn.received.close_reason()),
         }
     }
-    // 12 MiB in the queue, 8 MiB in the send window, 8 MiB in the stream's receive window, plus one read batch.
-    assert!(sent * chunk.len() <= 30 * MIB, "{sent} frames were queued");
+    // 64 MiB in the queue, 8 MiB in the send window, 8 MiB in the stream's receive window, plus one read batch.
+    assert!(sent * chunk.len() <= 82 * MIB, "{sent} frames were queued");
     assert!(sent * chunk.len() >= 4 * MIB, "{sent} frames were queued");
     assert!(received.load(Ordering::Relaxed) < sent);
     server.gate.open();
@@ -215,6 +230,16 @@ fn empty_queue_accepts_one_oversized_frame() {
     assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(SendError::Full { waiting }));
     drop(queue);
     assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(SendError::Closed));
+}
+
+#[test]
+fn stalled_queue_has_a_lower_limit() {
+    let (sender, _queue) = FrameSender::new();
+    let frame = Bytes::from(vec![0; 64 * KIB]);
+    sender.try_send(frame.clone()).unwrap();
+    std::thread::sleep(STALLED_AFTER);
+    while sender.try_send(frame.clone()).is_ok() {}
+    assert_eq!(sender.queued_bytes(), STALLED_QUEUE_BYTES_MAX);
 }
 
 #[test]

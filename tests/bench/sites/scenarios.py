@@ -17,6 +17,8 @@ KIB = 1 << 10
 MIB = 1 << 20
 VALUE = os.urandom(KIB)
 OBJECT = os.urandom(8 * MIB)
+# This is just too small for the bulk stream.
+SMALL_WRITE = OBJECT[: 48 * KIB]
 # The round-trip time of all links where requests are measured in round trips.
 RTT_MS = 60
 # The part of a round trip by which a latency may exceed its target, for the time spent in the nodes.
@@ -285,19 +287,19 @@ def one_thin_link(program):
         measure_uploads(cluster, "one link of 20 Mbit/s", streams=8, seconds=10, rate_target=0.65)
 
 
+def write_until(cluster, end, value=SMALL_WRITE, timeout_ms=2000):
+    responses = []
+    while time.monotonic() < end:
+        responses.append(cluster.http("PUT", f"/v1/kv/values/{os.urandom(8).hex()}?timeout_ms={timeout_ms}", value))
+    return responses
+
+
 def small_writes(program):
     """Puts of 48 KiB that fill links of 20 Mbit/s, and then far more of them than can arrive in time."""
-    value = OBJECT[: 48 * KIB]
     with Cluster(program, unequal_links(mbit=20)) as cluster:
 
         def small_put(n):
             return cluster.http("PUT", f"/v1/kv/t/{n}", VALUE)
-
-        def write_until(end):
-            responses = []
-            while time.monotonic() < end:
-                responses.append(cluster.http("PUT", f"/v1/kv/values/{os.urandom(8).hex()}", value))
-            return responses
 
         tcp = cluster.network.tcp_rate("a", "b")
         alone = percentile([response.ms for response in require_success(run_all(small_put, 60, threads=4))], 90)
@@ -307,14 +309,25 @@ def small_writes(program):
             label = f"{writers} writers of 48 KiB"
             with in_background(small_put, per_second=10) as small, ThreadPoolExecutor(writers) as pool:
                 start = time.monotonic()
-                responses = list(itertools.chain(*pool.map(write_until, [start + 10] * writers)))
-                rate = sum(response.ok for response in responses) * len(value) / (time.monotonic() - start)
+                responses = list(itertools.chain(*pool.map(write_until, [cluster] * writers, [start + 10] * writers)))
+                rate = sum(response.ok for response in responses) * len(SMALL_WRITE) / (time.monotonic() - start)
             measurements = f"{rate / MIB:.1f} MiB/s, {tcp / MIB:.1f} MiB/s"
             report(f"Rate of {label} / TCP", rate / tcp, measurements, at_least=0.65)
             if writers == 32:
                 report_failures(f"Failed puts of {label}", responses)
-            meter.report(f"bytes of {label}", len(responses) * len(value), traffic_target)
+            meter.report(f"bytes of {label}", len(responses) * len(SMALL_WRITE), traffic_target)
             report_small_puts(label, small, alone)
+
+
+def shared_links(program):
+    """Puts of 256 KiB, while puts of 48 KiB alone would fill links of 20 Mbit/s."""
+    with Cluster(program, unequal_links(mbit=20)) as cluster, ThreadPoolExecutor(130) as pool:
+        end = time.monotonic() + 20
+        small = [pool.submit(write_until, cluster, end, timeout_ms=20_000) for _ in range(128)]
+        large = [pool.submit(write_until, cluster, end, OBJECT[: 256 * KIB], 10_000) for _ in range(2)]
+        for size, writers in [(48, small), (256, large)]:
+            responses = [response for writer in writers for response in writer.result()]
+            report_failures(f"Failed puts of {size} KiB on shared links", responses)
 
 
 def outage(program):
@@ -371,6 +384,7 @@ SCENARIOS = {
         short_links,
         one_thin_link,
         small_writes,
+        shared_links,
         outage,
         two_sites,
     ]
