@@ -14,8 +14,8 @@ use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;
 
 use crate::rebalance::{change, progress};
-use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::CommandOutput;
+use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
+use crate::support::command::{CommandOutput, shell};
 use crate::support::process::{PROGRAM, Process, Signal};
 use crate::support::workload::address;
 use crate::{DEADLINE, deletes, wait_for, wait_for_slowly, wait_for_within};
@@ -204,6 +204,22 @@ fn watch_resumes_from_its_cursor_and_refuses_a_wrong_one() {
         assert_eq!(fs::read_to_string(cluster.path("cursor")).unwrap(), contents);
     }
     run(&cluster, &format!("watch --prefix {}", "k".repeat(1_025))).expect_code(2).expect_stderr(&["1024"]);
+}
+
+/// Regression test: no watch could begin while a site with two nodes was lost.
+#[test]
+fn watch_begins_while_two_of_five_nodes_are_down() {
+    let mut cluster = TestCluster::start(ClusterOptions { nodes: 5, ..ClusterOptions::SMALL });
+    cluster.nodes[3].kill();
+    cluster.nodes[4].signal(Signal::STOP);
+    let curl = format!("curl -sN --max-time 3 --oauth2-bearer {TOKEN} http://{}/v1/watch/t", cluster.ports.http(0));
+    wait_for("a watch over HTTP begins within the default timeout", || {
+        let events = shell(&curl, &cluster.path("")).text();
+        if events.contains("event: checkpoint") { Ok(()) } else { Err(events) }
+    });
+    let cursor = last_cursor(run(&cluster, "watch --table t --exit-after 0"));
+    cluster.start_node(3);
+    run(&cluster, &format!("watch --table t --cursor {cursor}")).expect_code(9);
 }
 
 #[test]

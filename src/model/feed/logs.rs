@@ -22,8 +22,6 @@ const OPEN_BYTES_MAX: usize = 4 * 1024 * 1024;
 const LOG_OPEN_BYTES_MIN: usize = 16 * 1024;
 /// The interval at which a log that is closed or turned off is polled. Such a log replies at once.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The time for which a new watch waits for several members that are down. Their return will expire its cursor.
-const START_WAIT: Duration = Duration::from_secs(5);
 /// The `sole_until` of a log whose shard still owns a partition alone.
 const FOREVER: LogTime = LogTime::from_millis(u64::MAX);
 
@@ -165,7 +163,9 @@ impl Logs {
     }
 
     fn record_loss(&mut self, node: NodeId) -> Result<(), FeedError> {
-        let is_second = self.lost.is_some_and(|lost| lost != node);
+        let mut other_logs = self.members.iter().filter(|(other, _)| **other != node).flat_map(|(_, logs)| logs);
+        let is_second = self.lost.is_some_and(|lost| lost != node)
+            || other_logs.any(|log| log.progress.read().start == LogStart::End);
         if (is_second || !self.is_redundant(node)) && !self.bugs.has(FeedBug::NoExpiry) {
             return Err(FeedError::CursorExpired);
         }
@@ -177,9 +177,9 @@ impl Logs {
     /// Returns whether the first checkpoint can be taken. A new watch needs the positions of all members, or of all but
     /// one that has failed or `is_late`. A resumed one waits for a response of each log, unless that `is_late`.
     ///
-    /// After `START_WAIT`, a majority is enough. The first missing member then counts as lost, and each other one is a
-    /// second loss when it returns or is removed.
-    pub(super) fn try_start(&mut self, now: Instant, is_late: bool) -> Result<bool, FeedError> {
+    /// A minority may be missing if each of its members has failed and `is_late`. The cursor then expires as soon as
+    /// one of them returns or is removed.
+    pub(super) fn try_start(&mut self, is_late: bool) -> Result<bool, FeedError> {
         if !self.is_starting {
             return Ok(is_late || self.members.values().flatten().all(|log| log.has_responded));
         }
@@ -190,7 +190,7 @@ impl Logs {
         }
         let is_given_up = |log: &Log| match missing.len() {
             1 => is_late || log.is_off || log.failures.any(),
-            count => 2 * count < self.members.len() && log.failures.duration(now) >= START_WAIT,
+            count => 2 * count < self.members.len() && is_late && log.failures.any(),
         };
         if missing.iter().all(|(node, logs)| self.is_redundant(**node) && logs.iter().any(is_given_up)) {
             self.lost = missing.first().map(|(node, _)| **node);

@@ -148,7 +148,7 @@ impl Reader {
         let is_ready = if self.is_running {
             self.snapshot.take_if(|it| *it.cursor() == SnapshotCursor::Finished).is_some() || is_due
         } else {
-            self.logs.try_start(now, is_due)?
+            self.logs.try_start(is_due)?
         };
         if !is_ready {
             return Ok(None);

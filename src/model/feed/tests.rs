@@ -458,14 +458,13 @@ fn node_that_is_down_at_the_start_is_one_loss_and_is_not_replayed() {
 
 /// Regression test: no watch could begin while a site of two nodes was lost.
 #[test]
-fn watch_starts_without_a_minority_and_expires_when_that_returns() {
-    for is_removed in [false, true] {
+fn watch_starts_without_a_minority_and_expires_when_one_of_it_returns() {
+    for (node, is_removed) in [(5, false), (6, false), (5, true), (6, true)] {
         let mut fixture = Fixture::new(WatchStart::Now);
         (4..=6).for_each(|node| fixture.join(node));
         (5..=6).for_each(|node| fixture.node(node).is_up = false);
-        fixture.run(3 * SECOND).unwrap();
-        assert_eq!(fixture.cursor, None, "the nodes may only be restarting");
-        fixture.run(6 * SECOND).unwrap();
+        // A request over HTTP has two seconds.
+        fixture.run(SECOND).unwrap();
         fixture.resume();
         fixture.write(&[1, 2], 7, 1);
         fixture.run(2 * WRITE_TIME_MAX).unwrap();
@@ -473,7 +472,10 @@ fn watch_starts_without_a_minority_and_expires_when_that_returns() {
 
         // The two nodes were only cut off, and the watch cannot find this write in their logs.
         fixture.write(&[5, 6], 8, 1);
-        (5..=6).for_each(|node| if is_removed { fixture.remove(node) } else { fixture.node(node).is_up = true });
+        match is_removed {
+            true => fixture.remove(node),
+            false => fixture.node(node).is_up = true,
+        }
         assert_eq!(fixture.run(15 * SECOND), Err(FeedError::CursorExpired));
     }
 }
