@@ -62,7 +62,7 @@ run: deps-run ## start three nodes in one process; ARGS go to `quorate dev`, suc
 	@exec cargo --config .cargo/run.toml run $(LOCKED) -- dev $(ARGS)
 
 test: ## the quick tier: lints, unit tests, the simulator and quick process tests
-	@.ci/stages $@ deps-test fmt clippy build-dev unit doctest process build-sim sim
+	@.ci/stages $@ deps-test +build-sim fmt clippy build-dev unit doctest process build-sim sim
 
 test-system: ## the system tier: process tests on an optimized binary, third-party clients, containers; needs root
 	@.ci/stages $@ deps-system deny doc sim-system build-release process-system
