@@ -192,19 +192,19 @@ manifests: deps-manifests ## validate the Kubernetes manifests with a real API s
 soak-sim: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
 
-soak-system: deps-system deps-go deps-previous ## long tests, upgrade tests, and the quick process tests in release mode
+soak-system: deps-system deps-go deps-previous ## long tests, upgrade tests, and the quick process tests, optimized
 	$(NEXTEST) $(SIM) $(ALL) --run-ignored all -E '$(LONG_SIM)'
-	OLD_QUORATE="$$(.ci/deps previous-path)" $(NEXTEST) $(RELEASE) $(ALL) -E 'default() or $(LONG_PROCESS)'
+	OLD_QUORATE="$$(.ci/deps previous-path)" $(NEXTEST) $(SYSTEM) $(ALL) -E 'default() or $(LONG_PROCESS)'
 
 soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites against the S3 API; ARGS select tests
 	@export S3_CLIENTS="$$(.ci/deps s3-path)"
 	export PATH="$$S3_CLIENTS/bin:$$PATH"
-	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture s3::$(ARGS)
+	cargo test $(LOCKED) $(SYSTEM) -- --ignored --nocapture s3::$(ARGS)
 
 soak-dynamodb: deps-dynamodb ## run the AWS CLI, OpenTofu, Vault and libraries against the DynamoDB API; ARGS select tests
 	@export DYNAMODB_CLIENTS="$$(.ci/deps dynamodb-path)"
 	export PATH="$$DYNAMODB_CLIENTS/bin:$$PATH"
-	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture --test-threads 2 dynamodb::applications::$(ARGS)
+	cargo test $(LOCKED) $(SYSTEM) -- --ignored --nocapture --test-threads 2 dynamodb::applications::$(ARGS)
 
 MINUTES ?= 60
 
@@ -220,6 +220,7 @@ FUZZ_LIMITS := -timeout=5 -rss_limit_mb=1024 -max_len=1048576
 fuzz: deps-fuzz ## fuzz the decoders for FUZZ_SECONDS per target; FUZZ_TARGETS selects some, and ARGS go to libFuzzer
 	@out="$$(realpath -m "$(or $(CARGO_TARGET_DIR),target)")/fuzz"
 	cd tests/fuzz
+	export CARGO_PROFILE_RELEASE_LTO=false
 	host="$$(rustc --print host-tuple)"
 	cargo fuzz build --fuzz-dir . --target "$$host" --target-dir "$$out" --sanitizer none --features libfuzzer fuzzer
 	for target in $(FUZZ_TARGETS); do
@@ -233,8 +234,11 @@ fuzz: deps-fuzz ## fuzz the decoders for FUZZ_SECONDS per target; FUZZ_TARGETS s
 bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)
 
+# If NEW_QUORATE names the server, the quicker build of the system tier is enough for the load generator.
+SCALE := cargo bench $(LOCKED) --bench scale $(if $(NEW_QUORATE),--config .cargo/system.toml)
+
 bench-scale: deps ## slow nodes, flushes, repair, objects and large data, in about 45 minutes; ARGS select scenarios
-	@exec cargo bench $(LOCKED) --bench scale -- $(ARGS)
+	@exec $(SCALE) -- $(ARGS)
 
 bench-sites: deps-sites $(if $(NEW_QUORATE),,deps) ## three sites on slow links, in six minutes; ARGS select scenarios
 	@[[ -n "$(NEW_QUORATE)" ]] || cargo build --release $(LOCKED)
@@ -245,7 +249,7 @@ bench-ycsb: deps-plots $(if $(NEW_QUORATE),,deps) ## YCSB A to F and a killed no
 	exec /usr/bin/python3 -B tests/bench/ycsb.py "$(or $(NEW_QUORATE),$(or $(CARGO_TARGET_DIR),target)/release/quorate)" src/docs
 
 bench-etcd: deps-etcd ## compare linearizable tables with a three-member etcd cluster, in two minutes
-	@exec cargo bench $(LOCKED) --bench scale -- etcd $(ARGS)
+	@exec $(SCALE) -- etcd $(ARGS)
 
 bench-moves: deps ## measure the speed of rebalancing and its effect on requests
 	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture rebalance_speed::
