@@ -242,7 +242,8 @@ pub fn hints_cell(status: &NodeStatus) -> TableCell {
 /// Formats the status table's PEERS cell: how many of its peers a node is connected to, and how many it has.
 #[must_use]
 pub fn peers_cell(status: &NodeStatus) -> TableCell {
-    let connected = status.peers.iter().filter(|peer| peer.connected).count();
+    // The connection to a killed peer stays open for longer than the failure detector needs.
+    let connected = status.peers.iter().filter(|peer| peer.connected && peer.liveness != "unreachable").count();
     let text = format!("{connected}/{}", status.peers.len());
     match status.peers.len() - connected {
         0 => TableCell::new(text),

@@ -307,7 +307,9 @@ fn check_tolerance(observation: &Observation<'_>, placement: Placement<'_>, foun
     }
     let when = if moving_owners(observation, placement).is_empty() { "" } else { "after rebalancing, " };
     let about_zones = describe_zones(layout, spare);
-    let summary = format!("{when}the layout survives the loss of any {}{about_zones}", plural(spare, "node"));
+    let condition = if observation.members.iter().all(|it| it.status.is_ok()) { "" } else { "once all nodes are up, " };
+    let summary =
+        format!("{when}{condition}the layout survives the loss of any {}{about_zones}", plural(spare, "node"));
     found.push(Finding::new(FindingKind::FailureTolerance, summary));
     let losses = zone_losses(observation);
     // An operator who names a single zone knows that it holds everything.

@@ -100,6 +100,13 @@ fn tolerance_counts_the_nodes_and_zones_that_may_fail() {
 }
 
 #[test]
+fn tolerance_is_not_claimed_while_a_node_is_down() {
+    let mut sample = Sample::new("abc", 3);
+    sample.stop(2);
+    assert!(sample.summaries(FindingKind::FailureTolerance)[0].starts_with("once all nodes are up, the layout"));
+}
+
+#[test]
 fn lost_zone_costs_the_partitions_that_were_predicted() {
     let mut sample = Sample::new("aabb", 3);
     let predicted = sample.summaries(FindingKind::ZoneFailureNotSurvived).remove(0);
