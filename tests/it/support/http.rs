@@ -1,7 +1,7 @@
 //! A blocking client for a node's HTTP API, with an optional bearer token.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::{HeaderMap, Request};
@@ -91,11 +91,13 @@ impl HttpClient {
     /// Returns the current value of a counter or gauge from `/metrics`, summed over its labels.
     pub(crate) fn metric(&self, name: &str) -> f64 {
         let page = || String::from_utf8_lossy(&self.get("/metrics").body).into_owned();
-        // The node caches the page for 250 ms, so only the next version is known to be newer than this call.
-        let before = page();
-        let text = wait_for("the metrics page is refreshed", || {
-            let text = page();
-            if text == before { Err("the page is unchanged".to_owned()) } else { Ok(text) }
+        // The node caches the page, and builds it from shard stats that are up to 250 ms old.
+        let fresh_from = Instant::now() + Duration::from_millis(250);
+        let mut text = page();
+        wait_for("the metrics page is newer than this call", || {
+            let is_due = Instant::now() >= fresh_from;
+            let before = std::mem::replace(&mut text, page());
+            if is_due && text != before { Ok(()) } else { Err("the page may be stale".to_owned()) }
         });
         let matches_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
         let values: Vec<f64> =
