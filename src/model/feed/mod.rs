@@ -272,7 +272,11 @@ impl<S: FeedStore> Watch<S> {
             }
             match error {
                 Some(error) if !S::is_unavailable(&error) => return Err(WatchError::Store(error)),
-                Some(error) if self.reader.take_stall(now) => return Err(WatchError::Unavailable(error)),
+                Some(error) if self.reader.take_stall(now) => {
+                    // A watch that has not begun has no checkpoints at which to learn of new members.
+                    self.refresh_cluster()?;
+                    return Err(WatchError::Unavailable(error));
+                }
                 _ => {}
             }
         }

@@ -100,6 +100,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_692_935_205, "a scrub removed the file of a row in its next page, because the index had lost that row"),
     (1_798_692_922_680, "the simulator took a corrupt file for intact after its removal had failed"),
     (1_798_692_927_997, "the checker expected a node to drop hints when it got fewer shards"),
+    (1_798_706_145_261, "a watch never began if all members that it knew were replaced before they replied"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
