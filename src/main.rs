@@ -1,5 +1,6 @@
 //! The `quorate` binary: server, command-line client and tools.
 
+#[path = "tools/cli/mod.rs"]
 mod cli;
 
 use std::process::ExitCode;

@@ -128,10 +128,10 @@ fn deterministic_crates_have_only_deterministic_dependencies() {
 #[test]
 fn deterministic_crates_name_no_system_module() {
     let is_below = |path: &str, directories: &[&str]| directories.iter().any(|directory| path.starts_with(directory));
-    let harnesses = ["src/protocol/tests/", "src/sim/benches/", "src/sim/cli/", "src/sim/tests/"];
+    let harnesses = ["src/core/protocol/tests/", "tests/sim/benches/", "tests/sim/cli/", "tests/sim/tests/"];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
-        if is_below(&path, &["src/protocol/", "src/shard/", "src/sim/"]) && !is_below(&path, &harnesses) {
+        if is_below(&path, &["src/core/protocol/", "src/core/shard/", "tests/sim/"]) && !is_below(&path, &harnesses) {
             let named = NONDETERMINISTIC_PATHS.split(' ').filter(|name| text.contains(name));
             violations.extend(named.map(|name| format!("{path}: {name}")));
         }
@@ -145,7 +145,7 @@ fn deterministic_crates_name_no_system_module() {
 fn data_models_name_no_system_module_but_tokio_channels() {
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
-        if (path.starts_with("src/model/") || path.starts_with("src/dynamodb/")) && !path.contains("/tests") {
+        if (path.starts_with("src/data/model/") || path.starts_with("src/data/dynamodb/")) && !path.contains("/tests") {
             let text: String = text.split_whitespace().collect();
             let text = text.replace("tokio::sync::", "").replace("tokio::select!{biased;", "");
             let named = NONDETERMINISTIC_PATHS.split(' ').filter(|name| text.contains(name));
@@ -159,13 +159,13 @@ fn data_models_name_no_system_module_but_tokio_channels() {
 /// `output` escapes what a user may have written. The other two files pass their text through the same function.
 #[test]
 fn commands_write_to_the_standard_streams_only_through_output() {
-    let allowed = ["src/cli/output.rs", "src/cli/log.rs", "src/cli/top/terminal.rs"];
+    let allowed = ["src/tools/cli/output.rs", "src/tools/cli/log.rs", "src/tools/cli/top/terminal.rs"];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
         let text = text.replace("io::stdout().is_terminal()", "").replace("io::stderr().is_terminal()", "");
         let writes = ["io::stdout", "io::stderr", "print!(", "println!("].iter().any(|call| text.contains(call));
-        if writes && path.starts_with("src/cli/") && !allowed.contains(&path.as_str()) {
-            violations.push(format!("{path}: use the functions of src/cli/output.rs"));
+        if writes && path.starts_with("src/tools/cli/") && !allowed.contains(&path.as_str()) {
+            violations.push(format!("{path}: use the functions of src/tools/cli/output.rs"));
         }
     }
     assert_none(&violations);
@@ -185,9 +185,10 @@ fn commands_take_the_time_from_the_cluster() {
     ];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
-        let is_checked = ["src/cli/", "src/backup/", "src/client/"].iter().any(|folder| path.starts_with(folder))
-            && !path.contains("test")
-            && !exceptions.iter().any(|file| path.ends_with(file));
+        let is_checked =
+            ["src/tools/cli/", "src/tools/backup/", "src/client/"].iter().any(|folder| path.starts_with(folder))
+                && !path.contains("test")
+                && !exceptions.iter().any(|file| path.ends_with(file));
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         if is_checked && (code.contains("wall_clock_now()") || code.contains("SystemTime::now()")) {
             violations.push(format!("{path}: use `Client::now` or `PolicySession::now`"));
@@ -250,7 +251,7 @@ fn tests_enable_no_further_features_of_dependencies() {
 
 #[test]
 fn deterministic_clippy_settings_include_the_general_ones() {
-    assert!(read("src/protocol/.clippy.toml").contains(&read(".clippy.toml")));
+    assert!(read("src/core/protocol/.clippy.toml").contains(&read(".clippy.toml")));
 }
 
 /// Covers Markdown links, paths in backticks (which may omit leading directories), and `path.rs:function`.
@@ -358,8 +359,10 @@ fn retired_words_are_found_in_any_case_but_not_inside_other_words() {
 /// cite a file that applies it. The tables with the heading "Quantity" describe single requests and values.
 fn limits_without_a_sharing_rule(page: &str) -> Vec<String> {
     let rules: Vec<_> = page.lines().filter_map(|line| Some(line.strip_prefix("- **")?.split_once("**:")?.0)).collect();
+    let files = files();
     let applies_quota = |cited: &str| {
-        let source = fs::read_to_string(root().join("src").join(cited)).unwrap_or_default();
+        let source: String =
+            files.iter().filter(|file| file.ends_with(&format!("/{cited}"))).map(|file| read(file)).collect();
         ["within_fair_share", "MemoryBudget"].iter().any(|name| source.contains(name))
     };
     let mut violations = Vec::new();

@@ -19,7 +19,7 @@ const OPEN_ROUTES: [&str; 5] = ["/healthz", "/readyz", "/metrics", "/v1/cluster/
 
 /// Returns a request for each S3 operation on a bucket: its name, its method and its target after the bucket.
 fn s3_requests() -> Vec<(&'static str, &'static str, String)> {
-    let (_, table) = include_str!("../../src/s3/operations.rs").split_once("\noperations! {").expect("a table");
+    let (_, table) = include_str!("../../src/api/s3/operations.rs").split_once("\noperations! {").expect("a table");
     let requests = table.split_once("\n}").expect("the table ends").0.split_terminator(';').map(|row| {
         let words: Vec<_> = row.split_whitespace().map(|word| word.trim_matches([':', '"', ','])).collect();
         let path = if words[2] == "Bucket" { "" } else { "/k" };

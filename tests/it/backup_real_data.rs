@@ -51,7 +51,7 @@ fn load(site: &Site) {
     runtime.block_on(stored).expect("failed to store a package");
 
     site.put_object("files/index", &index.as_bytes()[..INDEX_BYTES]);
-    for directory in ["grafana", "src/cli", "src/docs", "src/shard"] {
+    for directory in ["grafana", "src/tools/cli", "src/docs", "src/core/shard"] {
         for file in files_below(&root.join(directory)) {
             let content = fs::read(root.join(directory).join(&file)).expect("failed to read the file");
             site.s3.request("PUT", &format!("/files/{directory}/{file}"), None, &content).expect(200);

@@ -42,10 +42,10 @@ fn assert_example_merges_two_siblings(command: &str) {
 
 #[test]
 fn javascript_example_merges_siblings_despite_lost_replies() {
-    assert_example_merges_two_siblings("node src/http/examples/shopping_cart.mjs");
+    assert_example_merges_two_siblings("node src/api/http/examples/shopping_cart.mjs");
 }
 
 #[test]
 fn go_example_merges_siblings_despite_lost_replies() {
-    assert_example_merges_two_siblings("go run src/http/examples/shopping_cart.go");
+    assert_example_merges_two_siblings("go run src/api/http/examples/shopping_cart.go");
 }

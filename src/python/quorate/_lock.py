@@ -1,4 +1,4 @@
-"""Locks with leases and fencing tokens. The protocol is that of `src/model/registers/contender.rs`.
+"""Locks with leases and fencing tokens. The protocol is that of `src/data/model/registers/contender.rs`.
 
 A lock's value is a queue. A contender appends its entry, and the revision of that write is its fencing token. It holds
 the lock when no earlier entry conflicts with its own. It counts its lease from when it *sent* its last applied

@@ -49,7 +49,7 @@ fn count(client: &DynamoDbClient, table: &str) -> Json {
 
 /// Returns the operations that are not refused by name. A new one fails the tests until [`request`] knows it.
 fn supported_operations() -> Vec<&'static str> {
-    let source = include_str!("../../../src/dynamodb/operations.rs");
+    let source = include_str!("../../../src/data/dynamodb/operations.rs");
     let list = source.split_once("\n    supported {\n").and_then(|(_, rest)| rest.split_once('}')).expect("a list").0;
     list.split(',').filter_map(|path| Some(path.split_once("::")?.1)).collect()
 }

@@ -2,7 +2,7 @@
 //
 // Start a cluster with `make run`, then:
 //
-//	go run src/http/examples/shopping_cart.go [NODE_URL...]
+//	go run src/api/http/examples/shopping_cart.go [NODE_URL...]
 //
 // Other clusters need a token in QUORATE_TOKEN and, for HTTPS, SSL_CERT_FILE=ca.crt.
 package main

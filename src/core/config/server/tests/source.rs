@@ -7,7 +7,7 @@ use super::super::raw::SECTIONS;
 use super::*;
 use crate::field::{FieldSpec, ReferenceStyle};
 
-const EXAMPLE: &str = include_str!("../../../../deploy/quorate.toml");
+const EXAMPLE: &str = include_str!("../../../../../deploy/quorate.toml");
 
 fn fields() -> impl Iterator<Item = FieldSpec> {
     SECTIONS.iter().flat_map(|section| section.fields).copied()

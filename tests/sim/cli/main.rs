@@ -70,7 +70,7 @@ struct SimArgs {
     #[arg(long)]
     no_faults: bool,
     /// Inject only these kinds of faults, such as crash,partition, to narrow down a failure. The names are listed in
-    /// src/sim/options.rs.
+    /// tests/sim/options.rs.
     #[arg(long, value_name = "KINDS", conflicts_with = "no_faults")]
     faults: Option<FaultSet>,
     /// Make all clients use a linearizable (.cas) table [default: in some seeds].
@@ -102,7 +102,7 @@ struct SimArgs {
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
-    /// Inject a deliberate bug that the checkers should detect. The names are listed in src/sim/bugs.rs.
+    /// Inject a deliberate bug that the checkers should detect. The names are listed in tests/sim/bugs.rs.
     #[arg(long = "inject-bug", value_name = "NAME", value_parser = parse_bug)]
     bug: Option<SimBug>,
     /// Run the scenario of --inject-bug without the bug. This control run must pass.

@@ -175,8 +175,9 @@ fn fresh_seeds_find_no_violation() {
 
 /// Returns a hash of the sources of the protocol, shard, model, DynamoDB and simulator crates.
 fn source_hash() -> u64 {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut pending = Vec::from(["protocol", "shard", "model", "dynamodb", "sim"].map(|name| root.join(name)));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let crates = ["src/core/protocol", "src/core/shard", "src/data/model", "src/data/dynamodb", "tests/sim"];
+    let mut pending = Vec::from(crates.map(|name| root.join(name)));
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
@@ -379,7 +380,7 @@ fn generated_options_match_the_pinned_hash() {
     let options_hash = xxh3_64((0..200).map(format_options).collect::<String>().as_bytes());
     assert_eq!(
         options_hash, OPTIONS_HASH,
-        "the options of the first 200 seeds do not match OPTIONS_HASH. If src/sim/options.rs was changed on \
+        "the options of the first 200 seeds do not match OPTIONS_HASH. If tests/sim/options.rs was changed on \
          purpose, set it to {options_hash:#x}; otherwise this machine or compiler generates different options, and \
          seeds cannot be replayed elsewhere"
     );
@@ -935,9 +936,9 @@ fn assert_detected(bugs: &[(SimBug, &[Checker], u64, u64)], overrides: Overrides
     assert!(missed.is_empty(), "{}", missed.join("\n"));
 }
 
-/// Also prints the table in the module comment of `src/sim/scale.rs`.
+/// Also prints the table in the module comment of `tests/sim/scale.rs`.
 #[test]
-#[ignore = "takes minutes; produces the table in src/sim/scale.rs"]
+#[ignore = "takes minutes; produces the table in tests/sim/scale.rs"]
 fn large_clusters_grow_at_constant_cost_per_node() {
     println!("nodes       copies metadata   configs  frames/s  gossip/s    time  CPU per node");
     let [small, large, doubled] = [(10, 11), (100, 101), (100, 200)].map(|(from, to)| {

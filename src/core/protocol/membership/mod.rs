@@ -34,7 +34,7 @@
 //!
 //! These results use virtual time and 1% datagram loss. `quorate sim --detector` measures this implementation, and
 //! `cargo bench -p quorate-sim --bench detector` compares it with the foca crate (2.0.0, LAN settings). The results are
-//! from the scenarios that `src/sim/tests/detector.rs` asserts, on 2026-11-25. They depend on the seeds, not on the
+//! from the scenarios that `tests/sim/tests/detector.rs` asserts, on 2026-11-25. They depend on the seeds, not on the
 //! machine.
 //!
 //! ```text

@@ -2,7 +2,7 @@
 //!
 //! Where possible, a bug is implemented in the simulator's models of the network, the disk and process startup, so that
 //! the code under test is the code that ships. The others need a hook in that code ([`InjectedBug`],
-//! `Layout::with_two_copies_on_one_node`). `src/sim/tests/main.rs` asserts that a checker detects each bug, or names
+//! `Layout::with_two_copies_on_one_node`). `tests/sim/tests/main.rs` asserts that a checker detects each bug, or names
 //! the unit test that covers it instead.
 
 use core::fmt;

@@ -1,7 +1,8 @@
 //! The read-only web console under `/console`. `deploy/console.md` is the guide for operators.
 //!
-//! Each page is a list of panels, which the templates in `src/http/templates` turn into HTML. The handlers never build
-//! markup, so all text is escaped. A part of a page that cannot be read becomes a notice, and the rest still renders.
+//! Each page is a list of panels, which the templates in `src/api/http/templates` turn into HTML. The handlers never
+//! build markup, so all text is escaped. A part of a page that cannot be read becomes a notice, and the rest still
+//! renders.
 //!
 //! | Module | Contents |
 //! |---|---|

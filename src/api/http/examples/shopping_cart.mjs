@@ -2,7 +2,7 @@
 //
 // Needs Node 18 or later, and no packages. Start a cluster with `make run`, then:
 //
-//     node src/http/examples/shopping_cart.mjs [NODE_URL...]
+//     node src/api/http/examples/shopping_cart.mjs [NODE_URL...]
 //
 // Other clusters need a token in QUORATE_TOKEN and, for HTTPS, NODE_EXTRA_CA_CERTS=ca.crt.
 
