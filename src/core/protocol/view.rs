@@ -201,8 +201,10 @@ impl View {
     /// its chunks has expired.
     #[must_use]
     pub fn default_expiry(&self, table: &TableName, now: WallTime) -> Expiry {
-        let ttl = self.settings(table).ttl().filter(|_| !table.is_model_table());
-        ttl.and_then(|ttl| Expiry::after(ttl, now).ok()).unwrap_or_default()
+        match self.settings(table).ttl() {
+            Some(ttl) if !table.is_model_table() => Expiry::after(ttl, now).unwrap_or_default(),
+            _ => Expiry::default(),
+        }
     }
 
     /// Returns the display name of a peer, or `?` if the index is unknown.

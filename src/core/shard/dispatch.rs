@@ -295,10 +295,10 @@ impl Dispatcher {
     fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
         // A peer in a later epoch may have purged tombstones that this node's purge horizon does not stand for yet. A
         // replica that recovered from it could repeat a revision or a write: I19 (revisions never repeat).
-        let is_comparable = |frame: &&Frame| {
-            frame.header.purge_epoch <= cx.env().purge.epoch || cx.env().has_bug(InjectedBug::RecoverFromLaterEpoch)
-        };
-        let comparable = frame.filter(is_comparable);
+        let mut comparable = frame.filter(|frame| frame.header.purge_epoch <= cx.env().purge.epoch);
+        if cx.env().has_bug(InjectedBug::RecoverFromLaterEpoch) {
+            comparable = frame;
+        }
         if cx.local().corrupt().has_rpc(rpc_id) {
             repair::handle_response(cx, peer, rpc_id, comparable);
         } else if self.recheck.has_rpc(rpc_id) {
@@ -343,7 +343,7 @@ impl Dispatcher {
         let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
         let hints = hints.chain(self.key_hints.next_wake());
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
-        let purger = self.purger.next_wake().filter(|_| self.registers.accepts_expiries());
+        let purger = if self.registers.accepts_expiries() { self.purger.next_wake() } else { None };
         let background = background.chain(purger).chain(local.scrubs().next_wake()).chain(local.files().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
         let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());

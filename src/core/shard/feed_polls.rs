@@ -111,7 +111,7 @@ impl Poll {
         let mut bytes = 0;
         for (sequence, row) in (self.sequence..).zip(rows) {
             let header = row.header();
-            let boot = self.boot.filter(|_| last.is_none());
+            let boot = if last.is_none() { self.boot } else { None };
             if header.position.sequence != sequence || boot.is_some_and(|boot| boot != header.position.boot) {
                 break;
             }
@@ -364,7 +364,10 @@ impl FeedPolls {
             let common = prefix.iter().zip(name).take_while(|(a, b)| a == b).count();
             let is_match = common == prefix.len();
             name = &name[..common];
-            for id in is_match.then(|| self.parked.remove(name)).flatten().unwrap_or_default() {
+            if !is_match {
+                continue;
+            }
+            for id in self.parked.remove(name).unwrap_or_default() {
                 let poll = self.remove(id).expect("a parked poll exists");
                 self.insert(id, Poll { sequence, boot: None, is_parked: false, ..poll });
                 self.woken.insert(id);
@@ -414,13 +417,16 @@ impl FeedPolls {
             self.open_reply_at = Some(now);
         }
         // A watch must not forget another node's loss on account of a log that may yet turn out to be lost too.
-        let complete = last.filter(|_| !may_be_reset(cx.env()));
+        let complete_until = match last {
+            Some(last) if !may_be_reset(cx.env()) => log.complete_until(now, &last),
+            _ => LogTime::default(),
+        };
         let reply = ChangesReply {
             status: if is_closed { LogStatus::Closed } else { status },
             is_sole_owner: cx.env().is_sole_owner(),
             shards: cx.env().config.shards,
             position: last.map(|last| last.position).unwrap_or_default(),
-            complete_until: complete.map_or_else(LogTime::default, |last| log.complete_until(now, &last)),
+            complete_until,
             now: log.time(now),
             entries,
             members: (poll.members_digest != self.members_digest).then(|| self.members.clone()),
@@ -503,9 +509,11 @@ impl FeedPolls {
     ) -> Result<(), Failure> {
         check_capacity(self.forwarded.len())?;
         let env = cx.env();
-        let is_reachable = |peer: &PeerIndex| env.peers.is_up(*peer) && !env.is_removed(*peer);
-        let peer = env.view.peer_of(request.node).filter(is_reachable).filter(|_| !frame.header.forwarded());
-        let peer = peer.ok_or_else(|| unavailable(format_args!("node {} is down or not a member", request.node)))?;
+        let is_reachable = |peer| env.peers.is_up(peer) && !env.is_removed(peer);
+        let peer = match env.view.peer_of(request.node) {
+            Some(peer) if is_reachable(peer) && !frame.header.forwarded() => peer,
+            _ => return Err(unavailable(format_args!("node {} is down or not a member", request.node))),
+        };
         self.last_id += 1;
         let correlation = Correlation::feed(self.last_id);
         let deadline = deadline_of(requester.source, &frame.header);
@@ -527,7 +535,10 @@ impl FeedPolls {
     /// Relays the response to a forwarded poll. `frame` is `None` if none will arrive.
     pub(crate) fn handle_response(&mut self, env: &mut ShardEnv, peer: PeerIndex, id: u64, frame: Option<Frame>) {
         let is_expected = self.forwarded.get(&id).is_some_and(|poll| poll.peer == peer);
-        let Some(poll) = is_expected.then(|| self.remove_forwarded(id)).flatten() else { return };
+        if !is_expected {
+            return;
+        }
+        let Some(poll) = self.remove_forwarded(id) else { return };
         let reason = match frame {
             Some(frame) if frame.kind() == Some(Kind::ChangesReply) => {
                 let header = env.response_header(Kind::ChangesReply, poll.requester.correlation);

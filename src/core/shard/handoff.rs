@@ -86,7 +86,7 @@ impl Handoff {
         let Some((from, after)) = cx.local().hints().target(peer).and_then(HintTarget::next_position) else { return };
         let next = cx.local().hints().partitions(peer).find(|partition| *partition >= from);
         if let Some(partition) = next {
-            let after = after.filter(|_| partition == from);
+            let after = if partition == from { after } else { None };
             return Self::read_page(cx, peer, partition, after);
         }
         let Some(target) = cx.hint_target_mut(peer) else { return };

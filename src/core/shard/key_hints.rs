@@ -347,11 +347,15 @@ impl Target {
     fn action(&self, cx: &ShardContext<'_>, partition: PartitionId) -> Action {
         let env = cx.env();
         let is_owner = env.owns(partition) && cx.local().has_partition(partition);
-        match env.hint_target(self.node, partition).filter(|peer| is_owner && !env.is_removed(*peer)) {
+        let target = env.hint_target(self.node, partition).filter(|peer| is_owner && !env.is_removed(*peer));
+        if env.has_bug(InjectedBug::KeepObsoleteKeyHints) && target.is_none() {
+            return Action::Keep;
+        }
+        match target {
             _ if !env.admitted || env.stopping => Action::Keep,
             Some(peer) if env.peers.is_up(peer) => Action::Deliver(ExchangePair { partition, peer: peer.as_u16() }),
-            None if !env.has_bug(InjectedBug::KeepObsoleteKeyHints) => Action::Discard,
-            _ => Action::Keep,
+            Some(_) => Action::Keep,
+            None => Action::Discard,
         }
     }
 
@@ -389,10 +393,13 @@ impl Target {
         let (None, Some((from, after))) = (self.page, self.cursor.clone()) else { return };
         let mut partitions = self.counts.range((from, Bound::Unbounded)).map(|(partition, _)| *partition);
         let Some(partition) = partitions.find(|partition| self.action(cx, *partition) != Action::Keep) else {
-            self.cursor.take_if(|_| self.reads == 0 && self.sent.is_empty());
+            if self.reads == 0 && self.sent.is_empty() {
+                self.cursor = None;
+            }
             return;
         };
-        let (id, after) = (cx.next_read_id(), after.filter(|_| from == Bound::Included(partition)));
+        let id = cx.next_read_id();
+        let after = if from == Bound::Included(partition) { after } else { None };
         (self.page, self.cursor) = (Some(id), Some((Bound::Included(partition), after.clone())));
         let (kind, target) = (HintKind::Key, self.node);
         cx.list_hints(id, HintRange { kind, target, partition, after, limit: PAGE_ITEMS, bytes: PAGE_BYTES });
@@ -407,9 +414,9 @@ impl Target {
             HintPage::default()
         });
         let Some((Bound::Included(partition), _)) = self.cursor else { unreachable!("`read_page` set the cursor") };
-        self.cursor = Some(match hints.last().filter(|_| more) {
-            Some((last, _)) => (Bound::Included(partition), Some(last.clone())),
-            None => (Bound::Excluded(partition), None),
+        self.cursor = Some(match hints.last() {
+            Some((last, _)) if more => (Bound::Included(partition), Some(last.clone())),
+            _ => (Bound::Excluded(partition), None),
         });
         let rows = hints.iter().filter_map(|(row, _)| row.key_hint_parts());
         self.queue.extend(rows.map(|(_, partition, key)| HintedItem { partition, key }));

@@ -616,11 +616,13 @@ impl Shard {
     /// A leaving node accepts no new partitions or hints, so the result stays true.
     #[must_use]
     pub fn has_left(&self) -> bool {
+        if self.env.has_bug(InjectedBug::LeaveWithoutDrain) {
+            return self.env.view.is_leaving();
+        }
         let is_empty = self.local_partition_count() == 0 && self.local.hints().count() == 0 && self.moves().is_empty();
         // A node with a replaced disk does not know which partitions it owns.
         let knows_all_configs = || self.env.partitions().all(|partition| self.env.replica_config(partition).is_known());
-        self.env.view.is_leaving()
-            && (is_empty && knows_all_configs() || self.env.has_bug(InjectedBug::LeaveWithoutDrain))
+        self.env.view.is_leaving() && is_empty && knows_all_configs()
     }
 
     /// Tells watches that the feed log gets no more rows. [`Shard::has_left`] must be true, and the caller must have

@@ -64,7 +64,7 @@ impl OrphanScan {
     fn next_position(&mut self, orphans: &OrphanHints) -> Option<(NodeId, PartitionId, Option<ItemKey>)> {
         let (target, partition, after) = self.cursor.take().unwrap_or((NodeId::new(0), PartitionId::new(0), None));
         let found = orphans.next_from(target, partition)?;
-        let after = after.filter(|_| found == (target, partition));
+        let after = if found == (target, partition) { after } else { None };
         Some((found.0, found.1, after))
     }
 }
@@ -120,7 +120,9 @@ impl OrphanHintRecovery {
         cx.env_mut().counters.unreadable += u64::from(page.is_err());
         let page = page.unwrap_or_default();
         if let Some((_, partition, after)) = &mut scan.cursor {
-            if let Some((last, _)) = page.hints.last().filter(|_| page.more) {
+            if page.more
+                && let Some((last, _)) = page.hints.last()
+            {
                 *after = Some(last.clone());
             } else {
                 (*partition, *after) = (PartitionId::new(partition.as_u16().saturating_add(1)), None);
@@ -223,7 +225,10 @@ fn merge_into(
     copy: LocalCopy,
 ) -> bool {
     let is_local = key.is_hint() || cx.local().has_partition(partition);
-    let Some(ours) = copy.ok().filter(|_| is_local) else { return false };
+    if !is_local {
+        return false;
+    }
+    let Ok(ours) = copy else { return false };
     let Some(joined) = cx.joined(address, ours.as_ref(), theirs) else { return true };
     let before = ours.as_ref().map_or(0, |stored| stored.record.len());
     let has_space = cx.check_space_for_item(key, before, joined.record.len()).is_ok();

@@ -241,7 +241,7 @@ impl Rebalancer {
         }
         let state = self.move_state(cx, partition);
         state.ownership.handle_config(&request.config);
-        if let Some(status) = request.catch_up.filter(|_| is_ours) {
+        if is_ours && let Some(status) = request.catch_up {
             state.ownership.handle_catch_up(request.from, status);
         }
         state.requesters.push((source, frame.header.correlation));
@@ -260,7 +260,9 @@ impl Rebalancer {
             return;
         }
         let ours = cx.env().replica_config(partition);
-        if let Some(state) = self.moves.get_mut(&partition).filter(|_| ours.pending().is_empty() || config == *ours) {
+        if let Some(state) = self.moves.get_mut(&partition)
+            && (ours.pending().is_empty() || config == *ours)
+        {
             state.responded.insert(peer);
         }
         if config == *ours {
@@ -470,10 +472,7 @@ impl Rebalancer {
         };
         state.ownership.handle_config(&config);
         state.next_config = Some(config.clone());
-        let value = Some(config.to_record().into());
-        if !cx.env().has_bug(InjectedBug::SkipConfigPersist) {
-            cx.write_metadata(Mutation { partition, key: replica_config_key(partition), value });
-        }
+        write_config(cx, partition, &config);
         // A node only becomes a current owner after catching up as a joining owner. If the disk has no record of that,
         // it has lost data, possibly including acknowledged writes (I4). The unverified marker is persisted with the
         // configuration, because the next process would otherwise trust the disk.
@@ -618,19 +617,30 @@ fn matches_layout(config: &ReplicaConfig, desired: &ReplicaSet) -> bool {
     config.pending().is_empty() && config.current().owners() == desired.owners()
 }
 
+fn write_config(cx: &mut ShardContext<'_>, partition: PartitionId, config: &ReplicaConfig) {
+    if cx.env().has_bug(InjectedBug::SkipConfigPersist) {
+        return;
+    }
+    let value = Some(config.to_record().into());
+    cx.write_metadata(Mutation { partition, key: replica_config_key(partition), value });
+}
+
 /// Pretends that anti-entropy with a partition's owners has completed, if a bug injected by a test calls for that.
 fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
-    let Some(bug) = cx.env().injected_bug() else { return };
-    let (role, config) = (state.ownership.role(), state.ownership.config());
-    let skipped = match (bug, role) {
-        (InjectedBug::ReadyWithoutExchange, ReplicaRole::Joining | ReplicaRole::Owner)
-        | (InjectedBug::DropBeforeLastExchange, ReplicaRole::Leaving) => config.owners(),
-        (InjectedBug::SyncCurrentSetOnly, ReplicaRole::Joining) => {
-            let is_new = |node: &NodeId| !config.current().owners().contains(node);
-            config.owners().into_iter().filter(is_new).collect()
-        }
-        _ => return,
-    };
+    let role = || state.ownership.role();
+    let config = state.ownership.config();
+    let mut skipped = Vec::new();
+    if cx.env().has_bug(InjectedBug::ReadyWithoutExchange)
+        && matches!(role(), ReplicaRole::Joining | ReplicaRole::Owner)
+    {
+        skipped.extend(config.owners());
+    }
+    if cx.env().has_bug(InjectedBug::DropBeforeLastExchange) && role() == ReplicaRole::Leaving {
+        skipped.extend(config.owners());
+    }
+    if cx.env().has_bug(InjectedBug::SyncCurrentSetOnly) && role() == ReplicaRole::Joining {
+        skipped.extend(config.owners().into_iter().filter(|node| !config.current().owners().contains(node)));
+    }
     for node in skipped {
         state.ownership.handle_compared(node);
     }

@@ -66,8 +66,13 @@ impl Recheck {
             cx.notify(ShardEvent::ExchangeVoided(pair));
         }
         partners.pending.insert(pair.peer, config_id);
-        let skips = partners.incarnations.len() == 1 || cx.env().has_bug(InjectedBug::SkipRecheck);
-        for &peer in partners.incarnations.keys().filter(|_| !skips) {
+        if cx.env().has_bug(InjectedBug::SkipRecheck) {
+            return self.release_if_rechecked(cx, partition);
+        }
+        if partners.incarnations.len() == 1 {
+            return self.release_if_rechecked(cx, partition);
+        }
+        for &peer in partners.incarnations.keys() {
             let (pair, root) =
                 (ExchangePair { partition, peer }, cx.local().trees().get(partition).map_or(0, MerkleTree::root));
             let rpc_id = cx.send_rpc(pair, Kind::Compare, &CompareRequest { partition, root, inner: Vec::new() });

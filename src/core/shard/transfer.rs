@@ -206,7 +206,8 @@ impl PartitionTransfer {
         }
         let up = |peer: &&u16| cx.env().peers.is_up(PeerIndex::new(**peer));
         let next = others.iter().cycle().skip(transfer.source_index % others.len()).take(others.len()).find(up);
-        let Some(peer) = next.filter(|_| !is_blocked(cx.env(), partition)) else {
+        let next = if is_blocked(cx.env(), partition) { None } else { next };
+        let Some(peer) = next else {
             // Suspend this transfer so that one that can make progress may start.
             cx.local_mut().readiness_mut().resume_transfer_after(partition, transfer.after.clone());
             self.transfers.remove(&partition);
@@ -256,7 +257,7 @@ impl PartitionTransfer {
         let is_ascending = reply.items.first().is_none_or(|(key, _)| *key > transfer.after)
             && reply.items.windows(2).all(|pair| matches!(pair, [a, b] if a.0 < b.0));
         transfer.finished = !reply.more || reply.items.is_empty() || !is_ascending;
-        if let Some((last, _)) = reply.items.last().filter(|_| is_ascending) {
+        if is_ascending && let Some((last, _)) = reply.items.last() {
             transfer.after = last.clone();
         }
         transfer.wake_at = now.after(if cx.env().throttle.is_throttled() {

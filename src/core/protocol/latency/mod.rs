@@ -275,7 +275,9 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         let silence = self.silence(peer, now);
         let Some(state) = self.peers.get_mut(&peer) else { return };
         state.replied_at = now;
-        if let Some(silence) = silence.filter(|_| bytes <= BULK_FRAME_BYTES) {
+        if bytes <= BULK_FRAME_BYTES
+            && let Some(silence) = silence
+        {
             // No backlog builds up while the sender is idle, or is paused itself.
             state.backlog_until = now.after(silence.min(now.since(self.busy_since)).min(SAMPLE_MAX) / 2);
         }

@@ -66,7 +66,7 @@ impl ClockSkew {
         ClockBounds {
             earliest: below.checked_sub(1).and_then(|at| others.get(at)).copied().unwrap_or(i64::MIN),
             latest: others.get(above).copied().unwrap_or(i64::MAX),
-            only_sample: others.first().copied().filter(|_| others.len() == 1),
+            only_sample: if let [only] = others[..] { Some(only) } else { None },
         }
     }
 }

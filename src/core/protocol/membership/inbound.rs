@@ -212,8 +212,9 @@ impl Membership {
                 MemberState::Suspect | MemberState::Unreachable => {
                     self.apply_update(now, &MemberUpdate { node, version, state: MemberState::Suspect, accuser });
                     // The suspicion has already expired on another node, so use the minimum timeout.
-                    let subject = self.table.find(node).filter(|_| state == MemberState::Unreachable);
-                    if let Some(subject) = subject {
+                    if state == MemberState::Unreachable
+                        && let Some(subject) = self.table.find(node)
+                    {
                         self.suspicions.shorten(subject, &self.suspicion_timeout);
                     }
                 }

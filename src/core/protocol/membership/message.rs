@@ -138,7 +138,9 @@ impl GossipMessage {
     /// Decodes a datagram, or returns `None` if any part of it is malformed.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes;
-        (bytes.len() <= DATAGRAM_BYTES_MAX && rest.try_get_u8().ok()? == FORMAT).then_some(())?;
+        if bytes.len() > DATAGRAM_BYTES_MAX || rest.try_get_u8().ok()? != FORMAT {
+            return None;
+        }
         let code = rest.try_get_u8().ok()?;
         let sequence = rest.try_get_u32().ok()?;
         let version = get_version(&mut rest)?;
@@ -184,10 +186,14 @@ pub(super) fn to_record(table: &MemberTable) -> Vec<u8> {
 /// Decodes a member table, or returns `None` if any part of it is malformed.
 pub(super) fn from_record(record: &[u8]) -> Option<Vec<(NodeId, MemberVersion, MemberState)>> {
     let mut rest = record;
-    (record.len() <= RECORD_BYTES_MAX && rest.try_get_u8().ok()? == FORMAT).then_some(())?;
+    if record.len() > RECORD_BYTES_MAX || rest.try_get_u8().ok()? != FORMAT {
+        return None;
+    }
     let members = usize::try_from(rest.try_get_u32().ok()?).ok()?;
     // Validate the count before allocating.
-    (members.checked_mul(29)? == rest.len()).then_some(())?;
+    if members.checked_mul(29)? != rest.len() {
+        return None;
+    }
     (0..members).map(|_| get_member(&mut rest)).collect()
 }
 

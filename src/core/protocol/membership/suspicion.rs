@@ -130,7 +130,10 @@ impl Suspicions {
     /// Removes and returns a member whose suspicion has expired.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<MemberIndex> {
         let (due, member) = self.due.first().copied()?;
-        (due <= now).then(|| self.cancel(member))?;
+        if now < due {
+            return None;
+        }
+        self.cancel(member);
         Some(member)
     }
 

@@ -110,7 +110,10 @@ impl Membership {
     fn start_probe(&mut self, now: Instant) {
         let deadline = now.after(self.health.scale(self.config.probe_interval));
         self.probe_at = deadline;
-        let Some(target) = self.local_index.and_then(|_| self.next_target(now)) else { return };
+        if self.local_index.is_none() {
+            return;
+        }
+        let Some(target) = self.next_target(now) else { return };
         self.counters.probes += 1;
         let sequence = self.next_sequence();
         let direct = now.after(self.health.scale(self.config.probe_timeout));

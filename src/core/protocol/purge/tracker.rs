@@ -197,9 +197,14 @@ impl PurgeTracker {
     #[cfg(feature = "fault-injection")]
     pub fn inject_bug(&mut self, bug: PurgeBug) {
         self.bug = Some(bug);
-        if bug == PurgeBug::SkipAdmission && !self.record.admitted {
+        if self.has_bug(PurgeBug::SkipAdmission) && !self.record.admitted {
             self.outputs.push_back(PurgeOutput::Apply(Some(self.record.state)));
         }
+    }
+
+    #[cfg(feature = "fault-injection")]
+    fn has_bug(&self, bug: PurgeBug) -> bool {
+        self.bug == Some(bug)
     }
 
     /// Returns whether the node takes part in replication.
@@ -245,7 +250,10 @@ impl PurgeTracker {
     /// Handles a member's gossip message about its purge progress.
     pub fn handle_gossip(&mut self, now: Instant, from: NodeId, gossip: PurgeGossip) {
         let is_valid = gossip.quiet_cuts.len() < QUIET_EPOCHS as usize && gossip.state.horizon <= gossip.state.cut;
-        let Some(latest) = self.peers.get_mut(&from).filter(|_| is_valid) else { return };
+        if !is_valid {
+            return;
+        }
+        let Some(latest) = self.peers.get_mut(&from) else { return };
         let (_, gossip) = latest.insert((now, gossip)).clone();
         if self.stale.is_some() {
             return;
@@ -358,10 +366,7 @@ impl PurgeTracker {
     /// old for that epoch.
     fn follow(&mut self, now: Instant, theirs: &PurgeGossip) {
         let (ours, was_admitted) = (self.record.state, self.record.admitted);
-        let is_fenced = ours.epoch != PurgeEpoch::NONE && !self.config.accept_loss;
-        #[cfg(feature = "fault-injection")]
-        let is_fenced = is_fenced && self.bug != Some(PurgeBug::AdmitStaleDisk);
-        if is_fenced && theirs.state.epoch > self.record.joinable {
+        if self.is_too_stale_for(theirs.state.epoch) {
             self.stale = Some((theirs.state.epoch, now));
             self.outputs.push_back(PurgeOutput::Apply(None));
             // The other members reply with their own state.
@@ -384,7 +389,20 @@ impl PurgeTracker {
         }
     }
 
+    /// Returns whether this data directory has missed too many epochs to join `epoch`.
+    fn is_too_stale_for(&self, epoch: PurgeEpoch) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if self.has_bug(PurgeBug::AdmitStaleDisk) {
+            return false;
+        }
+        let is_fenced = self.record.state.epoch != PurgeEpoch::NONE && !self.config.accept_loss;
+        is_fenced && epoch > self.record.joinable
+    }
+
     fn advance_if_all_reported(&mut self, now: Instant) {
+        if self.stale.is_some() {
+            return;
+        }
         let (ours, Ok(own_report)) = (self.record.state, self.report) else { return };
         let peer_report = |(node, latest): (&NodeId, &Option<(Instant, PurgeGossip)>)| {
             let (_, gossip) = latest.as_ref().filter(|(_, gossip)| gossip.state.epoch == ours.epoch)?;
@@ -393,15 +411,17 @@ impl PurgeTracker {
         };
         let own = Some((self.config.me, ours.cut, own_report));
         let reports: Option<Vec<_>> = self.peers.iter().map(peer_report).chain([own]).collect();
-        let Some(reports) = reports.filter(|_| self.stale.is_none()) else { return };
+        let Some(reports) = reports else { return };
         // Members can have different cuts for one epoch. Only the lowest is a bound for all of its writes.
         let cuts = || reports.iter().map(|(_, cut, _)| *cut);
         let (lowest_cut, highest_cut) = (cuts().fold(ours.cut, Hlc::min), cuts().fold(ours.cut, Hlc::max));
         let is_disturbed = reports.iter().any(|(_, _, report)| report.disturbed);
-        #[cfg(feature = "fault-injection")]
-        let is_disturbed = is_disturbed && self.bug != Some(PurgeBug::IgnoreDisturbances);
         let mut quiet_cuts = Vec::new();
         if !is_disturbed {
+            quiet_cuts = [&self.record.quiet_cuts[..], &[lowest_cut]].concat();
+        }
+        #[cfg(feature = "fault-injection")]
+        if self.has_bug(PurgeBug::IgnoreDisturbances) {
             quiet_cuts = [&self.record.quiet_cuts[..], &[lowest_cut]].concat();
         }
         let mut horizon = ours.horizon;
@@ -436,7 +456,7 @@ impl PurgeTracker {
         }
         let is_current = |gossip: &PurgeGossip| gossip.admitted && cluster_epoch.accepts(gossip.state.epoch);
         let verified = self.peers.iter().filter_map(|(node, latest)| {
-            latest.as_ref().filter(|(_, gossip)| gossip.verified && is_current(gossip)).map(|_| *node)
+            latest.as_ref().is_some_and(|(_, gossip)| gossip.verified && is_current(gossip)).then_some(*node)
         });
         let stale = StaleDisk { epoch: self.record.state.epoch, cluster_epoch, verified: verified.collect() };
         self.outputs.push_back(PurgeOutput::Stop(stale));

@@ -62,8 +62,10 @@ impl FromStr for Revision {
     type Err = RevisionError;
 
     fn from_str(text: &str) -> Result<Self, RevisionError> {
-        let number = text.parse().ok().filter(|_| !text.starts_with('+'));
-        number.map(Self).ok_or_else(|| RevisionError(text.chars().take(32).collect()))
+        match text.parse() {
+            Ok(number) if !text.starts_with('+') => Ok(Self(number)),
+            _ => Err(RevisionError(text.chars().take(32).collect())),
+        }
     }
 }
 

@@ -135,7 +135,7 @@ impl RegisterState {
         let (write_id, fingerprint) = (request.write_id, request.fingerprint());
         let is_resolve = request.change == Change::Resolve;
         let latest = self.receipts.latest_of(write_id.caller());
-        let shared = latest.filter(|_| request.receipt_key == ReceiptKey::Caller);
+        let shared = if request.receipt_key == ReceiptKey::Caller { latest } else { None };
         if let Some(&receipt) = shared.filter(|it| it.outcome.is_applied() || it.outcome == Outcome::Canceled) {
             return Evaluation::Replayed(receipt);
         }

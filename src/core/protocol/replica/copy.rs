@@ -33,7 +33,8 @@ pub fn decode_verified_row(address: &Address, record: &[u8]) -> Result<Siblings,
 #[must_use]
 pub fn verified_header(key: &[u8], record: &Bytes) -> Option<Bytes> {
     let (_, address) = ItemKey::parse(key)?;
-    decode_verified(&address, record).ok().and_then(|_| ItemHeader::extract(record).ok())
+    decode_verified(&address, record).ok()?;
+    ItemHeader::extract(record).ok()
 }
 
 fn verify_checksums(address: &Address, item: Result<Siblings, RecordError>) -> Result<Siblings, UnreadableCopy> {

@@ -335,7 +335,9 @@ impl ScrubRange {
         }
         let mut codec = DigestCodec::default();
         cursor.seek(&[KeyKind::Digest as u8]);
-        while let Some((key, value)) = index_row(cursor).filter(|_| page.mismatches.len() < MISMATCHES_MAX) {
+        while let Some((key, value)) = index_row(cursor)
+            && page.mismatches.len() < MISMATCHES_MAX
+        {
             let row = codec.decode(key, value);
             if row.key <= self.after {
                 let target = self.first_row_in_table(key, &row.key);

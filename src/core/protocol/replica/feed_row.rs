@@ -51,7 +51,10 @@ impl FeedRowId {
     /// Decodes a storage key, or returns `None` if it is not that of a feed row.
     #[must_use]
     pub fn from_key(key: &[u8]) -> Option<Self> {
-        let mut rest = key.strip_prefix(&[KeyKind::FeedRow as u8]).filter(|_| key.len() == KEY_BYTES)?;
+        if key.len() != KEY_BYTES {
+            return None;
+        }
+        let mut rest = key.strip_prefix(&[KeyKind::FeedRow as u8])?;
         Some(Self { shard: rest.get_u16(), sequence: rest.get_u64() })
     }
 }

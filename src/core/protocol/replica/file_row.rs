@@ -127,7 +127,10 @@ impl FileRow {
     /// Decodes the value that is stored under the item key `key`. Returns `None` if it is a record or is corrupt.
     #[must_use]
     pub fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
-        let (row, checksum) = stored.split_last_chunk().filter(|_| Self::is_row(stored))?;
+        if !Self::is_row(stored) {
+            return None;
+        }
+        let (row, checksum) = stored.split_last_chunk()?;
         let mut rest = Bytes::from([&[FORMAT], row.get(1..)?].concat());
         let header = rest.split_to(ItemHeader::extract(&rest).ok()?.len());
         let hash = rest.try_get_u64().ok()?;

@@ -105,8 +105,11 @@ impl InspectedReplica {
     /// Returns `None` if the node is not an owner, did not respond or cannot read its copy.
     #[must_use]
     pub fn lag(&self, join: &Siblings) -> Option<ReplicaLag> {
+        if !self.primary {
+            return None;
+        }
         let absent = Siblings::default();
-        let item = match &self.report.as_ref().ok().filter(|_| self.primary)?.contents {
+        let item = match &self.report.as_ref().ok()?.contents {
             ReplicaContents::Item(item, _) => item,
             ReplicaContents::Absent => &absent,
             ReplicaContents::Unreadable(_) => return None,

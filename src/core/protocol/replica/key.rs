@@ -260,7 +260,10 @@ impl ItemKey {
     /// Returns the ID of a hint, or `None` if this is not a hint's key.
     #[must_use]
     pub fn hint_id(&self) -> Option<HintId> {
-        let mut prefix = self.0.get(1..HINT_PREFIX_BYTES).filter(|_| self.is_hint())?;
+        if !self.is_hint() {
+            return None;
+        }
+        let mut prefix = self.0.get(1..HINT_PREFIX_BYTES)?;
         let (target, partition) = (NodeId::new(prefix.get_u128()), PartitionId::new(prefix.get_u16()));
         Some(HintId { target, partition, epoch: PurgeEpoch::new(prefix.get_u32()) })
     }

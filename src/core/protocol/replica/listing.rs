@@ -260,9 +260,10 @@ impl Listing {
     /// Returns the next place in `partition`, from `after` on, where keys with the prefix can be. Only an ordered table
     /// allows skipping any keys.
     fn seek_prefix(&self, partition: PartitionId, after: &Bytes) -> Option<Bytes> {
-        let Some((last_byte, start)) = self.prefix.split_last().filter(|_| !self.stripes.is_empty()) else {
+        if self.stripes.is_empty() {
             return Some(after.clone());
-        };
+        }
+        let Some((last_byte, start)) = self.prefix.split_last() else { return Some(after.clone()) };
         let cursor = ItemKey::parse(after);
         let is_past_prefix = |key: &Bytes| *key > self.prefix && !key.starts_with(&self.prefix);
         let stripes = self.stripes.iter().filter(|stripe| self.order.partition(stripe) == partition);

@@ -149,8 +149,12 @@ impl KeyRange {
     /// An expired value counts too, so that replicas with equal rows skip the same keys regardless of their clocks.
     #[must_use]
     pub fn seek_target(&self, key: &[u8], record: &[u8]) -> Option<Bytes> {
-        let grouping = self.grouping.as_ref().filter(|_| !self.reverse)?;
-        if has_no_live_value(record, WallTime::from_millis(0)) { None } else { group_end(key, grouping) }
+        let grouping = self.grouping.as_ref()?;
+        if self.reverse || has_no_live_value(record, WallTime::from_millis(0)) {
+            None
+        } else {
+            group_end(key, grouping)
+        }
     }
 
     /// Reads a page from an in-memory disk. `rows` has all keys and records within the bounds, in ascending order.

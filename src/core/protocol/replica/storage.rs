@@ -134,6 +134,14 @@ pub struct ItemPage {
     pub more: bool,
 }
 
+impl ItemPage {
+    /// Returns the key after which the next page starts, if more items may follow.
+    #[must_use]
+    pub fn continues_after(&self) -> Option<Bytes> {
+        if self.more { self.items.last().map(|item| item.key.clone()) } else { None }
+    }
+}
+
 /// The parameters for reading a range of the items under one key, or of one stripe, from storage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {

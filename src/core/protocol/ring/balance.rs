@@ -143,8 +143,10 @@ impl<R: PlacementRule> Balancer<R> {
     /// Returns the remaining rebalancing cost from `node` if it keeps an incoming partition and `donor` gives one up
     /// instead.
     fn swap_distance(&self, node: usize, donor: Option<usize>) -> u64 {
-        let donor = donor.filter(|_| self.load(node) < self.shares[node].max);
-        donor.map_or(UNREACHABLE, |donor| (self.distances[donor] + 1).min(UNREACHABLE))
+        match donor {
+            Some(donor) if self.load(node) < self.shares[node].max => (self.distances[donor] + 1).min(UNREACHABLE),
+            _ => UNREACHABLE,
+        }
     }
 
     /// Returns the node that can give up a partition at the lowest rebalancing cost, among those that own more than

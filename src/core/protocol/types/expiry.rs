@@ -126,7 +126,10 @@ impl Expiry {
     /// # Errors
     /// Fails if the time is in the past or more than [`TTL_MAX`] in the future.
     pub fn validate(self, now: WallTime) -> Result<(), ExpiryError> {
-        let Some(time) = self.resolve(now).time().filter(|_| self != Self::EXPLICIT_NEVER) else { return Ok(()) };
+        if self == Self::EXPLICIT_NEVER {
+            return Ok(());
+        }
+        let Some(time) = self.resolve(now).time() else { return Ok(()) };
         let ahead = Duration::from_millis(time.as_millis().saturating_sub(now.as_millis()));
         let behind = Duration::from_millis(now.as_millis().saturating_sub(time.as_millis()));
         if ahead > TTL_MAX + HLC_AHEAD_MAX {

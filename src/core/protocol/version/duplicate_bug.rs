@@ -2,8 +2,6 @@
 
 use std::cell::Cell;
 
-use super::{Receipts, Version};
-
 thread_local! {
     /// A join has no context that could carry the bug, and a simulation runs on one thread.
     static INJECTED: Cell<Option<DuplicateBug>> = const { Cell::new(None) };
@@ -23,15 +21,9 @@ impl DuplicateBug {
     pub fn inject(bug: Option<Self>) {
         INJECTED.set(bug);
     }
+}
 
-    /// Returns whether the injected bug keeps `version`.
-    pub(super) fn keeps(receipts: &Receipts, version: &Version) -> bool {
-        match INJECTED.get() {
-            Some(Self::MatchReceiptByBytes) => {
-                receipts.of(version.write_id).all(|receipt| receipt.fingerprint != version.fingerprint())
-            }
-            Some(Self::KeepNewerDuplicates) => receipts.closed_at(version.write_id) <= Some(version.hlc),
-            None => false,
-        }
-    }
+/// Returns whether `bug` is the injected bug of this thread.
+pub(super) fn has_bug(bug: DuplicateBug) -> bool {
+    INJECTED.get() == Some(bug)
 }

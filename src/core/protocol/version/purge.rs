@@ -71,7 +71,7 @@ impl Siblings {
         let duplicate = |it: &Version| Duplicate {
             write_id: it.write_id,
             dot: it.dot,
-            spared_by: self.receipts.closed_at(it.write_id).map(|_| it.hlc),
+            spared_by: self.receipts.closed_at(it.write_id).is_some().then_some(it.hlc),
         };
         self.versions.iter().filter(is_duplicate).map(duplicate).collect()
     }

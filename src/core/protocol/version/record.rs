@@ -98,11 +98,11 @@ impl Siblings {
 
     fn header_bytes(&self) -> usize {
         let versions: usize = self.versions().iter().map(|version| version_bytes(flags_of(version))).sum();
-        let receipts = match self.receipts.is_empty() {
-            true => self.register().map_or(0, super::RegisterHeader::encoded_bytes),
-            false => {
-                2 + self.receipts.entries().len() * RECEIPT_BYTES + self.receipts.evicted().map_or(0, |_| EVICTED_BYTES)
-            }
+        let receipts = if self.receipts.is_empty() {
+            self.register().map_or(0, super::RegisterHeader::encoded_bytes)
+        } else {
+            let evicted_bytes = if self.receipts.evicted().is_some() { EVICTED_BYTES } else { 0 };
+            2 + self.receipts.entries().len() * RECEIPT_BYTES + evicted_bytes
         };
         4 + self.vector().len() * ENTRY_BYTES + versions + receipts
     }

@@ -150,8 +150,11 @@ impl Siblings {
     #[doc(hidden)]
     pub fn forget_promise(&mut self) {
         let ballot = self.proposal_id().ballot;
-        self.register.take_if(|_| ballot == Ballot::NONE);
-        self.register.iter_mut().for_each(|header| header.promised = ballot);
+        if ballot == Ballot::NONE {
+            self.register = None;
+        } else if let Some(header) = &mut self.register {
+            header.promised = ballot;
+        }
     }
 
     /// Merges another copy of a linearizable item into this one, and returns whether this one changed.

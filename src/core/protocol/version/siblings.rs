@@ -7,6 +7,8 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
+#[cfg(feature = "fault-injection")]
+use super::duplicate_bug::{DuplicateBug, has_bug};
 use super::register::RegisterHeader;
 use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
@@ -455,10 +457,18 @@ impl Siblings {
         let Self { versions, receipts, vector, .. } = self;
         versions.retain(|version| {
             let Some(closed_at) = receipts.closed_at(version.write_id) else { return true };
+            #[cfg(feature = "fault-injection")]
+            if has_bug(DuplicateBug::MatchReceiptByBytes)
+                && receipts.of(version.write_id).all(|receipt| receipt.fingerprint != version.fingerprint())
+            {
+                return true;
+            }
+            #[cfg(feature = "fault-injection")]
+            if has_bug(DuplicateBug::KeepNewerDuplicates) && version.hlc >= closed_at {
+                return true;
+            }
             let stays = version.hlc >= closed_at
                 && (version.policy(initial_policy) == ConflictPolicy::LastWriterWins || receipts.has_closed(version));
-            #[cfg(feature = "fault-injection")]
-            let stays = stays || super::DuplicateBug::keeps(receipts, version);
             if !stays {
                 vector.add(version.dot, version.hlc.max(closed_at));
             }

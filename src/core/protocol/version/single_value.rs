@@ -37,7 +37,9 @@ impl<'a> SingleValue<'a> {
         let (version, length) = decode_version(&mut header).ok()?;
         let is_plain =
             !version.tombstone && version.expires_at == Expiry::NEVER && payload_bytes(record).ok()? == length;
-        verify_header(record).ok().filter(|()| is_plain)?;
+        if !is_plain || verify_header(record).is_err() {
+            return None;
+        }
         Some(Self { vector, version, value: record.get(record.len() - length..)? })
     }
 

@@ -438,7 +438,10 @@ impl FrameDecoder {
     /// Returns the total size of the partially received frame, once its length field has arrived.
     #[must_use]
     pub fn partial_frame_bytes(&self) -> Option<usize> {
-        let length = self.buffer.get(..LENGTH_BYTES).filter(|_| self.finished.is_none())?.get_u32();
+        if self.finished.is_some() {
+            return None;
+        }
+        let length = self.buffer.get(..LENGTH_BYTES)?.get_u32();
         // Reserve nothing for an oversized frame, which `next_frame` rejects.
         let frame_bytes = LENGTH_BYTES + usize::try_from(length).ok().filter(|length| *length <= self.limit)?;
         (self.buffer.len() < frame_bytes).then_some(frame_bytes)

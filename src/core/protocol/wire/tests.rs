@@ -139,11 +139,11 @@ proptest! {
                 until: keys.first().cloned().unwrap_or_default(),
                 reverse: unverified,
                 without_values: !flag,
-                grouping: grouping.clone().filter(|_| flag),
+                grouping: if flag { grouping.clone() } else { None },
                 consistency,
                 ..RangeRequest::from(get_address.clone())
             };
-            let grouping = Some(crate::types::Grouping::BY_KEY).filter(|_| flag);
+            let grouping = flag.then_some(crate::types::Grouping::BY_KEY);
             let stripe = RangeRequest { stripe_from: Some(record.clone()), grouping, ..range.clone() };
             prop_assert_eq!(RangeRequest::decode(range.to_body()).unwrap(), range);
             prop_assert_eq!(RangeRequest::decode(stripe.to_body()).unwrap(), stripe);

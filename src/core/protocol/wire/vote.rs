@@ -100,7 +100,7 @@ impl PrepareRequest {
 
 impl Body for Vote {
     fn encode(&self, out: &mut impl Sink) {
-        let proposer = self.proposer.filter(|_| self.granted);
+        let proposer = if self.granted { self.proposer } else { None };
         out.put_u8(u8::from(self.granted) + u8::from(proposer.is_some()));
         out.put_u128(self.promised.to_bits());
         if let Some(proposer) = proposer {

@@ -55,7 +55,7 @@ impl DiffCursor {
     }
 
     pub(super) fn set_page(&mut self, page: ItemPage) {
-        self.until = page.items.last().filter(|_| page.more).map(|item| item.key.clone()).unwrap_or_default();
+        self.until = page.continues_after().unwrap_or_default();
         self.items = Some(page.items);
     }
 

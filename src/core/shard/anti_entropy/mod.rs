@@ -352,7 +352,7 @@ impl AntiEntropy {
         }
         // At the concurrency limit no timer is needed, because finishing an exchange triggers a tick.
         let has_capacity = self.schedule.running() < running_max;
-        let scheduled = has_capacity.then(|| self.schedule.next_due(|pair| can_start(cx, pair))).flatten();
+        let scheduled = if has_capacity { self.schedule.next_due(|pair| can_start(cx, pair)) } else { None };
         let wake_time = |running: &RunningExchange| {
             running.pause_until.or(running.throttled_until).or(Some(running.deadline).filter(|at| now < *at))
         };
@@ -624,11 +624,10 @@ impl AntiEntropy {
     /// Handles a peer's response to an anti-entropy request. `frame` is `None` if the request failed.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some(rpc) = self.rpcs.remove(&rpc_id) else { return };
-        let kind = frame.and_then(Frame::kind);
-        let body = || frame.map(|frame| frame.body.clone()).unwrap_or_default();
+        let body_of = |kind| frame.filter(|frame| frame.kind() == Some(kind)).map(|frame| frame.body.clone());
         match rpc {
             ExchangeRpc::Compare { exchange } => {
-                let reply = (kind == Some(Kind::CompareReply)).then(|| CompareReply::decode(body()).ok()).flatten();
+                let reply = body_of(Kind::CompareReply).and_then(|body| CompareReply::decode(body).ok());
                 let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
                 let is_deferred = self.should_defer(cx, exchange, &reply);
                 let Some(running) = self.running.get_mut(&exchange) else { return };
@@ -646,19 +645,19 @@ impl AntiEntropy {
                 running.peer_lags |=
                     !reply.ready || frame.is_some_and(|it| it.header.purge_epoch < cx.env().purge.epoch);
                 let is_same_copy = *running.peer_incarnation.get_or_insert(reply.incarnation) == reply.incarnation;
-                match cx.local().trees().get(running.pair.partition).filter(|_| reply.ready && is_same_copy) {
-                    Some(ours) => running.exchange.handle_sums(ours, &reply.sums),
-                    None => running.exchange.fail(),
+                match cx.local().trees().get(running.pair.partition) {
+                    Some(ours) if reply.ready && is_same_copy => running.exchange.handle_sums(ours, &reply.sums),
+                    _ => running.exchange.fail(),
                 }
                 self.drive(cx, exchange);
             }
             ExchangeRpc::Diff { exchange } => {
-                let reply = (kind == Some(Kind::DiffReply)).then(|| DiffReply::decode(body()).ok()).flatten();
+                let reply = body_of(Kind::DiffReply).and_then(|body| DiffReply::decode(body).ok());
                 let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
                 self.resume(cx, exchange, |exchange| exchange.handle_diff(reply));
             }
             ExchangeRpc::Fetch { exchange, key } => {
-                let reply = (kind == Some(Kind::ReadReply)).then(|| ReadReply::decode(body()).ok()).flatten();
+                let reply = body_of(Kind::ReadReply).and_then(|body| ReadReply::decode(body).ok());
                 let parts = key.parts().map(|(_, address)| address);
                 let partition = self.running.get(&exchange).map(|running| running.pair.partition);
                 let (Some(address), Some(partition)) = (parts, partition) else { return };
@@ -679,8 +678,8 @@ impl AntiEntropy {
                 self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
             }
             ExchangeRpc::Push { exchange, key, on_success } => {
-                let failure = (kind == Some(Kind::Error)).then(|| decode_control::<Failure>(&body(), "error").ok());
-                let result = match (kind, failure.flatten().map(|failure| failure.code)) {
+                let failure = body_of(Kind::Error).and_then(|body| decode_control::<Failure>(&body, "error").ok());
+                let result = match (frame.and_then(Frame::kind), failure.map(|failure| failure.code)) {
                     (Some(Kind::MergeReply), _) => on_success,
                     (_, Some(FailureCode::DiskFull)) => self.continue_one_way(cx, exchange, on_success),
                     (_, Some(FailureCode::Unreadable)) => return self.skip_unavailable(cx, exchange, &key),

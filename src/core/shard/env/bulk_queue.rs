@@ -300,7 +300,10 @@ impl ShardEnv {
     /// Returns the partitions of the large copies that wait for a link that delivers.
     fn delayed_partitions(&self, peer: PeerIndex, now: Instant) -> BTreeSet<PartitionId> {
         let is_delivering = self.peers.latency.is_congested(peer, Congestion::Outbound, now);
-        let frames = self.bulk.peers.get(&peer).filter(|_| is_delivering).into_iter().flat_map(PeerQueue::pending);
+        if !is_delivering {
+            return BTreeSet::new();
+        }
+        let frames = self.bulk.peers.get(&peer).into_iter().flat_map(PeerQueue::pending);
         let delayed = frames.filter(|frame| is_copy(&frame.header) && now.since(frame.queued_at) >= ANNOUNCE_AFTER);
         delayed.map(|frame| frame.partition).collect()
     }
@@ -327,9 +330,10 @@ impl ShardEnv {
     /// Returns whether a large request to `peer` is queued on a link that delivers, or has arrived less than
     /// `reply_wait` ago. Its sender must then neither repeat it nor count it as failed.
     pub(crate) fn is_in_transit(&self, peer: PeerIndex, correlation: u64, reply_wait: Duration, now: Instant) -> bool {
-        let Some(queue) = self.bulk.peers.get(&peer).filter(|_| !self.has_bug(InjectedBug::TimeOutQueuedFrames)) else {
+        if self.has_bug(InjectedBug::TimeOutQueuedFrames) {
             return false;
-        };
+        }
+        let Some(queue) = self.bulk.peers.get(&peer) else { return false };
         match queue.pending().find(|frame| frame.header.correlation == correlation) {
             // An idle link has had no reason to report progress.
             Some(frame) if now.since(frame.queued_at) < BACKLOG_AFTER => true,
@@ -340,12 +344,14 @@ impl ShardEnv {
 
     /// Returns whether a link that delivers has a backlog of requests. The shard's pongs report that.
     pub(crate) fn has_backlog(&self, now: Instant) -> bool {
+        if self.has_bug(InjectedBug::HideBacklog) {
+            return false;
+        }
         let has_large_backlog = |(peer, queue): (&PeerIndex, &PeerQueue)| {
             queue.pending().next().is_some_and(|oldest| now.since(oldest.queued_at) >= BACKLOG_AFTER)
                 && self.peers.latency.is_congested(*peer, Congestion::Outbound, now)
         };
         self.bulk.tick_at.is_some()
-            && !self.has_bug(InjectedBug::HideBacklog)
             && (!self.bulk.saturated.is_empty() || self.bulk.peers.iter().any(has_large_backlog))
     }
 

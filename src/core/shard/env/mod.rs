@@ -59,7 +59,6 @@ use self::owners::PartitionTable;
 use self::peers::Peers;
 use crate::anti_entropy::ExchangePair;
 use crate::local::FeedConfig;
-use crate::quorum::{JointQuorum, SetQuorum};
 use crate::requests::shard_bytes_max;
 
 /// Time budget of a background request to another owner.
@@ -181,38 +180,36 @@ impl ShardEnv {
         self.view = view;
     }
 
-    /// Returns the bug that was injected into this shard, if any.
+    /// Returns whether `bug` was injected into this shard.
     #[cfg(any(test, feature = "fault-injection"))]
-    pub(crate) const fn injected_bug(&self) -> Option<InjectedBug> {
-        self.injected_bug
+    pub(crate) fn has_bug(&self, bug: InjectedBug) -> bool {
+        self.injected_bug == Some(bug)
     }
 
-    /// Always returns `None`, so that the compiler removes every injected bug from the server.
+    /// Always returns `false`, so that the compiler removes every injected bug from the server.
     #[cfg(not(any(test, feature = "fault-injection")))]
     #[expect(clippy::unused_self, reason = "same signature as with the feature")]
-    pub(crate) const fn injected_bug(&self) -> Option<InjectedBug> {
-        None
-    }
-
-    /// Returns whether `bug` is the injected bug. Constant `false` without the feature `fault-injection`.
     #[inline]
-    pub(crate) fn has_bug(&self, bug: InjectedBug) -> bool {
-        self.injected_bug() == Some(bug)
+    pub(crate) const fn has_bug(&self, _: InjectedBug) -> bool {
+        false
     }
 
     /// Returns the conflict policy that `table` had when the cluster was created. Merges use this policy so that all
     /// nodes get the same result, even during a policy change.
     pub(crate) fn initial_policy(&self, table: &TableName) -> ConflictPolicy {
-        match self.has_bug(InjectedBug::MergeByCurrentPolicy) {
-            true => self.view.policy(table),
-            false => self.view.initial_policy(table),
+        if self.has_bug(InjectedBug::MergeByCurrentPolicy) {
+            return self.view.policy(table);
         }
+        self.view.initial_policy(table)
     }
 
     /// Returns whether data sent in the purge epoch `label` is recent enough to use. Older data could resurrect deleted
     /// values: I8 (deletes are permanent).
     pub(crate) fn accepts_epoch(&self, label: PurgeEpoch) -> bool {
-        self.admitted && (self.purge.epoch.accepts(label) || self.has_bug(InjectedBug::AcceptOldFrames))
+        if self.has_bug(InjectedBug::AcceptOldFrames) {
+            return self.admitted;
+        }
+        self.admitted && self.purge.epoch.accepts(label)
     }
 
     /// Rejects a request if the shard has yet to learn the current purge epoch, or if another member sent the request
@@ -257,7 +254,8 @@ impl ShardEnv {
     /// Returns the current wall-clock time. If this node's clock is known to be wrong, the time is corrected to agree
     /// with most cluster members.
     pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
-        let error = self.clock_skew_ms(now).map_or(0, |_| self.clock_bounds.error(now.instant, now.wall_time));
+        let is_skewed = self.clock_skew_ms(now).is_some();
+        let error = if is_skewed { self.clock_bounds.error(now.instant, now.wall_time) } else { 0 };
         WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(error))
     }
 
@@ -303,8 +301,10 @@ impl ShardEnv {
     /// Rejects a peer's request if its replica configuration differs, by replying with the local one. Returns whether
     /// the request was rejected.
     pub(crate) fn reject_if_stale(&mut self, source: Source, header: &Header, partition: PartitionId) -> bool {
-        let is_stale = !header.has_layout(self.partition_table.config_id(partition))
-            && !self.has_bug(InjectedBug::IgnoreConfigMismatch);
+        if self.has_bug(InjectedBug::IgnoreConfigMismatch) {
+            return false;
+        }
+        let is_stale = !header.has_layout(self.partition_table.config_id(partition));
         if is_stale {
             self.reply_with_config(source, header.correlation, partition);
         }
@@ -522,8 +522,7 @@ impl ShardEnv {
     ) -> Option<PeerIndex> {
         let others = others.filter(|peer| *peer != request.peer && self.peers.is_up(*peer));
         let other = others.min_by_key(|peer| self.peers.preference(*peer, now))?;
-        let is_exempt = request.kind.is_write() && self.has_bug(InjectedBug::WriteWaitsForPause);
-        if !is_exempt && self.peers.latency.try_hedge_to(other, request, now) {
+        if self.try_hedge_to(other, request, now) {
             return Some(other);
         }
         if self.peers.latency.may_be_paused(request.peer, now) {
@@ -531,6 +530,13 @@ impl ShardEnv {
         }
         self.ping(request.peer, request.partition, now);
         None
+    }
+
+    fn try_hedge_to(&mut self, other: PeerIndex, request: WaitingRequest<PeerIndex>, now: Instant) -> bool {
+        if self.has_bug(InjectedBug::WriteWaitsForPause) && request.kind.is_write() {
+            return false;
+        }
+        self.peers.latency.try_hedge_to(other, request, now)
     }
 
     /// Credits a read or forwarded request for `partition` to the hedge budget. If an owner is being avoided
@@ -576,15 +582,10 @@ impl ShardEnv {
 
     /// Returns whether this node is a joining owner of `partition` that has not caught up with the previous owners.
     pub(crate) fn is_catching_up(&self, partition: PartitionId) -> bool {
-        self.role(partition) == ReplicaRole::Joining && !self.has_bug(InjectedBug::CoordinateWhileJoining)
-    }
-
-    /// Returns the quorum rule for a request: `required` replicas must respond in the partition's current replica set
-    /// and in each set that the partition is moving to. If a test has injected `bug`, only the current set counts.
-    pub(crate) fn quorums(&self, owners: &Owners, required: u8, bug: Option<InjectedBug>) -> JointQuorum {
-        let is_joint = !bug.is_some_and(|bug| self.has_bug(bug));
-        let pending = owners.pending().filter(|_| is_joint).map(|set| SetQuorum::new(set, required));
-        JointQuorum::new(SetQuorum::new(owners.current(), required), pending.collect())
+        if self.has_bug(InjectedBug::CoordinateWhileJoining) {
+            return false;
+        }
+        self.role(partition) == ReplicaRole::Joining
     }
 
     /// Returns whether to forward requests for `partition` because this node is catching up and a current owner is
@@ -623,10 +624,11 @@ impl ShardEnv {
     /// Returns whether a recovery of `partition` may proceed although no owner may have some of the votes.
     /// An operator allows that with `--accept-loss`, either on this node or when removing one of the owners.
     pub(crate) fn accepts_lost_votes(&self, partition: PartitionId) -> bool {
+        if self.has_bug(InjectedBug::SkipCorruptRegister) {
+            return true;
+        }
         let is_accepted = |node| self.view.registry.removal(node).is_some_and(|removal| removal.accept_loss);
-        self.config.accept_loss
-            || self.owner_nodes(partition).any(is_accepted)
-            || self.has_bug(InjectedBug::SkipCorruptRegister)
+        self.config.accept_loss || self.owner_nodes(partition).any(is_accepted)
     }
 
     /// Validates a request's R and W, substituting the cluster's default for a value of zero.

@@ -16,7 +16,7 @@ use quorate_protocol::ring::{LayoutId, PreferenceList, ReplicaConfig, ReplicaRol
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::{PeerIndex, View};
 
-use crate::quorum::{SLOTS_MAX, Slot, SlotSet};
+use crate::quorum::{JointQuorum, SLOTS_MAX, SetQuorum, Slot, SlotSet};
 
 /// Maximum number of replica sets that a partition can be moving to at once while still serving requests.
 const PENDING_SETS_MAX: usize = 3;
@@ -106,6 +106,13 @@ impl Owners {
     /// Returns the position of `peer` in the partition's list of owners, or `None` if it is not an owner.
     pub(crate) fn slot_of(&self, peer: PeerIndex) -> Option<Slot> {
         self.slots().find(|slot| self.peer(*slot) == peer)
+    }
+
+    /// Returns the quorum rule for a request: `required` replicas must respond in the partition's current replica set
+    /// and in each set that the partition is moving to.
+    pub(crate) fn quorums(&self, required: u8) -> JointQuorum {
+        let pending = self.pending().map(|set| SetQuorum::new(set, required));
+        JointQuorum::new(SetQuorum::new(self.current(), required), pending.collect())
     }
 
     /// Returns the positions of the owners in the current replica set, which have all of the partition's data.

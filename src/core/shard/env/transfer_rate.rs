@@ -46,7 +46,8 @@ impl TransferRate {
         let bytes_sent = std::mem::take(&mut self.bytes_sent);
         let Some(p99) = p99 else {
             // Keep a limit while pages are being sent, because they may be the reason that so few requests finished.
-            return self.rate = self.rate.filter(|_| bytes_sent > 0).map(|rate| rate.saturating_add(rate / 4));
+            self.rate = if bytes_sent > 0 { self.rate.map(|rate| rate.saturating_add(rate / 4)) } else { None };
+            return;
         };
         // Clients that arrive during a transfer have no baseline yet, so start at the minimum rate.
         let Some(rate) = self.rate else { return self.rate = Some(RATE_MIN) };

@@ -72,10 +72,10 @@ impl CorruptItem {
     /// Returns whether the repair counts as a loss of votes. The verification that follows finds out how many owners
     /// have lost theirs.
     pub(crate) fn loses_votes(&self, env: &ShardEnv) -> bool {
-        self.has_incomplete_source
-            && env.tracks_lost_votes()
-            && !env.accepts_lost_votes(self.partition)
-            && !env.has_bug(InjectedBug::TrustIncompleteRepair)
+        if env.has_bug(InjectedBug::TrustIncompleteRepair) {
+            return false;
+        }
+        self.has_incomplete_source && env.tracks_lost_votes() && !env.accepts_lost_votes(self.partition)
     }
 
     /// Returns whether the missing copies, with those of removed owners, could have formed a majority that no
@@ -232,13 +232,14 @@ impl ShardContext<'_> {
         corrupt.lacks_owner |= item.is_none();
         // I4 (unknown is not absent): abandon the repair, unless another owner may still have the exact record. The
         // next read of the item starts a new one.
-        let Some(item) = item.filter(|_| !corrupt.lacks_owner) else {
+        if corrupt.lacks_owner {
             corrupt.waiting.remove(&peer);
             if corrupt.digest.is_none() || corrupt.waiting.is_empty() {
                 self.local.corrupt.end_repair(key);
             }
             return None;
-        };
+        }
+        let item = item?;
         // The repair is abandoned at its deadline. Until then, no new one starts.
         if corrupt.unavailable > 0 && corrupt.missing_copies() >= self.env.lowest_write_quorum() {
             return None;

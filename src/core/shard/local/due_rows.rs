@@ -123,7 +123,7 @@ impl ShardContext<'_> {
         let (versions, entries) = (item.versions().len(), item.vector().len());
         self.env.counters.values_expired += cutoff.map_or(0, |cutoff| item.expire(cutoff)) as u64;
         item.purge(self.env.purge.horizon);
-        if item.versions().len() < versions && self.env.has_bug(InjectedBug::PurgeRecentPromise) {
+        if self.env.has_bug(InjectedBug::PurgeRecentPromise) && item.versions().len() < versions {
             item.forget_promise();
         }
         self.env.counters.tombstones_purged += (versions - item.versions().len()) as u64;

@@ -56,17 +56,9 @@ impl ReadDetail {
 
 /// Decodes a replica's read reply that carries an item's version metadata in place of the full item. The replica's copy
 /// counts as unknown if the metadata is malformed, or if a version with an empty value fails its checksum (I5).
-pub(crate) fn decode_header_reply(
-    address: &Address,
-    item_header: &bytes::Bytes,
-    unverified: bool,
-    trusted: bool,
-) -> ReplicaRead {
+pub(crate) fn decode_header_reply(address: &Address, item_header: &bytes::Bytes, unverified: bool) -> ReplicaRead {
     let Ok(item_header) = ItemHeader::decode(item_header) else { return ReplicaRead::Unknown };
     let (item, missing) = item_header.into_parts();
-    if trusted {
-        return ReplicaRead::Full { item, unverified };
-    }
     let intact =
         item.versions().iter().all(|version| missing.contains(&version.dot) || version.has_valid_checksum(address));
     if intact { ReplicaRead::Header { item, missing_values: missing, unverified } } else { ReplicaRead::Unknown }

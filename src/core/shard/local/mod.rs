@@ -107,11 +107,11 @@ impl ShardContext<'_> {
             let before = before.map(|stored| stored.record.len());
             return self.store_hint(key, before, stored);
         }
-        let loses_value = before.is_some_and(|before| before.lacks_value_of(&stored.item));
-        assert!(
-            !loses_value || self.env.has_bug(InjectedBug::DropSiblingValues),
-            "cannot keep a value that was not read"
-        );
+        let mut loses_value = before.is_some_and(|before| before.lacks_value_of(&stored.item));
+        if self.env.has_bug(InjectedBug::DropSiblingValues) {
+            loses_value = false;
+        }
+        assert!(!loses_value, "cannot keep a value that was not read");
         if self.shrink(&mut stored) && before.map_or(stored.item.is_empty(), |it| it.item.same_metadata(&stored.item)) {
             return;
         }
@@ -120,9 +120,8 @@ impl ShardContext<'_> {
         let is_unknown = |dot| before.is_none_or(|before| !before.item.knows(dot));
         if let Some(issuer) = self.local.issuers.get(&(partition, None))
             && stored.item.dots().any(|dot| issuer.issued_earlier(dot) && is_unknown(dot))
-            && !self.env.has_bug(InjectedBug::KeepActorAfterRecordLoss)
         {
-            self.local.rotate_actors(partition);
+            self.rotate_actors_after_loss(partition);
         }
         self.env.counters.sibling_warnings += u64::from(stored.item.versions().len() == VERSIONS_WARN);
         self.env.counters.version_vector_warnings += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
@@ -210,10 +209,11 @@ impl ShardContext<'_> {
         }
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
         self.local.items.record_removal(key);
-        // A later hint for the item may have some of this one's dots and lack others: I1 (dots are unique).
-        if !self.env.has_bug(InjectedBug::KeepActorAfterHandoff) {
-            self.local.issuers.remove(&(partition, Some(epoch)));
+        if self.env.has_bug(InjectedBug::KeepActorAfterHandoff) {
+            return;
         }
+        // A later hint for the item may have some of this one's dots and lack others: I1 (dots are unique).
+        self.local.issuers.remove(&(partition, Some(epoch)));
     }
 
     /// Moves the corrupt record of an item to quarantine, or removes an intact file row together with its files.
@@ -482,13 +482,18 @@ impl ShardContext<'_> {
         self.env.counters.purge_disturbances += 1;
         self.local.incarnations.renew(partition);
         // The repaired records may have some dots of this node's actors and lack others: I1 (dots are unique).
-        if !self.env.has_bug(InjectedBug::KeepActorAfterRecordLoss) {
-            self.local.rotate_actors(partition);
-        }
+        self.rotate_actors_after_loss(partition);
         for pair in pairs_of(self.env, partition) {
             self.local.repaired_in_epoch.remove(&pair);
             self.notify(ShardEvent::ExchangeNeeded(pair));
         }
+    }
+
+    fn rotate_actors_after_loss(&mut self, partition: PartitionId) {
+        if self.env.has_bug(InjectedBug::KeepActorAfterRecordLoss) {
+            return;
+        }
+        self.local.rotate_actors(partition);
     }
 
     /// Records that a partition that may have lost writes has durably received everything that the given peer could

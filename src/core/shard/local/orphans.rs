@@ -108,7 +108,9 @@ impl OrphanHints {
 
     pub(crate) fn report(&mut self, key: &ItemKey, reason: OrphanReason) {
         let Some((HintId { target, partition, .. }, item)) = key.hint_parts() else { return };
-        if let Some((hash, _)) = item.parts().filter(|_| self.reports.len() < REPORTS_MAX) {
+        if self.reports.len() < REPORTS_MAX
+            && let Some((hash, _)) = item.parts()
+        {
             self.reports.push(OrphanHint { target, partition, hash, reason });
         }
     }

@@ -99,7 +99,11 @@ impl ShardContext<'_> {
             .storage
             .cached_header(partition, key)
             .and_then(|(record, digest)| StoredItem::from_header(record, digest))?;
-        if !is_sufficient(&stored.item) && !self.env.has_bug(InjectedBug::DropSiblingValues) {
+        if self.env.has_bug(InjectedBug::DropSiblingValues) {
+            self.env.counters.reads_ready += 1;
+            return Some(stored);
+        }
+        if !is_sufficient(&stored.item) {
             return None;
         }
         self.env.counters.reads_ready += 1;
@@ -170,10 +174,14 @@ impl ShardContext<'_> {
         let ItemRead { partition, key, address, row } = &completed.read;
         while let Some(waiter) = completed.waiters.pop_front() {
             let items = &self.local.items;
+            let mut is_latched = items.is_latched(key);
+            if self.env.has_bug(InjectedBug::BypassLatch) {
+                is_latched = false;
+            }
             let copy = match items.written.get(key) {
                 // An earlier waiter started another read of the item, so later waiters queue behind it. If one of them
                 // wrote now, that read could return the older disk state and undo the write.
-                _ if items.is_latched(key) && !self.env.has_bug(InjectedBug::BypassLatch) => None,
+                _ if is_latched => None,
                 Some(stored) => Some(Ok(Some(stored.clone()))),
                 None if items.removed.contains(key) => Some(Ok(None)),
                 // A delete needs only the row, so it must not share the failure of a read of the files.

@@ -263,9 +263,12 @@ impl ShardContext<'_> {
         // A write may have unlinked the file since the page was read.
         findings.corrupt.retain(|key| !pending.written.contains(key.as_bytes()));
         let is_done = self.apply_findings(pending.partition, findings, &pending.spared);
-        let page = pending.checking.take().filter(|_| is_done);
+        let page = match pending.checking.take() {
+            Some(page) if is_done => Ok(page),
+            _ => Err(ReadError("too many chunk files are corrupt".to_owned())),
+        };
         self.local.scrubs.reading = Some(pending);
-        self.finish_scrub_page(id, page.ok_or_else(|| ReadError("too many chunk files are corrupt".to_owned())));
+        self.finish_scrub_page(id, page);
     }
 
     /// Advances a scrub by one page, and corrects the index rows that do not match their records.
@@ -290,7 +293,10 @@ impl ShardContext<'_> {
             progress.awaits_tree = true;
             self.local.trees.schedule_scrub(partition);
         }
-        if page.mismatches.is_empty() || self.env.has_bug(InjectedBug::TrustDigestIndex) {
+        if self.env.has_bug(InjectedBug::TrustDigestIndex) {
+            return;
+        }
+        if page.mismatches.is_empty() {
             return;
         }
         for item in page.mismatches.iter().filter(|item| !written.contains(&item.key)) {
@@ -330,7 +336,8 @@ mod tests {
         scrubs.partitions = (0..).zip(sizes).map(|(at, _)| (PartitionId::new(at), finished(now))).collect();
         while now.instant.since(start) < 3 * DAY {
             let (partition, at) = scrubs.next_page(now, catch_up, |partition| sizes[partition.as_index()]).unwrap();
-            now = clocks(at.after(downtime.take_if(|_| at.since(start) > DAY).unwrap_or_default()));
+            let pause = if at.since(start) > DAY { downtime.take() } else { None };
+            now = clocks(at.after(pause.unwrap_or_default()));
             (scrubs.last_page_at, oldest) = (Some(now.instant), oldest.max(scrubs.oldest_age(now.wall_time)));
             let progress = scrubs.partitions.get_mut(&partition).unwrap();
             progress.bytes += PAGE_BYTES;

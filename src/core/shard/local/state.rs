@@ -301,17 +301,27 @@ impl LocalState {
     /// Updates hints, version vector actor IDs and any recovery from data loss after this node adopted new replica sets
     /// for `partition`.
     pub(super) fn handle_config_change(&mut self, now: Now, env: &ShardEnv, partition: PartitionId) {
-        if !env.has_bug(InjectedBug::KeepHintsOfFormerOwners) {
-            self.hints.reclassify(env, partition, now.instant);
-        }
-        // H13 (moves rotate actors): later version vectors must not cover dots from the previous configuration that no
-        // other node has seen yet.
-        if !env.has_bug(InjectedBug::KeepActorOnMove) {
-            self.rotate_actors(partition);
-        }
+        self.reclassify_hints(now, env, partition);
+        self.rotate_actors_after_move(env, partition);
         // A corrupt or unverified copy must be compared with all of the new owners.
         self.corrupt.abandon_partition(partition);
         self.readiness.change_owners(partition, env.remaining_owners(partition));
+    }
+
+    fn reclassify_hints(&mut self, now: Now, env: &ShardEnv, partition: PartitionId) {
+        if env.has_bug(InjectedBug::KeepHintsOfFormerOwners) {
+            return;
+        }
+        self.hints.reclassify(env, partition, now.instant);
+    }
+
+    /// Keeps later version vectors from covering dots of the previous configuration that no other node has seen yet:
+    /// H13 (moves rotate actors).
+    fn rotate_actors_after_move(&mut self, env: &ShardEnv, partition: PartitionId) {
+        if env.has_bug(InjectedBug::KeepActorOnMove) {
+            return;
+        }
+        self.rotate_actors(partition);
     }
 
     /// Makes future writes to `partition` use new actor IDs in version vectors, by discarding its dot generators.

@@ -74,7 +74,10 @@ impl ShardContext<'_> {
                     && now.since(*check.down_since.entry(peer).or_insert(now)) >= SKIP_AFTER;
                 is_complete &= is_skipped || check.finished.contains(&ExchangePair { partition, peer });
             }
-            if is_complete || self.env.has_bug(InjectedBug::VoteAfterUncleanStart) {
+            if self.env.has_bug(InjectedBug::VoteAfterUncleanStart) {
+                is_complete = true;
+            }
+            if is_complete {
                 self.local.set_vote_state(self.env, partition, None);
             }
         }

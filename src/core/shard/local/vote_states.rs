@@ -111,22 +111,30 @@ impl LocalState {
         }
         let view = &env.view;
         let report_of = |node: NodeId| {
-            let peer = view.peer_of(node).filter(|_| view.registry.removal(node).is_none())?;
+            if view.registry.removal(node).is_some() {
+                return None;
+            }
+            let peer = view.peer_of(node)?;
             let report = self.votes.partners.get(&ExchangePair { partition, peer: peer.as_u16() });
             if node == view.me { Some(ReplicaVotes::Lost) } else { report.copied() }
         };
         let has_majority = |least: ReplicaVotes| {
+            if env.has_bug(InjectedBug::IgnoreMajorityLoss) {
+                return false;
+            }
+            if env.has_bug(InjectedBug::TrustUnconfirmedOwner) && least == ReplicaVotes::Unconfirmed {
+                return false;
+            }
             let is_majority = |set: &ReplicaSet| {
                 let count = set.owners().iter().filter(|node| report_of(**node) >= Some(least)).count();
                 set.owners().contains(&view.me) && count >= set.owners().len().min(env.majority().into())
             };
             env.tracks_lost_votes()
                 && !env.accepts_lost_votes(partition)
-                && !env.has_bug(InjectedBug::IgnoreMajorityLoss)
                 && env.replica_config(partition).replica_sets().any(is_majority)
         };
         let is_lost = has_majority(ReplicaVotes::Lost);
-        if !is_lost && has_majority(ReplicaVotes::Unconfirmed) && !env.has_bug(InjectedBug::TrustUnconfirmedOwner) {
+        if !is_lost && has_majority(ReplicaVotes::Unconfirmed) {
             return false;
         }
         self.set_vote_state(env, partition, is_lost.then_some(VoteState::MajorityLost));

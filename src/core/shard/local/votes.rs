@@ -24,7 +24,7 @@ impl ShardContext<'_> {
 
     /// Returns the proposer ID that this node reports when it confirms a read, if it has one.
     pub(crate) fn reported_proposer(&self, partition: PartitionId) -> Option<ActorId> {
-        self.local.proposers.get(&partition).copied().filter(|_| self.are_proposers_reported())
+        if self.are_proposers_reported() { self.local.proposers.get(&partition).copied() } else { None }
     }
 
     /// Returns whether another owner must report `proposer` as its ID before a read may return a proposal of it.
@@ -32,9 +32,10 @@ impl ShardContext<'_> {
     /// A proposer skips `Prepare` under its own ballot, so only it knows that there is no later proposal, which could
     /// still be chosen: I24 (reads settle writes).
     pub(crate) fn needs_proposer(&self, partition: PartitionId, proposer: ActorId) -> bool {
-        self.local.proposers.get(&partition) != Some(&proposer)
-            && self.are_proposers_reported()
-            && !self.env.has_bug(InjectedBug::ReadWithoutProposer)
+        if self.env.has_bug(InjectedBug::ReadWithoutProposer) {
+            return false;
+        }
+        self.local.proposers.get(&partition) != Some(&proposer) && self.are_proposers_reported()
     }
 
     fn are_proposers_reported(&self) -> bool {
@@ -98,9 +99,10 @@ impl ShardContext<'_> {
     /// Suspends `waiter` until the item is fsynced, or returns it if there is nothing to wait for.
     fn hold_vote(&mut self, key: &ItemKey, waiter: Waiter) -> Option<Waiter> {
         let durability = &mut self.local.durability;
-        if self.env.has_bug(InjectedBug::VoteBeforeFsync)
-            || self.env.has_bug(InjectedBug::VoteByDurability) && !durability.is_sync()
-        {
+        if self.env.has_bug(InjectedBug::VoteBeforeFsync) {
+            return Some(waiter);
+        }
+        if self.env.has_bug(InjectedBug::VoteByDurability) && !durability.is_sync() {
             return Some(waiter);
         }
         if !self.local.items.is_written(key) {

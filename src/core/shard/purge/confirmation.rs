@@ -69,12 +69,18 @@ fn find_blocker(cx: &ShardContext<'_>, requests: &RequestCoordinator, rebalancer
         return Some(PurgeBlocker::Unverified);
     }
     let pairs_of = |partition| env.remaining_owners(partition).map(move |peer| ExchangePair { partition, peer });
-    let unrepaired = local.partitions().flat_map(pairs_of).find(|pair| !local.is_repaired(*pair));
-    if let Some(ExchangePair { partition, peer }) = unrepaired.filter(|_| !env.has_bug(InjectedBug::ReportUnrepaired)) {
+    let mut unrepaired = local.partitions().flat_map(pairs_of).find(|pair| !local.is_repaired(*pair));
+    if env.has_bug(InjectedBug::ReportUnrepaired) {
+        unrepaired = None;
+    }
+    if let Some(ExchangePair { partition, peer }) = unrepaired {
         let node = env.view.node_of(PeerIndex::new(peer)).expect("an owner has a peer index");
         return Some(PurgeBlocker::Exchange(partition, node));
     }
-    let is_old = |epoch: PurgeEpoch| epoch < env.purge.epoch && !env.has_bug(InjectedBug::ReportUndrained);
+    if env.has_bug(InjectedBug::ReportUndrained) {
+        return None;
+    }
+    let is_old = |epoch: PurgeEpoch| epoch < env.purge.epoch;
     if local.hints().epochs().any(is_old) {
         return Some(PurgeBlocker::Hints);
     }

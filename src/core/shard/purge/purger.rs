@@ -140,7 +140,7 @@ impl Purger {
             cx.env_mut().counters.unreadable += 1;
             return cx.local_mut().due_rows_mut().lower_bound(scan.partition, scan.index, scan.from);
         };
-        scan.after = page.items.last().filter(|_| page.more).map(|listed| listed.key.clone());
+        scan.after = page.continues_after();
         let limit = cx.due_limit(scan.index);
         for (position, key) in page.items.iter().filter_map(|listed| DueIndex::parse_row(&listed.key)) {
             if position >= limit {
@@ -158,7 +158,9 @@ impl Purger {
         id: u64,
         copy: LocalCopy,
     ) {
-        if let Some(row) = self.reads.remove(id).filter(|_| cx.local().has_partition(partition)) {
+        if let Some(row) = self.reads.remove(id)
+            && cx.local().has_partition(partition)
+        {
             process_row(cx, partition, &row, copy);
         }
     }

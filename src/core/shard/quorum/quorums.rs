@@ -136,7 +136,7 @@ impl SetQuorum {
 }
 
 /// The quorum requirement of a read or write, which must be met in a partition's current replica set and in every set
-/// to which the partition is moving. Only `ShardEnv::quorums` builds one.
+/// to which the partition is moving. Only `Owners::quorums` builds one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct JointQuorum {
     current: SetQuorum,
@@ -147,6 +147,11 @@ pub(crate) struct JointQuorum {
 impl JointQuorum {
     pub(crate) const fn new(current: SetQuorum, pending: Vec<SetQuorum>) -> Self {
         Self { current, pending }
+    }
+
+    /// Stops counting the sets to which the partition is moving. Only injected bugs do this.
+    pub(crate) fn ignore_pending_sets(&mut self) {
+        self.pending.clear();
     }
 
     fn sets(&self) -> impl Iterator<Item = &SetQuorum> {

@@ -103,9 +103,12 @@ impl VoteRequest {
 
 /// Fails if this node's copy of `partition` may have forgotten votes.
 pub(super) fn check_may_vote(cx: &ShardContext<'_>, partition: PartitionId) -> Result<(), Failure> {
+    if cx.env().has_bug(InjectedBug::VoteWhileUnverified) && cx.env().admitted {
+        return Ok(());
+    }
     let state = cx.vote_state(partition);
     let has_votes = state.is_none() && !cx.is_unverified(partition);
-    if cx.env().admitted && (has_votes || cx.env().has_bug(InjectedBug::VoteWhileUnverified)) {
+    if cx.env().admitted && has_votes {
         return Ok(());
     }
     let message = match state {
@@ -124,9 +127,13 @@ pub(super) fn check_may_vote(cx: &ShardContext<'_>, partition: PartitionId) -> R
 /// Returns whether a quorum of copies like `item` proves that no other state has been chosen, and that no higher
 /// ballot has a proposal. Even a copy without a version must not have a promise: I24 (reads settle writes).
 pub(crate) fn confirms_read(env: &ShardEnv, item: &Siblings) -> bool {
+    if env.has_bug(InjectedBug::ReadIgnoresPromise) {
+        return true;
+    }
+    if env.has_bug(InjectedBug::ReadIgnoresFirstPromise) && item.versions().is_empty() {
+        return true;
+    }
     item.is_at_rest()
-        || env.has_bug(InjectedBug::ReadIgnoresPromise)
-        || env.has_bug(InjectedBug::ReadIgnoresFirstPromise) && item.versions().is_empty()
 }
 
 fn vote(
@@ -160,8 +167,10 @@ fn vote(
             item.promise(ballot).then(|| StoredItem::encode(item))
         }
         VoteRequest::Accept(proposal) => {
-            vote.granted =
-                proposal.item.promised() >= ours.promised() || cx.env().has_bug(InjectedBug::AcceptBelowPromise);
+            vote.granted = proposal.item.promised() >= ours.promised();
+            if cx.env().has_bug(InjectedBug::AcceptBelowPromise) {
+                vote.granted = true;
+            }
             logged = vote.granted.then(|| cx.log_acknowledged(key, stored.as_ref(), &proposal.item));
             (vote.granted && proposal.item.proposal_id() > ours.proposal_id()).then_some(proposal)
         }

@@ -156,8 +156,13 @@ impl RegisterCoordinator {
         overdue: Duration,
     ) {
         let wait: Duration = earlier_owners(cx, partition).map(|_| EXPIRY_TURN).sum();
-        let is_turn = wait.is_zero() || overdue >= wait && !cx.env().has_bug(InjectedBug::ExpiryNeedsFirstOwner);
-        let Some((_, address)) = key.parts().filter(|_| is_turn) else { return };
+        if cx.env().has_bug(InjectedBug::ExpiryNeedsFirstOwner) && !wait.is_zero() {
+            return;
+        }
+        if overdue < wait {
+            return;
+        }
+        let Some((_, address)) = key.parts() else { return };
         let (proposer, deadline) =
             (self.take_or_create(partition, key, address), cx.now().instant.after(EXPIRY_TIMEOUT));
         self.run(cx, monitor, proposer, |proposer, _| proposer.schedule_expiry(deadline));

@@ -214,7 +214,11 @@ impl Proposer {
     pub(super) fn handle_local_read(&mut self, cx: &mut RoundContext<'_, '_>, copy: LocalCopy) {
         // After a pause of the process, this input can precede the timer. A write must not be proposed again once its
         // sender has given up, because a read may have settled it since.
-        if self.next_deadline <= cx.shard.now().instant && !cx.shard.env().has_bug(InjectedBug::ProposeAfterDeadline) {
+        let mut is_overdue = self.next_deadline <= cx.shard.now().instant;
+        if cx.shard.env().has_bug(InjectedBug::ProposeAfterDeadline) {
+            is_overdue = false;
+        }
+        if is_overdue {
             self.fail_overdue(cx);
         }
         let Step::Reading(promises) = std::mem::replace(&mut self.step, Step::Idle) else { return };
@@ -260,13 +264,19 @@ impl Proposer {
         let known = item.proposal_id();
         let is_own_ballot = item.promised().proposer == cx.shard.proposer(self.partition);
         let env = cx.shard.env();
-        let skips_vote =
-            env.has_bug(InjectedBug::FailOnOwnCopy) && self.batch.iter().all(|request| request.verb() == Verb::Put);
-        let may_reuse_ballot = (is_own_ballot || env.has_bug(InjectedBug::ReuseForeignBallot) && !item.is_empty())
-            && item.is_at_rest()
-            && self.highest_seen <= item.promised()
-            && !may_be_purged(env, item);
-        if !state.is_changed() && (self.batch.is_empty() || skips_vote) {
+        if env.has_bug(InjectedBug::FailOnOwnCopy)
+            && !state.is_changed()
+            && self.batch.iter().all(|request| request.verb() == Verb::Put)
+        {
+            return self.reply(cx, known, &votes);
+        }
+        let is_ballot_current =
+            || item.is_at_rest() && self.highest_seen <= item.promised() && !may_be_purged(env, item);
+        let mut may_reuse_ballot = is_own_ballot && is_ballot_current();
+        if env.has_bug(InjectedBug::ReuseForeignBallot) && !item.is_empty() {
+            may_reuse_ballot = is_ballot_current();
+        }
+        if !state.is_changed() && self.batch.is_empty() {
             self.reply(cx, known, &votes);
         } else if !state.is_changed() && self.refusals == 0 && self.plan_peek(cx.shard, item, &mut votes) {
             cx.monitor.stats.registers.peek_rounds += 1;
@@ -290,10 +300,12 @@ impl Proposer {
     /// Returns whether a `Peek` can confirm the local copy `item`, and tells `votes` whose grant that needs.
     fn plan_peek(&self, cx: &ShardContext<'_>, item: &Siblings, votes: &mut VoteCollector) -> bool {
         // The owners that would confirm an earlier attempt may have received it in a transfer, without logging it.
-        if self.batch.iter().any(RegisterRequest::is_replayed_write)
-            && cx.may_be_watched(&self.key)
-            && !cx.env().has_bug(InjectedBug::OnlyChangesLogged)
-        {
+        let mut needs_logging =
+            self.batch.iter().any(RegisterRequest::is_replayed_write) && cx.may_be_watched(&self.key);
+        if cx.env().has_bug(InjectedBug::OnlyChangesLogged) {
+            needs_logging = false;
+        }
+        if needs_logging {
             return false;
         }
         let proposer = item.proposal_id().ballot.proposer;
@@ -312,11 +324,18 @@ impl Proposer {
         votes: VoteCollector,
         mut item: Siblings,
     ) {
-        let cut = if cx.env().has_bug(InjectedBug::BallotBelowCut) { Hlc::ZERO } else { cx.env().purge.cut };
+        let mut cut = cx.env().purge.cut;
+        if cx.env().has_bug(InjectedBug::BallotBelowCut) {
+            cut = Hlc::ZERO;
+        }
         let number = item.promised().max(self.highest_seen).number.tick(cut.wall_time());
         let ballot = Ballot { number, proposer: cx.proposer(self.partition) };
         let request = PrepareRequest { address: self.address.clone(), ballot, known: item.proposal_id() };
-        if item.promise(ballot) && !cx.env().has_bug(InjectedBug::OwnPromiseLast) {
+        let mut is_new_promise = item.promise(ballot);
+        if cx.env().has_bug(InjectedBug::OwnPromiseLast) {
+            is_new_promise = false;
+        }
+        if is_new_promise {
             cx.cache_next_write();
             cx.store(self.partition, &self.key, stored, StoredItem::encode(item), StoreCause::Maintenance);
         }
@@ -332,9 +351,11 @@ impl Proposer {
         votes: VoteCollector,
         Promises { ballot, highest }: &Promises,
     ) {
-        let mut base = stored.map(|stored| stored.item.clone()).unwrap_or_default();
-        if !cx.shard.env().has_bug(InjectedBug::KeepOwnBase) {
-            base.join_register(highest);
+        let own_copy = || stored.map(|stored| stored.item.clone()).unwrap_or_default();
+        let mut base = own_copy();
+        base.join_register(highest);
+        if cx.shard.env().has_bug(InjectedBug::KeepOwnBase) {
+            base = own_copy();
         }
         if base.promised() > *ballot || ballot.proposer != cx.shard.proposer(self.partition) {
             return self.back_off(cx);
@@ -372,7 +393,9 @@ impl Proposer {
         inject_state_bug(cx, base, &clock, &mut state);
         expire(cx, &mut state, &clock)?;
         let (mut count, mut reply_bytes) = (0, 0);
-        while let Some(request) = self.batch.get_mut(count).filter(|_| reply_bytes < REPLY_BYTES_MAX) {
+        while reply_bytes < REPLY_BYTES_MAX
+            && let Some(request) = self.batch.get_mut(count)
+        {
             request.evaluate(env, &mut state, &clock);
             (count, reply_bytes) = (count + 1, reply_bytes + request.reply_value_bytes());
             // A value can have expired on its way here, and the next request must not see it.
@@ -572,10 +595,11 @@ fn check_may_coordinate(cx: &ShardContext<'_>, partition: PartitionId) -> Result
 /// Returns whether `item` is a tombstone that other owners may purge before they can receive a new proposal. They would
 /// forget its ballot, so their empty copies would confirm a read despite that proposal: I24 (reads settle writes).
 fn may_be_purged(env: &ShardEnv, item: &Siblings) -> bool {
+    if env.has_bug(InjectedBug::ReusePurgedBallot) {
+        return false;
+    }
     let is_old = |purge_at| env.recent_cuts.front().is_some_and(|cut| purge_at < cut.to_bits());
-    item.is_deleted()
-        && DueIndex::Purge.position(item.due_times()).is_some_and(is_old)
-        && !env.has_bug(InjectedBug::ReusePurgedBallot)
+    item.is_deleted() && DueIndex::Purge.position(item.due_times()).is_some_and(is_old)
 }
 
 fn cannot_coordinate(reason: impl std::fmt::Display) -> Failure {
@@ -593,31 +617,32 @@ fn expire(cx: &ShardContext<'_>, state: &mut RegisterState, clock: &RegisterCloc
         state.expire(clock);
         return Ok(());
     }
+    if cx.env().has_bug(InjectedBug::ExpiryNeedsFirstOwner) {
+        return Ok(());
+    }
     let unconfirmed = "the value has expired by its clock, which no other member has confirmed; retry on another node";
     let reason = clock_skew_error(cx).or_else(|| state.expires_at().is_expired(clock.now).then(|| unconfirmed.into()));
     match reason {
-        Some(reason) if !cx.env().has_bug(InjectedBug::ExpiryNeedsFirstOwner) => Err(cannot_coordinate(reason)),
-        _ => Ok(()),
+        Some(reason) => Err(cannot_coordinate(reason)),
+        None => Ok(()),
     }
 }
 
 /// Applies the injected bug, if any, that changes the state from which a round starts.
 fn inject_state_bug(cx: &ShardContext<'_>, base: &Siblings, clock: &RegisterClock, state: &mut RegisterState) {
-    match cx.env().injected_bug() {
-        Some(InjectedBug::OmitCallerReceipts) => state.receipts = CallerReceipts::default(),
-        Some(InjectedBug::IgnoreReceiptHorizon) if !base.versions().is_empty() => {
-            state.receipts =
-                CallerReceipts::from_sorted(state.receipts.entries().to_vec(), Hlc::ZERO).unwrap_or_default();
-        }
-        Some(InjectedBug::ForgetPurgedReceipts) if base.versions().is_empty() => {
-            state.receipts = CallerReceipts::default();
-        }
-        Some(InjectedBug::ForgetPurgedRevision) => {
-            state.receipts = std::mem::replace(state, RegisterState::of(base, Hlc::ZERO)).receipts;
-        }
-        Some(InjectedBug::ExpireWithoutWrite) if base.versions().iter().any(|it| !it.is_live(clock.now)) => {
-            state.receipts = std::mem::replace(state, RegisterState::of(&Siblings::default(), base.hlc())).receipts;
-        }
-        _ => {}
+    if cx.env().has_bug(InjectedBug::OmitCallerReceipts) {
+        state.receipts = CallerReceipts::default();
+    }
+    if cx.env().has_bug(InjectedBug::IgnoreReceiptHorizon) && !base.versions().is_empty() {
+        state.receipts = CallerReceipts::from_sorted(state.receipts.entries().to_vec(), Hlc::ZERO).unwrap_or_default();
+    }
+    if cx.env().has_bug(InjectedBug::ForgetPurgedReceipts) && base.versions().is_empty() {
+        state.receipts = CallerReceipts::default();
+    }
+    if cx.env().has_bug(InjectedBug::ForgetPurgedRevision) {
+        state.receipts = std::mem::replace(state, RegisterState::of(base, Hlc::ZERO)).receipts;
+    }
+    if cx.env().has_bug(InjectedBug::ExpireWithoutWrite) && base.versions().iter().any(|it| !it.is_live(clock.now)) {
+        state.receipts = std::mem::replace(state, RegisterState::of(&Siblings::default(), base.hlc())).receipts;
     }
 }

@@ -86,7 +86,10 @@ impl RegisterRequest {
 
     /// Returns whether this is a write that has not been proposed, and would make the manifest in `item` larger.
     pub(super) fn enlarges_manifest(&self, item: Option<&Siblings>) -> bool {
-        let Some(update) = self.update.as_ref().filter(|_| !self.is_proposed) else { return false };
+        if self.is_proposed {
+            return false;
+        }
+        let Some(update) = &self.update else { return false };
         let Condition::Revision(revision) = update.condition else { return false };
         let stored = item.and_then(|item| item.versions().first());
         // A write for an older revision can only fail or be replayed.
@@ -97,7 +100,10 @@ impl RegisterRequest {
 
     /// Applies the request to `state`, and keeps the result until the round has its quorum.
     pub(super) fn evaluate(&mut self, env: &ShardEnv, state: &mut RegisterState, clock: &RegisterClock) {
-        let is_repeat = self.is_repeat() && !env.has_bug(InjectedBug::OmitFailureReceipts);
+        let mut is_repeat = self.is_repeat();
+        if env.has_bug(InjectedBug::OmitFailureReceipts) {
+            is_repeat = false;
+        }
         self.evaluation = self.update.as_ref().map(|update| state.apply(update, is_repeat, clock));
         self.read = match self.evaluation {
             Some(Evaluation::Executed(it) | Evaluation::Replayed(it)) if it.outcome.is_applied() => None,
@@ -192,9 +198,12 @@ impl RegisterRequest {
 
     /// Fails a request that no quorum has confirmed, and says whether it may still be applied.
     pub(super) fn fail_undecided(self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, reason: &str) {
+        if cx.env().has_bug(InjectedBug::ReportUnknownAsNotApplied) && self.update.is_some() {
+            return self.fail(cx, monitor, Failure::new(FailureCode::NotApplied, reason));
+        }
         let failure = if self.update.is_none() {
             Failure::new(FailureCode::QuorumNotMet, reason)
-        } else if self.is_proposed && !cx.env().has_bug(InjectedBug::ReportUnknownAsNotApplied) {
+        } else if self.is_proposed {
             Failure::new(FailureCode::QuorumNotMet, format!("{reason}; the write was proposed and may still apply"))
         } else {
             Failure::new(FailureCode::NotApplied, reason)

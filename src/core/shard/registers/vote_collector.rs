@@ -44,12 +44,16 @@ impl VoteCollector {
         let (env, now) = (cx.env(), cx.now().instant);
         let (owners, me) = (*env.owners(partition), env.view.my_index());
         let is_down = |slot: &Slot| owners.peer(*slot) != me && !env.peers.is_up(owners.peer(*slot));
+        let mut quorum = owners.quorums(env.majority());
+        if env.has_bug(InjectedBug::VoteCurrentSetOnly) {
+            quorum.ignore_pending_sets();
+        }
         Self {
             partition,
             correlation: Correlation::round(id),
             frame: Bytes::new(),
             owners,
-            quorum: env.quorums(&owners, env.majority(), Some(InjectedBug::VoteCurrentSetOnly)),
+            quorum,
             contacted: owners.slot_of(me).into_iter().collect(),
             granted: SlotSet::default(),
             refused: SlotSet::default(),

@@ -142,7 +142,7 @@ impl AntiEntropyServer {
 
     /// Returns the time at which the next queued transfer page may be read.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.queued_pages.front().filter(|_| self.metered_page.is_none()).map(|_| self.not_before)
+        (!self.queued_pages.is_empty() && self.metered_page.is_none()).then_some(self.not_before)
     }
 
     /// Starts reading the queued transfer pages that the rate limit allows.

@@ -6,7 +6,7 @@ use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest};
 
-use crate::env::{Destination, Source, Ticket, TicketTable, deadline_of, decode_failure};
+use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, deadline_of, decode_failure};
 use crate::local::{
     IncomingValues, ItemRef, LocalCopy, LocalRead, ReadNeed, ShardContext, StoreCause, StoredItem, latch_full_failure,
     may_start_deletion, replaces_values,
@@ -158,20 +158,26 @@ impl ReplicaWriter {
     pub(crate) fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, at: ItemRef<'_>, id: u64, copy: LocalCopy) {
         let Some(merge) = self.pending.remove(id) else { return };
         let IncomingMerge { source, header, .. } = merge;
-        if !cx.skips_checks_after_staging() {
-            let checked = cx.check_deadline(source, &header).and_then(|()| cx.env_mut().check_purge_epoch(&header));
-            if let Err(failure) = checked {
-                return cx.env_mut().reply_failure(source, header.correlation, &failure);
-            }
-            // Ownership may have changed during the read, and new owners may already have synced with this copy. The
-            // write must then not count toward a quorum under the old configuration.
-            if cx.env_mut().reject_if_stale(source, &header, at.partition) {
-                return;
-            }
+        if Self::reject_if_outdated(cx, source, &header, at.partition) {
+            return;
         }
         if let Err(failure) = self.continue_merge(cx, at, merge, LocalRead::Ready(copy)) {
             cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
+    }
+
+    /// Repeats the checks that a merge passed on arrival. Replies and returns `true` if one of them fails.
+    fn reject_if_outdated(cx: &mut ShardContext<'_>, source: Source, header: &Header, partition: PartitionId) -> bool {
+        if cx.env().has_bug(InjectedBug::NoChecksAfterStaging) && cx.has_staged_files() {
+            return false;
+        }
+        if let Err(failure) = cx.check_deadline(source, header).and_then(|()| cx.env_mut().check_purge_epoch(header)) {
+            cx.env_mut().reply_failure(source, header.correlation, &failure);
+            return true;
+        }
+        // Ownership may have changed during the read, and new owners may already have synced with this copy. The
+        // write must then not count toward a quorum under the old configuration.
+        cx.env_mut().reject_if_stale(source, header, partition)
     }
 
     /// Merges a peer's item into the local copy or a hint, and acknowledges it once it is durable.

@@ -154,11 +154,13 @@ impl ReplicaReader {
     fn send_read_reply(
         cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),
-        (keys, epoch): (&[ItemKey], PurgeEpoch),
+        (keys, mut epoch): (&[ItemKey], PurgeEpoch),
         result: ReadResult,
     ) {
         let reply = ReadReply { result, unverified: false };
-        let epoch = if cx.env().has_bug(InjectedBug::ResetHintEpoch) { cx.env().purge.epoch } else { epoch };
+        if cx.env().has_bug(InjectedBug::ResetHintEpoch) {
+            epoch = cx.env().purge.epoch;
+        }
         let header = cx.env().response_header(Kind::ReadReply, correlation).with_purge_epoch(epoch);
         let bytes = Frame::encode(header, &reply);
         match cx.newest_unsynced(keys) {
@@ -303,7 +305,7 @@ impl ReplicaReader {
         cx.env_mut().counters.replica_reads += 1;
         let key = ItemKey::new(address, hash);
         let item_header =
-            detail.allows_header().then(|| cx.read_cached_header(ItemRef::new(partition, &key), |_| true)).flatten();
+            if detail.allows_header() { cx.read_cached_header(ItemRef::new(partition, &key), |_| true) } else { None };
         // A header implies intact values, except in a pre-read: a delete must succeed even if they are lost.
         let is_corrupt = detail == ReadDetail::HeaderIfLarge && cx.local().files().is_corrupt(&key);
         let need = if detail.allows_header() && !is_corrupt { ReadNeed::Header } else { ReadNeed::Record };
@@ -351,13 +353,17 @@ impl ReplicaReader {
         copy: LocalCopy,
         detail: &ReadDetail,
     ) {
-        let uses: Option<Vec<_>> = match detail {
-            ReadDetail::PreRead { .. } if cx.env().has_bug(InjectedBug::OmitEarlierAttempts) => Some(Vec::new()),
+        let mut uses: Option<Vec<_>> = match detail {
             ReadDetail::PreRead { write_id, .. } => {
                 Some(cx.logged_writes(ItemRef::new(partition, key), *write_id).collect())
             }
             _ => None,
         };
+        if cx.env().has_bug(InjectedBug::OmitEarlierAttempts)
+            && let Some(uses) = &mut uses
+        {
+            uses.clear();
+        }
         let result = Self::read_result(cx, copy, detail);
         let reply = ReadReply { result, unverified: cx.is_key_unverified(partition, key.as_bytes()) };
         let header = |kind| cx.env().response_header(kind, correlation);

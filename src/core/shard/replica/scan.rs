@@ -158,7 +158,7 @@ impl Scans {
                 _ => failed.insert(slot),
             }
         }
-        let quorums = cx.env().quorums(&owners, scan_quorum(cx.env(), &request), None);
+        let quorums = owners.quorums(scan_quorum(cx.env(), &request));
         let counted = SlotSet::default();
         let scan = CoordinatedScan { source, frame, request, owners, quorums, counted, failed, pages: Vec::new() };
         self.advance(cx, scan_id, scan);
@@ -319,8 +319,12 @@ fn merge_pair(env: &ShardEnv, first: ScanReply, second: ScanReply) -> ScanReply 
     loop {
         let unmatched = match (left.as_slice().first(), right.as_slice().first()) {
             (Some(a), Some(b)) if a.key == b.key => {
-                let agree = a.hash == b.hash || env.has_bug(InjectedBug::ScanKeepsFirstHash);
-                let (hash, bytes, live) = (a.hash.filter(|_| agree), a.bytes.max(b.bytes), a.live || b.live);
+                let mut hash = if a.hash == b.hash { a.hash } else { None };
+                if env.has_bug(InjectedBug::ScanKeepsFirstHash) {
+                    hash = a.hash;
+                }
+                let bytes = a.bytes.max(b.bytes);
+                let live = a.live || b.live;
                 items.extend(left.next().map(|item| ScannedItem { hash, bytes, live, ..item }));
                 right.next();
                 continue;

@@ -143,7 +143,10 @@ fn fetch_deadline(operation: &Operation) -> Instant {
 pub(super) fn should_end_fetch(cx: &mut ShardContext<'_>, operation: &Operation) -> bool {
     let now = cx.now().instant;
     let env = cx.env_mut();
-    let Some(read) = operation.read.as_ref().filter(|_| now < fetch_deadline(operation)) else { return true };
+    let Some(read) = &operation.read else { return true };
+    if now >= fetch_deadline(operation) {
+        return true;
+    }
     let awaited = operation.remote_slots().filter(|slot| !read.quorum.has_replied(*slot));
     let mut are_silent = true;
     for peer in awaited.map(|slot| operation.owners.peer(slot)) {

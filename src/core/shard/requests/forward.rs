@@ -67,7 +67,10 @@ pub(super) fn may_forward_after(
     code: FailureCode,
 ) -> bool {
     let env = cx.env();
-    let is_sender = header.is_unrouted() && !env.has_bug(InjectedBug::FailWithoutForwarding);
+    if env.has_bug(InjectedBug::FailWithoutForwarding) && code != FailureCode::Unreadable {
+        return false;
+    }
+    let is_sender = header.is_unrouted();
     let is_wanted =
         code == FailureCode::Unreadable || is_sender && code.is_retryable() && code != FailureCode::Overloaded;
     is_wanted
@@ -204,7 +207,10 @@ impl Forwarder {
         loop {
             let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
             let is_too_late = forward.last_failure.is_some() && forward.deadline.since(now.instant) < ATTEMPT_TIME_MIN;
-            let Some(peer) = forward.candidates.pop().filter(|_| !is_too_late) else { break };
+            let Some(peer) = forward.candidates.pop() else { break };
+            if is_too_late {
+                break;
+            }
             if !cx.env().peers.is_up(peer) {
                 continue;
             }
@@ -273,7 +279,9 @@ impl Forwarder {
             forward.stale_owners |= !(is_future_owner && ReplicaConfigReply::decode(frame.body).is_ok_and(is_ours));
             forward.record_refusal(peer);
             // An owner that was merely late, and caused a hedge, may still answer.
-            if let Some(&owner) = forward.unanswered.last().filter(|_| !has_candidate(forward, cx)) {
+            if let Some(&owner) = forward.unanswered.last()
+                && !has_candidate(forward, cx)
+            {
                 forward.peer = owner;
                 return;
             }
@@ -286,7 +294,10 @@ impl Forwarder {
             forward.record_refusal(peer);
         }
         let is_relayed = |code: FailureCode| {
-            !code.is_retryable() || code.may_have_applied() && cx.env().has_bug(InjectedBug::RelayMissedQuorum)
+            if cx.env().has_bug(InjectedBug::RelayMissedQuorum) && code.may_have_applied() {
+                return true;
+            }
+            !code.is_retryable()
         };
         if let Some(failure) = failure.take_if(|failure| !is_relayed(failure.code)) {
             // The client would take `Stopping` to mean that this node is shutting down.
@@ -294,9 +305,12 @@ impl Forwarder {
             forward.record_failure(failure);
             return self.on_owner_lost(replicator, cx, peer, id);
         }
-        let lacks_receipt =
+        let mut lacks_receipt =
             forward.repeated && frame.kind().is_some_and(Kind::is_write_reply) && !frame.header.is_repeat();
-        if lacks_receipt && !cx.env().has_bug(InjectedBug::AcceptFirstAttemptReply) {
+        if cx.env().has_bug(InjectedBug::AcceptFirstAttemptReply) {
+            lacks_receipt = false;
+        }
+        if lacks_receipt {
             forward.candidates.push(peer);
             return self.try_next_owner(replicator, cx, id);
         }

@@ -178,8 +178,10 @@ fn classify_write_id(
     // This counts as a retry only if there is nothing left to replace. Otherwise a delete could be acknowledged while
     // the versions it targets remain readable.
     let same_value = unseen().find(|(_, prior)| prior.is_same_value(fingerprint));
-    let retried =
-        unseen().find(|(_, prior)| *prior == fingerprint).or_else(|| same_value.filter(|_| has_nothing_to_replace()));
+    let retried = match unseen().find(|(_, prior)| *prior == fingerprint) {
+        None if same_value.is_some() && has_nothing_to_replace() => same_value,
+        identical => identical,
+    };
     match (retried, prior_writes.iter().find(|(dot, _)| client_context.covers(*dot))) {
         (Some((dot, _)), _) => WriteIdStatus::Retry(*dot),
         (None, Some((dot, _))) => WriteIdStatus::AlreadySeen(*dot),

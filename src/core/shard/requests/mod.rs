@@ -320,7 +320,9 @@ impl RequestCoordinator {
         if cx.env().has_bug(InjectedBug::OverwriteWithoutQuorum) {
             pre_read.required = 1;
         }
-        if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
+        if let Some(reason) = clock_skew_error(cx)
+            && needs_clock(cx, &put.request)
+        {
             self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
         } else if needs_pre_read(cx, put, policy) {
             let next = self.reads.start_read(&mut self.replicator, cx, id, pre_read, ReadPurpose::PreRead);
@@ -414,7 +416,9 @@ impl RequestCoordinator {
             return self.repeat_pre_read(cx, id, item);
         }
         // `prepare_put` checked this too, but the clock may have jumped while the reads were pending.
-        if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
+        if let Some(reason) = clock_skew_error(cx)
+            && needs_clock(cx, &put.request)
+        {
             return self.forwarder.forward_operation(replicator, cx, id, &reason);
         }
         let can_replace_all = put.request.mode.reads_first() && put.stage.checked_pre_read().is_some();

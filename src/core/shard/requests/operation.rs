@@ -132,7 +132,10 @@ impl Operation {
 
     /// Returns the purge epoch with which to label the hints that this request creates.
     pub(super) fn hint_epoch(&self, env: &ShardEnv) -> PurgeEpoch {
-        if env.has_bug(InjectedBug::ResetHintEpoch) { env.purge.epoch } else { self.purge_epoch }
+        if env.has_bug(InjectedBug::ResetHintEpoch) {
+            return env.purge.epoch;
+        }
+        self.purge_epoch
     }
 
     /// Recomputes the quorum position and storage key of the coordinator's own copy of the item, after a change of
@@ -165,7 +168,10 @@ impl Operation {
 
     /// Starts counting the acknowledgments of a put toward its quorum.
     pub(super) fn start_write_quorum(&mut self, env: &ShardEnv) {
-        let quorums = env.quorums(&self.owners, self.consistency.required, Some(InjectedBug::WriteCurrentSetOnly));
+        let mut quorums = self.owners.quorums(self.consistency.required);
+        if env.has_bug(InjectedBug::WriteCurrentSetOnly) {
+            quorums.ignore_pending_sets();
+        }
         self.write = Some(WriteQuorum::new(quorums, self.consistency.strictness));
     }
 
@@ -360,7 +366,7 @@ impl PutState {
 
     /// Returns the start of the restore or import if this is a restoring put (see `write_order`).
     pub(super) fn restore_start(&self) -> Option<WallTime> {
-        self.request.write_id.restore_start().filter(|_| self.request.mode == WriteMode::Put)
+        if self.request.mode == WriteMode::Put { self.request.write_id.restore_start() } else { None }
     }
 
     /// Returns whether the put supersedes versions that its client has not seen.

@@ -111,15 +111,20 @@ pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
 
 /// Returns whether W nodes have answered a pre-read, so that the put is likely to reach its quorum.
 pub(super) fn has_enough_answers(cx: &ShardContext<'_>, operation: &Operation) -> bool {
+    if cx.env().has_bug(InjectedBug::WriteAlone) {
+        return true;
+    }
     operation.read.as_ref().is_some_and(|read| read.answers() >= usize::from(operation.consistency.required))
-        || cx.env().has_bug(InjectedBug::WriteAlone)
 }
 
 /// Returns whether a put must run its pre-read, or run it again, before it is applied.
 pub(super) fn is_pre_read_stale(cx: &ShardContext<'_>, put: &PutState, policy: ConflictPolicy) -> bool {
     // The table's policy or the cut may have changed since the put arrived.
     let Some(pre_read) = put.stage.pre_read() else { return needs_pre_read(cx, put, policy) };
-    if !pre_read.is_checked || cx.env().has_bug(InjectedBug::UseStalePreRead) {
+    if cx.env().has_bug(InjectedBug::UseStalePreRead) {
+        return false;
+    }
+    if !pre_read.is_checked {
         return false;
     }
     // A new cut can raise the timestamp above those of writes that began after the replies.

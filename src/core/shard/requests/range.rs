@@ -275,7 +275,7 @@ impl RangeCoordinator {
                 let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, it)| it.table().is_linearizable());
                 let keys = || page.rows().map(|row| row.key);
                 let is_vote = keys().next().is_some_and(is_linearizable);
-                let proposer = is_vote.then(|| cx.reported_proposer(partition)).flatten();
+                let proposer = if is_vote { cx.reported_proposer(partition) } else { None };
                 let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash), proposer };
                 let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
                 let bytes = Frame::encode(header, &reply);
@@ -310,11 +310,12 @@ impl RangeCoordinator {
     /// Finishes the query if the quorum is met, and fails it if the quorum is not met and no reply is outstanding.
     fn request_digests(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let now = cx.now();
-        let trusts_local = cx.env().has_bug(InjectedBug::RangeWithoutQuorum);
         let Some(query) = self.queries.get_mut(&query_id) else { return };
-        query.r = if trusts_local { 1 } else { query.r };
+        if cx.env().has_bug(InjectedBug::RangeWithoutQuorum) {
+            query.r = 1;
+        }
         let owners = query.owners;
-        let quorums = cx.env().quorums(&owners, query.r, None);
+        let quorums = owners.quorums(query.r);
         let mut request = None;
         loop {
             let pending = query.contacted.difference(query.replied).difference(query.timed_out);
@@ -516,7 +517,8 @@ impl RangeCoordinator {
                 break;
             }
             // In a stripe range, the position of an item takes the place of its sort key.
-            let stripe_item = stripe_from.and_then(|_| ItemKey::parse(key)).map(|(_, address)| address);
+            let stripe_item =
+                if stripe_from.is_some() { ItemKey::parse(key).map(|(_, address)| address) } else { None };
             let sort_key = match stripe_from {
                 Some(_) => stripe_item.as_ref().and(key.get(prefix_len..)).map(Cow::Borrowed),
                 None => sort_key_suffix(prefix_len, key),
@@ -552,7 +554,7 @@ impl RangeCoordinator {
             let item = row.and_then(|row| query.decode_item(&last_sort_key, row));
             let mut reply =
                 item.filter(|item| cx.can_evaluate_expiry(item) && !query.needs_round(cx, item)).map(|item| {
-                    let revision = item.register().map(|_| Revision::new(item.hlc().to_bits()).to_token());
+                    let revision = item.register().is_some().then(|| Revision::new(item.hlc().to_bits()).to_token());
                     let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
                     if query.request.without_values {
                         visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
@@ -623,10 +625,16 @@ impl RangeQuery {
     /// Returns whether `item` is linearizable and the equal copies of the counted owners do not prove its state. Its
     /// proposal may never be chosen or may have a successor, or the owners may have yet to agree on its expiry.
     fn needs_round(&self, cx: &ShardContext<'_>, item: &Siblings) -> bool {
-        item.register().is_some()
-            && (!confirms_read(cx.env(), item) && !cx.env().has_bug(InjectedBug::RangeIgnoresPromise)
-                || self.missing_proposers.contains(&item.proposal_id().ballot.proposer)
-                || item.versions().iter().any(|version| version.expires_at.is_expired(cx.now().wall_time)))
+        if item.register().is_none() {
+            return false;
+        }
+        let mut is_confirmed = confirms_read(cx.env(), item);
+        if cx.env().has_bug(InjectedBug::RangeIgnoresPromise) {
+            is_confirmed = true;
+        }
+        !is_confirmed
+            || self.missing_proposers.contains(&item.proposal_id().ballot.proposer)
+            || item.versions().iter().any(|version| version.expires_at.is_expired(cx.now().wall_time))
     }
 
     fn wake_at(&self) -> Instant {
@@ -693,7 +701,7 @@ impl RangeQuery {
     /// Fast path of [`Self::decode_item`] for the common case of an item with a single value. Returns `None` if the
     /// caller must use the general path.
     fn decode_single_value<'a>(&self, row: RangeRow<'a>) -> Option<SingleValue<'a>> {
-        self.is_confirmed_by_peer().then(|| SingleValue::parse(row.record)).flatten()
+        if self.is_confirmed_by_peer() { SingleValue::parse(row.record) } else { None }
     }
 
     /// Returns whether the range read's quorum includes a peer, in which case local rows that match the peer's need no
@@ -822,7 +830,9 @@ fn storage_bounds(request: &RangeRequest, hash: KeyHash) -> Result<(Bytes, Bytes
 /// hash the same interval.
 fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
     let (mut from, mut until) = (range.from.clone(), range.until.clone());
-    if let Some(last) = page.rows().next_back().filter(|_| page.more) {
+    if page.more
+        && let Some(last) = page.rows().next_back()
+    {
         match range.reverse {
             true => from = Bytes::copy_from_slice(last.key),
             false => until = [last.key, &[0]].concat().into(),

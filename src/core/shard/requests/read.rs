@@ -38,7 +38,7 @@ use quorate_protocol::latency::POSTPONEMENT;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::Consistency;
-use quorate_protocol::version::Siblings;
+use quorate_protocol::version::{ItemHeader, Siblings};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
 
@@ -104,7 +104,10 @@ impl ReadCoordinator {
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let initial_policy = cx.env().initial_policy(operation.address.table());
-        let quorums = cx.env().quorums(&operation.owners, consistency.required, Some(InjectedBug::ReadCurrentSetOnly));
+        let mut quorums = operation.owners.quorums(consistency.required);
+        if cx.env().has_bug(InjectedBug::ReadCurrentSetOnly) {
+            quorums.ignore_pending_sets();
+        }
         // Only owners can prove that a write has no receipt.
         let has_substitutes = consistency.is_sloppy() && purpose != ReadPurpose::PreRead;
         let quorum = ReadQuorum::new(quorums, initial_policy).with_substitutes(has_substitutes);
@@ -174,7 +177,7 @@ impl ReadCoordinator {
         let reply = match local {
             Err(_) => ReplicaRead::Unknown,
             Ok(Some(stored)) if stored.is_header_only() => {
-                decode_header_reply(&operation.address, &stored.record, unverified, false)
+                decode_header_reply(&operation.address, &stored.record, unverified)
             }
             Ok(stored) => ReplicaRead::Full { item: stored.map(|stored| stored.item).unwrap_or_default(), unverified },
         };
@@ -255,7 +258,9 @@ impl ReadCoordinator {
         operation.purge_epoch = operation.purge_epoch.min(frame.header.purge_epoch);
         // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
-        if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
+        if let Some(slot) = slot
+            && operation.write.is_none()
+        {
             let latency = operation.elapsed_since_sent(slot, now.instant);
             replicator.monitor.stats.record_round_trip(peer, latency);
             cx.env_mut().peers.record_round_trip(peer, latency);
@@ -276,12 +281,15 @@ impl ReadCoordinator {
                     Err(_) => ReplicaRead::Unknown,
                 }
             }
-            Ok(ReadReply { result: ReadResult::Header(item_header), unverified }) => decode_header_reply(
-                &operation.address,
-                &item_header,
-                unverified,
-                cx.env().has_bug(InjectedBug::TreatHeaderAsItem),
-            ),
+            Ok(ReadReply { result: ReadResult::Header(item_header), unverified }) => {
+                let mut reply = decode_header_reply(&operation.address, &item_header, unverified);
+                if cx.env().has_bug(InjectedBug::TreatHeaderAsItem)
+                    && let Ok(item_header) = ItemHeader::decode(&item_header)
+                {
+                    reply = ReplicaRead::Full { item: item_header.into_parts().0, unverified };
+                }
+                reply
+            }
             // The reply to a request from `fetch_values`.
             Ok(ReadReply { result: ReadResult::Partial(record), .. }) => {
                 match (slot, decode_verified(&operation.address, &record)) {
@@ -472,9 +480,7 @@ impl ReadCoordinator {
     /// - It retries a slow request for values of which only the metadata has arrived.
     pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        let Some(read) = operation.read.as_mut().filter(|_| operation.write.is_none()) else {
-            return NextStep::Wait;
-        };
+        let (Some(read), None) = (&mut operation.read, &operation.write) else { return NextStep::Wait };
         if read.purpose == ReadPurpose::FetchContext {
             if should_end_fetch(cx, operation) {
                 return finish_read_before_write(cx, operation);
@@ -612,8 +618,10 @@ impl ReadCoordinator {
             GetResponse::Store { holders: up_to_date } => up_to_date,
         };
         cx.env_mut().counters.write_backs += 1;
-        let quorums =
-            cx.env().quorums(&operation.owners, write_back.required, Some(InjectedBug::WriteBackCurrentSetOnly));
+        let mut quorums = operation.owners.quorums(write_back.required);
+        if cx.env().has_bug(InjectedBug::WriteBackCurrentSetOnly) {
+            quorums.ignore_pending_sets();
+        }
         let mut write = WriteQuorum::new(quorums, write_back.strictness);
         // A write-back goes to owners only. A hint would add little, because its target will soon get the same versions
         // from the other owners.

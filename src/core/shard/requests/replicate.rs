@@ -282,9 +282,10 @@ impl Replicator {
     /// A late acknowledgment from such an owner still counts.
     pub(super) fn on_replica_timeout(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.operation(id) else { return };
-        let Some(write) = operation.write.as_ref().filter(|_| operation.stage == OperationStage::Pending) else {
+        if operation.stage != OperationStage::Pending {
             return;
-        };
+        }
+        let Some(write) = &operation.write else { return };
         let needs_fallback = |slot: &_| !write.has_replied(*slot) && write.needs_fallback(*slot);
         let (delayed, late): (Vec<_>, Vec<_>) =
             operation.remote_slots().filter(needs_fallback).partition(|slot| waits_for_link(cx, operation, *slot));

@@ -133,7 +133,7 @@ impl SlowLog {
         let since = |at: Instant, from: Instant| (at != Instant::default()).then(|| at.since(from));
         let peer_timing = |slot: Slot| {
             let was_contacted = timings.contacted.contains(slot);
-            let sent_at = operation.slot_sent_at.get(slot.as_index()).filter(|_| was_contacted);
+            let sent_at = if was_contacted { operation.slot_sent_at.get(slot.as_index()) } else { None };
             let replied_at = timings.replied_at.get(slot.as_index()).copied().unwrap_or_default();
             PeerTiming {
                 peer: operation.owners.peer(slot),
@@ -173,11 +173,11 @@ impl SlowLog {
         failure: Option<FailureCode>,
     ) {
         let (source, started_at) = (forward.source, forward.started_at);
-        let sent = Some(forward.sent_at.since(source.arrived)).filter(|_| forward.sent_at != Instant::default());
+        let sent = (forward.sent_at != Instant::default()).then(|| forward.sent_at.since(source.arrived));
         // Report a reply time only on success. After a failure, the last owner may have returned an error or may never
         // have replied. The failure code shows whether the deadline passed.
-        let replied = Some(cx.now().instant.since(source.arrived)).filter(|_| failure.is_none());
-        let peer = sent.map(|_| PeerTiming { peer: forward.peer, sent, replied });
+        let replied = failure.is_none().then(|| cx.now().instant.since(source.arrived));
+        let peer = sent.is_some().then_some(PeerTiming { peer: forward.peer, sent, replied });
         self.record_uncoordinated(
             cx,
             source,

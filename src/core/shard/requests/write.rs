@@ -188,7 +188,8 @@ fn add_version(
     order.check_restore(item, arrival)?;
     let hlc = order.timestamp(item)?;
     // The timestamp of a restoring put is not a time that users should see.
-    let preserved_time = request.preserved_time.or_else(|| put.restore_start().map(|_| Hlc::ZERO.tick(arrival)));
+    let is_restore = put.restore_start().is_some();
+    let preserved_time = request.preserved_time.or_else(|| is_restore.then(|| Hlc::ZERO.tick(arrival)));
     validate_vector_size(item)?;
     validate_item_limits(item, |version| order.replaces(version), request, policy)?;
     let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
@@ -220,8 +221,11 @@ fn add_version(
         value: request.value.clone(),
     };
     item.put(context, version, initial_policy);
-    // With this bug, no version has the time of a receipt, so the exception for duplicates never applies.
-    let closed_at = if cx.env().has_bug(InjectedBug::DropEveryDuplicate) { hlc.tick(WallTime::default()) } else { hlc };
+    let mut closed_at = hlc;
+    if cx.env().has_bug(InjectedBug::DropEveryDuplicate) {
+        // No version then has the time of a receipt, so the exception for duplicates never applies.
+        closed_at = hlc.tick(WallTime::default());
+    }
     let touched = touched_writes(item);
     item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt, &touched));
     add_receipt(cx, put, dot, put.fingerprint(), item);
@@ -275,7 +279,10 @@ pub(super) fn add_receipt(
     fingerprint: RequestFingerprint,
     item: &mut Siblings,
 ) {
-    if put.is_repeat && !cx.env().has_bug(InjectedBug::OmitReceipts) {
+    if cx.env().has_bug(InjectedBug::OmitReceipts) {
+        return;
+    }
+    if put.is_repeat {
         let stamp = Hlc::at(above_cut(cx, cx.env().corrected_wall_time(cx.now())));
         let receipt = Receipt { write_id: put.request.write_id, fingerprint, dot, stamp, covered_at: None };
         let receipts = item.receipts();
@@ -288,7 +295,10 @@ pub(super) fn add_receipt(
 /// Raises a write's timestamp to the cut, which is always a whole millisecond. An older timestamp could fall below the
 /// purge horizon too soon and violate I8 (deletes are permanent).
 pub(super) fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
-    if cx.env().has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env().purge.cut.wall_time()) }
+    if cx.env().has_bug(InjectedBug::StampBelowCut) {
+        return time;
+    }
+    time.max(cx.env().purge.cut.wall_time())
 }
 
 /// Returns whether the coordinator's copy of an item includes every write that is older than the purge horizon and has

@@ -77,21 +77,26 @@ impl<'a> WriteOrder<'a> {
     pub(super) fn new(
         cx: &'a ShardContext<'_>,
         put: &'a PutState,
-        arrival: WallTime,
+        mut arrival: WallTime,
         policy: ConflictPolicy,
     ) -> Result<Self, Failure> {
         let env = cx.env();
         let write_id = put.request.write_id;
-        let id_time = id_time(cx, write_id).map(|time| time.min(arrival));
-        let (time, predecessors) = match (put.stage.checked_pre_read(), id_time) {
-            _ if put.restore_start().is_some() && !env.has_bug(InjectedBug::StampRestoreAtArrival) => {
-                (env.purge.cut.wall_time(), Predecessors::None)
-            }
-            (Some(pre_read), Some(time)) if env.has_bug(InjectedBug::StampCheckedWithIdTime) => {
-                (time, Predecessors::Read(&pre_read.found))
-            }
+        let pre_read = put.stage.checked_pre_read();
+        let mut id_time = id_time(cx, write_id).map(|time| time.min(arrival));
+        let mut is_restore = put.restore_start().is_some();
+        if env.has_bug(InjectedBug::StampRestoreAtArrival) {
+            is_restore = false;
+        }
+        if env.has_bug(InjectedBug::StampCheckedWithIdTime) {
+            arrival = id_time.unwrap_or(arrival);
+        }
+        if env.has_bug(InjectedBug::StampUncheckedAtArrival) {
+            id_time = Some(arrival);
+        }
+        let (time, predecessors) = match (pre_read, id_time) {
+            _ if is_restore => (env.purge.cut.wall_time(), Predecessors::None),
             (Some(pre_read), _) => (arrival, Predecessors::Read(&pre_read.found)),
-            (None, _) if env.has_bug(InjectedBug::StampUncheckedAtArrival) => (arrival, Predecessors::Older),
             (None, Some(time)) => (time, Predecessors::Older),
             (None, None) if needs_time(cx, put, policy) => {
                 let message = format!(
@@ -107,6 +112,9 @@ impl<'a> WriteOrder<'a> {
     }
 
     fn follows(&self, version: &Version) -> bool {
+        if self.env.has_bug(InjectedBug::UncheckedFollowsAll) && !matches!(self.predecessors, Predecessors::Read(_)) {
+            return true;
+        }
         match self.predecessors {
             Predecessors::Read(found) => {
                 // A value survives a concurrent delete. Sets rely on this to let an addition win over a removal.
@@ -114,7 +122,6 @@ impl<'a> WriteOrder<'a> {
                     self.put.request.mode.is_delete() && !version.tombstone && self.policy == ConflictPolicy::Siblings;
                 found.covers(version.dot) || version.replaceable && !is_spared
             }
-            _ if self.env.has_bug(InjectedBug::UncheckedFollowsAll) => true,
             Predecessors::Older => version.hlc.wall_time() <= self.time,
             Predecessors::None => false,
         }
@@ -134,6 +141,9 @@ impl<'a> WriteOrder<'a> {
 
     /// Fails if this is a restoring put and `item` has a version to which it must lose.
     pub(super) fn check_restore(&self, item: &Siblings, now: WallTime) -> Result<(), Failure> {
+        if self.env.has_bug(InjectedBug::RestoreOverLiveVersions) {
+            return Ok(());
+        }
         let Some(start) = self.put.restore_start() else { return Ok(()) };
         // An earlier run may have written some siblings of the item.
         let is_restored = |version: &Version| match self.policy {
@@ -145,7 +155,7 @@ impl<'a> WriteOrder<'a> {
             version.tombstone && version.hlc >= Hlc::at(start) && version.hlc.ahead_of(now) <= HLC_AHEAD_MAX
         };
         let wins = |it: &Version| !is_restored(it) && (!self.put.context.covers(it.dot) || is_new_delete(it));
-        if item.versions().iter().any(wins) && !self.env.has_bug(InjectedBug::RestoreOverLiveVersions) {
+        if item.versions().iter().any(wins) {
             let message = "the item was written or deleted during the restore or import; nothing was written";
             return Err(Failure::new(FailureCode::Conflict, message));
         }
@@ -155,15 +165,22 @@ impl<'a> WriteOrder<'a> {
     /// Returns the timestamp of the attempt's version.
     pub(super) fn timestamp(&self, item: &Siblings) -> Result<Hlc, Failure> {
         let is_outranked = |version: &&Version| {
+            if self.env.has_bug(InjectedBug::StampAboveItem) {
+                return true;
+            }
             self.replaces(version)
                 || self.put.restore_start().is_some()
                 || self.policy == ConflictPolicy::LastWriterWins && self.follows(version)
-                || self.env.has_bug(InjectedBug::StampAboveItem)
         };
         let outranked = item.versions().iter().filter(is_outranked).map(|version| version.hlc);
         // A concurrent record update may have replaced a version that was found, and still carry its attributes.
-        let pre_read = self.put.stage.checked_pre_read().filter(|_| self.put.is_overwrite(self.policy));
-        let found = pre_read.filter(|_| !self.env.has_bug(InjectedBug::StampBelowPreRead)).map(|it| it.latest);
+        let mut found = match self.put.stage.checked_pre_read() {
+            Some(pre_read) if self.put.is_overwrite(self.policy) => Some(pre_read.latest),
+            _ => None,
+        };
+        if self.env.has_bug(InjectedBug::StampBelowPreRead) {
+            found = None;
+        }
         let latest = outranked.chain(found).fold(self.put.context.hlc, Hlc::max);
         next_timestamp(self.time, latest, self.policy)
     }
@@ -171,10 +188,14 @@ impl<'a> WriteOrder<'a> {
     /// Returns whether concurrent overwrites may replace the attempt's version.
     pub(super) fn is_replaceable(&self) -> bool {
         let is_checked = self.put.stage.checked_pre_read().is_some();
-        (self.put.is_overwrite(self.policy)
-            || self.put.restore_start().is_some()
-            || self.env.has_bug(InjectedBug::ReplaceableWithContext))
-            && (is_checked || self.env.has_bug(InjectedBug::ReplaceableWithoutQuorum))
+        let is_overwrite_or_restore = self.put.is_overwrite(self.policy) || self.put.restore_start().is_some();
+        if self.env.has_bug(InjectedBug::ReplaceableWithContext) {
+            return is_checked;
+        }
+        if self.env.has_bug(InjectedBug::ReplaceableWithoutQuorum) {
+            return is_overwrite_or_restore;
+        }
+        is_overwrite_or_restore && is_checked
     }
 }
 
@@ -182,13 +203,18 @@ impl<'a> WriteOrder<'a> {
 ///
 /// `touched` is the result of [`touched_writes`](super::touch::touched_writes).
 pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt, touched: &[WriteId]) -> bool {
+    if env.has_bug(InjectedBug::KeepReceiptsOpen) {
+        return false;
+    }
+    if env.has_bug(InjectedBug::PatchClosesReceipts) && put.request.mode == WriteMode::Patch {
+        return put.context.covers(receipt.dot);
+    }
     let is_open_retry = receipt.covered_at.is_none() && !touched.contains(&receipt.write_id);
     match put.request.mode {
-        _ if env.has_bug(InjectedBug::KeepReceiptsOpen) => false,
         WriteMode::Replace | WriteMode::DeleteCurrent => true,
         WriteMode::Touch => false,
         // The duplicate of an update can hold the only copy of a change that it has read and replaced.
-        WriteMode::Patch if is_open_retry && !env.has_bug(InjectedBug::PatchClosesReceipts) => false,
+        WriteMode::Patch if is_open_retry => false,
         WriteMode::Put | WriteMode::Delete | WriteMode::Patch => put.context.covers(receipt.dot),
     }
 }

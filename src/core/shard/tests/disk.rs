@@ -175,7 +175,10 @@ impl Storage for TestDisk {
     }
 
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
-        let record = self.items.get(&(partition, key.as_bytes().clone())).filter(|_| self.caches_headers)?;
+        if !self.caches_headers {
+            return None;
+        }
+        let record = self.items.get(&(partition, key.as_bytes().clone()))?;
         Some((verified_header(key.as_bytes(), record)?, RecordDigest::of(key.as_bytes(), record)))
     }
 

@@ -166,7 +166,9 @@ fn deleted_item_is_purged_by_all_owners_even_after_a_restart() {
     for restarts in [false, true] {
         let (mut cluster, k, _) = with_value();
         delete(&mut cluster, 1, &k, 2);
-        (0..3).filter(|_| restarts).for_each(|at| restart(&mut cluster, at));
+        if restarts {
+            (0..3).for_each(|at| restart(&mut cluster, at));
+        }
         cluster.purge();
         assert_nothing_stored(&cluster);
         assert!((0..3).all(|at| counters(&cluster, at).tombstones_purged == 1));

@@ -244,10 +244,10 @@ impl ShuffledCluster {
             _ => put(k, id, value, &before.token),
         };
         let written = if write.mode.is_delete() { Vec::new() } else { vec![value.to_owned()] };
-        let mut write = Some(self.send(write));
+        let write = self.send(write);
         let is_concurrent = self.below(2) == 0;
-        if let Some(id) = write.take_if(|_| !is_concurrent) {
-            self.wait(id).unwrap_put();
+        if !is_concurrent {
+            self.wait(write).unwrap_put();
         }
         let mut touches = Vec::new();
         for _ in 0..2 {
@@ -262,8 +262,8 @@ impl ShuffledCluster {
                 assert_eq!(failure.code, FailureCode::Conflict, "{k:?}: {failure:?}");
             }
         }
-        if let Some(id) = write {
-            self.wait(id).unwrap_put();
+        if is_concurrent {
+            self.wait(write).unwrap_put();
         }
         let after = values(&self.read(k));
         // Only a concurrent touch may keep a value that the write has replaced, and only as a sibling.

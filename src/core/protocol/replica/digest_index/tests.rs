@@ -65,7 +65,7 @@ proptest! {
         loop {
             let page = range.read(&mut MapCursor::new(&rows));
             found.extend(page.items);
-            let Some(last) = found.last().filter(|_| page.more) else { break };
+let (Some(last), true) = (found.last(), page.more) else { break };
             range.after = last.key.clone();
         }
         prop_assert_eq!(found, expected);

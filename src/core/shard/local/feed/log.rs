@@ -132,8 +132,10 @@ impl FeedLog {
             if gap > 1 && is_step(from, until, bytes, time) {
                 let middle = from.position.sequence + gap / 2;
                 later.push(load(middle).filter(|row| row.position.sequence == middle)?);
-            } else {
-                self.marks.extend(later.pop().filter(|_| gap > 0));
+            } else if let Some(mark) = later.pop()
+                && gap > 0
+            {
+                self.marks.push_back(mark);
             }
         }
         Some(())

@@ -38,8 +38,10 @@ pub(crate) enum StoreCause {
 impl ShardContext<'_> {
     /// Logs the versions in `item`, which this node is about to acknowledge. `ours` is the local copy so far.
     pub(crate) fn log_acknowledged(&mut self, key: &ItemKey, ours: Option<&StoredItem>, item: &Siblings) -> Logged {
-        let is_wanted = self.is_logged(key) && !self.env.has_bug(InjectedBug::OnlyChangesLogged);
-        let state = is_wanted.then(|| state_of(ours.map(|ours| &ours.item), item)).flatten();
+        if self.env.has_bug(InjectedBug::OnlyChangesLogged) {
+            return Logged { has_entry: false };
+        }
+        let state = if self.is_logged(key) { state_of(ours.map(|ours| &ours.item), item) } else { None };
         if let Some(state) = state {
             self.append_entry(key, state);
         }

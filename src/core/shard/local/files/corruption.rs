@@ -129,8 +129,10 @@ impl ShardContext<'_> {
         self.env.counters.chunk_files_orphaned += unnamed.len() as u64;
         self.unlink_after_fsync(partition, unnamed);
         let has_room = corrupt.is_empty() || self.local.files.corrupt.len() < CORRUPT_ITEMS_HIGH;
-        for key in corrupt.iter().filter(|_| has_room) {
-            self.record_corrupt_file(ItemRef::new(partition, key), Duration::ZERO);
+        if has_room {
+            for key in &corrupt {
+                self.record_corrupt_file(ItemRef::new(partition, key), Duration::ZERO);
+            }
         }
         has_room
     }

@@ -171,8 +171,9 @@ impl ShardContext<'_> {
     /// Unlinks files once the current turn is fsynced. Until then, a power loss can bring back a row that names them.
     pub(super) fn unlink_after_fsync(&mut self, partition: PartitionId, names: Vec<FileName>) {
         if self.env.has_bug(InjectedBug::UnlinkBeforeFsync) {
-            self.unlink(partition, names);
-        } else if !names.is_empty() {
+            return self.unlink(partition, names);
+        }
+        if !names.is_empty() {
             self.local.durability.await_next_fsync(Waiter::Unlink(partition, names));
         }
     }

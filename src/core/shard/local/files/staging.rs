@@ -177,7 +177,10 @@ impl ShardContext<'_> {
             return Some(LocalRead::Ready(Err(staging_error(&reason))));
         }
         let position = file_position(at.key.as_bytes(), self.env.view.layout.partition_bits())?;
-        let stale_copy = self.env.has_bug(InjectedBug::MergeBeforeStaging).then(|| self.stale_copy(at, address));
+        let mut stale_copy = None;
+        if self.env.has_bug(InjectedBug::MergeBeforeStaging) {
+            stale_copy = self.read_or_latch(at, address, ReadNeed::Record).filter(Result::is_ok);
+        }
         let files = &mut self.local.files;
         let mut name = || {
             let counter = files.next_counter;
@@ -197,7 +200,7 @@ impl ShardContext<'_> {
             deadline,
             values: values.into_iter().map(|(id, value)| (id, name(), value)).collect(),
             unverified: unverified.map(|versions| UnverifiedValues { address: address.clone(), versions }),
-            stale_copy: stale_copy.flatten(),
+            stale_copy,
             has_failed: false,
         };
         if files.waiting.is_empty() && files.writing_bytes < self.env.config.chunk_files.staged_bytes_max {
@@ -248,11 +251,6 @@ impl ShardContext<'_> {
             None => ItemHeader::extract(&stored).ok()?,
         };
         Some(ItemHeader::decode(&header).ok()?.into_parts().0)
-    }
-
-    fn stale_copy(&mut self, at: ItemRef<'_>, address: &Address) -> Option<LocalCopy> {
-        let copy = self.read_or_latch(at, address, ReadNeed::Record);
-        copy.filter(Result::is_ok)
     }
 
     fn start_writing(&mut self, mut staging: Staging) {
@@ -333,9 +331,9 @@ impl ShardContext<'_> {
         self.unlink(partition, unused);
     }
 
-    /// Returns whether an operation that resumes after staging omits its checks, because of an injected bug.
-    pub(crate) fn skips_checks_after_staging(&self) -> bool {
-        self.env.has_bug(InjectedBug::NoChecksAfterStaging) && !self.local.files.offered.is_empty()
+    /// Returns whether the current operation is resuming with files that were staged for it.
+    pub(crate) fn has_staged_files(&self) -> bool {
+        !self.local.files.offered.is_empty()
     }
 }
 

@@ -281,7 +281,10 @@ impl Case {
     fn read(&self, state: &ModelState, next: &mut Vec<(Event, ModelState)>) -> Result<(), Event> {
         let Some(read) = &state.read else {
             let matters = state.write == WriteState::Acked || state.nodes.iter().any(|model_node| model_node.has_write);
-            for sender_config in state.reached.iter().filter(|_| matters) {
+            if !matters {
+                return Ok(());
+            }
+            for sender_config in state.reached.iter() {
                 let none = BTreeSet::new();
                 let read =
                     ReadState { config: sender_config.clone(), answered: none.clone(), have: none, stores: false };
