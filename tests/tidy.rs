@@ -139,6 +139,31 @@ fn deterministic_crates_name_no_system_module() {
     assert_none(&violations);
 }
 
+/// See "Code" in `src/docs/contributing.md`.
+#[test]
+fn core_rules_have_no_hidden_conditions_or_embedded_bugs() {
+    let combinators = [".filter(|_|", ".filter(|()|", ".take_if(|_|", ".and_then(|_|", ".then_some(())"];
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        let is_core = path.starts_with("src/core/protocol/") || path.starts_with("src/core/shard/");
+        if !is_core || path.contains("/tests") {
+            continue;
+        }
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+            let hides_condition = combinators.iter().any(|it| line.contains(it))
+                || line.contains(".then(") && line.contains(".flatten()");
+            let embeds_bug = line.rsplit_once("has_bug(").is_some_and(|(before, after)| {
+                let begins_statement = before.strip_prefix("if ").is_some_and(|it| !it.contains([' ', '!']));
+                !before.ends_with("fn ") && (!begins_statement || after.contains(" || ") || after.contains(" else "))
+            });
+            if hides_condition || embeds_bug {
+                violations.push(format!("{path}:{number}: {line}"));
+            }
+        }
+    }
+    assert_none(&violations);
+}
+
 /// The data models get clocks, timers and tasks from their store. Tokio's channels need no runtime, and a biased
 /// `select!` draws no random number.
 #[test]
