@@ -6,6 +6,7 @@ use quorate_pki::tls::TlsError;
 use quorate_pki::{CredentialsError, Role};
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::{ClusterMetadata, RemovedBy};
+use quorate_protocol::settings::UnstoredSetting;
 use quorate_storage::{BootError, CloseError, MetaError, OpenError};
 use quorate_transport::BindError;
 
@@ -34,6 +35,9 @@ pub enum NodeError {
     /// The stored cluster metadata cannot be decoded.
     #[error("invalid cluster metadata in the data directory: {0}; it is corrupt or was written by another version")]
     InvalidMetadata(String),
+    /// Ignoring a key of the configuration would change a cluster setting. The stored data is unchanged.
+    #[error(transparent)]
+    UnstoredSetting(#[from] UnstoredSetting),
     /// The node cannot start serving with the cluster definition that it received.
     #[error("this node cannot join the cluster: {0}")]
     JoinFailed(String),

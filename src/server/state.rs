@@ -12,7 +12,7 @@ use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, ReplicaRole};
-use quorate_protocol::settings::{EffectiveSettings, NodeSettings, Setting};
+use quorate_protocol::settings::{NodeSettings, Setting};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
@@ -246,11 +246,6 @@ impl NodeShared {
         self.metadata.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the cluster settings that this node applies under `metadata`.
-    pub(crate) fn effective_settings(&self, metadata: &ClusterMetadata) -> EffectiveSettings {
-        metadata.settings().effective(metadata.layout().parameters().replicas, &self.config.moved)
-    }
-
     /// Publishes new cluster metadata to all threads. The caller must have persisted it.
     pub(crate) fn set_metadata(&self, metadata: ClusterMetadata) {
         // Older nodes must be disconnected before any thread can use a new format.
@@ -461,7 +456,7 @@ impl NodeShared {
             shards: self.config.shard_count(),
             durability: self.config.durability.as_str().to_owned(),
             settings: Some(NodeSettings {
-                effective: self.metadata().map(|metadata| self.effective_settings(&metadata)),
+                effective: self.metadata().map(|metadata| metadata.effective_settings()),
                 configured: self.config.moved.clone(),
                 compared: self.config.compared(),
                 control_port: self.config.advertise.port(),
@@ -645,7 +640,7 @@ impl NodeShared {
     /// Returns the settings and round-trip times for this node's page in the web console.
     pub(crate) fn details(&self) -> NodeDetails {
         let settings = self.config.effective().into_iter().filter(|(name, _)| PUBLIC_SETTINGS.contains(name));
-        let cluster = self.metadata().map(|metadata| self.effective_settings(&metadata));
+        let cluster = self.metadata().map(|metadata| metadata.effective_settings());
         let cluster = cluster.iter().flat_map(|it| Setting::ALL.map(|key| (key.name(), key.format(it.get(key)))));
         NodeDetails {
             settings: cluster.chain(settings).map(|(name, value)| (name.to_owned(), value)).collect(),

@@ -14,6 +14,7 @@ use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
 
 use crate::access_web::{s3_client, start_cluster};
 use crate::clock_skew::set_clock;
+use crate::formats::admin;
 use crate::overload::shard_address;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::raw_frames::{RawConnection, frame};
@@ -220,7 +221,7 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
         assert_eq!(count_chunks(&client, &runtime), Ok(8));
     }
     // A scan lists tombstones until they are purged.
-    cluster.set_purge_after("3s");
+    admin(&cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
     // Advance all clocks by two hours.
     for node in 0..3 {
         cluster.nodes[node].kill();

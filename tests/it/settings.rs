@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 
 use serde_json::{Value as Json, json};
 
-use crate::formats::{admin, assert_prints, launch_at_level_1};
+use crate::formats::{admin, assert_prints};
 use crate::support::backup::{Repository, Site, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::shell;
@@ -76,47 +76,39 @@ fn change_applies_without_a_restart_and_reaches_a_returning_member() {
 }
 
 #[test]
-fn upgrade_keeps_configured_values_and_stores_the_highest() {
-    let mut cluster = TestCluster::prepare(TINY);
-    cluster.nodes[0].set_env("QUORATE_WRITE_QUORUM", "3");
-    cluster.nodes[1].set_env("QUORATE_READ_QUORUM", "1");
-    cluster.nodes[2].set_env("QUORATE_VALUE_BYTES_MAX", "8MiB");
-    let mut cluster = launch_at_level_1(cluster, 3);
-    cluster.nodes[0].wait_for_log("write_quorum has moved to the cluster settings");
-    assert_prints(admin(&cluster, "cluster settings"), "2 on n2, n3; 3 on n1");
-    let findings = admin(&cluster, "status --check").run().expect_code(1).text();
-    assert!(
-        findings.contains("critical (quorums_do_not_overlap)") && findings.contains("settings_differ"),
-        "{findings}"
-    );
-    admin(&cluster, "cluster set read_quorum=2").run().expect_code(1).expect_stderr(&["needs format level 2"]);
+fn member_does_not_start_with_a_configured_value_that_the_cluster_lacks() {
+    let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, ..TINY });
+    admin(&cluster, "cluster enable-formats --set value_bytes_max=2MiB").run().expect_code(0);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    node.set_env("QUORATE_VALUE_BYTES_MAX", "8MiB");
+    node.set_env("QUORATE_PURGE_AFTER", "2h");
+    node.start();
+    assert!(!node.wait().success());
+    assert!(node.log().contains("pass purge_after=2h to `quorate cluster set`"), "{}", node.log());
 
-    let lowered = admin(&cluster, "cluster set value_bytes_max=2MiB").run().expect_code(1);
-    lowered.expect_stderr(&["settings of n3", "--allow-oversized-values"]);
-
-    let refused = admin(&cluster, "cluster enable-formats --set read_quorum=2").run().expect_code(1);
-    refused.expect_stderr(&["nothing was changed", "--set write_quorum="]);
-    let enabled = admin(&cluster, "cluster enable-formats --set read_quorum=2 --set write_quorum=3").run();
-    let enabled = enabled.expect_code(0);
-    enabled.expect_stderr(&["stored cluster settings: read_quorum=2 write_quorum=3 value_bytes_max=8MiB"]);
-    assert_eq!(shown(&cluster, "write_quorum"), json!(["cluster", "3"]));
-    let findings = admin(&cluster, "status").run().expect_code(0).text();
-    assert!(findings.contains("n2 is configured with read_quorum 1, but uses 2"), "{findings}");
-    assert!(!findings.contains("quorums_do_not_overlap") && !findings.contains("settings_differ"), "{findings}");
+    node.set_env("QUORATE_PURGE_AFTER", "1h");
+    cluster.start_node(0);
+    cluster.nodes[0].wait_for_log("purge_after has moved to the cluster settings");
+    cluster.wait_all_ready();
+    assert_eq!(shown(&cluster, "value_bytes_max"), json!(["cluster", "2MiB"]));
+    assert_prints(admin(&cluster, "status"), "n1 is configured with value_bytes_max 8MiB, but uses 2MiB");
 }
 
 #[test]
-fn node_with_weak_quorums_is_added_only_with_the_flag() {
+fn node_with_a_configured_value_is_added_only_once_the_cluster_stores_one() {
     let mut cluster = TestCluster::prepare(TINY);
     cluster.nodes[2].set_env("QUORATE_READ_QUORUM", "1");
-    cluster.nodes[2].set_env("QUORATE_PURGE_AFTER", "2h");
     (0..3).for_each(|node| cluster.start_node(node));
+    let refusal = ["cannot add n3; nothing was changed", "read_quorum is 1 in the node's configuration"];
+    cluster.create().expect_code(1).expect_stderr(&refusal);
     cluster.create_with_nodes(2, &[]).expect_code(0);
     cluster.wait_ready(&[0, 1]);
-    let add = format!("cluster change --add n3={} --member {}", cluster.address(2), cluster.address(0));
-    admin(&cluster, &add).run().expect_code(1).expect_stderr(&["configuration of n3", "--allow-stale-reads"]);
-    let plan = admin(&cluster, &format!("{add} --allow-stale-reads")).run().expect_code(0).text();
-    assert!(plan.contains("quorums_do_not_overlap") && plan.contains("2h on n3"), "{plan}");
+    let at_n1 = |line: &str| admin(&cluster, &format!("{line} --member {}", cluster.address(0))).run();
+    let add = format!("cluster change --add n3={}", cluster.address(2));
+    at_n1(&add).expect_code(1).expect_stderr(&refusal);
+    at_n1("cluster set read_quorum=2").expect_code(0);
+    at_n1(&add).expect_code(0);
 }
 
 #[test]

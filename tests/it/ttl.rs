@@ -7,6 +7,7 @@ use quorate_protocol::types::WallTime;
 use serde_json::{Value as Json, json};
 
 use crate::clock_skew::set_clock;
+use crate::formats::admin;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::http::item_path;
 use crate::support::workload::address;
@@ -18,10 +19,10 @@ const CLOCK_ADVANCE_SECS: i64 = 2 * 3_600;
 const EXPIRING_VALUES: usize = 5;
 
 fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
+    admin(cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
     for node in 0..3 {
         cluster.nodes[node].kill();
     }
-    cluster.set_purge_after("3s");
     for node in 0..3 {
         set_clock(cluster, node, CLOCK_ADVANCE_SECS);
         cluster.start_node(node);

@@ -109,15 +109,10 @@ impl ServerConfig {
     /// Returns a warning for each key that has become a cluster setting.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let warning = |(setting, value): (&Setting, &u64)| {
-            format!(
-                "{setting} has moved to the cluster settings, and the value {} applies only until the cluster stores \
-                 one; remove it once `quorate cluster settings` shows the source \"cluster\", or change it with \
-                 `quorate cluster set`",
-                setting.format(*value)
-            )
+        let warning = |setting: &Setting| {
+            format!("{setting} has moved to the cluster settings; remove the key, and use `quorate cluster set`")
         };
-        self.moved.iter().map(warning).collect()
+        self.moved.keys().map(warning).collect()
     }
 
     /// Returns the listen address of a shard, or `None` if this node has no such shard.

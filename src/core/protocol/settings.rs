@@ -1,11 +1,8 @@
 //! The cluster settings: default quorums and limits that every member must apply alike.
 //!
-//! A node takes the value of a [`Setting`] from the first of these sources that has one:
-//!
-//! 1. The [`ClusterSettings`] in the cluster metadata, from format level 2 on. They converge like table settings: each
-//!    setting has one timestamped entry, and the later entry wins.
-//! 2. The node's configuration, where release 0.2 had these settings.
-//! 3. The default. The default quorums are majorities of N.
+//! A [`Setting`] has its default until the [`ClusterSettings`] in the cluster metadata store a value. The default
+//! quorums are majorities of N. Stored values converge like table settings: each setting has one timestamped entry, and
+//! the later entry wins.
 //!
 //! Any two majorities overlap, so a quorum that stays a majority can change at any time, and members need not learn of
 //! the change together. A change that weakens a guarantee has a [`Consequence`], which the administrator must allow.
@@ -67,6 +64,20 @@ pub enum SettingError {
     },
 }
 
+/// A value in a node's configuration that release 0.3 would apply, but that the cluster does not have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{setting} is {value} in the node's configuration, which no longer sets it, but {} in the cluster; remove the key, \
+     and to keep its value, pass {setting}={value} to `quorate cluster set` or `quorate cluster create --set`",
+    .setting.format(*.default),
+    value = .setting.format(*.configured)
+)]
+pub struct UnstoredSetting {
+    setting: Setting,
+    configured: u64,
+    default: u64,
+}
+
 impl Setting {
     /// All settings.
     pub const ALL: [Self; 4] = [Self::ReadQuorum, Self::WriteQuorum, Self::ValueBytesMax, Self::PurgeAfter];
@@ -123,6 +134,10 @@ impl Setting {
             Self::ValueBytesMax => VALUE_BYTES_MAX_DEFAULT as u64,
             Self::PurgeAfter => PURGE_AFTER_DEFAULT_MS,
         }
+    }
+
+    fn capped(self, value: u64, replicas: u8) -> u64 {
+        if self.is_quorum() { value.min(replicas.into()) } else { value }
     }
 
     const fn range(self) -> RangeInclusive<u64> {
@@ -228,27 +243,30 @@ impl ClusterSettings {
         self.0.iter().map(|(setting, entry)| (*setting, entry.value)).collect()
     }
 
-    /// Returns the settings of a node whose configuration has the values in `configured`.
+    /// Returns the value of every setting in a cluster with this replication factor.
     #[must_use]
-    pub fn effective(&self, replicas: u8, configured: &SettingValues) -> EffectiveSettings {
-        let values = Setting::ALL.map(|setting| {
-            let value = self.0.get(&setting).map(|entry| &entry.value).or_else(|| configured.get(&setting));
-            let value = value.copied().unwrap_or_else(|| setting.default_value(replicas));
-            if setting.is_quorum() { value.min(replicas.into()) } else { value }
+    pub fn effective(&self, replicas: u8) -> EffectiveSettings {
+        let values = Setting::ALL.map(|setting| match self.0.get(&setting) {
+            Some(entry) => setting.capped(entry.value, replicas),
+            None => setting.default_value(replicas),
         });
         EffectiveSettings { replicas, values }
     }
 
-    /// Returns the values to store in place of those in the `configurations` of all members. Each value
-    /// is the highest that any member applies, so that no member gets less than it had.
-    #[must_use]
-    pub fn inherited(&self, replicas: u8, configurations: &[SettingValues]) -> SettingValues {
-        let configured = configurations.iter().flat_map(BTreeMap::keys).filter(|it| !self.0.contains_key(*it));
-        let highest = |setting| configurations.iter().map(|it| self.effective(replicas, it).get(setting)).max();
-        configured.filter_map(|setting| Some((*setting, highest(*setting)?))).collect()
+    /// Checks that ignoring the values in a node's configuration changes nothing. Release 0.3 applied each of them
+    /// unless the cluster had stored one.
+    pub fn check_configured(&self, replicas: u8, configured: &SettingValues) -> Result<(), UnstoredSetting> {
+        for (&setting, &value) in configured {
+            let configured = setting.capped(value, replicas);
+            let default = setting.default_value(replicas);
+            if configured != default && !self.0.contains_key(&setting) {
+                return Err(UnstoredSetting { setting, configured, default });
+            }
+        }
+        Ok(())
     }
 
-    /// Returns the contribution to the metadata digest. It is 0 without entries, as for a node of release 0.2.
+    /// Returns the contribution to the metadata digest, which is 0 without entries.
     pub(crate) fn digest(&self) -> u64 {
         if self.is_empty() { 0 } else { xxh3_64(&encode_control(self)) }
     }
@@ -361,7 +379,7 @@ pub struct SettingsChange {
 pub struct NodeSettings {
     /// The cluster settings that the node applies, or `None` until it is a member.
     pub effective: Option<EffectiveSettings>,
-    /// The cluster settings that the node's configuration still has.
+    /// The cluster settings that the node's configuration still has. Only a node of release 0.3 applies them.
     pub configured: SettingValues,
     /// The name and value of each node setting that should be the same on all nodes that have it.
     pub compared: Vec<(String, String)>,
@@ -380,7 +398,7 @@ mod tests {
     }
 
     fn defaults(replicas: u8) -> EffectiveSettings {
-        ClusterSettings::default().effective(replicas, &SettingValues::new())
+        ClusterSettings::default().effective(replicas)
     }
 
     #[test]
@@ -393,10 +411,18 @@ mod tests {
     }
 
     #[test]
-    fn stored_value_overrides_the_configuration_which_overrides_the_default() {
-        let configured = [(ReadQuorum, 1), (WriteQuorum, 7), (PurgeAfter, 5_000)].into();
-        let settings = stored(&[(ReadQuorum, 4)], 1).effective(5, &configured);
-        assert_eq!(Setting::ALL.map(|setting| settings.get(setting)), [4, 5, 1 << 20, 5_000]);
+    fn stored_value_overrides_the_default() {
+        let settings = stored(&[(ReadQuorum, 4), (WriteQuorum, 7)], 1).effective(5);
+        assert_eq!(Setting::ALL.map(|setting| settings.get(setting)), [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS]);
+    }
+
+    #[test]
+    fn configured_value_is_refused_only_if_ignoring_it_changes_the_setting() {
+        let settings = stored(&[(ReadQuorum, 3)], 1);
+        assert_eq!(settings.check_configured(3, &[(ReadQuorum, 1), (WriteQuorum, 2)].into()), Ok(()));
+        assert_eq!(settings.check_configured(1, &[(WriteQuorum, 2)].into()), Ok(()), "a quorum is at most N");
+        let error = settings.check_configured(3, &[(PurgeAfter, 7_200_000)].into()).unwrap_err().to_string();
+        assert!(error.contains("but 1h in the cluster") && error.contains("purge_after=2h"), "{error}");
     }
 
     #[test]
@@ -408,14 +434,6 @@ mod tests {
         assert_eq!(merged.values(), [(ReadQuorum, 2), (WriteQuorum, 3)].into());
         assert_eq!(first.missing(&merged), second);
         assert!(merged.missing(&first).is_empty());
-    }
-
-    #[test]
-    fn inherited_value_is_the_highest_that_any_member_applies() {
-        let first = [(ReadQuorum, 1), (WriteQuorum, 3), (PurgeAfter, 2_000), (ValueBytesMax, 9)].into();
-        let second = [(PurgeAfter, 3_000)].into();
-        let inherited = stored(&[(ValueBytesMax, 5)], 1).inherited(3, &[first, second]);
-        assert_eq!(inherited, [(ReadQuorum, 2), (WriteQuorum, 3), (PurgeAfter, 3_000)].into());
     }
 
     #[test]

@@ -10,6 +10,7 @@
 use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutError, ReplicaConfig, ReplicaSet};
+use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{ClusterSpec, CreateRequest, decode_control, encode_control};
 use quorate_storage::{MetaError, Store};
@@ -79,6 +80,11 @@ impl Bootstrap {
         records.push((SOURCES_RECORD, encode_control(&self.sources)));
         store.meta_writer().put_records(records)
     }
+}
+
+/// Checks that a node whose configuration has the settings in `configured` can be a member of this cluster.
+pub(super) fn check_cluster(metadata: &ClusterMetadata, configured: &SettingValues) -> Result<(), NodeError> {
+    Ok(metadata.settings().check_configured(metadata.layout().parameters().replicas, configured)?)
 }
 
 /// Returns the key-value entries that must be stored atomically when the cluster metadata changes. The caller must

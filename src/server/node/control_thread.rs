@@ -35,7 +35,7 @@ use crate::error::NodeError;
 use crate::limits::accept::{AcceptPolicy, Acceptor};
 use crate::limits::control_rate::RateLimiter;
 use crate::limits::rejection_log::RejectionLog;
-use crate::node::bootstrap::Bootstrap;
+use crate::node::bootstrap::{self, Bootstrap};
 use crate::node::cert_reload::CertReloader;
 use crate::node::disk_space::watch_disk;
 use crate::node::fd_limits::FdLimits;
@@ -147,7 +147,9 @@ impl ControlPlane {
         // No listener may start with credentials that lack a stored revocation.
         let stored_serials = revocation::load_serials(&store, &current)?;
         if let Some(spec) = &spec {
-            revocation::enforce(Bootstrap::load(&store, spec)?.metadata.access(), &current);
+            let metadata = Bootstrap::load(&store, spec)?.metadata;
+            bootstrap::check_cluster(&metadata, &config.moved)?;
+            revocation::enforce(metadata.access(), &current);
         }
         let process = (boot.generation, boot.disk, disk_epoch);
         let mut shared = NodeShared::new(config, (node, cluster), process, clock, build);
@@ -324,7 +326,7 @@ impl ControlPlane {
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
-        let settings = self.shared.effective_settings(&metadata);
+        let settings = metadata.effective_settings();
         self.adopt_settings(&settings);
         let quorums = (settings.read_quorum(), settings.write_quorum());
         let view = View::from_layout(self.shared.node, &spec, metadata.layout().clone(), quorums);

@@ -26,7 +26,7 @@ use quorate_protocol::access::{AccessKey, AccessKeyError, AccessPolicy, Principa
 use quorate_protocol::ring::{
     ClusterMetadata, DEFAULT_WEIGHT, LayoutError, Member, RingParameters, Roster, RosterError,
 };
-use quorate_protocol::settings::Setting;
+use quorate_protocol::settings::{Setting, SettingError};
 use quorate_protocol::types::ClusterId;
 use quorate_protocol::wire::{ClusterSpec, Failure};
 
@@ -67,7 +67,7 @@ pub struct DevOptions {
     pub shards: u16,
     /// The durability mode of each node: `sync`, `interval` or `os`.
     pub durability: String,
-    /// The `purge_after` setting of each node in milliseconds, which applies unless the cluster has stored one.
+    /// The `purge_after` setting to store in the cluster, in milliseconds.
     pub purge_after_ms: Option<u64>,
     /// The S3 access key to add, instead of a random one.
     pub s3_key: Option<AccessKey>,
@@ -98,6 +98,9 @@ pub struct DevCluster {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages document the fields")]
 pub enum DevError {
+    /// The value for `purge_after` is out of range, and was not stored.
+    #[error("invalid --purge-after: {0}")]
+    PurgeAfter(#[from] SettingError),
     /// The base port is outside the supported range.
     #[error("invalid base port {0}: must be between 1024 and 65000")]
     Port(u16),
@@ -167,6 +170,7 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     let mut runner = DevRunner { options, certs, nodes: BTreeMap::new(), s3_key: (String::new(), String::new()) };
     let started = runner.start().and_then(|()| runner.bootstrap()).and_then(|()| {
         runner.wait_until_connected()?;
+        runner.store_purge_after()?;
         runner.s3_key = runner.ensure_access()?;
         runner.write_aws_variables()?;
         let cluster = runner.write_profiles(reused)?;
@@ -346,11 +350,26 @@ impl DevRunner<'_> {
         fs::write(&path, text).map_err(|source| DevError::file(&path, source))
     }
 
+    fn merged_metadata(&self) -> Result<ClusterMetadata, DevError> {
+        let all = self.nodes.values().filter_map(Node::metadata);
+        all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(Failure::uninitialized()))
+    }
+
+    fn store_purge_after(&self) -> Result<(), DevError> {
+        let Some(millis) = self.options.purge_after_ms else { return Ok(()) };
+        let metadata = self.merged_metadata()?;
+        let now = Clock::start().now().wall_time;
+        let change = metadata.settings().change(&[(Setting::PurgeAfter, millis)].into(), now)?;
+        for node in self.nodes.values() {
+            node.merge_metadata(metadata.clone().with_settings(change.clone()));
+        }
+        Ok(())
+    }
+
     /// Gives every client full access, unless an administrator has changed those grants. Returns the ID and secret of
     /// the S3 access key of `dev`, creating one if there is none.
     fn ensure_access(&self) -> Result<(String, String), DevError> {
-        let all = self.nodes.values().filter_map(Node::metadata);
-        let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(Failure::uninitialized()))?;
+        let metadata = self.merged_metadata()?;
         let policy = metadata.access();
         let mut change = AccessPolicy::full_access_at(&Principal::wildcard(), metadata.formats().enabled());
         let now = Clock::start().now().wall_time;
@@ -514,7 +533,6 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
         toml::Value::from(options.hosts.clone()),
     );
     let mut config = ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?;
-    config.moved.extend(options.purge_after_ms.map(|millis| (Setting::PurgeAfter, millis)));
     config.listen.set_ip(options.listen);
     config.http.listen.set_ip(options.listen);
     // With another `--listen` or `--base-port` than in the previous run, all stored addresses are wrong.

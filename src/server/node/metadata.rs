@@ -171,7 +171,7 @@ impl ControlPlane {
         if formats != ours.formats() {
             tracing::info!(prepared = %formats.prepared(), enabled = %formats.enabled(), "format level raised");
         }
-        let settings = self.shared.effective_settings(&next);
+        let settings = next.effective_settings();
         if next.settings() != ours.settings() {
             self.adopt_settings(&settings);
         }

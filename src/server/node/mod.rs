@@ -398,6 +398,7 @@ impl ControlPlane {
         if bootstrap.disk_origin() == DiskOrigin::Bootstrap {
             check_advertised(&self.shared, &member.address).map_err(conflict)?;
         }
-        Ok(())
+        bootstrap::check_cluster(&bootstrap.metadata, &self.shared.config.moved)
+            .map_err(|error| conflict(error.to_string()))
     }
 }

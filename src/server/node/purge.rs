@@ -28,7 +28,7 @@ impl ControlPlane {
         let store = self.store.as_ref().expect("the store is open before the shards start");
         let stored = store.meta().record(PURGE_RECORD)?;
         let me = self.shared.node;
-        let purge_after = self.shared.effective_settings(metadata).purge_after();
+        let purge_after = metadata.effective_settings().purge_after();
         let config = PurgeConfig { me, purge_after, accept_loss: self.accept_loss };
         if self.accept_loss {
             tracing::warn!(

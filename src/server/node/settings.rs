@@ -23,7 +23,7 @@ impl ControlPlane {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         metadata.formats().require(FormatLevel::V2, "a cluster setting")?;
         let missing = metadata.settings().missing(&change.settings);
-        let checked = self.shared.effective_settings(&metadata).check_change(&missing.values(), &change.allowed);
+        let checked = metadata.effective_settings().check_change(&missing.values(), &change.allowed);
         checked.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         let merged = self.merge_metadata(ClusterMetadata::clone(&metadata).with_settings(missing)).await;
         merged.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
@@ -43,13 +43,6 @@ impl ControlPlane {
             purge_after = %humantime::format_duration(settings.purge_after()),
             "applying the cluster settings"
         );
-        for (setting, configured) in &self.shared.config.moved {
-            let effective = settings.get(*setting);
-            if effective != *configured {
-                let [configured, effective] = [*configured, effective].map(|value| setting.format(value));
-                tracing::warn!(%setting, configured, effective, "the value in this node's configuration is not used");
-            }
-        }
         if settings.check_overlap().is_err() {
             tracing::warn!("the default quorums do not overlap, so strict reads can miss acknowledged writes");
         }

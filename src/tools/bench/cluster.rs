@@ -32,6 +32,7 @@ use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::access::{AccessPolicy, Principal};
 use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, RingParameters, Roster};
+use quorate_protocol::settings::{ClusterSettings, Consequence, Setting, SettingsChange};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::ClusterSpec;
 pub use server::NodeAction;
@@ -140,6 +141,7 @@ impl LocalCluster {
             server.start()?;
         }
         cluster.create(options).await?;
+        cluster.set_quorums(options).await?;
         let token = AccessPolicy::new_token(principal(), hash_token(&cluster.http_token), wall_clock_now(), None);
         let level = cluster.dial(0, Instant::now()).await?.hello().supported_level();
         cluster.change_access(&token.join(AccessPolicy::full_access_at(&principal(), level))).await?;
@@ -194,6 +196,23 @@ impl LocalCluster {
         self.change_access(&AccessPolicy::new_access_key(principal(), id.clone(), secret.clone(), wall_clock_now()))
             .await?;
         Ok((id, secret.expose().to_owned()))
+    }
+
+    /// Stores the default quorums on every node.
+    async fn set_quorums(&self, options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
+        let quorums =
+            [(Setting::ReadQuorum, options.read_quorum.into()), (Setting::WriteQuorum, options.write_quorum.into())];
+        let settings = ClusterSettings::default().change(&quorums.into(), wall_clock_now());
+        let settings = settings.map_err(|error| LocalClusterError::Options(format!("a quorum {error}")))?;
+        let change = SettingsChange { settings, allowed: vec![Consequence::StaleReads] };
+        for address in &self.addresses {
+            let request = async {
+                let control = AdminClient::connect(&self.admin, *address, STARTUP_TIMEOUT).await?;
+                control.change_settings(&change).await
+            };
+            request.await.map_err(|error| self.not_serving(&error))?;
+        }
+        Ok(())
     }
 
     /// Applies a change of the access policy on every node.
@@ -370,7 +389,7 @@ const fn dynamodb_address(control: SocketAddr) -> SocketAddr {
 }
 
 fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr, http: SocketAddr) -> String {
-    let LocalClusterOptions { durability, shards, read_quorum, write_quorum, .. } = options;
+    let LocalClusterOptions { durability, shards, .. } = options;
     let advertise = options.advertised(control);
     let s3 = if options.s3 { format!("[s3]\nlisten = \"{advertise}\"\ntls = \"off\"\n") } else { String::new() };
     let dynamodb = match options.dynamodb {
@@ -386,7 +405,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
     format!(
         "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\nadvertise = \"{advertise}\"\n\
          shards = {shards}\n\
-         durability = \"{durability}\"\nread_quorum = {read_quorum}\nwrite_quorum = {write_quorum}\n\
+         durability = \"{durability}\"\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
          [http]\nlisten = \"{http}\"\n[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
          [log]\nlevel = \"error\"\n{s3}{dynamodb}{feed}"

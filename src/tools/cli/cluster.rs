@@ -406,7 +406,7 @@ async fn create(
             level.release()
         )?;
     }
-    let settings = InitialSettings::for_create(plan, &controls, level, metadata.as_ref()).await?;
+    let settings = InitialSettings::for_create(plan, metadata.as_ref())?;
     let findings = plan_findings(plan, &spec, metadata.as_ref(), &settings, &controls, credentials).await?;
     if plan.dry_run {
         output::print(format!("{findings}nothing was changed; repeat the command without --dry-run\n").as_bytes())?;
@@ -463,13 +463,13 @@ async fn plan_findings(
         Some(metadata) => metadata.layout().clone(),
         None => Layout::initial(&spec.roster, spec.parameters)?,
     };
-    let planned = settings.placement(&layout, metadata);
+    let planned = settings.placement(&layout);
     let mut members = Vec::new();
     for control in controls {
         members.push(MemberStatus::of_reporter(control.status().await?, control.address().clone()));
     }
-    settings::plan_joins(&mut members, &settings.merged(metadata)?, plan.replicas, plan.allow_stale_reads)
-        .map_err(retry::PermanentError)?;
+    let stored = metadata.map(|cluster| cluster.settings().clone()).unwrap_or_default();
+    settings::plan_joins(&mut members, &stored, plan.replicas, settings.effective).map_err(retry::PermanentError)?;
     let reports = BTreeMap::new();
     Ok(plan::render_findings(
         Observation { planned: Some(planned), ..Observation::new(&members, &reports) },

@@ -52,7 +52,7 @@ pub(crate) struct DevArgs {
     /// Durability mode. sync acknowledges a write after its fsync; interval and os do not wait for the fsync.
     #[arg(long, value_name = "MODE", default_value = "sync", value_parser = ["sync", "interval", "os"])]
     durability: String,
-    /// Minimum time to keep tombstones, 1s to 30days, unless `quorate cluster set` has stored one. Default: 1h.
+    /// Minimum time to keep tombstones, 1s to 30days. The cluster keeps it for later runs. Default: 1h.
     #[arg(long, value_name = "TIME", value_parser = parse_purge_after)]
     purge_after: Option<u64>,
     #[command(flatten)]

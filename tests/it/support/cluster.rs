@@ -68,6 +68,8 @@ pub(crate) struct TestCluster {
     dir: TempDir,
     pub(crate) ports: PortBlock,
     options: ClusterOptions,
+    /// The `--set` flags of `quorate cluster create`.
+    settings: Vec<String>,
 }
 
 impl TestCluster {
@@ -112,7 +114,7 @@ impl TestCluster {
             )
         };
         let nodes = names.iter().map(node).collect();
-        let cluster = Self { nodes, dir, ports, options };
+        let cluster = Self { nodes, dir, ports, options, settings: Vec::new() };
         for (node, name) in names.iter().enumerate() {
             fs::write(cluster.path(&format!("{name}.toml")), cluster.config(node)).expect("failed to write the config");
         }
@@ -165,9 +167,9 @@ impl TestCluster {
         fs::write(self.path(file), text).expect("failed to write the profile");
     }
 
-    /// Sets `purge_after` for all nodes, from their next start on.
+    /// Sets `purge_after` for a cluster that is yet to be created.
     pub(crate) fn set_purge_after(&mut self, time: &str) {
-        self.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_PURGE_AFTER", time));
+        self.settings.push(format!("--set=purge_after={time}"));
     }
 
     /// Starts a node and waits until it listens.
@@ -219,7 +221,8 @@ impl TestCluster {
         let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "30s"];
         let partitions =
             (!extra_args.contains(&"--partitions")).then(|| format!("--partitions={}", self.options.partitions));
-        CliCommand::new().current_dir(self.dir.path()).args(admin).args(partitions).args(extra_args).args(nodes).run()
+        let command = CliCommand::new().current_dir(self.dir.path()).args(admin).args(partitions);
+        command.args(&self.settings).args(extra_args).args(nodes).run()
     }
 
     /// Returns a CLI command that uses the default client profile.

@@ -11,7 +11,7 @@ pub use record::MetadataError;
 use super::{Layout, LayoutError, Member, MemberRegistry, Roster, Tables};
 use crate::access::AccessPolicy;
 use crate::formats::ClusterFormats;
-use crate::settings::ClusterSettings;
+use crate::settings::{ClusterSettings, EffectiveSettings};
 use crate::types::{HostPort, NodeId};
 
 /// The cluster-wide state that every node stores: members, the newest partition layout, changed table settings and
@@ -97,6 +97,12 @@ impl ClusterMetadata {
     #[must_use]
     pub const fn settings(&self) -> &ClusterSettings {
         &self.settings
+    }
+
+    /// Returns the value of every cluster setting.
+    #[must_use]
+    pub fn effective_settings(&self) -> EffectiveSettings {
+        self.settings.effective(self.layout.parameters().replicas)
     }
 
     /// Returns the format levels.

@@ -281,7 +281,9 @@ fn quorums_that_do_not_overlap_are_critical_unless_they_were_chosen() {
     let severity = |sample: &Sample| sample.findings(FindingKind::QuorumsDoNotOverlap).first().map(|it| it.severity);
     assert_eq!(severity(&sample), Some(Severity::Warning), "the sample nodes report like release 0.2");
     let settings = |stored: &ClusterSettings, configured: SettingValues| {
-        let effective = Some(stored.effective(5, &configured));
+        // A node of release 0.3 applies its configuration.
+        let applied = stored.clone().join(stored.change(&configured, WallTime::default()).unwrap());
+        let effective = Some(applied.effective(5));
         Some(NodeSettings { effective, configured, compared: Vec::new(), control_port: 1 })
     };
     let none = ClusterSettings::default();

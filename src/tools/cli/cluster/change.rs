@@ -323,7 +323,7 @@ async fn preview(
     });
     let mut members: Vec<_> = members.collect();
     let replicas = current.layout().parameters().replicas;
-    settings::plan_joins(&mut members, current.settings(), replicas, desired.allow_stale_reads)?;
+    settings::plan_joins(&mut members, current.settings(), replicas, current.effective_settings())?;
     let observation = Observation {
         cluster: Some((&before, Placement::of_reply(&view, current.layout()))),
         planned: Some(Placement::of_reply(&view, next.layout())),

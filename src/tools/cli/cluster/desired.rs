@@ -43,8 +43,7 @@ pub(in crate::cli) struct DesiredChange {
     /// if half or more of a partition's owners are dead or unverified. Can also be given later, with the same names.
     #[arg(long, requires = "dead")]
     pub(super) accept_loss: bool,
-    /// Add a node although the quorums in its configuration do not overlap with those of all members. Strict reads can
-    /// then miss acknowledged writes and return deleted values.
+    /// Deprecated, and has no effect: a new node always takes the quorums of the cluster.
     #[arg(long, requires = "add")]
     pub(super) allow_stale_reads: bool,
 }

@@ -39,15 +39,12 @@ const LEVEL: FormatLevel = FormatLevel::LATEST;
 ///
 /// Nothing is changed unless every member is running and upgraded. Requests are not interrupted. The command is safe to
 /// repeat, and completes an interrupted run.
-///
-/// Cluster settings that the nodes have in their configurations are stored in the cluster, each with the highest value
-/// that any member applies. Quorums that differ need --set, and those that do not overlap need --allow-stale-reads.
 #[derive(Debug, Args)]
 pub(super) struct EnableFormatsArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Cluster setting to store in place of the configured values, as for `quorate cluster set`. May be repeated.
+    /// Cluster setting to store if the cluster has no value for it, as for `quorate cluster set`. May be repeated.
     #[arg(long = "set", value_name = "NAME=VALUE")]
     settings: Vec<Assignment>,
     #[command(flatten)]
@@ -119,7 +116,7 @@ async fn enable(
     let checked = require_all(&members, join_all(checks).await).with_context(refusal)?;
     let changed = checked.iter().any(|(_, level)| *level < LEVEL);
     let sessions: Vec<_> = checked.into_iter().map(|(session, _)| session).collect();
-    let settings = InitialSettings::for_upgrade(&sessions, &cluster, given, allowed).await.with_context(refusal)?;
+    let settings = InitialSettings::for_upgrade(&cluster, given, allowed).with_context(refusal)?;
     if changed {
         raise(&members, &sessions, &cluster).await.with_context(|| {
             format!("enabling format level {LEVEL} was interrupted; do not roll back a node, and run the command again")

@@ -7,9 +7,10 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use quorate_client::AdminClient;
 use quorate_config::ByteSize;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::ring::{ClusterMetadata, Layout};
-use quorate_protocol::settings::{ClusterSettings, Consequence, Setting, SettingValues, SettingsChange};
+use quorate_protocol::settings::{
+    ClusterSettings, Consequence, EffectiveSettings, Setting, SettingValues, SettingsChange,
+};
 use quorate_protocol::types::WallTime;
 use quorate_report::cell::{TableCell, TableColumn};
 use quorate_report::findings::Placement;
@@ -41,8 +42,7 @@ pub(super) struct SettingsArgs {
 
 /// Change cluster settings, without a restart.
 ///
-/// A change that weakens a guarantee is refused without the flag that names its consequence. A stored value overrides
-/// the configuration of every node. This needs format level 2.
+/// A change that weakens a guarantee is refused without the flag that names its consequence.
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
     /// Setting and its value, or default: `read_quorum=3`, `write_quorum=3`, `value_bytes_max=4MiB` or
@@ -129,11 +129,6 @@ impl SettingsArgs {
         let (stored, members) = session::run(self.member, connector, async |session| {
             Ok((session.settings().values(), session.statuses().await?))
         })?;
-        for (name, _) in members.iter().filter(|(_, status)| status.settings.is_none()) {
-            output::print_stderr(&format!(
-                "warning: {name} runs quorate 0.2, which reports only durability and purge_after"
-            ));
-        }
         let reported = || members.iter().filter_map(|(_, status)| status.settings.as_ref());
         let is_configured = |setting: Setting| reported().any(|it| it.configured.contains_key(&setting));
         let source = |compared: &ComparedSetting| match compared.name.parse::<Setting>() {
@@ -164,10 +159,9 @@ impl SetArgs {
         let allowed = self.consequences.allowed();
         session::run(self.member, connector, async |session| {
             let values = resolve(&self.settings, session.replicas())?;
-            // The member that receives the change knows only its own configuration.
+            // A member of release 0.3 may apply a value from its configuration, which the others do not know.
             for (name, status) in session.statuses().await? {
-                let Some(reported) = status.settings else { continue };
-                let effective = session.settings().effective(session.replicas(), &reported.configured);
+                let Some(effective) = status.settings.and_then(|it| it.effective) else { continue };
                 let checked = effective.check_change(&values, &allowed);
                 checked.with_context(|| format!("cannot change the settings of {name}; nothing was changed"))?;
             }
@@ -184,61 +178,38 @@ impl SetArgs {
     }
 }
 
-/// The settings that a cluster stores when it reaches format level 2: those that the administrator has given, and
-/// those that the members have in their configurations.
+/// The settings that the administrator has given with `--set`, and that the cluster has not stored yet.
 #[derive(Debug)]
 pub(super) struct InitialSettings {
-    values: SettingValues,
+    entries: ClusterSettings,
+    /// The settings that apply once the entries are stored.
+    pub(super) effective: EffectiveSettings,
 }
 
 impl InitialSettings {
-    /// Checks the `given` settings, and those that the `members` of `cluster` have only in their configurations.
-    pub(super) async fn for_upgrade(
-        members: &[AdminClient],
+    /// Checks the `given` settings against those of `cluster`.
+    pub(super) fn for_upgrade(
         cluster: &ClusterMetadata,
         given: &[Assignment],
         allowed: &[Consequence],
     ) -> anyhow::Result<Self> {
         let replicas = cluster.layout().parameters().replicas;
-        let given = resolve(given, replicas)?;
-        Self::check(cluster.settings(), replicas, &configurations(members).await?, given, allowed)
+        Self::check(cluster.settings(), replicas, resolve(given, replicas)?, allowed)
     }
 
-    /// Checks the settings of a new cluster at `level`, or those of a repeated command against the `existing` cluster.
-    pub(super) async fn for_create(
-        plan: &CreatePlan,
-        members: &[AdminClient],
-        level: FormatLevel,
-        existing: Option<&ClusterMetadata>,
-    ) -> anyhow::Result<Self> {
-        let configurations = configurations(members).await?;
-        let checked = Self::check_create(plan, &configurations, level, existing);
-        Ok(checked.context("invalid cluster settings; nothing was changed").map_err(PermanentError)?)
-    }
-
-    fn check_create(
-        plan: &CreatePlan,
-        configurations: &[SettingValues],
-        level: FormatLevel,
-        existing: Option<&ClusterMetadata>,
-    ) -> anyhow::Result<Self> {
+    /// Checks the settings of a new cluster, or those of a repeated command against the `existing` cluster.
+    pub(super) fn for_create(plan: &CreatePlan, existing: Option<&ClusterMetadata>) -> anyhow::Result<Self> {
         let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
-        let formats = existing.map_or(ClusterFormats::at(level), ClusterMetadata::formats);
-        if let Err(failure) = formats.require(FormatLevel::V2, "--set") {
-            ensure!(plan.settings.is_empty(), "{}", failure.message);
-            return Ok(Self { values: SettingValues::new() });
-        }
         // No data is stored yet, so only quorums can have a consequence.
         let mut allowed = vec![Consequence::OversizedValues, Consequence::RepeatedWrites];
         allowed.extend(plan.allow_stale_reads.then_some(Consequence::StaleReads));
-        Self::check(&stored, plan.replicas, configurations, plan.settings.clone(), &allowed)
+        let checked = Self::check(&stored, plan.replicas, plan.settings.clone(), &allowed);
+        Ok(checked.context("invalid cluster settings; nothing was changed").map_err(PermanentError)?)
     }
 
-    /// Returns the values to store, unless one of them needs a decision that the administrator has not made.
     fn check(
         stored: &ClusterSettings,
         replicas: u8,
-        configurations: &[SettingValues],
         mut given: SettingValues,
         allowed: &[Consequence],
     ) -> anyhow::Result<Self> {
@@ -249,112 +220,58 @@ impl InitialSettings {
                 setting.format(value)
             );
         }
-        let mut values = stored.inherited(replicas, configurations);
-        // A higher quorum costs availability, and a lower one consistency, so neither is a safe choice.
-        for (setting, highest) in values.iter().filter(|(it, _)| it.is_quorum() && !given.contains_key(*it)) {
-            let lowest = configurations.iter().map(|it| stored.effective(replicas, it).get(*setting));
-            let lowest = lowest.fold(*highest, u64::min);
-            ensure!(
-                lowest == *highest,
-                "{setting} is {lowest} on some nodes and {highest} on others; choose the cluster's value with --set \
-                 {setting}=VALUE"
-            );
-        }
-        stored.effective(replicas, &values).check_change(&given, allowed)?;
-        values.extend(given);
-        if values.keys().any(|setting| setting.is_quorum()) && !allowed.contains(&Consequence::StaleReads) {
-            let overlap = stored.effective(replicas, &values).check_overlap();
-            overlap.context("the nodes have quorums in their configurations, which you can override with --set")?;
-        }
-        Ok(Self { values })
-    }
-
-    /// Returns the settings that the cluster has once these are stored.
-    pub(super) fn merged(&self, existing: Option<&ClusterMetadata>) -> anyhow::Result<ClusterSettings> {
-        Ok(existing.map(|cluster| cluster.settings().clone()).unwrap_or_default().join(self.entries()?))
-    }
-
-    fn entries(&self) -> anyhow::Result<ClusterSettings> {
+        stored.effective(replicas).check_change(&given, allowed)?;
         // The earliest timestamp lets any `cluster set` win.
-        Ok(ClusterSettings::default().change(&self.values, WallTime::default())?)
+        let entries = ClusterSettings::default().change(&given, WallTime::default())?;
+        let effective = stored.clone().join(entries.clone()).effective(replicas);
+        Ok(Self { entries, effective })
     }
 
     /// Returns `layout` with the quorums that apply once the settings are stored.
-    pub(super) fn placement<'a>(&self, layout: &'a Layout, existing: Option<&ClusterMetadata>) -> Placement<'a> {
-        let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
-        let effective = stored.effective(layout.parameters().replicas, &self.values);
-        Placement { layout, read_quorum: effective.read_quorum(), write_quorum: effective.write_quorum() }
+    pub(super) fn placement<'a>(&self, layout: &'a Layout) -> Placement<'a> {
+        Placement { layout, read_quorum: self.effective.read_quorum(), write_quorum: self.effective.write_quorum() }
     }
 
     /// Stores the settings on `members`. Returns a line for the user, or an empty string if there are no settings.
     pub(super) async fn store(self, members: &[&AdminClient]) -> anyhow::Result<String> {
-        if self.values.is_empty() {
+        let values = self.entries.values();
+        if values.is_empty() {
             return Ok(String::new());
         }
         ensure!(!members.is_empty(), "the cluster settings are not stored, because no node has confirmed its join");
-        let settings = self.entries()?;
-        // The given values have been checked, and the inherited ones are already in effect.
-        let allowed = self.values.keys().map(|setting| setting.consequence()).collect();
-        let change = SettingsChange { settings, allowed };
+        // The values have been checked.
+        let allowed = values.keys().map(|setting| setting.consequence()).collect();
+        let change = SettingsChange { settings: self.entries, allowed };
         let stored = try_join_all(members.iter().map(|member| member.change_settings(&change))).await;
         stored.context("not every member has confirmed the cluster settings; run the same command again")?;
-        Ok(format!("stored cluster settings: {}\n", describe(&self.values)))
+        Ok(format!("stored cluster settings: {}\n", describe(&values)))
     }
 }
 
-/// Gives each of the `nodes` that has not joined the settings that it will apply, so that findings include it.
+/// Gives each of the `nodes` that has not joined the `planned` settings, so that findings include it.
 ///
-/// Fails if such a node brings a quorum of its own, and the lowest R and W of all nodes do not overlap.
+/// Fails if such a node would refuse to join, because its configuration has a value that is not `stored`.
 pub(super) fn plan_joins(
     nodes: &mut [MemberStatus],
     stored: &ClusterSettings,
     replicas: u8,
-    allow_stale_reads: bool,
+    planned: EffectiveSettings,
 ) -> anyhow::Result<()> {
-    let unstored = |setting: &Setting| setting.is_quorum() && !stored.values().contains_key(setting);
-    let mut configured = Vec::new();
-    let mut lowest = SettingValues::new();
     for status in nodes.iter_mut().filter_map(|node| node.status.as_mut().ok()) {
-        let Some(settings) = &mut status.settings else { continue };
-        if settings.effective.is_none() && settings.configured.keys().any(unstored) {
-            configured.push(status.name.clone());
-        }
-        let effective = *settings.effective.get_or_insert_with(|| stored.effective(replicas, &settings.configured));
-        for setting in [Setting::ReadQuorum, Setting::WriteQuorum] {
-            let value = lowest.entry(setting).or_insert(u64::MAX);
-            *value = effective.get(setting).min(*value);
+        if let Some(settings) = &mut status.settings
+            && settings.effective.is_none()
+        {
+            let checked = stored.check_configured(replicas, &settings.configured);
+            checked.with_context(|| format!("cannot add {}; nothing was changed", status.name))?;
+            settings.effective = Some(planned);
         }
     }
-    if configured.is_empty() || allow_stale_reads {
-        return Ok(());
-    }
-    stored.effective(replicas, &lowest).check_overlap().with_context(|| {
-        format!("nothing was changed; remove the quorums from the configuration of {}", configured.join(", "))
-    })
-}
-
-/// Returns the cluster settings in the configuration of each member.
-async fn configurations(members: &[AdminClient]) -> anyhow::Result<Vec<SettingValues>> {
-    let statuses = try_join_all(members.iter().map(AdminClient::status)).await?;
-    Ok(statuses.into_iter().map(|status| status.settings.map(|it| it.configured).unwrap_or_default()).collect())
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn configured_quorums_are_stored_only_if_they_agree_and_overlap() {
-        let check = |configurations: &[SettingValues], allowed: &[Consequence]| {
-            InitialSettings::check(&ClusterSettings::default(), 3, configurations, SettingValues::new(), allowed)
-        };
-        let weak = SettingValues::from([(Setting::ReadQuorum, 1), (Setting::WriteQuorum, 1)]);
-        let same = [weak.clone(), weak.clone()];
-        assert!(format!("{:#}", check(&same, &[]).unwrap_err()).contains("--allow-stale-reads"));
-        assert_eq!(check(&same, &[Consequence::StaleReads]).unwrap().values, weak);
-        let error = check(&[weak, SettingValues::new()], &[Consequence::StaleReads]).unwrap_err();
-        assert!(error.to_string().contains("--set read_quorum="), "{error}");
-    }
 
     #[test]
     fn printed_values_parse_and_invalid_ones_name_the_limit() {
