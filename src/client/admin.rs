@@ -12,10 +12,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use quorate_pki::Credentials;
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
-use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatPhase};
+use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::settings::{ClusterSettings, SettingsChange};
-use quorate_protocol::types::{HostPort, NodeId, TableName, WallTime};
+use quorate_protocol::types::{HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, Kind,
     NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest,
@@ -189,11 +189,9 @@ impl AdminClient {
     /// parameters, and other errors if the request fails.
     pub async fn create(&self, spec: &ClusterSpec, level: FormatLevel) -> Result<NodeState, ClientError> {
         self.check_supported(level)?;
-        spec.require_level(level).map_err(ClientError::Local)?;
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
-        let body =
-            CreateRequest { spec: spec.clone(), level, layout: &layout.to_record() }.encode(self.rpc.peer().version());
+        let body = CreateRequest { spec: spec.clone(), level, layout: &layout.to_record() }.encode();
         self.call_decoded(Kind::Create, body, Kind::Created, "created").await
     }
 
@@ -265,10 +263,6 @@ impl AdminClient {
     ///
     /// Returns the resulting settings of all readable tables. Requires `admin` access to the table.
     pub async fn change_table(&self, change: &TableChange) -> Result<Tables, ClientError> {
-        // An older node would only report an invalid character.
-        if self.check_supported(TableName::format_level_of(change.name.as_bytes())).is_err() {
-            ClusterFormats::default().require_table(change.name.as_bytes()).map_err(ClientError::Local)?;
-        }
         self.call_tables(Kind::ChangeTable, encode_control(change)).await
     }
 
@@ -291,10 +285,6 @@ impl AdminClient {
     /// Merges `change` into the node's access policy, and returns the result once it is durable and in effect on that
     /// node. The node passes the change on to the other members. Requires an admin certificate.
     pub async fn change_access(&self, change: &AccessPolicy) -> Result<AccessPolicy, ClientError> {
-        // An older node would only report a malformed request.
-        if self.check_supported(FormatLevel::V2).is_err() {
-            change.require_formats(self.metadata().await?.formats()).map_err(ClientError::Local)?;
-        }
         let mut metadata = self.call_metadata(Kind::ChangeAccess, change.to_record()).await?;
         if !change.quotas().is_empty() {
             metadata = self.call_metadata(Kind::ChangeQuotas, encode_control(change.quotas())).await?;
@@ -305,11 +295,6 @@ impl AdminClient {
     /// Merges a change into the node's cluster settings, and returns the result once it is durable. The node passes the
     /// change on to the other members. Requires an admin certificate.
     pub async fn change_settings(&self, change: &SettingsChange) -> Result<ClusterSettings, ClientError> {
-        // An older node would only report an unknown request.
-        if self.check_supported(FormatLevel::V2).is_err() {
-            let formats = self.metadata().await?.formats();
-            formats.require(FormatLevel::V2, "a cluster setting").map_err(ClientError::Local)?;
-        }
         Ok(self.call_metadata(Kind::ChangeSettings, encode_control(change)).await?.settings().clone())
     }
 

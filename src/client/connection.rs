@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_pki::{CredentialsWatch, ExpectedNode};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::{Congestion, Distance, LinkEvent, PING_CORRELATION, PeerRank, WaitingRequest};
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
@@ -352,11 +351,6 @@ impl NodeConnection {
             call.await
         };
         tokio::time::timeout(timeout, poll).await.unwrap_or(Err(CallError::TimedOut(timeout)))
-    }
-
-    /// Returns the highest format level that the node supports, or `None` while the connection is down.
-    pub(crate) fn supported_level(&self) -> Option<FormatLevel> {
-        self.link.peer().map(|peer| peer.hello().supported_level())
     }
 
     fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), CallError> {

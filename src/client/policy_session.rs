@@ -123,8 +123,7 @@ impl PolicySession {
 
     /// Returns the quotas with their usage, as the first member knows them.
     pub async fn quota_usage(&self) -> Result<Vec<QuotaStatus>, ClientError> {
-        // A member of release 0.2 does not know the request.
-        if self.policy.quotas().is_empty() { Ok(Vec::new()) } else { self.first.quota_usage().await }
+        self.first.quota_usage().await
     }
 
     /// Applies a change, and waits until every reachable member has persisted it.

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::feed::{Watch, WatchCursor, WatchError, WatchStart};
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::{PartitionId, TableName};
 use quorate_protocol::wire::{ChangesReply, ChangesRequest, Kind, WireError};
 use quorate_transport::CallError;
@@ -117,10 +116,6 @@ pub(crate) async fn poll_log(
     let route = wait_for_route(shared, request, Instant::now() + timeout).await;
     let Candidate { node, connection, .. } = route.map_err(|reason| no_response(0, timeout, reason))?;
     let node = || node.name.clone();
-    // No cluster can have enabled a level that one of its members does not support.
-    if let Some(level) = connection.supported_level() {
-        ClusterFormats::at(level).require(FormatLevel::V2, "the change feed").map_err(ClientError::Local)?;
-    }
     let timeout = request.wait() + timeout;
     let frame = match connection.long_poll(shared.map().layout_id(), request, timeout).await {
         Ok(frame) => frame,

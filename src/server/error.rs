@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use quorate_pki::tls::TlsError;
 use quorate_pki::{CredentialsError, Role};
+use quorate_protocol::formats::OutdatedLevel;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::{ClusterMetadata, RemovedBy};
 use quorate_protocol::settings::UnstoredSetting;
@@ -35,6 +36,9 @@ pub enum NodeError {
     /// The stored cluster metadata cannot be decoded.
     #[error("invalid cluster metadata in the data directory: {0}; it is corrupt or was written by another version")]
     InvalidMetadata(String),
+    /// The cluster's format level is too old. The previous release still opens the data directory.
+    #[error(transparent)]
+    OutdatedLevel(#[from] OutdatedLevel),
     /// Ignoring a key of the configuration would change a cluster setting. The stored data is unchanged.
     #[error(transparent)]
     UnstoredSetting(#[from] UnstoredSetting),

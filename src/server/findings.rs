@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_http::MemberQuery;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
@@ -22,7 +21,6 @@ use quorate_protocol::wire::{Failure, FailureCode, NodeMoves, NodeStatus, decode
 use quorate_report::findings::{CONNECT_GRACE, Finding, FindingKind, Observation, Placement, Severity, findings};
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::MemberStatus;
-use quorate_transport::Link;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::member_queries;
@@ -109,12 +107,11 @@ async fn fetch_or_poll(shared: &NodeShared, view: &View) -> Option<Vec<FindingCo
     Some(count(poll(shared, view).await))
 }
 
-/// Returns the first reachable members that precede this node and keep findings, which those of release 0.2 do not.
+/// Returns the first reachable members that precede this node.
 fn sources(shared: &NodeShared) -> Vec<NodeId> {
     let is_alive = |node| shared.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive);
-    let is_recent = |link: &Link| link.peer().is_some_and(|peer| peer.hello().supported_level() >= FormatLevel::V2);
     let links = shared.links();
-    let usable = links.range(..shared.node).filter(|(node, link)| is_recent(link) && is_alive(**node));
+    let usable = links.range(..shared.node).filter(|(node, link)| link.peer().is_some() && is_alive(**node));
     usable.map(|(node, _)| *node).take(SOURCES_MAX).collect()
 }
 

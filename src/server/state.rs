@@ -559,7 +559,7 @@ impl NodeShared {
     }
 
     fn feed_usage(&self) -> Option<FeedUsage> {
-        self.view().filter(|view| view.formats.enabled() >= FormatLevel::V2)?;
+        self.view()?;
         let now = self.clock.instant();
         let logs = || self.cached_reports().map(|(_, report)| report).filter(|report| report.feed.bytes > 0);
         Some(FeedUsage {

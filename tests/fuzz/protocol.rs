@@ -101,7 +101,7 @@ fn decode_control_messages(input: &[u8]) {
         wire::RecordBackupRequest, wire::RejoinReply, wire::RekeyRequest, wire::TableAdminCheck, wire::TableChange,
         wire::ViewReply, FormatPhase, PurgeGossip, Quotas, Vec<QuotaStatus>
     }
-    drop(wire::CreateRequest::decode(input, wire::PROTOCOL_VERSION_MIN));
+    drop(wire::CreateRequest::decode(input));
 }
 
 fn decode_metadata(input: &[u8]) {

@@ -8,12 +8,9 @@ use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Role;
 use quorate_protocol::formats::FormatLevel::{V1, V2};
 use quorate_protocol::formats::FormatPhase;
-use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::ring::{ClusterMetadata, Member, RingParameters, Roster};
-use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, PartitionId, WriteId};
-use quorate_protocol::wire::{
-    Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest, UpdateRequest, UsageRequest, decode_control,
-};
+use quorate_protocol::types::PartitionId;
+use quorate_protocol::wire::{Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest, decode_control};
 use serde_json::json;
 
 use crate::rebalance::change;
@@ -72,11 +69,7 @@ fn roster(cluster: &TestCluster, members: usize) -> Roster {
 
 /// Starts the first `members` of three nodes as a cluster at level 1.
 pub(crate) fn start_at_level_1(members: usize) -> TestCluster {
-    launch_at_level_1(TestCluster::prepare(ClusterOptions::SMALL), members)
-}
-
-/// Starts the first `members` nodes of a prepared cluster at level 1.
-pub(crate) fn launch_at_level_1(mut cluster: TestCluster, members: usize) -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let parameters = RingParameters { partitions: 2, replicas: 3, hash_seed: 1 };
     let id = cluster.credentials("ops").cluster();
     let spec = ClusterSpec::initial(id, roster(&cluster, members), parameters, [7; 16]).expect("the spec is valid");
@@ -131,93 +124,16 @@ fn new_cluster_starts_at_the_highest_level() {
 }
 
 #[test]
-fn new_kinds_of_access_changes_are_refused_until_level_2_is_enabled() {
-    let cluster = start_at_level_1(1);
-    assert_access_changes_need_level_2(&cluster);
-    admin(&cluster, "quota list").run().expect_code(0).expect_stderr(&["found no quotas"]);
-    admin(&cluster, "cluster enable-formats").run().expect_code(0);
-    for line in LEVEL_2_ACCESS_CHANGES {
-        admin(&cluster, line).run().expect_code(0);
-    }
-}
-
-const LEVEL_2_ACCESS_CHANGES: [&str; 5] = [
-    "quota set table:carts 1GiB",
-    "quota set dynamodb:Orders 1GiB",
-    "access grant app read dynamodb:Orders",
-    "access key add app --expires 1d",
-    "access cert revoke client/app",
-];
-
-pub(crate) fn assert_access_changes_need_level_2(cluster: &TestCluster) {
-    for line in LEVEL_2_ACCESS_CHANGES {
-        admin(cluster, line).run().expect_code(1).expect_stderr(&["needs format level 2", "cluster enable-formats"]);
-    }
-}
-
-#[test]
-fn dynamodb_tables_need_level_2_and_the_command_names_who_needs_the_new_grant() {
+fn command_names_the_principals_whose_backups_lack_the_dynamodb_grant() {
     let cluster = start_at_level_1(1);
     for grant in ["backup read table:* bucket:*", "shop admin table:*"] {
         admin(&cluster, &format!("access grant {grant}")).run().expect_code(0);
     }
-    let address = Address::new(DYNAMODB_CATALOG_TABLE.into(), "Orders".into(), Bytes::new()).unwrap();
-    let update = UpdateRequest::new(address, WriteId::new(1), Condition::None, Change::put("definition"));
-    let failure = runtime().block_on(async {
-        let mut shard = connect(&cluster, "ops", ports(&cluster)[1], 8).await.unwrap();
-        shard.expect_failure(&frame(Kind::Update, 1, update.to_body())).await
-    });
-    assert!(failure.message.ends_with("run `quorate cluster enable-formats`"), "{failure:?}");
-
     let enable = |flags| admin(&cluster, &format!("cluster enable-formats{flags}")).run().expect_code(0);
     enable("").expect_stderr(&["quorate access grant 'backup' read 'dynamodb:*'"]);
     assert_eq!(enable(" --json").json()["need_dynamodb_grant"], json!(["backup"]));
     admin(&cluster, "access grant backup read dynamodb:*").run().expect_code(0);
     assert_eq!(enable(" --json").json()["need_dynamodb_grant"], json!([]));
-
-    // Release 0.2 cannot decode the grant, and must not get a policy that hides it.
-    let failure = runtime().block_on(async {
-        let mut control = connect(&cluster, "ops", ports(&cluster)[0], 7).await.unwrap();
-        control.expect_failure(&frame(Kind::Metadata, 1, Bytes::new())).await
-    });
-    assert!(failure.message.contains("too old to read the access policy"), "{failure:?}");
-}
-
-#[test]
-fn ordered_tables_need_level_2_and_are_hidden_from_old_clients() {
-    let cluster = start_at_level_1(1);
-    let lines = [
-        "put k v --table a~2",
-        "add k 1 --table a~2.cas",
-        "keys --table a~2",
-        "table create a~2 --conflicts lww",
-        "access grant app read table:a~*",
-    ];
-    for line in lines {
-        admin(&cluster, line).run().expect_code(1).expect_stderr(&["needs format level 2"]);
-    }
-    admin(&cluster, "cluster enable-formats").run().expect_code(0);
-    for line in &lines[..4] {
-        admin(&cluster, line).run().expect_code(0);
-    }
-    let [control, shard] = ports(&cluster);
-    let usage = |partition| UsageRequest { partition: PartitionId::new(partition) }.to_body();
-    let requests = [
-        (control, Kind::Tables, Bytes::new(), Kind::TablesReply),
-        (control, Kind::Metadata, Bytes::new(), Kind::MetadataReply),
-        // The key `k` is in stripe 1.
-        (shard, Kind::Usage, usage(1), Kind::UsageReply),
-    ];
-    for (port, kind, body, reply_kind) in requests {
-        for version in [7, 8] {
-            let reply = runtime().block_on(async {
-                let mut connection = connect(&cluster, "ops", port, version).await.unwrap();
-                request(&mut connection, frame(kind, 1, body.clone())).await.unwrap()
-            });
-            let has_name = reply.body.windows(3).any(|window| window == b"a~2");
-            assert_eq!((reply.kind(), has_name), (Some(reply_kind), version == 8), "version {version}");
-        }
-    }
 }
 
 #[test]

@@ -9,7 +9,6 @@ use quorate_protocol::types::TableName;
 use tokio::runtime::Runtime;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::formats::{admin, start_at_level_1};
 use crate::rebalance::{REBALANCE_TIMEOUT, change, cluster_command, progress};
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
@@ -162,11 +161,4 @@ fn scans_equal_a_sorted_map_after_a_restore_and_an_import() {
     let imported = Site::small();
     imported.command("import -").stdin(export.as_bytes()).run().expect_code(0);
     model.assert_scans(&imported.cluster.client(&model.runtime));
-
-    let old = start_at_level_1(1);
-    let import = admin(&old, "import -").stdin(export.as_bytes());
-    let restore = repository.command("restore latest --yes").env("QUORATE_PROFILE", old.path("admin.toml"));
-    for command in [import, restore] {
-        command.run().expect_code(1).expect_stderr(&["an ordered table needs format level 2"]);
-    }
 }

@@ -18,20 +18,21 @@ use quorate_protocol::types::Durability;
 use quorate_storage::{Store, StoreOptions};
 use serde_json::{Value as Json, json};
 
-use crate::release_data::{Level1Data, Level2Data, count_chunk_files};
+use crate::release_data::{Level1Data, Level2Data};
 use crate::support::backup::{Repository, Site, assert_same, files_below};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
-use crate::support::process::{Process, Signal};
+use crate::support::process::{PROGRAM, Process, Signal};
 use crate::wait_for;
 
 /// The directory of the fixtures, relative to the package root, in which Cargo runs tests.
 const RELEASES: &str = "tests/data/releases";
+pub(crate) const LEVEL_1_REMEDY: &str = "run quorate 0.3 on all nodes, and `quorate cluster enable-formats`";
 
 /// The files of one released version.
-struct Fixture {
+pub(crate) struct Fixture {
     path: PathBuf,
-    expected: Json,
+    pub(crate) expected: Json,
 }
 
 impl Fixture {
@@ -48,20 +49,24 @@ impl Fixture {
         all
     }
 
+    pub(crate) fn of(version: &str) -> Self {
+        Self::all().into_iter().find(|fixture| fixture.path.ends_with(version)).expect("the release has a fixture")
+    }
+
     /// Copies a subdirectory's files into `target`, with the private modes that git does not keep.
-    fn copy(&self, name: &str, target: &Path) {
+    pub(crate) fn copy(&self, name: &str, target: &Path) {
         shell(&format!("umask 077 && cp -r '{}'/{name}/* .", self.path.display()), target).expect_code(0);
     }
 
     /// Returns a stored result of [`Site::contents`], without the values that have expired since.
-    fn contents(&self, name: &str) -> Vec<String> {
+    pub(crate) fn contents(&self, name: &str) -> Vec<String> {
         let mut lines: Vec<String> = serde_json::from_value(self.expected[name].clone()).expect("expected lines");
         let now = humantime::format_rfc3339(SystemTime::now()).to_string();
         lines.retain(|line| line.split_once("\"expires_at\":\"").is_none_or(|(_, time)| *time > *now));
         lines
     }
 
-    fn level_1(&self) -> Level1Data {
+    pub(crate) fn level_1(&self) -> Level1Data {
         Level1Data(self.expected.clone())
     }
 
@@ -71,7 +76,7 @@ impl Fixture {
     }
 }
 
-/// Makes a copied data directory count as the original, as it does in an upgrade. At level 2, a node resets the feed
+/// Makes a copied data directory count as the original, as it does in an upgrade. A node resets the feed
 /// logs of a copy, and copies on all nodes are a majority loss.
 fn adopt_copy(path: PathBuf) {
     let options = StoreOptions {
@@ -93,7 +98,7 @@ fn adopt_copy(path: PathBuf) {
 }
 
 /// Prepares three nodes with the IDs of the fixtures. They find each other on new addresses through their seeds.
-fn prepare_cluster() -> TestCluster {
+pub(crate) fn prepare_cluster() -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
     fs::remove_dir_all(cluster.path("certs")).expect("failed to remove the certificates");
     let cert = |line: &str| drop(cluster.quorate().arg("cert").args(line.split(' ')).run().expect_code(0));
@@ -113,36 +118,43 @@ fn prepare_cluster() -> TestCluster {
 }
 
 /// Waits until the number of hints on n1 and n2 satisfies `accept`.
-fn wait_for_hints(cluster: &TestCluster, accept: fn(u64) -> bool) {
+pub(crate) fn wait_for_hints(cluster: &TestCluster, accept: fn(u64) -> bool) {
     wait_for("the expected number of hints", || {
         let hints = (0..2).map(|node| cluster.status(node)["node"]["hints"].as_u64().expect("expected a count")).sum();
         if accept(hints) { Ok(()) } else { Err(format!("{hints} hints")) }
     });
 }
 
-/// Release 0.2 cannot read chunk files. Its chunks stay in the database when the others get files.
-fn enable_level_2(site: &Site) {
-    let put_large = |name: &str| {
-        site.put_object(&format!("photos/{name}"), &vec![7; 200 << 10]);
-        count_chunk_files(site)
-    };
-    assert_eq!(put_large("at-level-1"), 0);
-    let objects = site.objects("photos");
-    site.run("cluster enable-formats");
-    assert_same(&site.objects("photos"), &objects);
-    assert_ne!(put_large("at-level-2"), 0);
+/// Asserts that this build does not start on a node's data directory, names the remedy, and changes no file.
+pub(crate) fn assert_level_1_is_refused(cluster: &mut TestCluster, node: usize) {
+    let name = NAMES[node];
+    shell(&format!("cp -a {name} before"), &cluster.path("")).expect_code(0);
+    let process = &mut cluster.nodes[node];
+    process.set_program(PROGRAM);
+    process.start();
+    assert!(!process.wait().success());
+    assert!(process.log().contains(LEVEL_1_REMEDY), "{}", process.log());
+    shell(&format!("diff -r before {name} && rm -r before"), &cluster.path("")).expect_code(0);
 }
 
 #[test]
+fn data_directories_at_level_1_are_refused_unchanged() {
+    let fixture = Fixture::of("0.2.0");
+    let mut cluster = prepare_cluster();
+    fixture.copy("data", &cluster.path(""));
+    (0..3).for_each(|node| assert_level_1_is_refused(&mut cluster, node));
+}
+
+/// The directories of release 0.2 need the previous release first, so `upgrade.rs` opens them.
+#[test]
 fn released_data_directories_open_and_accept_writes() {
     for fixture in Fixture::all() {
+        let Some(data) = fixture.level_2() else { continue };
         let mut cluster = prepare_cluster();
         fixture.copy("data", &cluster.path(""));
-        if fixture.level_2().is_some() {
-            cluster.enable_dynamodb();
-            for node in NAMES {
-                adopt_copy(cluster.path(node));
-            }
+        cluster.enable_dynamodb();
+        for node in NAMES {
+            adopt_copy(cluster.path(node));
         }
         let unset = fs::read_to_string(cluster.path("n1.toml")).unwrap().replace("shards = 1\n", "");
         fs::write(cluster.path("n1.toml"), unset).unwrap();
@@ -157,14 +169,9 @@ fn released_data_directories_open_and_accept_writes() {
         fixture.level_1().assert_readable(&site);
         assert_eq!(site.run("get unflushed").text(), "logged");
         fixture.level_1().assert_contexts_valid(&site);
-        if let Some(data) = fixture.level_2() {
-            data.assert_readable(&site);
-            data.assert_logs_readable(&site);
-            Level2Data::assert_writable(&site);
-        } else {
-            enable_level_2(&site);
-            fixture.level_1().assert_readable(&site);
-        }
+        data.assert_readable(&site);
+        data.assert_logs_readable(&site);
+        Level2Data::assert_writable(&site);
         Level1Data::assert_writable(&site);
         // Repair from another replica must not hide an unreadable file. Only the copied directory is a known error.
         let logs: String = site.cluster.nodes.iter().map(Process::log).collect();

@@ -375,7 +375,6 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     assert_eq!(storage_format(&cluster, 0), 9);
     // Only old members are left to receive the changes.
     cluster.nodes[0].kill();
-    crate::formats::assert_access_changes_need_level_2(&cluster);
     let watch = cluster.quorate().args(["watch", "--exit-after", "0"]);
     watch.clone().run().expect_code(1).expect_stderr(&["needs format level 2", "enable-formats"]);
     start(&mut cluster, 0, PROGRAM);

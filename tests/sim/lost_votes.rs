@@ -6,7 +6,7 @@
 //! # Limitations
 //!
 //! Ordinary tables do lose writes in these faults, so only runs without their clients have them. The same goes for runs
-//! in which partitions move, a node is cloned or the format level is still 1.
+//! in which partitions move, a node is cloned or the cluster is upgraded.
 
 use quorate_shard::VoteState;
 

@@ -26,10 +26,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::receive_metadata;
 use crate::{links, process};
 
-const OLD: FormatLevel = FormatLevel::V1;
+const OLD: FormatLevel = FormatLevel::OLDEST;
 const NEW: FormatLevel = FormatLevel::LATEST;
-/// The only format of the cluster metadata that release 0.2 decodes.
-const OLD_METADATA_FORMAT: u8 = 2;
 /// The longest time that the administrator takes to visit every node once.
 const ROUND_NS_MAX: u64 = 200 * MS;
 
@@ -127,7 +125,7 @@ pub(crate) fn roll_back(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
 /// Upgrades the nodes that still run the previous release.
 pub(crate) fn heal(sim: &mut SimCluster) {
     for node_idx in 0..sim.options.nodes {
-        if sim.nodes[usize::from(node_idx)].supported_level == OLD {
+        if sim.nodes[usize::from(node_idx)].supported_level < NEW {
             restart(sim, node_idx, NEW, MS);
         }
     }
@@ -145,14 +143,18 @@ fn restart(sim: &mut SimCluster, node_idx: u16, level: FormatLevel, after_ns: u6
 
 fn encode(sim: &SimCluster, writer: &SimNode, metadata: &ClusterMetadata) -> Vec<u8> {
     match sim.options.bug {
-        Some(SimBug::WriteNewFormatEarly) => metadata.to_record_at(writer.supported_level),
+        Some(SimBug::WriteNewFormatEarly) => {
+            let formats = metadata.formats().apply(FormatPhase::Prepare(writer.supported_level));
+            metadata.clone().with_formats(formats.expect("any level can be prepared")).to_record()
+        }
         _ => metadata.to_record(),
     }
 }
 
 fn check_readable(sim: &mut SimCluster, node_idx: u16, record: &[u8]) {
-    if sim.nodes[usize::from(node_idx)].supported_level == OLD && record[0] != OLD_METADATA_FORMAT {
-        let message = format!("n{} runs the previous release, but got metadata in format {}", node_idx + 1, record[0]);
+    let metadata = ClusterMetadata::from_record(record).expect("the record is valid");
+    if sim.nodes[usize::from(node_idx)].supported_level == OLD && record != metadata.to_record_at(OLD) {
+        let message = format!("n{} runs the previous release, but got metadata that it cannot decode", node_idx + 1);
         sim.report_violation(Checker::Formats, message);
     }
 }

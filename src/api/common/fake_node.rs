@@ -13,7 +13,6 @@ use quorate_model::item_store::Attempt;
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::replica::{ScanOrder, stripe_position};
 use quorate_protocol::ring::{KeyHash, LayoutId, Member, RingParameters, Roster};
@@ -125,7 +124,7 @@ fn view(members: u16) -> View {
 
 impl FakeBackend {
     pub fn new() -> Self {
-        Self { view: Some(Arc::new(view(3))), ..Self::uninitialized() }
+        Self::with_members(3)
     }
 
     pub fn uninitialized() -> Self {
@@ -138,16 +137,9 @@ impl FakeBackend {
         }
     }
 
-    /// Returns a node whose cluster has enabled `level`.
-    pub fn at_level(level: FormatLevel) -> Self {
-        Self::with_members(level, 3)
-    }
-
-    /// Like [`Self::at_level`], for a node that knows this many members.
-    pub fn with_members(level: FormatLevel, members: u16) -> Self {
-        let mut view = view(members);
-        view.formats = ClusterFormats::at(level);
-        Self { view: Some(Arc::new(view)), ..Self::uninitialized() }
+    /// Returns a node that knows this many members.
+    pub fn with_members(members: u16) -> Self {
+        Self { view: Some(Arc::new(view(members))), ..Self::uninitialized() }
     }
 
     pub fn script(&self, script: ScriptedReply) {

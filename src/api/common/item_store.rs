@@ -13,7 +13,6 @@ use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, Instant, TableName, WallTime};
 use quorate_protocol::wire::{
@@ -208,7 +207,6 @@ impl ScanStore for NodeItemStore {
 impl FeedStore for NodeItemStore {
     fn feed_cluster(&self) -> Result<FeedCluster, Failure> {
         let view = self.shards.backend.view().ok_or_else(Failure::uninitialized)?;
-        view.formats.require(FormatLevel::V2, "the change feed")?;
         Ok(FeedCluster {
             id: view.cluster,
             members: view.roster.members().iter().map(|member| member.id).collect(),

@@ -22,7 +22,6 @@ use quorate_frontend::{
 };
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutcome};
 
 use crate::error::{Rejection, RequestError};
@@ -189,7 +188,7 @@ impl DynamoDbService {
         label: &mut &'static str,
     ) -> Result<Reply, RequestError> {
         let backend = &self.shared.backend;
-        backend.view().ok_or_else(Failure::uninitialized)?.formats.require(FormatLevel::V2, "the DynamoDB API")?;
+        backend.view().ok_or_else(Failure::uninitialized)?;
         validate_http(request)?;
         let operation = Operation::from_target(single_header(&request.headers, "x-amz-target")?.unwrap_or_default())?;
         *label = operation.name();

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use quorate_dynamodb::sweeper::Sweeper;
 use quorate_frontend::{NodeItemStore, RateLimitedLog, RetryPolicy, ShardClient};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{NodeId, TableOwner};
 
 use crate::state::DynamoDbShared;
@@ -22,7 +21,7 @@ impl DynamoDbShared {
         let failure_log = RateLimitedLog::default();
         loop {
             tokio::time::sleep(Sweeper::<NodeItemStore>::INTERVAL).await;
-            let Some(view) = self.backend.view().filter(|view| view.formats.enabled() >= FormatLevel::V2) else {
+            let Some(view) = self.backend.view() else {
                 continue;
             };
             let has_rank = |partition, rank| {

@@ -10,7 +10,6 @@ use quorate_frontend::audit::AuditOutcome;
 use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN};
 use quorate_frontend::{HttpPeer, Router};
 use quorate_protocol::access::AccessSecret;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
 use ring::{digest, hmac};
@@ -109,7 +108,7 @@ impl TestNode {
     }
 
     fn start() -> Self {
-        Self::new(FakeBackend::at_level(FormatLevel::LATEST))
+        Self::new(FakeBackend::new())
     }
 
     /// Returns the status and the body as one string, and whether the request counted as authenticated.
@@ -264,10 +263,9 @@ async fn forged_request_does_not_count_toward_the_principal() {
 
 #[tokio::test]
 async fn node_that_cannot_serve_names_the_reason() {
-    let old = TestNode::new(FakeBackend::at_level(FormatLevel::V1));
-    old.expect(list_tables().sign(), 400, "`quorate cluster enable-formats`").await;
-    old.expect(Request::new(Body::empty()), 503, "not ready").await;
-    TestNode::new(FakeBackend::uninitialized()).expect(list_tables().sign(), 503, "ServiceUnavailable").await;
+    let node = TestNode::new(FakeBackend::uninitialized());
+    node.expect(Request::new(Body::empty()), 503, "not ready").await;
+    node.expect(list_tables().sign(), 503, "ServiceUnavailable").await;
 }
 
 #[tokio::test]

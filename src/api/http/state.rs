@@ -68,13 +68,13 @@ pub trait Monitor: Debug + Send + Sync {
 pub enum MemberQuery {
     /// The member's health.
     Status,
-    /// Its recent request counts and its used disk space. A member of release 0.2 does not support this query.
+    /// Its recent request counts and its used disk space.
     Activity,
     /// The state and size of its partitions.
     Moves,
     /// Its settings and round-trip times.
     Details,
-    /// The cluster's findings, as it last derived or fetched them. A member of release 0.2 does not support this query.
+    /// The cluster's findings, as it last derived or fetched them.
     Findings,
     /// Its quotas and their usage.
     Quotas,

@@ -20,7 +20,7 @@ use crate::path;
 
 /// The request header with the path and the query as the client has sent them, without the prefix of a proxy.
 pub(crate) const TARGET: &str = "quorate-target";
-/// The query parameter that marks an escaped path. Release 0.2 rejects it, and so cannot misread such a path.
+/// The query parameter that marks an escaped path.
 pub(crate) const ESCAPED: &str = "escaped";
 /// The number of parts that precede the key between the slashes of a path: an empty one, `v1`, the route and the table.
 const UNESCAPED_PARTS: usize = 4;

@@ -11,26 +11,29 @@
 //! Both levels are part of the cluster metadata and only rise. A process that missed the first phase, for example on a
 //! restored disk, gets no data session until gossip has prepared it. Together, these rules uphold I22 (new formats
 //! reach only prepared nodes).
+//!
+//! A node runs only at the levels of its own release and of the previous one, but decodes the stored data of all.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::TableName;
 use crate::wire::{Failure, FailureCode};
 
 /// The formats of one minor release, including those of all earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 pub enum FormatLevel {
-    /// The formats of release 0.2.
-    #[default]
+    /// The formats of release 0.2. A cluster at this level is only recognized, in order to refuse it.
     V1 = 1,
     /// The formats of release 0.3.
+    #[default]
     V2 = 2,
 }
 
 impl FormatLevel {
+    /// The lowest level at which this build runs.
+    pub const OLDEST: Self = Self::V2;
     /// The highest level that this build supports.
     pub const LATEST: Self = Self::V2;
 
@@ -55,7 +58,7 @@ impl FormatLevel {
     /// Returns the highest level that both this build and a peer with this protocol version support.
     #[must_use]
     pub const fn of_protocol(version: u8) -> Self {
-        if version >= Self::V2.protocol_version() { Self::V2 } else { Self::V1 }
+        if version >= Self::LATEST.protocol_version() { Self::LATEST } else { Self::OLDEST }
     }
 
     /// Checks that a node whose highest level is `supported` can be a member of a cluster at this level.
@@ -126,6 +129,16 @@ pub enum FormatMismatch {
     Unprepared,
 }
 
+/// The enabled level of a cluster that is too old for this build. Nothing was changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster has format level {0}, but this version needs at least level {oldest}; run quorate {release} on all \
+     nodes, and `quorate cluster enable-formats` of that release, before you upgrade",
+    oldest = FormatLevel::OLDEST,
+    release = FormatLevel::OLDEST.release()
+)]
+pub struct OutdatedLevel(FormatLevel);
+
 impl ClusterFormats {
     /// Returns the state of a cluster that has enabled `level`.
     #[must_use]
@@ -143,6 +156,17 @@ impl ClusterFormats {
     #[must_use]
     pub const fn enabled(self) -> FormatLevel {
         self.enabled
+    }
+
+    /// Checks that this build can run in the cluster. A level that is only prepared does not count.
+    pub fn check_runnable(self) -> Result<(), OutdatedLevel> {
+        if self.enabled >= FormatLevel::OLDEST { Ok(()) } else { Err(OutdatedLevel(self.enabled)) }
+    }
+
+    /// Returns the levels for a peer that cannot decode any level above `supported`.
+    #[must_use]
+    pub fn capped(self, supported: FormatLevel) -> Self {
+        Self { prepared: self.prepared.min(supported), enabled: self.enabled.min(supported) }
     }
 
     /// Merges the knowledge of two members.
@@ -177,11 +201,6 @@ impl ClusterFormats {
         Err(Failure::new(FailureCode::Unsupported, message))
     }
 
-    /// Fails if `table` is ordered and the level that allows its name is not enabled.
-    pub fn require_table(self, table: &[u8]) -> Result<(), Failure> {
-        self.require(TableName::format_level_of(table), "an ordered table")
-    }
-
     /// Checks a session that has just completed its handshake.
     pub fn check_new_session(self, session: SessionFormats) -> Result<(), FormatMismatch> {
         self.prepared.check_supported(session.supported)?;
@@ -197,7 +216,7 @@ impl ClusterFormats {
         if session.is_data && before.prepared < self.enabled { Err(FormatMismatch::Unprepared) } else { Ok(()) }
     }
 
-    /// Returns the contribution to the metadata digest. It is 0 at level 1, as for a node of release 0.2.
+    /// Returns the contribution to the metadata digest.
     pub(crate) const fn digest(self) -> u64 {
         (self.prepared as u64 - 1) << 8 | (self.enabled as u64 - 1)
     }
@@ -246,6 +265,18 @@ mod tests {
         assert_eq!(PREPARED.check_open_session(OLD, data).and(ENABLED.check_open_session(PREPARED, data)), Ok(()));
         assert_eq!(ENABLED.check_open_session(OLD, data), Err(FormatMismatch::Unprepared));
         assert_eq!(ENABLED.check_open_session(OLD, SessionFormats { is_data: false, ..data }), Ok(()));
+    }
+
+    #[test]
+    fn cluster_is_refused_until_level_2_is_enabled() {
+        for prepared in [V1, V2] {
+            let message = ClusterFormats { prepared, enabled: V1 }.check_runnable().unwrap_err().to_string();
+            assert!(
+                message.contains("run quorate 0.3 on all nodes, and `quorate cluster enable-formats`"),
+                "{message}"
+            );
+        }
+        assert_eq!(ClusterFormats::at(V2).check_runnable(), Ok(()));
     }
 
     #[test]

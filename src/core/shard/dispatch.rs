@@ -11,14 +11,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_protocol::access::Resource;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::{PurgeState, QUIET_EPOCHS};
 use quorate_protocol::replica::{FileOutcome, HintPage, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Consistency, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{AccessRule, BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
+use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
 
 use crate::anti_entropy::{AntiEntropy, ExchangePair};
 use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, decode_failure};
@@ -198,7 +196,6 @@ impl Dispatcher {
     }
 
     fn accept(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        check_table_format(cx, &frame)?;
         match frame.kind() {
             Some(Kind::Ping) => {
                 let pong = cx.env().response_header(Kind::Pong, frame.header.correlation);
@@ -501,18 +498,4 @@ impl Dispatcher {
             self.anti_entropy.handle_page(cx, id, page);
         }
     }
-}
-
-/// Refuses a client's request for a table whose name another member may not understand: I22 (new formats reach only
-/// prepared nodes). A forwarded request has passed this check on a member that may have been enabled first.
-fn check_table_format(cx: &ShardContext<'_>, frame: &Frame) -> Result<(), Failure> {
-    let formats = cx.env().view.formats;
-    if formats.enabled() < FormatLevel::LATEST
-        && !frame.header.forwarded()
-        && let Some(AccessRule::Table(operation)) = frame.kind().map(Kind::access_rule)
-        && let Some((Resource::Table(table), _)) = operation.required_access(&frame.body)
-    {
-        return formats.require_table(table);
-    }
-    Ok(())
 }

@@ -18,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{
     FeedEntry, FeedRange, FeedRow, FeedRowHeader, FeedRowId, ReadError, ReadId, StoredFeedRow,
 };
@@ -186,20 +185,17 @@ impl FeedPolls {
         }
         let requester = Requester { source, correlation: frame.header.correlation };
         let env = cx.env();
-        let started = match env.view.formats.require(FormatLevel::V2, "the change feed") {
-            // A watch that has a position must outlast a member that is late to learn of the level.
-            Err(failure) if env.has_feed_logs() && request.start != LogStart::End => Err(unavailable(failure)),
-            Err(failure) => return Err(failure),
-            Ok(()) if env.stopping => Err(stopping()),
-            Ok(()) if request.node != env.view.me => self.forward(cx, requester, &request, frame),
-            Ok(()) if request.shard >= env.config.shards => {
-                Err(unavailable(format_args!("this node has no shard {}", request.shard)))
-            }
-            Ok(()) if request.shard != env.config.shard => {
-                cx.env_mut().outbox.push(Output::Forward { shard: request.shard, source, frame });
-                Ok(())
-            }
-            Ok(()) => self.start(cx, requester, &request, deadline_of(source, &frame.header)),
+        let started = if env.stopping {
+            Err(stopping())
+        } else if request.node != env.view.me {
+            self.forward(cx, requester, &request, frame)
+        } else if request.shard >= env.config.shards {
+            Err(unavailable(format_args!("this node has no shard {}", request.shard)))
+        } else if request.shard != env.config.shard {
+            cx.env_mut().outbox.push(Output::Forward { shard: request.shard, source, frame });
+            Ok(())
+        } else {
+            self.start(cx, requester, &request, deadline_of(source, &frame.header))
         };
         if let Err(failure) = started {
             requester.fail(cx.env_mut(), &failure);

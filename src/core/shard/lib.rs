@@ -289,7 +289,7 @@ impl Shard {
 
     /// Accepts the majority losses that this shard has detected so far, and votes in their partitions again.
     pub fn accept_majority_loss(&mut self) {
-        self.local.clear_vote_state(&self.env, VoteState::MajorityLost);
+        self.local.clear_vote_state(VoteState::MajorityLost);
     }
 
     /// Returns whether any local partition may lack acknowledged writes, so that its replies do not count toward R yet.

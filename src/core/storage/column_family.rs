@@ -15,7 +15,7 @@ pub(crate) enum CfName {
     Meta,
     /// The column family for hinted handoff writes and for each partition's replica sets.
     Hints,
-    /// The feed logs of the shards. It exists from format level 2 on.
+    /// The feed logs of the shards. Only a member has it.
     Feed,
     /// The data of one local partition.
     Partition(PartitionId),

@@ -187,7 +187,7 @@ pub(crate) fn sync_dir_entry(path: &Path) -> io::Result<()> {
 
 /// Permissions of the data directory: full access for the owner only.
 pub(crate) const DIRECTORY_MODE: u32 = 0o700;
-const DATABASE_DIRECTORY: &str = "rocksdb";
+pub(crate) const DATABASE_DIRECTORY: &str = "rocksdb";
 const LOCK_FILE: &str = "lock";
 const UNSYNCED_FILE: &str = "unsynced";
 /// Maximum number of bytes read from the lock file. A process ID has at most ten digits.

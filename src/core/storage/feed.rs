@@ -1,7 +1,7 @@
 //! The `feed` column family, which holds the feed logs of all shards.
 //!
-//! It is created with format level 2, because release 0.2 refuses a database with an unknown column family. Trimming
-//! writes range tombstones, and counts the rows as replaced, so that the compactor frees their space.
+//! It is created when the node joins a cluster. Trimming writes range tombstones, and counts the rows
+//! as replaced, so that the compactor frees their space.
 //!
 //! # Corruption
 //!

@@ -13,7 +13,7 @@
 //!       SYNCED                 a file with the sequence number up to which the log is fsynced
 //!       meta                   node identity, boot generation, cluster metadata
 //!       hints                  writes held for unreachable owners
-//!       feed                   the feed logs of the shards, from format level 2 on
+//!       feed                   the feed logs of the shards
 //!       p0000 p0001 ..         one column family per local partition
 //!     chunks/                  the chunk directory, unless it is configured elsewhere (see `chunks`)
 //!     rebuild/                 staging area for rebuilds of corrupt column families; empty while the node runs
@@ -122,7 +122,7 @@ pub use chunks::{ChunkDirError, chunk_dir_path};
 pub use compactor::CompactionControl;
 pub use directory::{DirectoryError, set_private_umask};
 pub use meta::{DiskIdentity, MetaError, MetaStore, MetaWriter};
-pub use open::OpenError;
+pub use open::{OpenError, peek_meta_record};
 pub use options::StoreOptions;
 pub use rebuild::{RebuildError, RebuildReport};
 pub use shard::{CommitError, ShardHandle, ShardStorage};

@@ -73,13 +73,10 @@ impl MetaWriter {
     }
 
     /// Durably marks the data directory as unreadable for releases below `level`. The mark is never lowered. Then
-    /// creates the column families that `level` adds.
+    /// creates the column families of a member.
     pub fn raise_format(&self, level: FormatLevel) -> Result<(), MetaError> {
         format_file::raise(self.0.db().path(), level)
             .map_err(|error| MetaError::Failed { record: "FORMAT", message: error.to_string() })?;
-        if level < FormatLevel::V2 {
-            return Ok(());
-        }
         let created = self.0.create_family(CfName::Feed);
         created.map_err(|DiskFailure(message)| MetaError::Failed { record: "FORMAT", message })
     }

@@ -12,9 +12,10 @@ use crate::blob_file::BlobFile;
 use crate::chunks::ChunkDirError;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
-use crate::directory::DirectoryError;
+use crate::directory::{DATABASE_DIRECTORY, DirectoryError};
 use crate::format_file::{self, FORMAT_MAX};
 use crate::meta::{self, MetaError, MetaStore};
+use crate::options::StoreOptions;
 use crate::rebuild::{RebuildError, Rebuilder};
 use crate::space::load_replaced;
 use crate::stats::SharedStats;
@@ -117,6 +118,25 @@ fn recovery_advice(database: &Path) -> String {
     )
 }
 
+/// Reads a record of the `meta` column family without changing any file. Opening a store rewrites several.
+///
+/// This takes no lock and repairs nothing, so it can fail for a directory that [`crate::Store::open`] accepts.
+pub fn peek_meta_record(store: &StoreOptions, name: &str) -> Result<Option<Vec<u8>>, OpenError> {
+    let path = store.path.join(DATABASE_DIRECTORY);
+    format_file::check(&path)?;
+    let mut options = Tuning::new(store).db_options();
+    // Otherwise RocksDB skips corrupt log records; see `replay_wal_strictly`.
+    options.set_paranoid_checks(true);
+    if !existing_families(&options, &path)?.contains(&CfName::Meta) {
+        return Ok(None);
+    }
+    let failed = |error| OpenError::from_rocksdb(&path, error);
+    let meta = CfName::Meta.to_string();
+    let db = DB::open_cf_for_read_only(&options, &path, [&meta], false).map_err(failed)?;
+    let handle = db.cf_handle(&meta).expect("the column family was just opened");
+    db.get_cf(&handle, name).map_err(failed)
+}
+
 /// Opens the database, creating `meta`, `hints` and `partitions` if they are missing. Rebuilds corrupt column families
 /// and checks all format versions.
 pub(crate) fn open_database(
@@ -148,6 +168,7 @@ pub(crate) fn open_database(
     check_watermark(&database, synced)?;
     rebuild_corrupt_families(&database)?;
     check_formats(&database)?;
+    // Only the cluster's level may keep an earlier release out, and that level is not known here.
     format_file::raise(path, FormatLevel::V1)?;
     load_replaced(&database);
     Ok(database)

@@ -62,7 +62,7 @@ pub enum CommitError {
     /// written.
     #[error("partition {0} has no column family on this node; create it before writing to it")]
     PartitionMissing(PartitionId),
-    /// The batch writes to a feed log before format level 2 was prepared, which is a bug in the caller. Nothing was
+    /// The batch writes to a feed log before the node joined a cluster, which is a bug in the caller. Nothing was
     /// written.
     #[error("the feed logs have no column family on this node; raise the format before writing to them")]
     FeedMissing,

@@ -532,7 +532,7 @@ pub fn failure_frame(correlation: u64, failure: &Failure) -> Bytes {
 
 /// Returns the frame with which a requester asks for large replies on the stream that carries it.
 ///
-/// The responder learns of a stream only when data arrives on it. The frame is an `Error`, which release 0.2 ignores.
+/// The responder learns of a stream only when data arrives on it. The frame is an `Error`.
 pub(crate) fn bulk_announcement() -> Bytes {
     failure_frame(ANNOUNCEMENT_CORRELATION, &Failure::new(FailureCode::Unsupported, ""))
 }

@@ -16,7 +16,7 @@ pub struct NodeCondition {
     role: String,
     partitions: u32,
     shards: u16,
-    /// The first and the last advertised UDP port: the control port, and one for each shard. Null for release 0.2.
+    /// The first and the last advertised UDP port: the control port, and one for each shard.
     udp_ports: Option<[u16; 2]>,
     /// The values of the settings that should be the same on all nodes.
     settings: BTreeMap<String, String>,
@@ -56,9 +56,9 @@ pub struct NodeCondition {
     purge: Option<PurgeCondition>,
     /// The last verified backup of each repository, newest first. The node reads them once a minute. Null until it has.
     backups: Option<Vec<LastBackup>>,
-    /// The usage of the logs from which the change feed is read. Null until format level 2 is enabled.
+    /// The usage of the logs from which the change feed is read. Null until the node is a member.
     feed: Option<FeedCondition>,
-    /// The usage of the directory that holds the chunks of objects. Null for release 0.2.
+    /// The usage of the directory that holds the chunks of objects.
     chunk_dir: Option<ChunkDirCondition>,
 }
 

@@ -53,11 +53,7 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a NodeStatus)>) -
 pub fn values(status: &NodeStatus) -> Vec<(String, String)> {
     let entry = |setting: Setting, value| (setting.to_string(), setting.format(value));
     let durability = ("durability".to_owned(), status.durability.clone());
-    // A node of release 0.2 reports only two of them.
-    let Some(settings) = &status.settings else {
-        let purge_after = status.purge.as_ref().and_then(|purge| u64::try_from(purge.purge_after.as_millis()).ok());
-        return purge_after.map(|value| entry(Setting::PurgeAfter, value)).into_iter().chain([durability]).collect();
-    };
+    let Some(settings) = &status.settings else { return vec![durability] };
     let cluster = settings.effective.iter().flat_map(|it| Setting::ALL.map(|setting| entry(setting, it.get(setting))));
     cluster.chain([durability]).chain(settings.compared.iter().cloned()).collect()
 }

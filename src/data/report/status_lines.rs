@@ -105,6 +105,9 @@ pub fn cluster_formats(members: &[MemberStatus]) -> Option<ClusterFormats> {
 #[must_use]
 pub fn format_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let formats = cluster_formats(members)?;
+    if let Err(outdated) = formats.check_runnable() {
+        return Some((TextStyle::Warn, outdated.to_string()));
+    }
     let latest = FormatLevel::LATEST;
     let mut parts = vec![format!("format level: {} (quorate {})", formats.enabled(), formats.enabled().release())];
     let reports = members.iter().filter_map(|member| member.status.as_ref().ok());

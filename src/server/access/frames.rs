@@ -9,7 +9,7 @@ use quorate_protocol::access::{AccessLevel, Resource, TableOperation};
 use quorate_protocol::register::Change;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::Tables;
-use quorate_protocol::types::{TableName, TableOwner};
+use quorate_protocol::types::TableOwner;
 use quorate_protocol::wire::{
     AccessRule, Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, UpdateRequest, WireError, decode_usage_reply,
 };
@@ -72,10 +72,9 @@ impl AccessControl {
         }
     }
 
-    /// Returns the body of a `TablesReply` with the tables that `peer` may read and can decode.
+    /// Returns the body of a `TablesReply` with the tables that `peer` may read.
     pub(crate) fn visible_tables(&self, peer: &Peer, tables: &Tables) -> Bytes {
         let role = &peer.identity().role;
-        let tables = tables.at_level(peer.hello().supported_level());
         tables.filter(|name| self.allows(role, Resource::Table(name.as_bytes()), AccessLevel::Read)).to_record()
     }
 
@@ -102,17 +101,14 @@ impl AccessControl {
         })
     }
 
-    /// Returns a channel that passes a shard's `UsageReply` on to `peer`, with only the tables that `peer` may read
-    /// and can decode.
+    /// Returns a channel that passes a shard's `UsageReply` on to `peer`, with only the tables that `peer` may read.
     pub(crate) fn usage_filter(self: &Arc<Self>, peer: &Peer, sender: &FrameSender) -> oneshot::Sender<Frame> {
         self.reply_filter(peer, sender, |access, peer, mut reply| {
             let role = &peer.identity().role;
-            let level = peer.hello().supported_level();
             if reply.kind() == Some(Kind::UsageReply) {
                 let mut usage = decode_usage_reply(&reply.body).expect("a local shard encoded the reply");
                 usage.retain(|table| {
                     access.allows(role, table.map_or(Resource::Everything, Resource::table), AccessLevel::Read)
-                        && table.is_none_or(|table| TableName::format_level_of(table.as_bytes()) <= level)
                 });
                 reply.body = usage.to_record().into();
             }

@@ -57,7 +57,7 @@ impl FormatGate {
         }
     }
 
-    /// Refuses a scan of all tables to a client below the prepared level. A client of release 0.2 skips internal tables
+    /// Refuses a scan of all tables to a client below the prepared level. Such a client may skip internal tables
     /// that it does not know, so its backups would be incomplete without any error.
     pub(crate) fn check_request(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
         if peer.version() == PROTOCOL_VERSION || frame.kind() != Some(Kind::Scan) {
@@ -66,7 +66,11 @@ impl FormatGate {
         let level = self.prepared_level();
         let scans_all = matches!(TableOperation::Scan.required_access(&frame.body), Some((Resource::Everything, _)));
         if scans_all && peer.hello().supported_level() < level {
-            return Err(outdated_client("scan all tables", level));
+            let message = format!(
+                "this client is too old to scan all tables at format level {level}; upgrade it to quorate {} or later",
+                level.release()
+            );
+            return Err(Failure::new(FailureCode::Unsupported, message));
         }
         Ok(())
     }
@@ -74,15 +78,6 @@ impl FormatGate {
     fn lock(&self) -> MutexGuard<'_, GateState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Returns the failure for a client that is too old to perform `action` at `level`.
-pub(crate) fn outdated_client(action: &str, level: FormatLevel) -> Failure {
-    let message = format!(
-        "this client is too old to {action} at format level {level}; upgrade it to quorate {} or later",
-        level.release()
-    );
-    Failure::new(FailureCode::Unsupported, message)
 }
 
 fn close(peer: &Peer, mismatch: FormatMismatch) {

@@ -26,7 +26,6 @@ use quorate_transport::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::format_gate::outdated_client;
 use super::peer_clocks::PeerClocks;
 use super::quarantine::{Confirmation, Source, Sources};
 use crate::audit::{self, AuditOutcome, PendingActions};
@@ -262,7 +261,7 @@ impl ControlHandler {
                 Ok(None)
             }
             Some(Kind::Create | Kind::Join) => {
-                let bootstrap = decode_bootstrap(peer, frame)?;
+                let bootstrap = decode_bootstrap(frame)?;
                 let command = |reply_tx| ControlCommand::Create(Box::new(bootstrap), reply_tx);
                 self.submit(responder, command, |state| Ok((Kind::Created, encode_control(&state?))));
                 Ok(None)
@@ -468,12 +467,7 @@ impl ControlHandler {
 /// Returns the cluster metadata in a format that `peer` can decode.
 fn metadata_reply(shared: &NodeShared, peer: &Peer) -> Result<(Kind, Bytes), Failure> {
     let metadata = shared.metadata().ok_or_else(Failure::uninitialized)?;
-    let prepared = metadata.formats().prepared();
-    let level = prepared.min(peer.hello().supported_level());
-    // Omitting the newer entries would hide them from an administrator who reviews or revokes access.
-    if metadata.access().format_level() > level {
-        return Err(outdated_client("read the access policy", prepared));
-    }
+    let level = metadata.formats().prepared().min(peer.hello().supported_level());
     Ok((Kind::MetadataReply, metadata.to_record_at(level).into()))
 }
 
@@ -511,10 +505,9 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
 }
 
 /// Decodes a `Create` or a `Join`.
-fn decode_bootstrap(peer: &Peer, frame: &Frame) -> Result<Bootstrap, Failure> {
+fn decode_bootstrap(frame: &Frame) -> Result<Bootstrap, Failure> {
     if frame.kind() == Some(Kind::Create) {
-        let request = CreateRequest::decode(&frame.body, peer.version()).map_err(bad_input)?;
-        request.spec.require_level(request.level)?;
+        let request = CreateRequest::decode(&frame.body).map_err(bad_input)?;
         return Bootstrap::new(request).map_err(bad_input);
     }
     let (spec, record) = decode_with_layout(&frame.body, "join").map_err(bad_input)?;

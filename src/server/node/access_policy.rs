@@ -36,7 +36,6 @@ impl ControlPlane {
     /// Persists and applies an administrator's change, and sends it to all members.
     pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
-        change.require_formats(metadata.formats())?;
         if !change.quotas().is_empty() {
             let validated = metadata.access().quotas().validate(change.quotas());
             validated.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;

@@ -9,11 +9,11 @@
 
 use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::purge::DiskOrigin;
-use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutError, ReplicaConfig, ReplicaSet};
+use quorate_protocol::ring::{ClusterMetadata, Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{ClusterSpec, CreateRequest, decode_control, encode_control};
-use quorate_storage::{MetaError, Store};
+use quorate_storage::{MetaError, Store, StoreOptions, peek_meta_record};
 
 use crate::cluster::quarantine::Sources;
 use crate::error::NodeError;
@@ -30,9 +30,13 @@ pub(crate) struct Bootstrap {
 
 impl Bootstrap {
     /// Creates the bootstrap state for a new cluster.
-    pub(crate) fn new(CreateRequest { spec, level, layout }: CreateRequest<'_>) -> Result<Self, LayoutError> {
+    pub(crate) fn new(
+        CreateRequest { spec, level, layout }: CreateRequest<'_>,
+    ) -> Result<Self, Box<dyn std::error::Error>> {
+        let formats = ClusterFormats::at(level);
+        formats.check_runnable()?;
         let layout = Layout::resolve(spec.layout, layout, &spec.roster, spec.parameters)?;
-        let metadata = ClusterMetadata::initial(&spec.roster, layout)?.with_formats(ClusterFormats::at(level));
+        let metadata = ClusterMetadata::initial(&spec.roster, layout)?.with_formats(formats);
         Ok(Self { spec, metadata, sources: Sources::new(), is_new_cluster: true })
     }
 
@@ -57,6 +61,7 @@ impl Bootstrap {
         let invalid = |error: &dyn std::fmt::Display| NodeError::InvalidMetadata(error.to_string());
         let record = store.meta().record(METADATA_RECORD)?.ok_or_else(|| invalid(&"the metadata record is missing"))?;
         let metadata = ClusterMetadata::from_record(&record).map_err(|error| invalid(&error))?;
+        metadata.formats().check_runnable()?;
         // A `FORMAT` file that was lost has been recreated at the lowest level.
         store.meta_writer().raise_format(metadata.formats().prepared())?;
         let sources = store.meta().record(SOURCES_RECORD)?.map(|record| decode_control(&record, "rejoin sources"));
@@ -84,7 +89,26 @@ impl Bootstrap {
 
 /// Checks that a node whose configuration has the settings in `configured` can be a member of this cluster.
 pub(super) fn check_cluster(metadata: &ClusterMetadata, configured: &SettingValues) -> Result<(), NodeError> {
+    metadata.formats().check_runnable()?;
     Ok(metadata.settings().check_configured(metadata.layout().parameters().replicas, configured)?)
+}
+
+/// Applies [`check_cluster`] to a data directory before the store is opened, so that a refusal changes no file.
+///
+/// The `FORMAT` file cannot decide this: it has level 1 until a node joins, and level 2 once that is only prepared.
+/// An unreadable directory passes. Opening it then repairs or reports the damage, and the caller checks again.
+pub(super) fn check_directory(options: &StoreOptions, configured: &SettingValues) -> Result<(), NodeError> {
+    match peek_meta_record(options, METADATA_RECORD) {
+        Ok(Some(record)) => {
+            let metadata = ClusterMetadata::from_record(&record);
+            check_cluster(&metadata.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?, configured)
+        }
+        Ok(None) => Ok(()),
+        Err(error) => {
+            tracing::debug!(%error, "cannot read the cluster metadata before opening the store");
+            Ok(())
+        }
+    }
 }
 
 /// Returns the key-value entries that must be stored atomically when the cluster metadata changes. The caller must
@@ -107,20 +131,24 @@ const SPEC_RECORD: &str = "cluster-spec";
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+    use std::fs;
+    use std::path::{Path, PathBuf};
+    use std::process::Command;
     use std::time::Duration;
 
-    use quorate_protocol::formats::FormatLevel;
+    use quorate_protocol::formats::{FormatLevel, FormatPhase};
     use quorate_protocol::replica::Storage;
     use quorate_protocol::ring::{LayoutNode, Member, MemberRegistry, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, Durability};
-    use quorate_storage::{ShardCallbacks, StoreOptions};
+    use quorate_storage::ShardCallbacks;
 
     use super::*;
 
     const ME: NodeId = NodeId::new(1);
 
-    fn store(path: &std::path::Path) -> Store {
-        let options = StoreOptions {
+    fn options(path: &Path) -> StoreOptions {
+        StoreOptions {
             path: path.to_owned(),
             chunk_dir: None,
             accept_lost_chunks: false,
@@ -131,8 +159,36 @@ mod tests {
             interval: Duration::from_millis(10),
             read_threads: 1,
             table_files_max: None,
-        };
-        Store::open(options).unwrap()
+        }
+    }
+
+    fn store(path: &Path) -> Store {
+        Store::open(options(path)).unwrap()
+    }
+
+    /// Copies the data directory of a killed node of a release.
+    fn released_directory(version: &str) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let source = format!("{}/../../tests/data/releases/{version}/data/n1/.", env!("CARGO_MANIFEST_DIR"));
+        assert!(Command::new("cp").args(["-r", &source]).arg(dir.path()).status().unwrap().success());
+        dir
+    }
+
+    fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+        match fs::read_dir(path) {
+            Ok(entries) => entries.flat_map(|entry| files(&entry.unwrap().path())).collect(),
+            Err(_) => [(path.to_owned(), fs::read(path).unwrap())].into(),
+        }
+    }
+
+    /// Returns whether the directory is refused for its level, and asserts that the check changes no file.
+    fn is_outdated(path: &Path) -> bool {
+        let before = files(path);
+        peek_meta_record(&options(path), METADATA_RECORD).unwrap();
+        let result = check_directory(&options(path), &SettingValues::new());
+        assert!(files(path) == before, "the check has changed the directory");
+        assert!(matches!(result, Ok(()) | Err(NodeError::OutdatedLevel(_))), "{result:?}");
+        result.is_err()
     }
 
     fn roster(ids: std::ops::Range<u16>) -> Roster {
@@ -188,6 +244,45 @@ mod tests {
         let record = store.meta().cluster_spec().unwrap().unwrap();
         let stored = quorate_protocol::wire::decode_control(&record, "cluster spec").unwrap();
         assert_eq!(Bootstrap::load(&store, &stored).unwrap().metadata, joining.metadata);
+    }
+
+    #[test]
+    fn directory_is_refused_unchanged_until_level_2_is_enabled() {
+        let dir = released_directory("0.2.0");
+        for phase in [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)] {
+            assert!(is_outdated(dir.path()));
+            // The store is not closed, so only its write-ahead log has the new level.
+            let store = store(dir.path());
+            assert!(matches!(Bootstrap::load(&store, &spec()), Err(NodeError::OutdatedLevel(_))));
+            let metadata =
+                ClusterMetadata::from_record(&store.meta().record(METADATA_RECORD).unwrap().unwrap()).unwrap();
+            let formats = metadata.formats().apply(phase).unwrap();
+            store.meta_writer().raise_format(formats.prepared()).unwrap();
+            store.meta().put_record(METADATA_RECORD, &metadata.with_formats(formats).to_record()).unwrap();
+        }
+        assert!(!is_outdated(dir.path()));
+    }
+
+    #[test]
+    fn new_half_joined_and_level_2_directories_are_accepted() {
+        let new = tempfile::tempdir().unwrap();
+        assert!(!is_outdated(new.path()));
+        drop(store(new.path()));
+        assert!(!is_outdated(new.path()));
+        store(new.path()).meta_writer().raise_format(FormatLevel::V2).unwrap();
+        assert!(!is_outdated(new.path()));
+
+        let member = released_directory("0.3.0");
+        assert!(!is_outdated(member.path()));
+        // A lost file is recreated with this number.
+        fs::write(member.path().join("rocksdb/FORMAT"), "9\n").unwrap();
+        assert!(!is_outdated(member.path()));
+    }
+
+    #[test]
+    fn cluster_is_not_created_at_level_1() {
+        let error = Bootstrap::new(CreateRequest { spec: spec(), level: FormatLevel::V1, layout: &[] }).unwrap_err();
+        assert!(error.to_string().contains("needs at least level 2"), "{error}");
     }
 
     #[test]

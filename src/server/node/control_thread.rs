@@ -469,7 +469,7 @@ fn open_store(
 ) -> Result<Store, NodeError> {
     let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
     tracing::info!(%memory, %block_cache, %item_cache, %write_buffers, "opening the store");
-    let mut store = Store::open(StoreOptions {
+    let options = StoreOptions {
         path: config.data_dir.clone(),
         chunk_dir: config.storage.chunk_dir.clone(),
         accept_lost_chunks: accept_loss,
@@ -480,7 +480,9 @@ fn open_store(
         interval: config.interval,
         read_threads: config.storage.read_threads,
         table_files_max: Some(fd_limits.table_files),
-    })?;
+    };
+    bootstrap::check_directory(&options, &config.moved)?;
+    let mut store = Store::open(options)?;
     let shard_count = super::settings::resolve_shards(&store, config, derived_shards)?;
     config.shards = Some(shard_count);
     store.divide_item_cache(shard_count);

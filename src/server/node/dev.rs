@@ -371,7 +371,7 @@ impl DevRunner<'_> {
     fn ensure_access(&self) -> Result<(String, String), DevError> {
         let metadata = self.merged_metadata()?;
         let policy = metadata.access();
-        let mut change = AccessPolicy::full_access_at(&Principal::wildcard(), metadata.formats().enabled());
+        let mut change = AccessPolicy::full_access(&Principal::wildcard());
         let now = Clock::start().now().wall_time;
         let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == PRINCIPAL);
         let existing = own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id, now)?.1.clone())));

@@ -82,7 +82,6 @@ impl ControlPlane {
             return Err(Failure::uninitialized());
         };
         let name = TableName::new(change.name.clone().into()).map_err(|error| bad_input(&error))?;
-        metadata.formats().require_table(name.as_bytes())?;
         if name.is_model_table() && change.settings.is_some() {
             let text = format!(
                 "cannot change the settings of table {name:?}: it is reserved for object storage, and other \

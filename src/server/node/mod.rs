@@ -118,7 +118,7 @@ impl Node {
     /// Makes the node an initial member of a new cluster, like an administrator's `Create` request.
     pub fn create(&self, spec: ClusterSpec) -> Result<NodeState, Failure> {
         let layout = Layout::initial(&spec.roster, spec.parameters);
-        let bootstrap = layout.and_then(|layout| {
+        let bootstrap = layout.map_err(Into::into).and_then(|layout| {
             Bootstrap::new(CreateRequest { spec, level: FormatLevel::LATEST, layout: &layout.to_record() })
         });
         self.bootstrap(bootstrap.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?)

@@ -3,7 +3,6 @@
 use std::net::{ToSocketAddrs, UdpSocket};
 
 use quorate_config::ServerConfig;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::settings::{EffectiveSettings, SettingsChange};
 use quorate_protocol::types::HostPort;
@@ -21,7 +20,6 @@ impl ControlPlane {
     /// Applies an administrator's change of the cluster settings. Repeating an applied change succeeds.
     pub(super) async fn change_settings(&mut self, change: SettingsChange) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
-        metadata.formats().require(FormatLevel::V2, "a cluster setting")?;
         let missing = metadata.settings().missing(&change.settings);
         let checked = metadata.effective_settings().check_change(&missing.values(), &change.allowed);
         checked.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;

@@ -5,9 +5,8 @@ use std::iter::Sum;
 use std::ops::AddAssign;
 
 use quorate_model::objects::{BucketConfig, BucketName, object_at};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{TableName, TableOwner, WallTime};
+use quorate_protocol::types::{TableOwner, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSnapshot;
@@ -112,8 +111,7 @@ impl Sum for ItemCounts {
 impl BackupManifest {
     /// Sets the lowest format that the tables need. Any table that is not listed may be ordered.
     pub(crate) fn set_format(&mut self) {
-        let is_new = |name: &String| TableName::format_level_of(name.as_bytes()) > FormatLevel::V1;
-        let has_ordered = self.tables.len() >= LISTED_TABLES_MAX || self.tables.keys().any(is_new);
+        let has_ordered = self.tables.len() >= LISTED_TABLES_MAX || self.tables.keys().any(|name| name.contains('~'));
         self.format = (has_ordered || !self.dynamodb_tables.is_empty()).then_some(MANIFEST_FORMAT_MAX);
     }
 

@@ -143,8 +143,7 @@ impl LocalCluster {
         cluster.create(options).await?;
         cluster.set_quorums(options).await?;
         let token = AccessPolicy::new_token(principal(), hash_token(&cluster.http_token), wall_clock_now(), None);
-        let level = cluster.dial(0, Instant::now()).await?.hello().supported_level();
-        cluster.change_access(&token.join(AccessPolicy::full_access_at(&principal(), level))).await?;
+        cluster.change_access(&token.join(AccessPolicy::full_access(&principal()))).await?;
         cluster.wait_until_serving(options).await?;
         Ok(cluster)
     }

@@ -3,7 +3,6 @@
 use quorate_protocol::types::{Address, TableName};
 use serde_json::{Value as Json, json};
 
-use crate::formats::start_at_level_1;
 use crate::support::backup::{Repository, Site, assert_counts};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::dynamodb::DynamoDbClient;
@@ -123,11 +122,6 @@ fn all_types_and_long_keys_survive_a_new_cluster_and_a_new_name() {
         let output = command.run().expect_stderr(&["dynamodb:*"]);
         assert_ne!(output.code, Some(0));
     }
-
-    let old = start_at_level_1(3);
-    old.write_profile("admin.toml", "ops");
-    let restore = repository.command("restore latest --yes").env("QUORATE_PROFILE", old.path("admin.toml"));
-    restore.run().expect_code(1).expect_stderr(&["restoring a DynamoDB table", "quorate cluster enable-formats"]);
 }
 
 #[test]

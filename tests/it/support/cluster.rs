@@ -17,8 +17,8 @@ use quorate_bench::cluster::PortBlock;
 use quorate_client::{AdminClient, Client, ClientOptions, wall_clock_now};
 use quorate_pki::secrets::hash_token;
 use quorate_pki::{CertTime, CredentialFiles, Credentials};
-use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::access::{AccessLevel, AccessPolicy};
+use quorate_protocol::types::WallTime;
 use serde_json::Value as Json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -194,7 +194,9 @@ impl TestCluster {
         let output = self.create_without_grants(nodes, extra_args);
         if output.code == Some(0) {
             let app = "app".parse().expect("the name is valid");
-            let grants = AccessPolicy::full_access_at(&app, FormatLevel::V1);
+            let patterns = ["table:*", "bucket:*"].map(|pattern| pattern.parse().expect("the pattern is valid"));
+            let grants =
+                AccessPolicy::default().grant_change(&app, &patterns, Some(AccessLevel::Admin), WallTime::default());
             let change = grants.join(AccessPolicy::new_token(app, hash_token(TOKEN), wall_clock_now(), None));
             (0..nodes).for_each(|node| self.change_access(node, &change));
         }

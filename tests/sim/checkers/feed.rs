@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_model::feed::ItemChange;
 use quorate_protocol::epoch::{EpochTracker, Verification};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::{Hlc, NodeId, WallTime};
 use quorate_protocol::version::{Dot, Version, VersionVector};
@@ -82,7 +81,6 @@ pub(crate) fn observe_nodes(sim: &mut SimCluster) {
         if node.is_degraded()
             || node.removed
             || node.is_feed_log_off
-            || node.view.formats.enabled() < FormatLevel::LATEST
             || matches!(verification, Some(Verification::Unsynced | Verification::Lost))
             || has_earlier_loss
         {

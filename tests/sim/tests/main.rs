@@ -870,7 +870,7 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
         SimBug::Shard(InjectedBug::SkipCorruptRegister),
         "`i17_corrupt_majority_waits_until_the_loss_is_accepted`: \
-         it has no scenario, because `IgnoreMajorityLoss` breaks the same guarantee at format level 2",
+         it has no scenario, because `IgnoreMajorityLoss` breaks the same guarantee",
     ),
     (
         SimBug::Shard(InjectedBug::TrustUnconfirmedOwner),

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{ClientInterface, DynamoDbCounts, NodeActivity, RequestCounts, SAMPLES_MAX};
 use quorate_report::member_status::MemberStatus;
@@ -182,7 +181,6 @@ impl History {
             let samples = member.node.and_then(|node| activity.get(&node)).map(|activity| &activity.samples);
             let reason = match (&member.status, samples) {
                 (Err(_), _) => "down or unreachable".to_owned(),
-                (Ok(status), None) if status.formats.supported < FormatLevel::V2 => "not upgraded yet".to_owned(),
                 (Ok(_), None) => "no reply".to_owned(),
                 (Ok(status), Some(samples)) if samples.len() < self.is_partial.len() => {
                     format!("started {} ago", units::age(Duration::from_secs(status.uptime_s)))

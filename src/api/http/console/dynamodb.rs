@@ -15,7 +15,6 @@ use quorate_dynamodb::{Database, Error, ErrorKind, Operation, Requester, Session
 use quorate_frontend::NodeItemStore;
 use quorate_model::json::format_time;
 use quorate_protocol::access::{AccessLevel, Resource};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{WallTime, plural};
 use quorate_protocol::wire::FailureCode;
 use quorate_report::cell::TableColumn;
@@ -66,8 +65,6 @@ impl Requester for DataRequest {
 }
 
 async fn call(request: &DataRequest, operation: Operation, body: Json) -> Result<Json, Error> {
-    let enabled = request.view.formats.require(FormatLevel::V2, "the DynamoDB API");
-    enabled.map_err(|failure| Error::new(ErrorKind::ServiceUnavailable, failure.to_string()))?;
     let state = &request.state;
     let is_listing = matches!(operation, Operation::ListTables | Operation::Scan);
     let store =

@@ -8,7 +8,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, Member};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
@@ -98,10 +97,10 @@ async fn poll(monitor: &dyn Monitor, view: Arc<View>, metadata: Arc<ClusterMetad
     Snapshot { cluster: Some((view, metadata)), ..snapshot }
 }
 
-/// Queries the members that have responded and support the query, and leaves out those that fail.
+/// Queries the members that have responded, and leaves out those that fail.
 async fn poll_activity(monitor: &dyn Monitor, members: &[MemberStatus]) -> BTreeMap<NodeId, NodeActivity> {
     let queries = members.iter().map(|member| async move {
-        member.status.as_ref().ok().filter(|status| status.formats.supported >= FormatLevel::V2)?;
+        member.status.as_ref().ok()?;
         Some((member.node?, query(monitor, member.node?, MemberQuery::Activity).await.ok()?))
     });
     join_all(queries).await.into_iter().flatten().collect()

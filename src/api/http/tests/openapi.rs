@@ -76,7 +76,6 @@ pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
 
 #[test]
 fn every_documented_query_parameter_is_accepted() {
-    // At the first format level, a valid watch is refused instead of answered without end.
     let server = TestServer::open();
     let mut checked = 0;
     for (path, methods) in DOCUMENT["paths"].as_object().unwrap() {
@@ -87,7 +86,9 @@ fn every_documented_query_parameter_is_accepted() {
                 ["GET", "PUT", "POST", "PATCH", "DELETE"].into_iter().find(|known| known.eq_ignore_ascii_case(method));
             let Some(method) = method else { continue };
             for name in param_names(operation, "query") {
-                let reply = server.send(&call(method, format!("{path}?{name}=%01")).body(""));
+                // A valid watch would be answered without end.
+                let cursor = if path.starts_with("/v1/watch/") && name != "cursor" { "&cursor=" } else { "" };
+                let reply = server.send(&call(method, format!("{path}?{name}=%01{cursor}")).body(""));
                 // The invalid value may be rejected, but the name must be recognized.
                 assert!(!reply.text().contains("unknown query"), "{method} {path} {name}: {}", reply.text());
                 checked += 1;

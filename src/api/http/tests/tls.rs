@@ -41,7 +41,7 @@ fn client(credentials: &Credentials) -> ClientConfig {
 fn tls_server(ca: &Authority) -> (TestServer, watch::Sender<Arc<rustls::ServerConfig>>) {
     let config = tls_config(&credentials(ca, Role::Node(NODE))).unwrap();
     let (reload, tls) = watch::channel(config);
-    (TestServer::with_feed(&ListenerConfig { tls: Some((ANY_PORT, tls)), ..open_config() }), reload)
+    (TestServer::with(&ListenerConfig { tls: Some((ANY_PORT, tls)), ..open_config() }), reload)
 }
 
 fn send(server: &TestServer, client: ClientConfig, call: &TestRequest) -> TestResponse {

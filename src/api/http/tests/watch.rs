@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use quorate_frontend::fake_node::{FakeBackend, TOKEN, VALUE_BYTES_MAX};
 use quorate_frontend::{Backend as _, HttpTimeouts};
-use quorate_protocol::formats::FormatLevel;
 use serde_json::{Value as Json, json};
 
 use super::client::{DEADLINE, TestRequest, TestResponse, call, connect, delete, get, put};
@@ -83,10 +82,6 @@ impl<S: Read + Write> Events<S> {
 }
 
 impl TestServer {
-    pub(super) fn with_feed(config: &ListenerConfig) -> Self {
-        Self::with_backend(FakeBackend::at_level(FormatLevel::V2), config)
-    }
-
     #[track_caller]
     fn watch(&self, request: &TestRequest) -> Events<TcpStream> {
         Events::open(connect(self.address), request)
@@ -107,7 +102,7 @@ fn as_shop(request: TestRequest) -> TestRequest {
 
 #[test]
 fn watch_sends_the_changes_under_a_binary_prefix() {
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     server.write("%FFold", "x");
     let mut events = server.watch(&get(format!("{WATCH}?prefix=%FF")));
     assert_eq!(events.next().unwrap().0, "checkpoint");
@@ -130,7 +125,7 @@ fn watch_sends_the_changes_under_a_binary_prefix() {
 #[test]
 fn snapshot_ends_with_a_checkpoint_and_ready_events_share_a_write() {
     const ITEMS: usize = 100;
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     let cursor = server.watch(&get(WATCH)).cursor();
     (0..ITEMS).for_each(|key| server.write(&key.to_string(), "x"));
     let mut events = server.watch(&get(format!("{WATCH}?snapshot=true")));
@@ -143,7 +138,7 @@ fn snapshot_ends_with_a_checkpoint_and_ready_events_share_a_write() {
 
 #[test]
 fn last_event_id_overrides_the_query() {
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     let early = server.watch(&get(WATCH)).cursor();
     server.write("before", "x");
     let late = server.watch(&get(WATCH)).cursor();
@@ -157,8 +152,7 @@ fn last_event_id_overrides_the_query() {
 
 #[test]
 fn failures_before_the_first_checkpoint_get_a_status() {
-    TestServer::open().send(&get(WATCH)).assert_error(400, "unsupported", &["enable-formats"]);
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     let cursor = server.watch(&get(WATCH)).cursor();
     for (target, words) in [
         (format!("{WATCH}?cursor="), "invalid cursor"),
@@ -187,7 +181,7 @@ fn failures_before_the_first_checkpoint_get_a_status() {
 
 #[test]
 fn revoked_grant_ends_an_idle_stream() {
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     let mut events = server.watch(&get(WATCH));
     server.backend.revoke_grants();
     events.assert_ends_with("not_allowed");
@@ -199,7 +193,7 @@ fn idle_stream_outlasts_the_timeouts_and_ends_at_shutdown() {
     // Two checkpoints are a second apart.
     let short = Duration::from_millis(900);
     let timeouts = HttpTimeouts { header: short, body: short, write_stall: short, ..HttpTimeouts::default() };
-    let server = TestServer::with_feed(&ListenerConfig { timeouts, ..open_config() });
+    let server = TestServer::with(&ListenerConfig { timeouts, ..open_config() });
     let mut events = server.watch(&get(format!("{WATCH}?timeout_ms=900")));
     (0..2).for_each(|_| drop(events.cursor()));
     let reader = std::thread::spawn(move || events.assert_ends_with("stopping"));
@@ -209,7 +203,7 @@ fn idle_stream_outlasts_the_timeouts_and_ends_at_shutdown() {
 
 #[test]
 fn draining_node_ends_its_streams_and_starts_none() {
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     let mut events = server.watch(&get(WATCH));
     server.draining.store(true, Ordering::Relaxed);
     events.assert_ends_with("stopping");
@@ -218,7 +212,7 @@ fn draining_node_ends_its_streams_and_starts_none() {
 
 #[test]
 fn principal_gets_at_most_half_of_the_watches() {
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     let low_priority = get(format!("{WATCH}?low_priority=true"));
     let mut open: Vec<_> = (0..WATCHES_MAX / 4).map(|_| server.watch(&low_priority)).collect();
     server.send(&low_priority).assert_error(429, "overloaded", &["too many watches", "256"]);
@@ -235,7 +229,7 @@ fn principal_gets_at_most_half_of_the_watches() {
 fn reads_of_a_snapshot_wait_for_the_rate_quota() {
     const ITEMS: u32 = 100;
     const QUOTA: u32 = 20;
-    let server = TestServer::with_feed(&open_config());
+    let server = TestServer::open();
     (0..ITEMS).for_each(|key| server.write(&key.to_string(), "x"));
     server.backend.set_quota(QUOTA);
     let mut events = server.watch(&get(format!("{WATCH}?snapshot=true")));
@@ -254,9 +248,9 @@ fn reads_of_a_snapshot_wait_for_the_rate_quota() {
 
 #[test]
 fn cursor_with_an_unknown_node_is_refused_as_retryable() {
-    let server = TestServer::with_backend(FakeBackend::with_members(FormatLevel::V2, 4), &open_config());
+    let server = TestServer::with_backend(FakeBackend::with_members(4), &open_config());
     let cursor = server.watch(&get(WATCH)).cursor();
-    let outdated = TestServer::with_feed(&open_config());
+    let outdated = TestServer::open();
     outdated.send(&get(WATCH).header("Last-Event-ID", cursor)).assert_error(503, "unreadable", &["does not know"]);
 }
 
@@ -266,7 +260,7 @@ fn slow_reader_holds_no_server_memory() {
     const BUDGET: usize = 2 * 1024 * 1024;
     const ITEMS: usize = 8 * BUDGET / VALUE_BYTES_MAX;
     let timeouts = HttpTimeouts { write_stall: Duration::from_secs(2), ..HttpTimeouts::default() };
-    let server = TestServer::with_feed(&ListenerConfig { timeouts, watch_bytes_max: BUDGET, ..open_config() });
+    let server = TestServer::with(&ListenerConfig { timeouts, watch_bytes_max: BUDGET, ..open_config() });
     let counters = server.backend.counters();
     (0..ITEMS).for_each(|key| server.write(&format!("{key}-"), vec![0; VALUE_BYTES_MAX]));
     let one_item = || get(format!("{WATCH}?snapshot=true&prefix=7-"));
@@ -286,7 +280,7 @@ fn slow_reader_holds_no_server_memory() {
 #[test]
 fn watch_within_a_small_share_delivers_every_item() {
     const ITEMS: usize = 400;
-    let server = TestServer::with_feed(&ListenerConfig { watch_bytes_max: 700 * 1024, ..open_config() });
+    let server = TestServer::with(&ListenerConfig { watch_bytes_max: 700 * 1024, ..open_config() });
     (0..ITEMS).for_each(|key| server.write(&format!("{key:01000}"), "x"));
     let mut events = server.watch(&get(format!("{WATCH}?snapshot=true")));
     (0..ITEMS).for_each(|_| drop(events.expect("change")));

@@ -8,7 +8,6 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::grant::Principal;
-use crate::formats::FormatLevel;
 use crate::types::WallTime;
 
 /// The first character of the ID of a bearer token, which 16 hexadecimal digits follow.
@@ -182,7 +181,7 @@ pub enum Verifier {
     },
     /// The secret of an S3 access key.
     Key(AccessSecret),
-    /// An S3 access key that expires. Needs format level 2.
+    /// An S3 access key that expires.
     ExpiringKey {
         /// The secret of the key.
         secret: AccessSecret,
@@ -222,13 +221,6 @@ impl Credential {
         match &self.verifier {
             Verifier::Key(secret) | Verifier::ExpiringKey { secret, .. } => Some(secret),
             Verifier::Token { .. } => None,
-        }
-    }
-
-    pub(super) const fn format_level(&self) -> FormatLevel {
-        match self.verifier {
-            Verifier::Token { .. } | Verifier::Key(_) => FormatLevel::V1,
-            Verifier::ExpiringKey { .. } => FormatLevel::V2,
         }
     }
 }

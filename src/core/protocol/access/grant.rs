@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::formats::FormatLevel;
 use crate::types::{DYNAMODB_TOTAL_TABLE, TableClass, TableGrant, TableName, TableOwner};
 
 /// The principal that stands for all principals, and the suffix that makes a pattern match by prefix.
@@ -165,16 +164,6 @@ impl ResourcePattern {
 
     const fn all(kind: ResourceKind) -> Self {
         Self { kind, name: String::new(), is_prefix: true }
-    }
-
-    /// Returns the format level that introduced this kind of resource. An earlier release cannot decode the pattern.
-    #[must_use]
-    pub fn format_level(&self) -> FormatLevel {
-        match self.kind {
-            ResourceKind::Table => TableName::format_level_of(self.name.as_bytes()),
-            ResourceKind::Bucket => FormatLevel::V1,
-            ResourceKind::DynamoDb => FormatLevel::V2,
-        }
     }
 
     /// Returns whether some resource matches both patterns.

@@ -19,9 +19,8 @@ use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, Tok
 use super::grant::{AccessLevel, Principal, ResourcePattern};
 use super::quota::Quotas;
 use super::revoked_certificates::{IssueTime, RevokedCertificates};
-use crate::formats::{ClusterFormats, FormatLevel};
 use crate::types::{Hlc, WallTime};
-use crate::wire::{Failure, WireError, decode_control, decode_with_layout, encode_control};
+use crate::wire::{WireError, decode_control, decode_with_layout, encode_control};
 
 /// The encoded size up to which a policy accepts additions: about 25,000 grants or 12,000 credentials. The cluster
 /// metadata must fit in a control frame of four times this size.
@@ -41,10 +40,10 @@ pub struct AccessPolicy {
     grants: BTreeMap<(Principal, ResourcePattern), GrantEntry>,
     /// The credentials by ID. `None` is a revocation.
     credentials: BTreeMap<String, Option<Credential>>,
-    /// Encoded separately, because the encoding of the other fields belongs to format level 1.
+    /// Encoded separately, as a section of the cluster metadata.
     #[serde(skip)]
     pub(crate) certificates: RevokedCertificates,
-    /// Encoded separately, because release 0.2 cannot decode them.
+    /// Encoded separately, as a section of the cluster metadata.
     #[serde(skip)]
     quotas: Quotas,
 }
@@ -79,15 +78,12 @@ impl AccessPolicy {
     /// administrator's change.
     #[must_use]
     pub fn full_access(principal: &Principal) -> Self {
-        Self::full_access_at(principal, FormatLevel::LATEST)
-    }
-
-    /// Like [`Self::full_access`], for the kinds of resource that a cluster has at `level`.
-    #[must_use]
-    pub fn full_access_at(principal: &Principal, level: FormatLevel) -> Self {
-        let patterns: Vec<_> =
-            ResourcePattern::EVERYTHING.into_iter().filter(|it| it.format_level() <= level).collect();
-        Self::default().grant_change(principal, &patterns, Some(AccessLevel::Admin), WallTime::default())
+        Self::default().grant_change(
+            principal,
+            &ResourcePattern::EVERYTHING,
+            Some(AccessLevel::Admin),
+            WallTime::default(),
+        )
     }
 
     /// Returns a change that adds a bearer token.
@@ -246,29 +242,12 @@ impl AccessPolicy {
         self.grants.is_empty() && self.credentials.is_empty() && self.certificates.is_empty() && self.quotas.is_empty()
     }
 
-    /// Returns the lowest format level at which every grant and credential can be decoded.
-    #[must_use]
-    pub fn format_level(&self) -> FormatLevel {
-        let grants = self.grants.keys().map(|(_, pattern)| pattern.format_level());
-        grants.chain(self.credentials().map(|(_, credential)| credential.format_level())).max().unwrap_or_default()
-    }
-
-    /// Fails unless the cluster has enabled the format level of every part of this change.
-    pub fn require_formats(&self, formats: ClusterFormats) -> Result<(), Failure> {
-        let level_2_unless = |is_empty| if is_empty { FormatLevel::V1 } else { FormatLevel::V2 };
-        formats.require(self.format_level(), "this kind of grant or access key")?;
-        let revocation = "revoking a certificate without `quorate cert revoke`";
-        formats.require(level_2_unless(self.certificates.is_empty()), revocation)?;
-        formats.require(level_2_unless(self.quotas.is_empty()), "a quota")
-    }
-
     /// Returns a hash of the policy, or 0 if it has no entries.
     pub(crate) fn digest(&self) -> u64 {
         if self.is_empty() { 0 } else { xxh3_64(&self.to_record()) }
     }
 
-    /// Encodes the body of a `ChangeAccess` request: the grants and credentials, and then any revoked certificates. A
-    /// node of release 0.2 rejects the latter as trailing bytes.
+    /// Encodes the body of a `ChangeAccess` request: the grants and credentials, and then any revoked certificates.
     #[must_use]
     pub fn to_record(&self) -> Bytes {
         if self.certificates.is_empty() { encode_control(self) } else { encode_control(&(self, &self.certificates)) }

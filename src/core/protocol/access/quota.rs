@@ -2,7 +2,7 @@
 //!
 //! [`Quotas`] converge like grants: each subject has one timestamped entry, and a removal stays as an entry without a
 //! limit. They are part of the [`AccessPolicy`](super::AccessPolicy), but have their own section in the cluster
-//! metadata, from format level 2 on.
+//! metadata.
 
 use std::collections::BTreeMap;
 use std::fmt;

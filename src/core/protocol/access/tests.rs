@@ -5,7 +5,6 @@ use proptest::prelude::*;
 
 use super::AccessLevel::{Admin, Read, Write};
 use super::*;
-use crate::formats::FormatLevel;
 use crate::register::{Change, Condition, Revision};
 use crate::types::{
     Address, Consistency, DYNAMODB_CATALOG_TABLE, Expiry, Hlc, PartitionId, Strictness, TableName, WallTime, WriteId,
@@ -73,25 +72,20 @@ fn dynamodb_tables_match_only_their_own_kind_of_grant() {
 }
 
 #[test]
-fn dynamodb_patterns_have_the_names_of_aws_and_need_level_2() {
+fn dynamodb_patterns_have_the_names_of_aws() {
     let parse = |name: &str| format!("dynamodb:{name}").parse::<ResourcePattern>();
     for name in ["*", "A*", "aB_", "quorate.audit", &"A".repeat(255), &("A".repeat(255) + "*")] {
         let pattern = parse(name).unwrap();
-        assert_eq!((pattern.to_string(), pattern.format_level()), (format!("dynamodb:{name}"), FormatLevel::V2));
+        assert_eq!(pattern.to_string(), format!("dynamodb:{name}"));
     }
     for name in ["", "ab", "**", "a*b", "a/bc", "ab\u{e9}", &"A".repeat(256)] {
         assert_eq!(parse(name), Err(GrantSyntaxError::DynamoDbName), "{name}");
     }
-    for level in [FormatLevel::V1, FormatLevel::V2] {
-        assert_eq!(AccessPolicy::full_access_at(&shop(), level).format_level(), level);
-    }
 }
 
 #[test]
-fn patterns_of_ordered_tables_are_valid_names_and_need_level_2() {
+fn patterns_of_ordered_tables_are_valid_names() {
     for pattern in ["table:a~16", "table:a~16.cas", "table:a~*", "table:a~1*", "table:a~16.c*", "table:a*"] {
-        let level = pattern.parse::<ResourcePattern>().unwrap().format_level();
-        assert_eq!(level == FormatLevel::V2, pattern.contains('~'), "{pattern}");
         assert_eq!(
             highest(&index(&[(pattern, Read)]), Resource::Table(b"a~16.cas")).is_some(),
             pattern != "table:a~16"

@@ -29,7 +29,6 @@ impl Verification {
             // `Resumed` is not stored, because each start derives it again.
             Self::Verified | Self::Resumed => "verified",
             Self::Fresh => "fresh",
-            // Release 0.2 reads this as `Lost`.
             Self::Unsynced => "unsynced",
             Self::Lost => "lost",
         }

@@ -1,4 +1,4 @@
-//! The rows of a feed log, in which a shard lists the items that it has stored. Since format level 2.
+//! The rows of a feed log, in which a shard lists the items that it has stored.
 //!
 //! ```text
 //!   key     11 | shard u16 | sequence u64

@@ -64,9 +64,9 @@ pub enum KeyKind {
     Digest = 13,
     /// A key hint: an empty row that names an item of which another owner has missed a write.
     KeyHint = 15,
-    /// The reason why this node does not vote in the partition, if there is one. Since format level 2.
+    /// The reason why this node does not vote in the partition, if there is one.
     VoteState = 16,
-    /// A row of a feed log. Since format level 2.
+    /// A row of a feed log.
     FeedRow = 17,
 }
 

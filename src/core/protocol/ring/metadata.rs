@@ -29,7 +29,7 @@ pub struct ClusterMetadata {
 }
 
 impl ClusterMetadata {
-    /// Creates cluster metadata at format level 1. Fails if `layout` refers to a node that is not in `registry`.
+    /// Creates metadata at the oldest format level. Fails if `layout` refers to a node that is not in `registry`.
     pub fn new(registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
         let mut named = layout.nodes().iter().chain(layout.leaving());
         match named.find(|node| registry.member(**node).is_none()) {
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn access_policy_changes_the_digest_and_survives_layout_changes() {
-        let changed = initial().with_access(AccessPolicy::full_access_at(&"shop".parse().unwrap(), FormatLevel::V1));
+        let changed = initial().with_access(AccessPolicy::full_access(&"shop".parse().unwrap()));
         assert_ne!(changed.digests().0, initial().digests().0);
         assert_eq!(ClusterMetadata::from_record(&changed.to_record()), Ok(changed.clone()));
         for later in [grown(&changed, 4), grown(&initial(), 4).join(changed.clone())] {
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn each_format_phase_changes_the_digest_and_survives_concurrent_changes() {
-        let mut before = initial();
+        let mut before = ClusterMetadata { formats: ClusterFormats::at(FormatLevel::V1), ..initial() };
         for phase in [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)] {
             let raised = before.clone().with_formats(before.formats().apply(phase).unwrap());
             assert_ne!(raised.digests().0, before.digests().0);

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::formats::FormatLevel;
 use crate::types::limits::TTL_MAX;
 use crate::types::{ConflictPolicy, Hlc, TableName, WallTime};
 
@@ -124,12 +123,6 @@ impl Tables {
     #[must_use]
     pub fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
         Self(self.0.iter().filter(|(name, _)| keep(name)).map(|(name, entry)| (name.clone(), entry.clone())).collect())
-    }
-
-    /// Returns the entries that a peer at `level` can decode.
-    #[must_use]
-    pub fn at_level(&self, level: FormatLevel) -> Self {
-        self.filter(|name| TableName::format_level_of(name.as_bytes()) <= level)
     }
 
     /// Returns the entries of all tables, including dropped ones.

@@ -17,7 +17,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::access::{AccessLevel, AccessPolicy};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatPhase};
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata};
 use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeReport, PurgeState, PurgeStatus};
@@ -555,20 +555,29 @@ fn format_levels() {
     let layout = Layout::initial(&spec.roster, spec.parameters).unwrap();
     let first = ClusterMetadata::initial(&spec.roster, layout.clone()).unwrap();
     let paused = first.next(first.registry().clone(), layout.with_pause(true, "ann").unwrap()).unwrap();
-    let metadata = paused.with_access(AccessPolicy::full_access_at(&"app".parse().unwrap(), FormatLevel::V1));
+    let patterns = ["table:*", "bucket:*"].map(|pattern| pattern.parse().unwrap());
+    let access = AccessPolicy::default().grant_change(
+        &"app".parse().unwrap(),
+        &patterns,
+        Some(AccessLevel::Admin),
+        WallTime::default(),
+    );
+    let fields = (2_u8, paused.registry().to_record(), paused.layout().to_record(), Some(layout.to_record()), &access);
+    let positional = [encode_control(&fields), paused.tables().to_record()].concat();
+    let metadata = ClusterMetadata::from_record(&positional).unwrap();
+    assert_eq!(metadata.formats(), ClusterFormats::at(FormatLevel::V1));
     let create = wire::CreateRequest { spec, level: FormatLevel::V1, layout: &layout.to_record() };
-    assert_eq!(create.encode(7), encode_with_layout(&create.spec, &layout));
     let phases = [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)];
     let corpus = [
-        metadata.to_record(),
+        positional,
         metadata.clone().with_formats(metadata.formats().apply(phases[0]).unwrap()).to_record(),
-        create.encode(8).into(),
+        create.encode().into(),
         node_status().encode(8).into(),
         encode_control(&phases).into(),
     ];
     fuzz("format_levels", &corpus, |bytes| {
         drop(ClusterMetadata::from_record(bytes));
-        drop(wire::CreateRequest::decode(bytes, 8));
+        drop(wire::CreateRequest::decode(bytes));
         drop(NodeStatus::decode(bytes));
         drop(decode_control::<FormatPhase>(bytes, "format phase"));
     });
@@ -645,7 +654,6 @@ fn administrative_messages_are_pinned() {
         encode_control(&[wire::CompactRequest::Start, wire::CompactRequest::Progress]),
         encode_control(&progress),
         encode_control(&PurgeReport { members: 2, wall_time: WallTime::from_millis(3), disturbed: true }),
-        node_status().encode(7),
         encode_control(&wire::NodeDetails { settings: vec![(name(), name())], round_trips: vec![(name(), timeout)] }),
     ];
     assert_pinned("administration", &corpus.map(Vec::from));

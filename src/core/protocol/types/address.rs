@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::TableOwner;
 use super::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, STRIPES_MAX, TABLE_BYTES_MAX};
 use super::table_class::{dynamodb_digits, dynamodb_table};
-use crate::formats::FormatLevel;
 
 /// The end of the name of a linearizable table.
 const CAS_SUFFIX: &str = ".cas";
@@ -121,12 +120,6 @@ impl TableName {
         let Some((base, _)) = start.split_once('~') else { return false };
         let names = STRIPE_COUNTS.iter().flat_map(|count| ["", CAS_SUFFIX].map(|end| format!("{base}~{count}{end}")));
         names.filter(|name| name.starts_with(start)).any(|name| Self::new(name.into()).is_ok())
-    }
-
-    /// Returns the lowest format level at which a name, or the start of one, can be stored and sent.
-    #[must_use]
-    pub fn format_level_of(name: &[u8]) -> FormatLevel {
-        if name.contains(&b'~') { FormatLevel::V2 } else { FormatLevel::V1 }
     }
 
     /// Returns the internal table that holds the items of the DynamoDB table with this ID.

@@ -101,8 +101,6 @@ impl WriteId {
 
     /// Creates the ID of a *restoring put*, which loses to the live versions of its item: 48 bits of the time at which
     /// the restore or import started, a 40-bit marker and the lower 40 bits of `unique`.
-    ///
-    /// Nodes of release 0.2 forward such an ID unchanged, and coordinate the put like any other.
     #[must_use]
     pub const fn for_restore(start: super::WallTime, unique: u64) -> Self {
         Self::new((start.as_millis() as u128) << 80 | Self::RESTORE_MARKER << 40 | unique as u128 & Self::LOW_40_BITS)

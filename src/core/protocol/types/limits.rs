@@ -42,7 +42,7 @@ pub const MERGED_VERSIONS_MAX: usize = 4096;
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The maximum size in bytes of a frame from a client. It fits the largest value, address and context.
 pub const CLIENT_FRAME_BYTES_MAX: usize = VALUE_BYTES_MAX + 128 * 1024;
-/// The maximum size in bytes of a client's control frame, and of any control frame of release 0.2. It fits
+/// The maximum size in bytes of a client's control frame. It fits
 /// 65,536 partitions with 5 owners each and a list of 1,000 members.
 pub const CONTROL_FRAME_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The maximum replication factor N.

@@ -95,7 +95,7 @@ pub enum TableOwner {
     Application,
     /// The object store, which spreads one object over several items.
     ObjectStore,
-    /// The DynamoDB API, from format level 2 on.
+    /// The DynamoDB API.
     DynamoDb,
     /// The nodes, for records about the cluster itself.
     Node,

@@ -1,4 +1,4 @@
-//! A node's recent client requests and its used disk space, for the web console. Since protocol version 8.
+//! A node's recent client requests and its used disk space, for the web console.
 //!
 //! A request is counted once, by the node and the interface that received it from the client. The requests that it
 //! causes inside the cluster are not counted. Samples have a position instead of a timestamp, so those of different

@@ -1,4 +1,4 @@
-//! The messages with which a watch long-polls the feed log of one shard. Since protocol version 8.
+//! The messages with which a watch long-polls the feed log of one shard.
 //!
 //! ```text
 //!   position      boot ID u64 | sequence u64

@@ -10,7 +10,7 @@ use crate::version::{Dot, RecordError};
 /// The highest wire protocol version of this build.
 pub const PROTOCOL_VERSION: u8 = FormatLevel::LATEST.protocol_version();
 /// The lowest wire protocol version of this build, which is that of the previous minor release.
-pub const PROTOCOL_VERSION_MIN: u8 = FormatLevel::V1.protocol_version();
+pub const PROTOCOL_VERSION_MIN: u8 = FormatLevel::OLDEST.protocol_version();
 /// The version in every frame header. It does not follow the negotiated version, so that a frame can be encoded once
 /// for several peers.
 pub(super) const HEADER_VERSION: u8 = 7;

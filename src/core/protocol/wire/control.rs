@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupStatus, Failure, WireError};
+use super::{BackupStatus, WireError};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
@@ -132,11 +132,6 @@ impl ClusterSpec {
         let token_keys = TokenKeys { current: TokenKey::new(1, secret), previous: None };
         Ok(Self { cluster, roster, parameters, layout, token_keys, tables: Vec::new() })
     }
-
-    /// Checks that a cluster that starts at `level` can store the names of the tables.
-    pub fn require_level(&self, level: FormatLevel) -> Result<(), Failure> {
-        self.tables.iter().try_for_each(|table| ClusterFormats::at(level).require_table(table.name.as_bytes()))
-    }
 }
 
 /// An administrator's request that a node become an initial member of a new cluster.
@@ -144,30 +139,22 @@ impl ClusterSpec {
 pub struct CreateRequest<'a> {
     /// The definition of the cluster.
     pub spec: ClusterSpec,
-    /// The cluster's first format level. Protocol version 7 lacks this field, and implies level 1.
+    /// The cluster's first format level.
     pub level: FormatLevel,
     /// The encoded initial layout.
     pub layout: &'a [u8],
 }
 
 impl<'a> CreateRequest<'a> {
-    /// Encodes the request for a session with this protocol version, which must support the level.
+    /// Encodes the request. The receiver must support the level.
     #[must_use]
-    pub fn encode(&self, version: u8) -> Bytes {
-        let fields = match FormatLevel::of_protocol(version) {
-            FormatLevel::V1 => encode_control(&self.spec),
-            FormatLevel::V2 => encode_control(&(&self.spec, self.level)),
-        };
-        [&fields, self.layout].concat().into()
+    pub fn encode(&self) -> Bytes {
+        [&encode_control(&(&self.spec, self.level)), self.layout].concat().into()
     }
 
-    /// Decodes a request from a session with this protocol version.
-    pub fn decode(body: &'a [u8], version: u8) -> Result<Self, WireError> {
-        let (spec, rest) = decode_with_layout(body, "create")?;
-        let (level, layout) = match FormatLevel::of_protocol(version) {
-            FormatLevel::V1 => (FormatLevel::V1, rest),
-            FormatLevel::V2 => decode_with_layout(rest, "create")?,
-        };
+    /// Decodes a request.
+    pub fn decode(body: &'a [u8]) -> Result<Self, WireError> {
+        let ((spec, level), layout) = decode_with_layout(body, "create")?;
         Ok(Self { spec, level, layout })
     }
 }
@@ -433,22 +420,17 @@ pub struct NodeStatus {
     pub purge: Option<PurgeSummary>,
     /// The last verified backup of each repository, newest first, or `None` until the node has read them.
     pub backups: Option<Vec<BackupStatus>>,
-    /// The node's format levels. [`NodeStatus::encode`] appends them from protocol version 8 on.
-    #[serde(skip)]
+    /// The node's format levels.
     pub formats: NodeFormats,
-    /// The number of the node's partitions with a majority loss that no administrator has accepted. It follows
-    /// `formats`.
-    #[serde(skip)]
+    /// The number of the node's partitions with a majority loss that no administrator has accepted.
     pub majority_loss_partitions: u32,
-    /// The node's settings, or `None` if it runs release 0.2. They follow `majority_loss_partitions`.
-    #[serde(skip)]
+    /// The node's settings. They are optional in the encoding, but every node reports them.
     pub settings: Option<NodeSettings>,
-    /// The other additions of protocol version 8. They follow `settings`.
-    #[serde(skip)]
+    /// Further facts about the node.
     pub health: NodeHealth,
 }
 
-/// The facts in a node's status that release 0.2 lacks, mainly for findings. The default describes such a node.
+/// The facts in a node's status that are mainly for findings.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeHealth {
     /// The time until the node's certificate expires, by the node's clock.
@@ -477,9 +459,9 @@ pub struct NodeHealth {
     pub dynamodb_plain_http: bool,
     /// The certificates with which clients and administrators have recently connected, one for each identity.
     pub client_certificates: Vec<ClientCertificate>,
-    /// The time since this process began to connect to the other members. Release 0.2 does not report it.
+    /// The time since this process began to connect to the other members.
     pub member_for: Option<Duration>,
-    /// The usage of the node's feed logs, or `None` until format level 2 is enabled.
+    /// The usage of the node's feed logs, or `None` until it is a member.
     pub feed: Option<FeedUsage>,
     /// The usage of the node's chunk directory.
     pub chunks: Option<ChunkUsage>,
@@ -561,28 +543,20 @@ pub struct ExpiringCredentials {
 impl NodeStatus {
     /// Encodes the report for a session with this protocol version.
     #[must_use]
-    pub fn encode(&self, version: u8) -> Bytes {
-        match FormatLevel::of_protocol(version) {
-            FormatLevel::V1 => encode_control(self),
-            FormatLevel::V2 => {
-                encode_control(&(self, self.formats, self.majority_loss_partitions, &self.settings, &self.health))
-            }
-        }
+    pub fn encode(mut self, version: u8) -> Bytes {
+        let level = FormatLevel::of_protocol(version);
+        self.formats =
+            NodeFormats { supported: self.formats.supported.min(level), cluster: self.formats.cluster.capped(level) };
+        encode_control(&self)
     }
 
     /// Decodes a report of any supported protocol version.
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
-        match decode_with_layout(body, "status")? {
-            (status, []) => Ok(status),
-            (status, rest) => {
-                let (formats, majority_loss_partitions, settings, health) = decode_control(rest, "status")?;
-                Ok(Self { formats, majority_loss_partitions, settings, health, ..status })
-            }
-        }
+        decode_control(body, "status")
     }
 }
 
-/// The format levels in a node's status report. The default describes a node of release 0.2.
+/// The format levels in a node's status report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeFormats {
     /// The highest level that the node supports.

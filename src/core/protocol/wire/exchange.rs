@@ -46,7 +46,7 @@ pub struct CompareReply {
     pub in_bulk_repair: bool,
     /// The state of the replica's votes on linearizable items.
     pub votes: ReplicaVotes,
-    /// Whether the replica is known to store no linearizable item. Release 0.2 neither sets nor reads this flag.
+    /// Whether the replica is known to store no linearizable item.
     pub has_no_registers: bool,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,
@@ -55,7 +55,7 @@ pub struct CompareReply {
 }
 
 /// A replica's knowledge of whether it still has all of its votes, from best to worst. It uses two flags of a
-/// [`CompareReply`] that release 0.2 neither sets nor reads.
+/// [`CompareReply`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReplicaVotes {
     /// The replica knows of no loss of fsynced data.

@@ -27,7 +27,7 @@ const FLAG_REPEAT: u16 = 4;
 /// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
 /// values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
-/// On an `Update`: [`ReceiptKey::Caller`]. Release 0.2 ignores the flag, and executes the write as a new one.
+/// On an `Update`: [`ReceiptKey::Caller`].
 const FLAG_MATCH_CALLER: u16 = 16;
 /// The request comes from the HTTP or S3 API of the receiving node, so no client has chosen a coordinator for it.
 const FLAG_UNROUTED: u16 = 32;
@@ -206,7 +206,7 @@ impl Header {
 
     /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
     ///
-    /// All flags that a receiver may ignore are taken, so the budget is nonzero instead. Release 0.2 ignores it.
+    /// All flags that a receiver may ignore are taken, so the budget is nonzero instead.
     #[must_use]
     pub const fn reports_backlog(&self) -> bool {
         self.kind == Kind::Pong.as_u8() && self.budget_ms != 0

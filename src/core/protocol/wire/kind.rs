@@ -215,27 +215,27 @@ kinds! {
     Details = 98,
     /// A [`super::NodeDetails`].
     DetailsReply = 99,
-    /// Applies a [`crate::formats::FormatPhase`]. The reply has the cluster metadata. Since protocol version 8.
+    /// Applies a [`crate::formats::FormatPhase`]. The reply has the cluster metadata.
     EnableFormats = 100,
-    /// Accepts the majority losses that a member has detected. The reply is a [`Kind::Pong`]. Since protocol version 8.
+    /// Accepts the majority losses that a member has detected. The reply is a [`Kind::Pong`].
     AcceptLoss = 101,
-    /// Merges [`crate::access::Quotas`] into a member's. The reply has the cluster metadata. Since protocol version 8.
+    /// Merges [`crate::access::Quotas`] into a member's. The reply has the cluster metadata.
     ChangeQuotas = 106,
-    /// Requests the usage of all quotas. Since protocol version 8.
+    /// Requests the usage of all quotas.
     QuotaUsage = 107,
     /// A list of [`crate::access::QuotaStatus`].
     QuotaUsageReply = 108,
-    /// Applies a [`crate::settings::SettingsChange`]. The reply has the cluster metadata. Since protocol version 8.
+    /// Applies a [`crate::settings::SettingsChange`]. The reply has the cluster metadata.
     ChangeSettings = 109,
-    /// Requests the cluster's findings, as the member last derived or fetched them. Since protocol version 8.
+    /// Requests the cluster's findings, as the member last derived or fetched them.
     Findings = 112,
     /// The first finding and the number of findings of each kind and severity.
     FindingsReply = 113,
-    /// Requests a member's recent request counts for the web console. Since protocol version 8.
+    /// Requests a member's recent request counts for the web console.
     Activity = 114,
     /// A [`super::NodeActivity`].
     ActivityReply = 115,
-    /// Long-polls the feed log of one shard: a [`super::ChangesRequest`]. Since protocol version 8.
+    /// Long-polls the feed log of one shard: a [`super::ChangesRequest`].
     Changes = 116,
     /// A page of a feed log: a [`super::ChangesReply`].
     ChangesReply = 117,

@@ -128,7 +128,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<ViewReply>(body, "view").is_ok(),
         decode_control::<crate::access::AccessPolicy>(body, "access policy").is_ok(),
         NodeStatus::decode(body).is_ok(),
-        CreateRequest::decode(body, PROTOCOL_VERSION).is_ok(),
+        CreateRequest::decode(body).is_ok(),
         decode_control::<NodeActivity>(body, "activity").is_ok(),
         decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),

@@ -136,7 +136,7 @@ pub struct RangeDigestReply {
     /// The replica's item keys and hashes in the requested order, or only a status if they match the coordinator's
     /// hash.
     pub keys: KeysReply,
-    /// The replica's current proposer ID for the partition, if the items are linearizable. Needs format level 2.
+    /// The replica's current proposer ID for the partition, if the items are linearizable.
     pub proposer: Option<ActorId>,
 }
 

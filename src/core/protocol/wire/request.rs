@@ -67,7 +67,7 @@ pub enum WriteMode {
     /// so the write ID alone identifies a retry.
     Patch,
     /// Read a quorum first, and give the live versions found the request's expiry. The request is strict, and has no
-    /// value, context or preserved time. It needs format level 2.
+    /// value, context or preserved time.
     Touch,
 }
 

@@ -45,7 +45,7 @@ pub struct Vote {
     pub promised: Ballot,
     /// The owner's record, if it granted a `Prepare` and has a higher proposal than the coordinator. Otherwise empty.
     pub record: Bytes,
-    /// The owner's current proposer ID for the partition, if it granted a `Peek`. Needs format level 2.
+    /// The owner's current proposer ID for the partition, if it granted a `Peek`.
     pub proposer: Option<ActorId>,
 }
 

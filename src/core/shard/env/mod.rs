@@ -36,7 +36,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::{Distance, PING_CORRELATION, PeerRank, WaitingRequest};
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
@@ -608,17 +607,6 @@ impl ShardEnv {
     /// because objects, and the writes from before W was raised, had only a majority.
     pub(crate) fn lowest_write_quorum(&self) -> u8 {
         self.view.write_quorum.min(self.majority())
-    }
-
-    /// Returns whether all members report lost votes, and this node may store its vote states.
-    pub(crate) fn tracks_lost_votes(&self) -> bool {
-        self.view.formats.prepared() >= FormatLevel::V2
-    }
-
-    /// Returns whether the members keep feed logs. They begin when they are prepared, so that all of them do by the
-    /// time that one is enabled and serves a watch.
-    pub(crate) fn has_feed_logs(&self) -> bool {
-        self.view.formats.prepared() >= FormatLevel::V2
     }
 
     /// Returns whether a recovery of `partition` may proceed although no owner may have some of the votes.

@@ -75,7 +75,7 @@ impl CorruptItem {
         if env.has_bug(InjectedBug::TrustIncompleteRepair) {
             return false;
         }
-        self.has_incomplete_source && env.tracks_lost_votes() && !env.accepts_lost_votes(self.partition)
+        self.has_incomplete_source && !env.accepts_lost_votes(self.partition)
     }
 
     /// Returns whether the missing copies, with those of removed owners, could have formed a majority that no
@@ -83,7 +83,7 @@ impl CorruptItem {
     fn may_hide_majority_loss(&self, env: &ShardEnv) -> bool {
         let removals = env.owner_nodes(self.partition).filter_map(|node| env.view.registry.removal(node));
         let removed = removals.filter(|removal| !removal.accept_loss).count();
-        (removed > 0 || !env.tracks_lost_votes())
+        removed > 0
             && usize::from(self.missing_copies()) + removed
                 >= usize::from(env.majority()).min(env.owners(self.partition).count())
     }

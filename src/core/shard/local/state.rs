@@ -143,12 +143,12 @@ impl LocalState {
             disk_space: DiskSpace::default(),
         };
         if env.config.accept_loss {
-            local.clear_vote_state(env, VoteState::Lost);
-            local.clear_vote_state(env, VoteState::MajorityLost);
+            local.clear_vote_state(VoteState::Lost);
+            local.clear_vote_state(VoteState::MajorityLost);
         }
         for partition in local.partitions().collect::<Vec<_>>() {
             if env.config.unclean_start && env.owns(partition) && local.votes.get(partition).is_none() {
-                local.set_vote_state(env, partition, Some(VoteState::Unchecked));
+                local.set_vote_state(partition, Some(VoteState::Unchecked));
             }
         }
         lost.extend(local.votes.partitions(VoteState::Lost));

@@ -78,7 +78,7 @@ impl ShardContext<'_> {
                 is_complete = true;
             }
             if is_complete {
-                self.local.set_vote_state(self.env, partition, None);
+                self.local.set_vote_state(partition, None);
             }
         }
         self.local.vote_check.down_since.values().map(|since| since.after(SKIP_AFTER)).filter(|at| *at > now).min()

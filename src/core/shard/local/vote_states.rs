@@ -18,11 +18,6 @@
 //! other crash, so after an unclean start all partitions are `Unchecked`; see `vote_check`.
 //!
 //! A state affects only linearizable tables. A `Lost` partition is also unverified, which affects all tables.
-//!
-//! # Limitations
-//!
-//! Below format level 2, the states are not stored and no majority loss is detected, because a member of release 0.2
-//! reports no loss.
 
 use std::collections::BTreeMap;
 
@@ -92,14 +87,14 @@ impl LocalState {
     /// Records that this node may have lost votes in `partition`. The caller must also make the partition unverified.
     pub(crate) fn mark_votes_lost(&mut self, env: &ShardEnv, partition: PartitionId) {
         if !env.config.accept_loss && self.votes.get(partition) < Some(VoteState::Lost) {
-            self.set_vote_state(env, partition, Some(VoteState::Lost));
+            self.set_vote_state(partition, Some(VoteState::Lost));
         }
     }
 
     /// Lets this node vote again in all partitions that are in `state`.
-    pub(crate) fn clear_vote_state(&mut self, env: &ShardEnv, state: VoteState) {
+    pub(crate) fn clear_vote_state(&mut self, state: VoteState) {
         for partition in self.votes.partitions(state).collect::<Vec<_>>() {
-            self.set_vote_state(env, partition, None);
+            self.set_vote_state(partition, None);
         }
     }
 
@@ -129,31 +124,27 @@ impl LocalState {
                 let count = set.owners().iter().filter(|node| report_of(**node) >= Some(least)).count();
                 set.owners().contains(&view.me) && count >= set.owners().len().min(env.majority().into())
             };
-            env.tracks_lost_votes()
-                && !env.accepts_lost_votes(partition)
-                && env.replica_config(partition).replica_sets().any(is_majority)
+            !env.accepts_lost_votes(partition) && env.replica_config(partition).replica_sets().any(is_majority)
         };
         let is_lost = has_majority(ReplicaVotes::Lost);
         if !is_lost && has_majority(ReplicaVotes::Unconfirmed) {
             return false;
         }
-        self.set_vote_state(env, partition, is_lost.then_some(VoteState::MajorityLost));
+        self.set_vote_state(partition, is_lost.then_some(VoteState::MajorityLost));
         true
     }
 
-    pub(super) fn set_vote_state(&mut self, env: &ShardEnv, partition: PartitionId, state: Option<VoteState>) {
+    pub(super) fn set_vote_state(&mut self, partition: PartitionId, state: Option<VoteState>) {
         let before = match state {
             Some(state) => self.votes.states.insert(partition, state),
             None => self.votes.states.remove(&partition),
         };
-        if env.tracks_lost_votes() {
-            let key = Bytes::from_static(&[KeyKind::VoteState as u8]);
-            let value = state.map(|state| Bytes::from(vec![state as u8]));
-            self.batch.mutations.push(Mutation { partition, key, value });
-            // A later power loss must not bring back a loss that was repaired or accepted.
-            if before >= Some(VoteState::Lost) {
-                self.durability.await_next_fsync(Waiter::Fsync);
-            }
+        let key = Bytes::from_static(&[KeyKind::VoteState as u8]);
+        let value = state.map(|state| Bytes::from(vec![state as u8]));
+        self.batch.mutations.push(Mutation { partition, key, value });
+        // A later power loss must not bring back a loss that was repaired or accepted.
+        if before >= Some(VoteState::Lost) {
+            self.durability.await_next_fsync(Waiter::Fsync);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The local side of Paxos votes: proposer IDs, and the wait for the fsync of a linearizable item.
 
 use bytes::Bytes;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::PeerRank;
 use quorate_protocol::replica::{ItemKey, TRANSFER_UNVERIFIED};
 use quorate_protocol::types::{ActorId, PartitionId};
@@ -24,7 +23,7 @@ impl ShardContext<'_> {
 
     /// Returns the proposer ID that this node reports when it confirms a read, if it has one.
     pub(crate) fn reported_proposer(&self, partition: PartitionId) -> Option<ActorId> {
-        if self.are_proposers_reported() { self.local.proposers.get(&partition).copied() } else { None }
+        self.local.proposers.get(&partition).copied()
     }
 
     /// Returns whether another owner must report `proposer` as its ID before a read may return a proposal of it.
@@ -35,11 +34,7 @@ impl ShardContext<'_> {
         if self.env.has_bug(InjectedBug::ReadWithoutProposer) {
             return false;
         }
-        self.local.proposers.get(&partition) != Some(&proposer) && self.are_proposers_reported()
-    }
-
-    fn are_proposers_reported(&self) -> bool {
-        self.env.view.formats.enabled() >= FormatLevel::V2
+        self.local.proposers.get(&partition) != Some(&proposer)
     }
 
     /// Returns the other owners that may have the ID `proposer`, and are responsive enough to wait for.

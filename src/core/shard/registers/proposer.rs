@@ -301,7 +301,7 @@ impl Proposer {
     fn plan_peek(&self, cx: &ShardContext<'_>, item: &Siblings, votes: &mut VoteCollector) -> bool {
         // The owners that would confirm an earlier attempt may have received it in a transfer, without logging it.
         let mut needs_logging =
-            self.batch.iter().any(RegisterRequest::is_replayed_write) && cx.may_be_watched(&self.key);
+            self.batch.iter().any(RegisterRequest::is_replayed_write) && ShardContext::may_be_watched(&self.key);
         if cx.env().has_bug(InjectedBug::OnlyChangesLogged) {
             needs_logging = false;
         }

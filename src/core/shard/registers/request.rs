@@ -1,8 +1,7 @@
 //! A client's request for a linearizable item: its validation, evaluation and reply.
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState, Revision};
-use quorate_protocol::types::{Address, Expiry, Instant, NodeId, OBJECTS_TABLE, PartitionId, TableOwner};
+use quorate_protocol::types::{Address, Expiry, Instant, NodeId, OBJECTS_TABLE, PartitionId};
 use quorate_protocol::version::{Dot, Siblings};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest};
 
@@ -236,10 +235,6 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
         return Err(checksum_mismatch());
     }
     let table = update.address.table().as_bytes();
-    // A node of release 0.2 would leave these tables out of scans, and so out of backups.
-    if TableOwner::of(table) == TableOwner::DynamoDb {
-        cx.env().view.formats.require(FormatLevel::V2, "the DynamoDB API")?;
-    }
     if let Some(floor) = update.revision_floor {
         if matches!(update.change, Change::Add { .. } | Change::Resolve) {
             return invalid("only a put or a delete can have a revision floor");

@@ -31,7 +31,6 @@
 //!
 //! The pre-read can miss a write or delete that is sloppy or has a smaller quorum, which then counts as concurrent.
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, Version};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
@@ -43,8 +42,7 @@ use super::write::{above_cut, add_receipt, resolve_expiry};
 use crate::local::{ShardContext, StoredItem};
 
 /// Runs the checks that are specific to a touch.
-pub(super) fn validate_touch(cx: &ShardContext<'_>, request: &PutRequest) -> Result<(), Failure> {
-    cx.env().view.formats.require(FormatLevel::V2, "changing the expiry of an item in an ordinary table")?;
+pub(super) fn validate_touch(request: &PutRequest) -> Result<(), Failure> {
     let has_extras = !request.value.is_empty() || !request.token.is_empty() || request.preserved_time.is_some();
     if has_extras || request.consistency.is_sloppy() {
         let message = "invalid touch; send a strict quorum, and no value, context or write time";

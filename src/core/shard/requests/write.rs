@@ -36,7 +36,7 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
     }
     validate_times(cx, request.expires_at, request.preserved_time)?;
     if request.mode == WriteMode::Touch {
-        validate_touch(cx, request)?;
+        validate_touch(request)?;
     }
     if request.token.is_empty() {
         return Ok(CausalContext::default());

@@ -1,10 +1,8 @@
 //! Tests of I35 (rows keep their files): staging, unlinking, repairs and scrubs of chunk files.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::replica::{FileName, FileRow, FileTask};
 use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability};
 use quorate_protocol::version::{Siblings, checksum};
@@ -67,14 +65,12 @@ fn flip_bits(cluster: &mut TestCluster, at: usize) {
 }
 
 #[test]
-fn only_large_chunks_get_files_and_only_at_format_level_2() {
+fn only_large_chunks_get_files_and_inline_copies_are_equal() {
     let mut cluster = three_nodes(Durability::Sync);
     cluster.put(0, &put(&table_address("t", "k"), 1)).unwrap_put();
     cluster.put(0, &put_request(&chunk("small"), 2, "v", &Bytes::new())).unwrap_put();
-    let mut view = (*cluster.views[2]).clone();
-    view.formats = ClusterFormats::at(FormatLevel::V1);
-    let node = &mut cluster.nodes[2];
-    node.shard.as_mut().unwrap().set_view(cluster.now, Arc::new(view), &mut node.disk);
+    // This node stores the chunk as release 0.2 did.
+    cluster.nodes[2].shard.as_mut().unwrap().env.config.chunk_files.tables = crate::FileTables::None;
     let k = chunk("k");
     cluster.put(0, &put(&k, 3)).unwrap_put();
     assert_eq!(file_counts(&cluster), [1, 1, 0]);

@@ -1,10 +1,8 @@
 //! Tests of range reads: page contents, page boundaries, and items that the client must read with a separate get.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::replica::stripe_position;
 use quorate_protocol::types::{Address, Consistency, Durability, Expiry, Grouping, WriteId};
 use quorate_protocol::version::checksum;
@@ -276,16 +274,4 @@ fn stripe_range_spans_keys_and_returns_items_as_gets_do() {
     assert_eq!(by_key, [0, 2, 3].map(|index| all[index].clone()));
     assert_eq!(read(RangeRequest { bytes: 1, ..stripe_range() }), [(items[0].clone(), None)]);
     assert_eq!(all, items.map(|address| (address.clone(), Some(cluster.get(0, &address, 2).unwrap_get().token))));
-}
-
-#[test]
-fn i22_ordered_table_is_refused_below_format_level_2() {
-    let mut cluster = three_nodes();
-    cluster.crash(0);
-    Arc::make_mut(&mut cluster.views[0]).formats = ClusterFormats::at(FormatLevel::V1);
-    cluster.boot(0, false);
-    let put = put_request(&stripe_item("k", ""), 1, "value", &Bytes::new());
-    for response in [cluster.put(0, &put), request_range(&mut cluster, 0, &stripe_range())] {
-        assert!(response.unwrap_failure().message.starts_with("an ordered table needs format level 2"));
-    }
 }

@@ -1,10 +1,8 @@
 //! Tests of touches, which change only the expiry of an item (see `requests::touch`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::{Address, Consistency, Durability, Expiry, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{FailureCode, GetReply, PutRequest, WriteMode};
@@ -154,15 +152,11 @@ fn late_attempt_does_not_undo_a_later_touch() {
 }
 
 #[test]
-fn touch_that_is_malformed_or_below_format_level_2_is_rejected() {
+fn malformed_touch_is_rejected() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let sloppy = PutRequest { consistency: Consistency::sloppy(2), ..touch(&k, 1, MINUTE) };
     assert_eq!(cluster.put(0, &sloppy).unwrap_failure().code, FailureCode::BadInput);
-    cluster.crash(0);
-    Arc::make_mut(&mut cluster.views[0]).formats = ClusterFormats::at(FormatLevel::V1);
-    cluster.boot(0, false);
-    assert_eq!(cluster.put(0, &touch(&k, 2, MINUTE)).unwrap_failure().code, FailureCode::Unsupported);
 }
 
 #[test]

@@ -9,10 +9,8 @@ use quorate_protocol::types::{CHUNKS_TABLE, PartitionId};
 
 use super::files::{file_path, partition_path};
 use super::identity::{MissingFiles, Origin};
-use crate::column_family::{CfName, FORMAT};
 use crate::database::Database;
 use crate::digest_index::read_scan_page;
-use crate::format_file;
 use crate::read_pool::lookup;
 
 /// The number of index rows that are read at a time.
@@ -24,11 +22,7 @@ const PAGE_ROWS: usize = 4096;
 /// the loss of single files.
 pub(super) fn find_missing(database: &Database, root: &Path, origin: Origin) -> io::Result<MissingFiles> {
     let mut missing = MissingFiles::default();
-    // Reading the rows would read all chunks that are stored in the database. A lost format file is recreated at
-    // level 1, but only level 2 has the feed.
-    let is_level_1 =
-        matches!(format_file::check(database.db().path()), Ok(Some(FORMAT))) && database.family(CfName::Feed).is_none();
-    if origin == Origin::New || is_level_1 {
+    if origin == Origin::New {
         return Ok(missing);
     }
     if origin == Origin::Replaced {

@@ -55,10 +55,9 @@ fn flushed_bytes(store: &Store) -> u64 {
 }
 
 #[test]
-fn column_family_exists_from_format_level_2_until_the_node_leaves() {
+fn column_family_exists_from_the_join_until_the_node_leaves() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), Durability::Os);
-    store.meta_writer().raise_format(FormatLevel::V1).unwrap();
     assert_eq!(find(&store, FeedSeek::AtOrAfter(id(0, 0))), None);
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();

@@ -67,10 +67,7 @@ kinds! {
         ["repair the links that link_down reports; until then, send requests to other nodes"];
     QuorumsDoNotOverlap = "quorums_do_not_overlap", Critical,
         "strict reads can miss acknowledged writes, and return deleted values",
-        [
-            "run `quorate cluster set read_quorum=default write_quorum=default`",
-            "below format level 2, upgrade each node, and remove read_quorum and write_quorum from its configuration",
-        ];
+        ["run `quorate cluster set read_quorum=default write_quorum=default`"];
     NodeNotAdmitted = "node_not_admitted", Critical,
         "the node rejects requests until it reaches a member that kept its disk, or all members",
         ["start the members that are down"];

@@ -6,9 +6,6 @@ use super::{Finding, FindingKind, Observation, Placement, Severity};
 use crate::member_status::MemberStatus;
 use crate::settings::{ComparedSetting, compare};
 
-/// The default R and W of release 0.2, for any replication factor.
-const OLD_DEFAULT_QUORUM: u8 = 2;
-
 pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     let is_planned =
         |status: &NodeStatus| observation.planned.is_some_and(|it| it.layout.nodes().contains(&status.node));
@@ -45,21 +42,12 @@ fn overlap(placement: Placement<'_>, nodes: &[(&MemberStatus, &NodeStatus)]) -> 
     let effective = || settings().filter_map(|it| it.effective);
     let r = effective().map(|it| it.read_quorum()).fold(placement.read_quorum, u8::min);
     let w = effective().map(|it| it.write_quorum()).fold(placement.write_quorum, u8::min);
-    let old = nodes.iter().filter(|(_, status)| status.settings.is_none());
-    let old: Vec<_> = old.map(|(member, status)| name(member, status)).collect();
-    let (summary, severity) = if r.saturating_add(w) <= replicas {
-        // Only an administrator's flag can store such quorums.
-        let is_chosen = old.is_empty() && settings().all(|it| it.configured.keys().all(|key| !key.is_quorum()));
-        let summary = format!("the default quorums do not overlap: R = {r} and W = {w}, with {replicas} replicas");
-        (summary, if is_chosen { Severity::Warning } else { Severity::Critical })
-    } else if !old.is_empty() && replicas >= 2 * OLD_DEFAULT_QUORUM {
-        let summary = format!(
-            "with {replicas} replicas, the default quorums of quorate 0.2 on {} overlap only if they are configured",
-            old.join(", ")
-        );
-        (summary, Severity::Warning)
-    } else {
+    if r.saturating_add(w) > replicas {
         return None;
-    };
+    }
+    // Only an administrator's flag can store such quorums, but a node of release 0.3 may have them configured.
+    let is_chosen = settings().all(|it| it.configured.keys().all(|key| !key.is_quorum()));
+    let severity = if is_chosen { Severity::Warning } else { Severity::Critical };
+    let summary = format!("the default quorums do not overlap: R = {r} and W = {w}, with {replicas} replicas");
     Some(Finding { severity, ..Finding::new(FindingKind::QuorumsDoNotOverlap, summary) })
 }

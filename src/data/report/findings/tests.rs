@@ -279,7 +279,6 @@ fn disagreeing_peer_is_reported_and_broken_links_are_bounded() {
 fn quorums_that_do_not_overlap_are_critical_unless_they_were_chosen() {
     let mut sample = Sample::new("-----", 5);
     let severity = |sample: &Sample| sample.findings(FindingKind::QuorumsDoNotOverlap).first().map(|it| it.severity);
-    assert_eq!(severity(&sample), Some(Severity::Warning), "the sample nodes report like release 0.2");
     let settings = |stored: &ClusterSettings, configured: SettingValues| {
         // A node of release 0.3 applies its configuration.
         let applied = stored.clone().join(stored.change(&configured, WallTime::default()).unwrap());

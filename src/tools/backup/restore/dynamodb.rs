@@ -16,7 +16,6 @@ use quorate_dynamodb::tables::{
     TableDefinition, TableStatus, abort_restore, begin_restore, finish_restore, read_definition,
 };
 use quorate_dynamodb::{Error, ErrorKind};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
 use tokio::time::Instant;
 
@@ -124,12 +123,9 @@ impl RestorePlan<'_> {
         Ok(())
     }
 
-    /// Checks that the cluster can store DynamoDB tables, and that the client may write them.
+    /// Checks that the client may write DynamoDB tables.
     async fn check_dynamodb_access(&self) -> Result<()> {
         let tables = self.cluster.client.tables();
-        let formats = self.cluster.retry(async || Ok(tables.formats().await?)).await?;
-        let enabled = formats.require(FormatLevel::V2, "restoring a DynamoDB table");
-        enabled.map_err(|failure| BackupError::Refused(failure.message))?;
         let catalog = TableName::new(DYNAMODB_CATALOG_TABLE.into()).expect("the catalog has a valid name");
         self.cluster.retry(async || Ok(tables.check_admin(&catalog).await?)).await
     }

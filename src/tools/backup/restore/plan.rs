@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use quorate_model::objects::{BucketName, object_at};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
@@ -56,7 +55,7 @@ impl<'a> RestorePlan<'a> {
             defects,
             stats,
         };
-        plan.check_ordered_tables().await?;
+        plan.check_format_level().await?;
         plan.check_dynamodb().await?;
         plan.check_access().await?;
         plan.check_cluster_settings().await?;
@@ -71,15 +70,10 @@ impl<'a> RestorePlan<'a> {
         Ok(plan)
     }
 
-    /// Checks that the cluster can store the names of the target tables.
-    async fn check_ordered_tables(&self) -> Result<()> {
-        let ordered = self.targets.keys().find_map(|collection| match collection {
-            Collection::Table(table) => table.stripes().map(|_| table),
-            _ => None,
-        });
-        let Some(table) = ordered else { return Ok(()) };
+    /// Checks that the cluster can store everything that a backup may contain.
+    async fn check_format_level(&self) -> Result<()> {
         let formats = self.cluster.retry(async || Ok(self.cluster.client.tables().formats().await?)).await?;
-        formats.require_table(table.as_bytes()).map_err(|failure| BackupError::Refused(failure.message))
+        formats.check_runnable().map_err(|error| BackupError::Refused(error.to_string()))
     }
 
     async fn check_access(&mut self) -> Result<()> {
@@ -114,12 +108,11 @@ impl<'a> RestorePlan<'a> {
         let Some((replicas, saved)) = saved.filter(|_| self.options.selection.is_none()) else { return Ok(()) };
         let session = self.cluster.retry(async || Ok(client.policy_session().await?)).await?;
         let members = self.cluster.retry(async || Ok(session.statuses().await?)).await?;
-        let is_enabled = members.iter().all(|(_, status)| status.formats.cluster.enabled() >= FormatLevel::V2);
         let stored = session.settings().values();
         for (&setting, &value) in saved {
             let effective = members.iter().filter_map(|(_, status)| status.settings.as_ref()?.effective);
             let current = effective.map(|settings| settings.get(setting)).max();
-            let is_applicable = is_enabled && (!setting.is_quorum() || *replicas == session.replicas());
+            let is_applicable = !setting.is_quorum() || *replicas == session.replicas();
             if is_applicable && !stored.contains_key(&setting) && current < Some(value) {
                 self.raised_settings.insert(setting, value);
             } else if current != Some(value) {

@@ -218,8 +218,9 @@ async fn change(
     let current = control.metadata().await?;
     let new_nodes = connect_new_nodes(&desired.add, &credentials, timeout).await?;
     for JoiningNode { name, control, .. } in &new_nodes {
-        let supported = control.check_supported(current.formats().prepared());
-        supported.with_context(|| format!("cannot add {name}; nothing was changed"))?;
+        let refusal = || format!("cannot add {name}; nothing was changed");
+        current.formats().check_runnable().with_context(refusal)?;
+        control.check_supported(current.formats().prepared()).with_context(refusal)?;
     }
     let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
     let next = desired.apply(&current, &states, admin_name(&credentials)?)?;

@@ -103,6 +103,7 @@ async fn enable(
     let first = dial_any(nodes, credentials, timeout).await?;
     let cluster = first.metadata().await?;
     first.close().await;
+    cluster.formats().check_runnable()?;
     let mut members: Vec<_> = cluster.registry().members().collect();
     members.sort_by_key(|member| &member.name);
 

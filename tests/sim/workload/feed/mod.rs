@@ -18,7 +18,7 @@ use quorate_protocol::types::Consistency;
 use quorate_protocol::wire::{ChangesRequest, GetReply, GetRequest};
 
 use self::requests::Sender;
-use self::watcher::{Watcher, feed_cluster, has_feed_formats};
+use self::watcher::{Watcher, feed_cluster};
 use super::item_store::{ItemRequest, ItemResponse, SimItemStore};
 use super::layout_changes::AdminWorkload;
 use super::registers;
@@ -39,10 +39,10 @@ pub(crate) const AUDIT_INTERVAL_NS: u64 = 250 * MS;
 /// The longest time for which a shard holds the poll of a lock's waiter. A run does not end before the reply.
 const LOCK_POLL_MS_MAX: u32 = 1_000;
 
-/// Lets the locks of `store` follow the feed, if the cluster has one. Their waiters poll otherwise.
+/// Lets the locks of `store` follow the feed.
 pub(super) fn enable_for_locks(sim: &SimCluster, store: &SimItemStore, node: u16) {
     store.state().scan_order = Some(ScanOrder::of(sim.layout()));
-    store.state().feed_cluster = has_feed_formats(sim).then(|| feed_cluster(sim, node));
+    store.state().feed_cluster = Some(feed_cluster(sim, node));
 }
 
 /// Sends the poll of a lock's waiter. It does not occupy the session, which the waiter needs for its heartbeats.
@@ -168,7 +168,7 @@ impl FeedWorkload {
 
     /// Continues the final audit, and stops the watchers after it.
     pub(crate) fn finish(&mut self, sim: &mut SimCluster) {
-        if self.audit.is_none() && self.has_watchers() && has_feed_formats(sim) {
+        if self.audit.is_none() && self.has_watchers() {
             self.start_audit(sim, FINAL_AUDIT_NS);
         }
         if self.poll_audit(sim) {

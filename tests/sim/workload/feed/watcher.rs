@@ -8,10 +8,9 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use quorate_model::feed::{FeedCluster, FeedError, Watch, WatchCursor, WatchError, WatchEvent, WatchStart};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, ClusterId, Instant, TableName, WallTime};
-use quorate_protocol::wire::{FailureCode, GetReply, LogStatus};
+use quorate_protocol::wire::{GetReply, LogStatus};
 
 use super::faults;
 use super::options::{FeedScript, write_time_max};
@@ -43,8 +42,6 @@ struct WatchRun {
     missing_shards: BTreeMap<u16, BTreeSet<u16>>,
     /// Whether the last checkpoint was past the snapshot, or `None` before the first one.
     has_all_items: Option<bool>,
-    /// Whether it began before all members had enabled the feed. Its polls may be refused, however late they return.
-    precedes_feed: bool,
 }
 
 /// A simulated user of a watch.
@@ -199,7 +196,7 @@ impl Watcher {
                     }
                     Ok(WatchEvent::Checkpoint(cursor)) => self.handle_checkpoint(sim, &mut run, &cursor),
                     Err(WatchError::Unavailable(_)) => {}
-                    Err(error) => return self.handle_error(sim, &run, &error),
+                    Err(error) => return self.handle_error(sim, &error),
                 }
             }
             if run.store.state().spawned.is_empty() {
@@ -262,17 +259,7 @@ impl Watcher {
         }
         let forwards_polls = !is_late_quorum && self.rng.chance(500_000);
         let missing_shards = BTreeMap::new();
-        let precedes_feed = !has_feed_formats(sim);
-        WatchRun {
-            watch,
-            store,
-            tasks: Vec::new(),
-            node,
-            forwards_polls,
-            missing_shards,
-            has_all_items: None,
-            precedes_feed,
-        }
+        WatchRun { watch, store, tasks: Vec::new(), node, forwards_polls, missing_shards, has_all_items: None }
     }
 
     fn handle_checkpoint(&mut self, sim: &mut SimCluster, run: &mut WatchRun, cursor: &WatchCursor) {
@@ -294,12 +281,10 @@ impl Watcher {
     }
 
     /// Handles the end of a watch by starting over with a snapshot.
-    fn handle_error(&mut self, sim: &mut SimCluster, run: &WatchRun, error: &WatchError<RequestFailed>) {
+    fn handle_error(&mut self, sim: &mut SimCluster, error: &WatchError<RequestFailed>) {
         sim.log(|| format!("{self:?} fails: {error}"));
         let result = match error {
             WatchError::Feed(FeedError::CursorExpired | FeedError::TurnedOff) => self.mirror.check_expiry(sim),
-            WatchError::Store(_) if !has_feed_formats(sim) => Ok(()),
-            WatchError::Store(RequestFailed(FailureCode::Unsupported)) if run.precedes_feed => Ok(()),
             _ => Err(format!("fails: {error}")),
         };
         self.report(sim, result);
@@ -316,11 +301,6 @@ impl Watcher {
             sim.report_violation(Checker::Feed, format!("{self:?} {problem}"));
         }
     }
-}
-
-/// Returns whether all members have enabled the format level of the feed.
-pub(super) fn has_feed_formats(sim: &SimCluster) -> bool {
-    sim.nodes.iter().all(|node| node.removed || node.view.formats.enabled() == FormatLevel::LATEST)
 }
 
 /// Returns the cluster as a client of `node` knows it.

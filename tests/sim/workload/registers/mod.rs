@@ -138,9 +138,8 @@ impl RegisterWorkload {
 
     /// Checks all histories. One that is too large to check also fails the run.
     pub(crate) fn check_histories(&mut self, sim: &mut SimCluster) {
-        // I24 (reads settle writes) starts with format level 2. It does not cover a retry or a delayed attempt until
-        // that has been proposed too.
-        for (write_id, write) in self.unknown_writes.iter().filter(|_| !sim.options.has_upgrade()) {
+        // I24 (reads settle writes) does not cover a retry or a delayed attempt until that has been proposed too.
+        for (write_id, write) in &self.unknown_writes {
             let history = self.histories.get_mut(&write.item).expect("the write is in the history of its item");
             history.settle(write.handle, write.answered_at.max(sim.proposals.proposed_at(*write_id)) / 1_000);
         }

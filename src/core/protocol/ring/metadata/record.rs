@@ -5,7 +5,7 @@
 //!   format 3 (level 2)   3 | section count | (tag u8 | length | content) for each section, by ascending tag
 //! ```
 //!
-//! Format 2 is positional and cannot grow. In format 3, a new setting is a new section, which is omitted until its
+//! Format 2 is only decoded, never written. In format 3, a new setting is a new section, which is omitted until its
 //! level is enabled. A grant names its kind of resource in text, so a new kind needs no new section. An unknown section
 //! is an error: a member that skipped it would neither obey it nor pass it on.
 
@@ -82,13 +82,9 @@ impl ClusterMetadata {
         let registry = self.registry.to_record();
         let layout = self.layout.to_record();
         let previous_layout = self.previous_layout.as_ref().map(Layout::to_record);
-        let tables = self.tables.at_level(level).to_record();
-        if level == FormatLevel::V1 {
-            let fields = encode_control(&(POSITIONAL_FORMAT, registry, layout, previous_layout, &self.access));
-            return [fields, tables].concat();
-        }
+        let tables = self.tables.to_record();
         let mut sections = BTreeMap::from([
-            (tag::FORMATS, encode_control(&self.formats).into()),
+            (tag::FORMATS, encode_control(&self.formats.capped(level)).into()),
             (tag::REGISTRY, registry),
             (tag::LAYOUT, layout),
             (tag::ACCESS, encode_control(&self.access).into()),
@@ -169,35 +165,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn revoked_certificates_are_a_section_that_level_1_omits() {
-        let before = initial().with_formats(ClusterFormats::at(FormatLevel::V2));
+    fn revoked_certificates_are_a_section() {
+        let before = initial();
         let after = before.clone().with_access(AccessPolicy::certificate_revocation("a".to_owned(), 5.into()));
         assert!(after.to_record().ends_with(&[7, 4, 1, 1, b'a', 5]));
         assert_eq!(ClusterMetadata::from_record(&after.to_record()).as_ref(), Ok(&after));
-        assert_eq!(after.to_record_at(FormatLevel::V1), before.to_record_at(FormatLevel::V1));
         assert_ne!(after.digests(), before.digests());
     }
 
     #[test]
-    fn quotas_have_a_section_that_level_1_omits() {
-        let plain = initial().with_formats(ClusterFormats::at(FormatLevel::V2));
+    fn quotas_have_a_section() {
+        let plain = initial();
         let quotas = Quotas::default().change(&"table:a".parse().unwrap(), Some(9), crate::types::WallTime::default());
         let limited = plain.clone().with_access(AccessPolicy::default().with_quotas(quotas));
         assert!(limited.to_record().ends_with(b"\x08\x0c\x01\x07table:a\x01\x01\x09"));
         assert_eq!(ClusterMetadata::from_record(&limited.to_record()).as_ref(), Ok(&limited));
-        assert_eq!(limited.to_record_at(FormatLevel::V1), plain.to_record_at(FormatLevel::V1));
         assert_ne!(limited.digests(), plain.digests());
     }
 
     #[test]
-    fn settings_have_a_section_that_level_1_omits() {
-        let plain = initial().with_formats(ClusterFormats::at(FormatLevel::V2));
+    fn settings_have_a_section() {
+        let plain = initial();
         let values = [(crate::settings::Setting::WriteQuorum, 3)].into();
         let set =
             plain.clone().with_settings(plain.settings().change(&values, crate::types::WallTime::default()).unwrap());
         assert!(set.to_record().ends_with(&[9, 4, 1, 1, 1, 3]));
         assert_eq!(ClusterMetadata::from_record(&set.to_record()).as_ref(), Ok(&set));
-        assert_eq!(set.to_record_at(FormatLevel::V1), plain.to_record_at(FormatLevel::V1));
         assert_ne!(set.digests(), plain.digests());
         assert_eq!(plain.join(set.clone()), set);
     }

@@ -143,7 +143,7 @@ impl FeedLog {
 
     /// Returns whether the shard keeps a log.
     pub(crate) fn is_on(env: &ShardEnv) -> bool {
-        env.has_feed_logs() && env.config.feed.bytes_max > 0
+        env.config.feed.bytes_max > 0
     }
 
     /// Returns whether a disk in this state may have lost rows.

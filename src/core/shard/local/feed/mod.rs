@@ -86,14 +86,12 @@ impl ShardContext<'_> {
     }
 
     fn is_logged(&self, key: &ItemKey) -> bool {
-        FeedLog::is_on(self.env) && self.may_be_watched(key)
+        FeedLog::is_on(self.env) && Self::may_be_watched(key)
     }
 
     /// Returns whether the item at `key` belongs in the feed logs of the owners that keep one.
-    pub(crate) fn may_be_watched(&self, key: &ItemKey) -> bool {
-        self.env.has_feed_logs()
-            && !key.is_hint()
-            && TableOwner::of(ItemKey::table_of(key.as_bytes())) == TableOwner::Application
+    pub(crate) fn may_be_watched(key: &ItemKey) -> bool {
+        !key.is_hint() && TableOwner::of(ItemKey::table_of(key.as_bytes())) == TableOwner::Application
     }
 
     fn append_entry(&mut self, key: &ItemKey, state: FeedState<'_>) {

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{FileJob, FileName, FileRow, FileTask, ItemKey, ReadId};
 use quorate_protocol::types::{CHUNKS_TABLE, Instant, PartitionId, TableName};
 use quorate_protocol::version::Version;
@@ -114,9 +113,9 @@ impl ChunkFiles {
 }
 
 impl ShardContext<'_> {
-    /// Returns whether this node may write file rows: I22 (new formats reach only prepared nodes).
+    /// Returns whether this node writes file rows.
     pub(super) fn has_chunk_files(&self) -> bool {
-        self.env.config.chunk_files.tables != FileTables::None && self.env.view.formats.enabled() >= FormatLevel::V2
+        self.env.config.chunk_files.tables != FileTables::None
     }
 
     /// Returns whether a value of `bytes` bytes in `table` is stored in a chunk file.

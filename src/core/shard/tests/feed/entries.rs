@@ -1,15 +1,12 @@
 //! Tests that every owner logs what it acknowledges, and what else a read could show.
 
-use std::sync::Arc;
-
-use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatPhase};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, OBJECT_GC_TABLE};
 use quorate_protocol::wire::{FailureCode, PutRequest};
 
 use super::*;
 use crate::InjectedBug;
-use crate::tests::anti_entropy::{self, corrupt_record, run_exchanges, shard};
+use crate::tests::anti_entropy::{self, corrupt_record, run_exchanges};
 use crate::tests::cluster::{TestDisk, table_address};
 use crate::tests::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
 use crate::tests::purge::{counters, delete};
@@ -124,35 +121,4 @@ fn internal_tables_are_neither_logged_nor_served() {
     let table = TableName::new(OBJECT_GC_TABLE.into()).unwrap();
     let internal = ChangesRequest { table, ..request(&cluster, 0, LogStart::End) };
     assert_eq!(ask(&mut cluster, 0, &internal).unwrap_failure().code, FailureCode::BadInput);
-}
-
-#[test]
-fn log_begins_when_level_2_is_prepared_and_is_served_when_it_is_enabled() {
-    let mut cluster = one_node();
-    let set_formats = |cluster: &mut TestCluster, formats| {
-        Arc::make_mut(&mut cluster.views[0]).formats = formats;
-        let node = &mut cluster.nodes[0];
-        node.shard.as_mut().unwrap().set_view(cluster.now, cluster.views[0].clone(), &mut node.disk);
-        cluster.run_turn(0);
-    };
-    let failure = |cluster: &mut TestCluster, start| {
-        let request = request(cluster, 0, start);
-        ask(cluster, 0, &request).unwrap_failure().code
-    };
-    set_formats(&mut cluster, ClusterFormats::default());
-    cluster.nodes[0].disk.feed.clear();
-    cluster.feed.is_new_disk = true;
-    restart(&mut cluster, 0);
-    put(&mut cluster, 0, &address("a"), 1, "v");
-    assert!(cluster.nodes[0].disk.feed.is_empty());
-    assert_eq!(failure(&mut cluster, LogStart::Beginning), FailureCode::Unsupported);
-
-    set_formats(&mut cluster, ClusterFormats::default().apply(FormatPhase::Prepare(FormatLevel::V2)).unwrap());
-    put(&mut cluster, 0, &address("b"), 2, "v");
-    assert_eq!(shard(&cluster, 0).counters().feed_entries_logged, 1);
-    assert_eq!(failure(&mut cluster, LogStart::End), FailureCode::Unsupported);
-    assert!(failure(&mut cluster, LogStart::Beginning).is_retryable(), "a running watch must not end");
-
-    set_formats(&mut cluster, ClusterFormats::at(FormatLevel::V2));
-    assert_eq!(poll(&mut cluster, 0, LogStart::Beginning).status, LogStatus::Lost, "the first put is not in the log");
 }

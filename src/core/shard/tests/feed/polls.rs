@@ -1,6 +1,5 @@
 //! Tests of long polls: waiting, limits, forwarding, and the closing of a log.
 
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::replica::ReadError;
 use quorate_protocol::ring::{Removal, RemovedBy};
 use quorate_protocol::types::NodeId;
@@ -161,9 +160,6 @@ fn poll_of_an_unreachable_log_fails_at_once_and_may_be_retried() {
     assert_eq!(cluster.responses.len(), invalid.len());
     cluster.crash(1);
     mark_removed(&mut cluster, &[2], &Removal { by: RemovedBy::Itself, accept_loss: false });
-    let env = &mut cluster.nodes[0].shard.as_mut().unwrap().env;
-    // `mark_removed` installs metadata of level 1.
-    std::sync::Arc::make_mut(&mut env.view).formats = ClusterFormats::at(FormatLevel::V2);
     let later = [1, 2].map(|at| send(&mut cluster, 0, &requests[at]));
     for id in invalid.into_iter().chain(in_flight).chain(later) {
         assert!(cluster.responses.remove(&id).unwrap().unwrap_failure().code.is_retryable());

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::limits::DYNAMODB_VALUE_BYTES_MAX;
 use quorate_protocol::types::{DYNAMODB_CATALOG_TABLE, TableName};
 use quorate_protocol::view::View;
@@ -34,17 +33,6 @@ fn failure(scenario: &mut Scenario, table: &str, change: Change) -> Option<Failu
 
 fn put(bytes: usize) -> Change {
     Change::put(vec![7; bytes])
-}
-
-#[test]
-fn nothing_is_written_below_format_level_2() {
-    let mut scenario = scenario(|view| view.formats = ClusterFormats::at(FormatLevel::V1));
-    for table in [DYNAMODB_CATALOG_TABLE, TableName::of_dynamodb(1).as_str()] {
-        for change in [put(1), Change::Delete] {
-            assert_eq!(failure(&mut scenario, table, change), Some(FailureCode::Unsupported));
-        }
-    }
-    assert_eq!(failure(&mut scenario, "t.cas", put(1)), None);
 }
 
 #[test]

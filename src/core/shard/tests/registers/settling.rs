@@ -2,10 +2,8 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::Durability;
 use quorate_protocol::wire::{FailureCode, Kind};
@@ -153,22 +151,4 @@ fn read_through_another_owner_asks_only_the_proposer() {
             (requests.get(), rounds(s, at)[2] - prepares, shard(&s.cluster, at).counters().range_point_reads)
         });
     }
-}
-
-#[test]
-fn proposers_are_neither_reported_nor_awaited_at_format_level_1() {
-    let mut cluster = three_nodes(Durability::Os);
-    for at in 0..3 {
-        Arc::make_mut(&mut cluster.views[at]).formats = ClusterFormats::at(FormatLevel::V1);
-        restart(&mut cluster, at);
-    }
-    cluster.drop_filter = Box::new(|Packet { frame, .. }| {
-        assert!(!matches!(frame.kind(), Some(Kind::Vote | Kind::RangeDigestReply)) || frame.body[0] <= 1);
-        false
-    });
-    let mut s = Scenario::new(cluster);
-    s.add(0, &ALL);
-    s.cluster.deliver_all();
-    assert_eq!([number(s.read(1, &[0, 1])), read_by_range(&mut s, 1, &[0, 1])], [Some(1); 2]);
-    assert_eq!(rounds(&s, 1), [1, 0, 0]);
 }
