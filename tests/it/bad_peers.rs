@@ -190,7 +190,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
     unknown.header.kind = 250;
     let failure = conn.expect_failure(&unknown).await;
     assert_eq!(failure.code, FailureCode::Unsupported, "{failure}");
-    assert_contains(&failure.message, &["kind 250", "version 8"]);
+    assert_contains(&failure.message, &["kind 250", "version 9"]);
     let mut critical = frame(Kind::Ping, 2, Bytes::new());
     critical.header.flags = 0x8000;
     let failure = conn.expect_failure(&critical).await;

@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use crate::backup_status::record;
 use crate::clock_skew::set_clock;
-use crate::formats::{admin, send_phase, start_at_level_1};
+use crate::formats::{admin, send_phase, start_at_previous_level};
 use crate::readiness::wait_for_readyz;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
@@ -335,8 +335,8 @@ fn blocked_shard_ports_are_an_outage() {
 
 #[test]
 fn single_node_with_an_interrupted_upgrade_is_reported() {
-    let cluster = start_at_level_1(1);
-    send_phase(&cluster, 0, FormatPhase::Prepare(FormatLevel::V2));
+    let cluster = start_at_previous_level(1);
+    send_phase(&cluster, 0, FormatPhase::Prepare(FormatLevel::V3));
     let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
     let nodes = between(&profile, "nodes = [", "]");
     fs::write(cluster.path("client.toml"), profile.replace(nodes, &format!("\"{}\"", cluster.address(0)))).unwrap();

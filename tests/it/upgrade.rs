@@ -1,7 +1,6 @@
 //! Tests with the binary of the previous release, whose absolute path must be in `OLD_QUORATE`.
 
 use std::fs;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::thread;
@@ -9,15 +8,16 @@ use std::thread;
 use quorate_client::{Client, wall_clock_now};
 use quorate_pki::secrets::hash_token;
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::formats::FormatLevel::V2;
+use quorate_protocol::formats::FormatLevel::{V1, V2, V3};
 use quorate_protocol::formats::FormatPhase;
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
-use crate::formats::{TOO_OLD, admin, assert_prints, send_phase, storage_format};
+use crate::formats::{TOO_OLD, admin, assert_prints, launch_at, send_phase, storage_format};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::{change, progress};
 use crate::release_data::{Level1Data, Level2Data, count_chunk_files};
+use crate::release_fixtures::{Fixture, LEVEL_1_REMEDY, assert_level_1_is_refused, prepare_cluster, wait_for_hints};
 use crate::support::backup::{Repository, Site, assert_same, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
 use crate::support::command::{CliCommand, shell};
@@ -95,6 +95,31 @@ impl Load {
         self.rounds[api as usize].load(Ordering::Relaxed)
     }
 
+    /// Runs the workers during `action`, and then checks that each of their writes took effect once.
+    fn during(&self, action: impl FnOnce()) {
+        thread::scope(|scope| {
+            // The workers stop when this is dropped, even by a panic.
+            let running = Arc::new(());
+            for api in APIS {
+                let running = Arc::downgrade(&running);
+                scope.spawn(move || {
+                    while running.strong_count() > 0 {
+                        self.run_round(api);
+                    }
+                });
+            }
+            action();
+        });
+        for api in APIS {
+            (0..self.completed(api)).for_each(|round| self.assert_stored(api, round));
+        }
+        for api in [Api::Quic, Api::OldQuic, Api::Http] {
+            let counter = self.with_backend(0, |http, _| http.get(&format!("/v1/kv/load.cas/{api:?}")).json());
+            assert_eq!(counter, self.completed(api));
+        }
+        eprintln!("rounds: {:?}", APIS.map(|api| (api, self.completed(api))));
+    }
+
     fn run_round(&self, api: Api) {
         let _in_round = self.in_round[api as usize].lock();
         let round = self.completed(api);
@@ -151,13 +176,9 @@ impl Load {
     /// Stops a node. It leaves the load balancer first, because an HTTP request cannot outlive its server.
     fn stop(&self, cluster: &mut TestCluster, node: usize, signal: Signal) {
         *self.backends[node].write().expect("no writer panics") = None;
-        // Release 0.2.0 can fail a forwarded request just as an owner shuts down, so its nodes get none then.
-        let old_nodes = (0..3).filter(|other| *other != node && cluster.nodes[*other].program() != Path::new(PROGRAM));
-        let paused: Vec<_> = old_nodes.map(|other| self.backends[other].write()).collect();
         cluster.nodes[node].signal(signal);
         let status = cluster.nodes[node].wait();
         assert!(status.success() || signal == Signal::KILL, "n{} has failed to shut down: {status}", node + 1);
-        drop(paused);
         self.wait_for_progress();
     }
 
@@ -187,6 +208,15 @@ fn is_not_load(name: &str) -> bool {
     !name.starts_with("load")
 }
 
+fn enable_all_apis(cluster: &mut TestCluster) {
+    cluster.enable_dynamodb();
+    for node in 0..3 {
+        let s3 = cluster.s3_address(node).to_string();
+        cluster.nodes[node].set_env("QUORATE_S3_LISTEN", s3);
+        cluster.nodes[node].set_env("QUORATE_S3_TLS", "off");
+    }
+}
+
 /// Starts three nodes of the previous release, whose command line issues the certificates and creates the cluster.
 fn launch_old_cluster() -> Site {
     let old = old_program();
@@ -197,12 +227,8 @@ fn launch_old_cluster() -> Site {
     for identity in ["ca", "node n1", "node n2", "node n3", "client app", "admin ops"] {
         run(&format!("cert {identity}"));
     }
-    for node in 0..3 {
-        let s3 = cluster.s3_address(node).to_string();
-        cluster.nodes[node].set_env("QUORATE_S3_LISTEN", s3);
-        cluster.nodes[node].set_env("QUORATE_S3_TLS", "off");
-        start(&mut cluster, node, &old);
-    }
+    enable_all_apis(&mut cluster);
+    (0..3).for_each(|node| start(&mut cluster, node, &old));
     let members = [0, 1, 2].map(|node| format!("n{}={}", node + 1, cluster.address(node))).join(" ");
     run(&format!("cluster create {members} --partitions 4 --admin ops --timeout 30s"));
     cluster.write_profile("admin.toml", "ops");
@@ -217,12 +243,13 @@ fn launch_old_cluster() -> Site {
 }
 
 /// The previous release writes data of every model and a backup. The cluster is upgraded, rolled back, upgraded and
-/// enabled under load. The data must stay the same, every new feature must work, and the backup must restore.
+/// enabled under load. The data must stay the same, and the backups of both releases must restore.
 #[test]
 fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
     let old = old_program();
     let mut site = launch_old_cluster();
     let data = Level1Data::write(&site);
+    let level_2 = Level2Data::write(&site);
     let contents = site.contents();
     let repository = Repository::at("repository");
     site.backup(&repository, "init --key-file backup.key").run().expect_code(0);
@@ -231,20 +258,11 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
     let assert_unchanged = |site: &Site| {
         assert_same(&site.contents_of(is_not_load), &contents);
         data.assert_readable(site);
+        level_2.assert_readable(site);
     };
 
     let load = &Load::new(&site.cluster);
-    thread::scope(|scope| {
-        // The workers stop when this is dropped, even by a panic.
-        let running = Arc::new(());
-        for api in APIS {
-            let running = Arc::downgrade(&running);
-            scope.spawn(move || {
-                while running.strong_count() > 0 {
-                    load.run_round(api);
-                }
-            });
-        }
+    load.during(|| {
         for (pass, program) in [PROGRAM, &old, PROGRAM].into_iter().enumerate() {
             for node in 0..3 {
                 load.stop(&mut site.cluster, node, Signal::TERM);
@@ -256,59 +274,106 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
             assert_unchanged(&site);
         }
         enable_with_a_kill_at_each_stage(&mut site.cluster, load);
-        // The previous release would have rejected these settings.
-        site.cluster.enable_dynamodb();
-        for node in 0..3 {
-            load.stop(&mut site.cluster, node, Signal::TERM);
-            load.start(&mut site.cluster, node, PROGRAM);
-        }
         assert_unchanged(&site);
     });
-    for api in APIS {
-        (0..load.completed(api)).for_each(|round| load.assert_stored(api, round));
-    }
-    for api in [Api::Quic, Api::OldQuic, Api::Http] {
-        assert_eq!(site.cluster.http(0).get(&format!("/v1/kv/load.cas/{api:?}")).json(), load.completed(api));
-    }
     let grants = site.run("access list shop").text();
     for pass in 0..3 {
         assert!((0..3).all(|node| grants.contains(&format!("table:t{pass}{node}"))), "a grant was lost:\n{grants}");
     }
-    eprintln!("rounds: {:?}", APIS.map(|api| (api, load.completed(api))));
 
-    assert_new_features_work(&site, &repository);
+    site.create(&repository);
+    repository.run("verify --read-data");
+    for backup in [&old_backup, "latest"] {
+        let restored = Site::small_with_dynamodb();
+        restored.restore(&repository, &format!("{backup} --exact-bucket-config"));
+        assert_unchanged(&restored);
+    }
+
+    level_2.assert_logs_readable(&site);
     data.assert_contexts_valid(&site);
     Level1Data::assert_writable(&site);
-
-    let restored = Site::small();
-    restored.restore(&repository, &format!("{old_backup} --exact-bucket-config"));
-    assert_same(&restored.contents(), &contents);
-    data.assert_readable(&restored);
+    Level2Data::assert_writable(&site);
 }
 
-/// Uses every feature of level 2 in an upgraded cluster, and restores a new backup from its old repository.
-fn assert_new_features_work(site: &Site, repository: &Repository) {
-    assert_eq!(count_chunk_files(site), 0, "the chunks of the previous release stay in the database");
-    let old_objects = site.objects("photos");
-    let data = Level2Data::write(site);
-    data.assert_readable(site);
-    data.assert_logs_readable(site);
-    let objects = site.objects("photos");
-    assert!(old_objects.iter().all(|object| objects.contains(object)), "{objects:#?}");
-    let unexpired = site.run("access key add app --json --expires 1h").json();
-    let s3 = S3Client::new(site.s3.http.address, &unexpired);
-    wait_for("a key works until it expires", || match s3.request("GET", "/photos/raw", None, &[]) {
-        response if response.status == 200 => Ok(()),
-        response => Err(response.to_string()),
+/// Starts the previous release at level 1, on the data directories of `fixture` that this build has just refused.
+fn launch_at_level_1(fixture: &Fixture) -> Site {
+    let mut cluster = prepare_cluster();
+    fixture.copy("data", &cluster.path(""));
+    enable_all_apis(&mut cluster);
+    for node in 0..3 {
+        assert_level_1_is_refused(&mut cluster, node);
+        start(&mut cluster, node, &old_program());
+    }
+    cluster.wait_all_ready();
+    wait_for_hints(&cluster, |hints| hints == 0);
+    Site { program: old_program(), ..Site::new(cluster, &fixture.expected["app_key"]) }
+}
+
+/// The fixture has two replicas, so requests fail while any node is down. The load thus pauses for each restart, and
+/// runs on every mix of releases and levels.
+#[test]
+fn cluster_of_0_2_that_0_3_has_enabled_upgrades_under_load() {
+    let fixture = Fixture::of("0.2.0");
+    let mut site = launch_at_level_1(&fixture);
+    site.run("cluster enable-formats");
+    let load = Load::new(&site.cluster);
+    for node in 0..3 {
+        site.cluster.nodes[node].signal(Signal::TERM);
+        assert!(site.cluster.nodes[node].wait().success());
+        start(&mut site.cluster, node, PROGRAM);
+        site.cluster.wait_all_ready();
+        load.during(|| load.wait_for_progress());
+    }
+    PROGRAM.clone_into(&mut site.program);
+    load.during(|| {
+        assert_prints(site.command("cluster enable-formats"), "format level 3 is now enabled");
+        load.wait_for_progress();
     });
 
-    site.create(repository);
-    repository.run("verify --read-data");
-    let restored = Site::small_with_dynamodb();
-    restored.restore(repository, "latest");
-    assert_same(&restored.contents_of(is_not_load), &site.contents_of(is_not_load));
-    data.assert_readable(&restored);
-    Level2Data::assert_writable(site);
+    assert_same(&site.contents_of(is_not_load), &fixture.contents("data"));
+    assert_eq!(count_chunk_files(&site), 0, "the chunks of release 0.2 stay in the database");
+    fixture.level_1().assert_readable(&site);
+    fixture.level_1().assert_contexts_valid(&site);
+    Level1Data::assert_writable(&site);
+}
+
+/// Unlike the fixture, this cluster has three replicas, so the load never pauses.
+#[test]
+fn cluster_from_level_1_upgrades_without_failing_a_request() {
+    let old = old_program();
+    let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
+    enable_all_apis(&mut cluster);
+    cluster.nodes.iter_mut().for_each(|node| node.set_program(&old));
+    let mut cluster = launch_at(V1, cluster, 3);
+    cluster.grant_app(3);
+    let load = Load::new(&cluster);
+    load.during(|| {
+        load.wait_for_progress();
+        assert_prints(admin(&cluster, "cluster enable-formats").program(&old), "format level 2 is now enabled");
+        for node in 0..3 {
+            load.stop(&mut cluster, node, Signal::TERM);
+            load.start(&mut cluster, node, PROGRAM);
+        }
+        assert_prints(admin(&cluster, "cluster enable-formats"), "format level 3 is now enabled");
+        load.wait_for_progress();
+    });
+}
+
+#[test]
+fn cluster_that_has_only_prepared_level_2_is_refused_with_the_remedy() {
+    let mut cluster = launch_at_level_1(&Fixture::of("0.2.0")).cluster;
+    (0..3).for_each(|node| send_phase(&cluster, node, FormatPhase::Prepare(V2)));
+    assert!(admin(&cluster, "status").run().text().contains(LEVEL_1_REMEDY));
+    admin(&cluster, "cluster enable-formats").run().expect_code(1).expect_stderr(&[LEVEL_1_REMEDY]);
+    cluster.nodes[2].kill();
+    assert_level_1_is_refused(&mut cluster, 2);
+
+    fs::remove_dir_all(cluster.path("n3")).unwrap();
+    start(&mut cluster, 2, PROGRAM);
+    cluster.nodes[2].wait_for_log(LEVEL_1_REMEDY);
+    cluster.http(2).get("/readyz").expect(503);
+    send_phase(&cluster, 0, FormatPhase::Enable(V2));
+    cluster.nodes[2].wait_for_log("rejoined the cluster");
 }
 
 /// Sends the phases of the command one by one, so that each kill comes at a known stage.
@@ -317,18 +382,18 @@ fn enable_with_a_kill_at_each_stage(cluster: &mut TestCluster, load: &Load) {
     load.stop(cluster, 2, Signal::KILL);
     let output = admin(cluster, "cluster enable-formats --timeout 2s").run();
     output.expect_code(1).expect_stderr(&["nothing was changed", "\n  n3: "]);
-    assert_eq!([0, 1, 2].map(|node| storage_format(cluster, node)), [9; 3]);
+    assert_eq!([0, 1, 2].map(|node| storage_format(cluster, node)), [10; 3]);
     load.start(cluster, 2, PROGRAM);
 
     // Between raising its FORMAT file and storing the metadata.
     load.stop(cluster, 0, Signal::KILL);
-    fs::write(cluster.path("n1/rocksdb/FORMAT"), "10\n").expect("failed to write the file");
+    fs::write(cluster.path("n1/rocksdb/FORMAT"), "11\n").expect("failed to write the file");
     load.start(cluster, 0, PROGRAM);
 
     // After the check, while the others are prepared. It is even rolled back, which its disk still allows.
     load.stop(cluster, 1, Signal::KILL);
-    send_phase(cluster, 0, FormatPhase::Prepare(V2));
-    send_phase(cluster, 2, FormatPhase::Prepare(V2));
+    send_phase(cluster, 0, FormatPhase::Prepare(V3));
+    send_phase(cluster, 2, FormatPhase::Prepare(V3));
     start(cluster, 1, &old_program());
     cluster.nodes[1].wait_for_log("upgrade the older one");
     load.wait_for_progress();
@@ -338,7 +403,7 @@ fn enable_with_a_kill_at_each_stage(cluster: &mut TestCluster, load: &Load) {
     // After all are prepared, while another member is enabled.
     load.stop(cluster, 2, Signal::KILL);
     assert_old_program_refuses_the_directory(cluster, 2);
-    send_phase(cluster, 0, FormatPhase::Enable(V2));
+    send_phase(cluster, 0, FormatPhase::Enable(V3));
     load.start(cluster, 2, PROGRAM);
 
     // After it was enabled itself.
@@ -355,7 +420,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     for (node, program) in [PROGRAM, &old, PROGRAM, &old].into_iter().enumerate() {
         start(&mut cluster, node, program);
     }
-    assert!(cluster.create_with_nodes(2, &[]).expect_code(0).text().contains("format level 1, because some nodes"));
+    assert!(cluster.create_with_nodes(2, &[]).expect_code(0).text().contains("format level 2, because some nodes"));
     change(&cluster, &["--add", &format!("n3={}", cluster.address(2))]);
     wait_for("n3 has its partitions", || {
         let progress = progress(&cluster);
@@ -368,23 +433,17 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     for node in 0..2 {
         assert!(!cluster.http(node).get("/console").expect(200).to_string().contains("not responding"));
     }
-    assert!(cluster.http(0).get("/console").expect(200).to_string().contains("n2, n3 (not upgraded yet)"));
     assert_prints(admin(&cluster, "status"), "upgrade n2, n3");
     let output = admin(&cluster, "cluster enable-formats").run().expect_code(1);
     output.expect_stderr(&["nothing was changed", &format!("n2: {TOO_OLD}"), &format!("n3: {TOO_OLD}")]);
-    assert_eq!(storage_format(&cluster, 0), 9);
-    // Only old members are left to receive the changes.
-    cluster.nodes[0].kill();
-    let watch = cluster.quorate().args(["watch", "--exit-after", "0"]);
-    watch.clone().run().expect_code(1).expect_stderr(&["needs format level 2", "enable-formats"]);
-    start(&mut cluster, 0, PROGRAM);
+    assert_eq!(storage_format(&cluster, 0), 10);
+    assert_prints(admin(&cluster, "status").program(&old), "format level: 2");
 
     (1..3).for_each(|node| cluster.nodes[node].kill());
     shell("cp -a n3 copy", &cluster.path("")).expect_code(0);
     (1..3).for_each(|node| start(&mut cluster, node, PROGRAM));
     cluster.wait_ready(&[0, 1, 2]);
-    watch.run().expect_code(1).expect_stderr(&["needs format level 2", "enable-formats"]);
-    assert_prints(admin(&cluster, "cluster enable-formats"), "format level 2 is now enabled on 3 members");
+    assert_prints(admin(&cluster, "cluster enable-formats"), "format level 3 is now enabled on 3 members");
     cluster.quorate().args(["watch", "--exit-after", "0", "--cursor-file", "cursor"]).run().expect_code(0);
     cluster.quorate().args(["put", "upgraded", "v"]).run().expect_code(0);
     assert_prints(cluster.quorate().args(["watch", "--exit-after", "1", "--cursor-file", "cursor"]), "upgraded");
@@ -393,7 +452,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     add.clone().run().expect_code(1).expect_stderr(&["cannot add n4; nothing was changed", TOO_OLD]);
     let plan = add.clone().program(&old).run().expect_code(0).text();
     let committed = add.program(&old).args(["--commit", plan.split_whitespace().last().unwrap()]).run();
-    committed.expect_stderr(&["nothing was changed; repeat the command with quorate 0.3"]);
+    committed.expect_stderr(&["nothing was changed; repeat the command with quorate 0.4"]);
 
     cluster.nodes[2].kill();
     assert_old_program_refuses_the_directory(&mut cluster, 2);
@@ -408,7 +467,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     }
     start(&mut cluster, 2, PROGRAM);
     cluster.wait_ready(&[0, 1, 2]);
-    assert_eq!(storage_format(&cluster, 2), 10);
+    assert_eq!(storage_format(&cluster, 2), 11);
 }
 
 #[test]
@@ -439,21 +498,16 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
     restart(&mut source, PROGRAM);
     let old_backup = source.backup(&repository, "create").program(&old);
     old_backup.clone().run().expect_code(0);
-    // This release created the repository, so a backup that is not bound to it must be adopted.
-    repository.command("list").run().expect_code(1).expect_stderr(&["Quorate 0.2"]);
-    repository.run("init --recover");
     repository.run("verify --read-data");
     source.run("cluster enable-formats");
-    old_backup.run().expect_code(1).expect_stderr(&["too old to scan all tables", "upgrade it to quorate 0.3"]);
+    old_backup.run().expect_code(1).expect_stderr(&["too old to scan all tables", "upgrade it to quorate 0.4"]);
     for line in
         ["status", "export --table default", "table create t", "access grant shop read table:t", "cluster pause"]
     {
         source.command(line).program(&old).run().expect_code(0);
     }
-    assert_eq!(source.run("status --json").json()["format_level"], 2);
+    assert_eq!(source.run("status --json").json()["format_level"], 3);
     source.create(&repository);
-    source.run("access grant shop read dynamodb:Orders");
-    source.command("access list").program(&old).run().expect_code(1).expect_stderr(&["upgrade it to quorate 0.3"]);
 }
 
 /// `quorate bench compare` needs this to compare a build with the previous release.

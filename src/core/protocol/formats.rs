@@ -29,13 +29,15 @@ pub enum FormatLevel {
     /// The formats of release 0.3.
     #[default]
     V2 = 2,
+    /// The formats of release 0.4.
+    V3 = 3,
 }
 
 impl FormatLevel {
     /// The lowest level at which this build runs.
     pub const OLDEST: Self = Self::V2;
     /// The highest level that this build supports.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
 
     /// Returns the release that introduced this level.
     #[must_use]
@@ -43,6 +45,7 @@ impl FormatLevel {
         match self {
             Self::V1 => "0.2",
             Self::V2 => "0.3",
+            Self::V3 => "0.4",
         }
     }
 
@@ -52,6 +55,7 @@ impl FormatLevel {
         match self {
             Self::V1 => 7,
             Self::V2 => 8,
+            Self::V3 => 9,
         }
     }
 
@@ -83,7 +87,10 @@ impl TryFrom<u8> for FormatLevel {
     type Error = &'static str;
 
     fn try_from(number: u8) -> Result<Self, Self::Error> {
-        [Self::V1, Self::V2].into_iter().find(|level| u8::from(*level) == number).ok_or("unknown format level")
+        [Self::V1, Self::V2, Self::V3]
+            .into_iter()
+            .find(|level| u8::from(*level) == number)
+            .ok_or("unknown format level")
     }
 }
 
@@ -232,19 +239,19 @@ impl TryFrom<[FormatLevel; 2]> for ClusterFormats {
 
 #[cfg(test)]
 mod tests {
-    use super::FormatLevel::{V1, V2};
+    use super::FormatLevel::{V1, V2, V3};
     use super::*;
 
-    const OLD: ClusterFormats = ClusterFormats::at(V1);
-    const PREPARED: ClusterFormats = ClusterFormats { prepared: V2, enabled: V1 };
-    const ENABLED: ClusterFormats = ClusterFormats::at(V2);
+    const OLD: ClusterFormats = ClusterFormats::at(V2);
+    const PREPARED: ClusterFormats = ClusterFormats { prepared: V3, enabled: V2 };
+    const ENABLED: ClusterFormats = ClusterFormats::at(V3);
 
     #[test]
     fn phases_apply_in_order_and_never_lower_a_level() {
-        assert_eq!(OLD.apply(FormatPhase::Enable(V2)).unwrap_err().code, FailureCode::Conflict);
-        assert_eq!(OLD.apply(FormatPhase::Prepare(V2)), Ok(PREPARED));
-        assert_eq!(PREPARED.apply(FormatPhase::Enable(V2)), Ok(ENABLED));
-        for late in [FormatPhase::Prepare(V1), FormatPhase::Enable(V1), FormatPhase::Prepare(V2)] {
+        assert_eq!(OLD.apply(FormatPhase::Enable(V3)).unwrap_err().code, FailureCode::Conflict);
+        assert_eq!(OLD.apply(FormatPhase::Prepare(V3)), Ok(PREPARED));
+        assert_eq!(PREPARED.apply(FormatPhase::Enable(V3)), Ok(ENABLED));
+        for late in [FormatPhase::Prepare(V2), FormatPhase::Enable(V2), FormatPhase::Prepare(V3)] {
             assert_eq!(ENABLED.apply(late), Ok(ENABLED));
         }
     }
@@ -252,16 +259,16 @@ mod tests {
     #[test]
     fn feature_above_the_enabled_level_fails_with_the_command() {
         for formats in [OLD, PREPARED] {
-            let message = formats.require(V2, "a feature").unwrap_err().message;
-            assert!(message.starts_with("a feature needs format level 2, but the cluster has level 1"), "{message}");
+            let message = formats.require(V3, "a feature").unwrap_err().message;
+            assert!(message.starts_with("a feature needs format level 3, but the cluster has level 2"), "{message}");
             assert!(message.ends_with("run `quorate cluster enable-formats`"), "{message}");
         }
-        assert_eq!(OLD.require(V1, "a feature").and(ENABLED.require(V2, "a feature")), Ok(()));
+        assert_eq!(OLD.require(V2, "a feature").and(ENABLED.require(V3, "a feature")), Ok(()));
     }
 
     #[test]
     fn i22_only_a_node_that_missed_the_first_phase_closes_its_data_sessions() {
-        let data = SessionFormats { supported: V2, prepared: V1, is_data: true };
+        let data = SessionFormats { supported: V3, prepared: V2, is_data: true };
         assert_eq!(PREPARED.check_open_session(OLD, data).and(ENABLED.check_open_session(PREPARED, data)), Ok(()));
         assert_eq!(ENABLED.check_open_session(OLD, data), Err(FormatMismatch::Unprepared));
         assert_eq!(ENABLED.check_open_session(OLD, SessionFormats { is_data: false, ..data }), Ok(()));
@@ -281,8 +288,8 @@ mod tests {
 
     #[test]
     fn unknown_or_inconsistent_levels_are_rejected() {
-        assert_eq!(postcard::from_bytes(&[2, 1]), Ok(PREPARED));
-        for bytes in [[1, 2], [0, 0], [3, 2]] {
+        assert_eq!(postcard::from_bytes(&[3, 2]), Ok(PREPARED));
+        for bytes in [[1, 2], [0, 0], [4, 3]] {
             assert!(postcard::from_bytes::<ClusterFormats>(&bytes).is_err(), "{bytes:?}");
         }
     }

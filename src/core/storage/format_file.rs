@@ -23,6 +23,7 @@ const fn storage_format(level: FormatLevel) -> u16 {
     match level {
         FormatLevel::V1 => FORMAT,
         FormatLevel::V2 => 10,
+        FormatLevel::V3 => 11,
     }
 }
 

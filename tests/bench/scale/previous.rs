@@ -81,7 +81,7 @@ pub(crate) async fn large_objects(options: &Options) -> Result<()> {
     let bytes = current.objects as f64 * OBJECT_BYTES as f64;
     // Flushes fall into some rounds only, so puts are compared by their totals.
     let put_cpu = |workload: &ObjectWorkload| vec![workload.put_cpu_us / workload.objects as f64];
-    report_cpu("CPU of a put of 32 MiB / previous release", put_cpu(&current), put_cpu(&previous), 0.6);
+    report_cpu("CPU of a put of 32 MiB / previous release", put_cpu(&current), put_cpu(&previous), 1.0 + TOLERANCE);
     let figure = "CPU of a get of 32 MiB / previous release";
     report_cpu(figure, current.get_cpu_us.clone(), previous.get_cpu_us.clone(), 1.0 + TOLERANCE);
     let rate = median(current.upload_rates.clone());

@@ -193,14 +193,19 @@ impl TestCluster {
     pub(crate) fn create_with_nodes(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
         let output = self.create_without_grants(nodes, extra_args);
         if output.code == Some(0) {
-            let app = "app".parse().expect("the name is valid");
-            let patterns = ["table:*", "bucket:*"].map(|pattern| pattern.parse().expect("the pattern is valid"));
-            let grants =
-                AccessPolicy::default().grant_change(&app, &patterns, Some(AccessLevel::Admin), WallTime::default());
-            let change = grants.join(AccessPolicy::new_token(app, hash_token(TOKEN), wall_clock_now(), None));
-            (0..nodes).for_each(|node| self.change_access(node, &change));
+            self.grant_app(nodes);
         }
         output
+    }
+
+    /// Gives `app` its grants and its token on the first `nodes` nodes.
+    pub(crate) fn grant_app(&self, nodes: usize) {
+        let app = "app".parse().expect("the name is valid");
+        let patterns = ["table:*", "bucket:*"].map(|pattern| pattern.parse().expect("the pattern is valid"));
+        let grants =
+            AccessPolicy::default().grant_change(&app, &patterns, Some(AccessLevel::Admin), WallTime::default());
+        let change = grants.join(AccessPolicy::new_token(app, hash_token(TOKEN), wall_clock_now(), None));
+        (0..nodes).for_each(|node| self.change_access(node, &change));
     }
 
     /// Sends a change of the access policy to one node.

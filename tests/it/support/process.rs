@@ -44,10 +44,6 @@ impl Process {
         }
     }
 
-    pub(crate) fn program(&self) -> &Path {
-        &self.program
-    }
-
     /// Replaces the binary, effective at the next start.
     pub(crate) fn set_program(&mut self, program: &str) {
         self.program = program.into();

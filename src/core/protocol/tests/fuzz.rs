@@ -584,6 +584,17 @@ fn format_levels() {
 }
 
 #[test]
+fn status_names_no_level_that_the_peer_cannot_decode() {
+    let at = |level| NodeStatus {
+        formats: wire::NodeFormats { supported: level, cluster: ClusterFormats::at(level) },
+        ..node_status()
+    };
+    for (version, level) in [(8, FormatLevel::V2), (9, FormatLevel::V3)] {
+        assert_eq!(at(FormatLevel::V3).encode(version), encode_control(&at(level)));
+    }
+}
+
+#[test]
 fn kind_and_failure_numbers_are_pinned() {
     let kinds = Kind::ALL.iter().map(|kind| format!("kind {kind:?} {}", kind.as_u8()));
     let codes = FailureCode::ALL.map(|code| format!("failure {} {}", code.as_str(), encode_control(&code)[0]));

@@ -232,7 +232,7 @@ fn database_of_another_format_is_rejected_without_changing_a_file() {
 fn format_file_rises_after_an_interrupted_attempt_and_never_falls() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("rocksdb/FORMAT");
-    for (level, expected) in [(FormatLevel::V1, "9\n"), (FormatLevel::V2, "10\n"), (FormatLevel::V1, "10\n")] {
+    for (level, expected) in [(FormatLevel::V2, "10\n"), (FormatLevel::V3, "11\n"), (FormatLevel::V2, "11\n")] {
         let store = open(temp_dir.path(), Durability::Os);
         std::fs::write(file.with_extension("new"), "a torn write").unwrap();
         store.meta_writer().raise_format(level).unwrap();

@@ -85,9 +85,9 @@ async fn hello_that_contradicts_the_certificate_is_rejected() {
 async fn disjoint_version_ranges_are_rejected() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
-    let newer = Hello { version_min: 9, version_max: 10, ..hello(Some(PEER)) };
+    let newer = Hello { version_min: 10, version_max: 11, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
-    assert_both_report(&server, result, "no common protocol version: the peer supports 9 to 10, this process 8 to 8")
+    assert_both_report(&server, result, "no common protocol version: the peer supports 10 to 11, this process 8 to 9")
         .await;
 }
 

@@ -165,6 +165,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn record_for_release_0_3_names_no_level_that_it_cannot_decode() {
+        let enabled = initial().with_formats(ClusterFormats::at(FormatLevel::V3));
+        assert_eq!(enabled.to_record()[..6], [SECTIONS_FORMAT, 5, tag::FORMATS, 2, 3, 3]);
+        assert_eq!(enabled.to_record_at(FormatLevel::V2), initial().to_record());
+    }
+
+    #[test]
     fn revoked_certificates_are_a_section() {
         let before = initial();
         let after = before.clone().with_access(AccessPolicy::certificate_revocation("a".to_owned(), 5.into()));
