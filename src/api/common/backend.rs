@@ -47,6 +47,9 @@ pub trait Backend: Debug + Send + Sync {
     fn value_bytes_max(&self) -> usize;
 
     /// Returns the wall-clock time. If the local clock is known to be wrong, it is corrected by the members' clocks.
+    ///
+    /// This is the only wall clock of a front end. It can be five minutes off, or more before the members' clocks are
+    /// known. Deleting data by its age therefore also needs [`Self::is_clock_confirmed`] or [`Self::agreed_time`].
     fn now(&self) -> WallTime;
 
     /// Returns whether the other members' clocks are known to agree with the local one.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -27,10 +27,11 @@ use quorate_protocol::wire::{
     PutReply, PutRequest, RangeRequest, ScanRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode,
     encode_control,
 };
+use ring::hmac;
 use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;
-use crate::system::wall_clock;
+use crate::sigv4::to_hex;
 use crate::{Backend, ClientIdentity, HttpCounters, PendingReply, ShardRequest};
 
 /// An override for the fake node's next reply.
@@ -531,4 +532,17 @@ impl Backend for FakeBackend {
     fn value_bytes_max(&self) -> usize {
         VALUE_BYTES_MAX
     }
+}
+
+/// Returns the time of this machine, which a fake node uses until [`FakeBackend::set_time`] is called.
+pub fn wall_clock() -> WallTime {
+    WallTime::from_millis(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap())
+}
+
+/// Returns the version 4 signature of `message`. It shares no key derivation with the verifier.
+pub fn sign_v4(secret: &str, scope: &str, message: &str) -> String {
+    let sign = |key: Vec<u8>, text: &str| {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
+    };
+    to_hex(&scope.split('/').chain([message]).fold(format!("AWS4{secret}").into_bytes(), sign))
 }

@@ -18,12 +18,12 @@
 //! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
 //! | `identity` | The client identity, to which quotas apply |
-//! | [`sigv4`] | The signing keys of AWS Signature Version 4 |
+//! | [`sigv4`] | Verification of AWS Signature Version 4 |
 //! | `client_certificates` | The client certificates that are in use |
 //! | `storage_meter` | The usage of a table or bucket that has a storage quota |
 //! | [`audit`] | Administrative actions in progress |
 //! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
-//! | [`system`] | The local wall clock and operating system entropy |
+//! | [`system`] | Operating system entropy |
 //! | `fake_node` | An in-memory node for tests, with the feature `test-util` |
 
 pub mod audit;

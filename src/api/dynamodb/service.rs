@@ -15,6 +15,9 @@ use crc_fast::CrcAlgorithm;
 use futures_util::future::BoxFuture;
 use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, REQUEST_TIMEOUT, Session};
 use quorate_frontend::body;
+use quorate_frontend::sigv4::{
+    Signature, SignedRequest, SigningKeyCache, hex_digest, set_response_date, single_header,
+};
 use quorate_frontend::system::random;
 use quorate_frontend::{
     BodyBudget, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
@@ -27,7 +30,7 @@ use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutco
 use crate::error::{Rejection, RequestError};
 use crate::memory::{RequestMemory, RequestMemoryGuard};
 use crate::requester::SignedRequester;
-use crate::signature::{Signature, SigningKeyCache, single_header};
+use crate::signature::parse_signature;
 use crate::state::DynamoDbShared;
 
 /// Maximum size of a request body in bytes, as at AWS.
@@ -176,7 +179,9 @@ impl DynamoDbService {
             let id = format!("{id:016X}");
             tracing::warn!(%id, operation = record.operation, %error, count, "a DynamoDB request failed");
         }
-        respond(id, record.status, JSON, reply.body)
+        let mut response = respond(id, record.status, JSON, reply.body);
+        set_response_date(response.headers_mut(), self.shared.backend.now());
+        response
     }
 
     /// Authenticates and runs a request. Sets `label` to the name of its operation as soon as that is known.
@@ -193,15 +198,16 @@ impl DynamoDbService {
         let operation = Operation::from_target(single_header(&request.headers, "x-amz-target")?.unwrap_or_default())?;
         *label = operation.name();
 
-        let signature = Signature::parse(&request.headers)?;
-        signature.validate(&request.headers, backend.now())?;
+        let signature = parse_signature(&request.headers, backend.now())?;
         self.find_key(&signature)?;
         let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= SMALL_BODY_BYTES as u64);
         let budget = if is_small { &self.small_bodies } else { &self.large_bodies };
         let buffered = body::read(body, BODY_BYTES_MAX, budget, peer.identity()).await.map_err(body_error)?;
         // A large body can take minutes, in which the key may have been revoked.
         let (principal, secret) = self.find_key(&signature)?;
-        self.signing_keys.verify(&signature, &secret, request, &buffered.value)?;
+        // `x-amz-content-sha256` is an ordinary header here, so `UNSIGNED-PAYLOAD` cannot exempt a body.
+        let signed = SignedRequest { head: request, query: &[], payload: &hex_digest(&buffered.value) };
+        self.signing_keys.verify(&signature, &secret, &signed)?;
 
         peer.set_authenticated(&principal);
         backend.admit_request(&principal)?;
@@ -232,7 +238,7 @@ impl DynamoDbService {
 
     /// Returns the principal and the secret of the key that a signature names.
     fn find_key(&self, signature: &Signature<'_>) -> Result<(Role, AccessSecret), RequestError> {
-        self.shared.backend.access_key(signature.key_id).map_err(|failure| match failure.code {
+        self.shared.backend.access_key(signature.key_id()).map_err(|failure| match failure.code {
             FailureCode::NotAllowed => Rejection::UnrecognizedClient
                 .with(format!("The security token included in the request is invalid: {failure}")),
             _ => failure.into(),

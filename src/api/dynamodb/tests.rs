@@ -7,16 +7,14 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
 use quorate_frontend::audit::AuditOutcome;
-use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN};
+use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN, sign_v4};
+use quorate_frontend::sigv4::{format_date, hex_digest};
 use quorate_frontend::{HttpPeer, Router};
-use quorate_protocol::access::AccessSecret;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
-use ring::{digest, hmac};
 use serde_json::{Value as Json, json};
 
 use crate::DynamoDbShared;
-use crate::signature::{SIGNING_KEYS_MAX, Signature, SigningKeyCache, format_date, to_hex};
 
 /// A request before it is signed.
 struct Unsigned {
@@ -54,19 +52,14 @@ impl Unsigned {
             .header("x-amz-target", format!("DynamoDB_20120810.{}", self.operation));
         let value = |name| request.headers_ref().unwrap().get(name).map_or("", |value| value.to_str().unwrap());
         let lines: Vec<_> = self.signed_headers.split(';').map(|name| format!("{name}:{}\n", value(name))).collect();
-        let hash = |text: &str| String::from_utf8(to_hex(digest::digest(&digest::SHA256, text.as_bytes())).into());
         let canonical =
-            format!("POST\n/\n\n{}\n{}\n{}", lines.concat(), self.signed_headers, hash(&self.body).unwrap());
-        let message = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", hash(&canonical).unwrap());
-        let sign = |key: Vec<u8>, text: &str| {
-            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
-        };
-        let signature = scope.split('/').chain([&*message]).fold(format!("AWS4{}", self.secret).into_bytes(), sign);
+            format!("POST\n/\n\n{}\n{}\n{}", lines.concat(), self.signed_headers, hex_digest(self.body.as_bytes()));
+        let message = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", hex_digest(canonical.as_bytes()));
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={}, Signature={}",
             self.key_id,
             self.signed_headers,
-            to_hex(signature).escape_ascii()
+            sign_v4(self.secret, &scope, &message)
         );
         request.header("authorization", authorization).body(self.body.into()).unwrap()
     }
@@ -134,53 +127,6 @@ fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, add)
 }
 
-/// The cases `get-vanilla`, `post-vanilla`, `get-header-value-trim` and `get-header-key-duplicate` of AWS's test suite.
-#[test]
-fn signatures_of_the_published_test_suite_verify() {
-    let secret = AccessSecret::new("wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_owned());
-    let trim = [("my-header1", " value1"), ("my-header2", "\"a   b   c\"")];
-    let duplicate = [("my-header1", "value2"), ("my-header1", "value2"), ("my-header1", "value1")];
-    let cases: [(_, &[(&str, &str)], _, _); 4] = [
-        ("GET", &[], "", "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"),
-        ("POST", &[], "", "5da7c1a2acd57cee7505fc6676e4e544621c30862966e37dddb68e92efbe5d6b"),
-        ("GET", &trim, "my-header1;my-header2;", "acc3ed3afb60bb290fc8d2dd0098b9911fcaa05412b367055dee359757a9c736"),
-        ("GET", &duplicate, "my-header1;", "c9d5ea9f3f72853aea855b47ea873832890dbdd183b4468f858259531a5138ea"),
-    ];
-    for (method, headers, names, hex) in cases {
-        let authorization = format!(
-            "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/service/aws4_request, \
-             SignedHeaders=host;{names}x-amz-date, Signature={hex}"
-        );
-        let request = Request::builder()
-            .method(method)
-            .header("host", "example.amazonaws.com")
-            .header("x-amz-date", "20150830T123600Z")
-            .header("authorization", authorization);
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let (request, ()) = request.body(()).unwrap().into_parts();
-        let signature = Signature::parse(&request.headers).unwrap();
-        let keys = SigningKeyCache::default();
-        keys.verify(&signature, &secret, &request, b"").unwrap();
-        keys.verify(&signature, &secret, &request, b" ").unwrap_err();
-    }
-}
-
-#[test]
-fn signing_keys_are_bounded_and_follow_the_secret() {
-    let keys = SigningKeyCache::default();
-    let verify = |region: usize, secret: &str| {
-        let (request, _) = Unsigned { region: region.to_string(), ..list_tables() }.sign().into_parts();
-        let secret = AccessSecret::new(secret.to_owned());
-        keys.verify(&Signature::parse(&request.headers).unwrap(), &secret, &request, b"{}").is_ok()
-    };
-    assert!(!verify(0, "other"));
-    assert_eq!(keys.len(), 0);
-    assert!(verify(0, SECRET));
-    assert!(!verify(0, "replaced"));
-    assert!((0..=SIGNING_KEYS_MAX).all(|region| verify(region, SECRET)));
-    assert!(keys.len() <= SIGNING_KEYS_MAX);
-}
-
 #[tokio::test]
 async fn invalid_headers_are_rejected_before_the_body_is_read() {
     let node = TestNode::start();
@@ -240,6 +186,8 @@ async fn signature_is_valid_for_fifteen_minutes_in_both_directions() {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         node.expect(Unsigned { time, ..list_tables() }.sign(), status, needle).await;
     }
+    let refusal = node.router.route(HttpPeer::from_ip([10, 0, 0, 1].into()), list_tables().sign()).await;
+    assert_eq!(refusal.headers()["date"], "Sun, 20 Jul 2025 08:26:40 GMT");
 }
 
 #[tokio::test]

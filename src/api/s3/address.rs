@@ -1,8 +1,7 @@
 //! Finds the bucket and the key of a request in its host name and path.
 //!
 //! A host name below `s3.domain` names the bucket (virtual-hosted style). With any other host name, the first segment
-//! of the path does (path style). The host parser of `s3s` is not used, because it requires one fixed port and takes
-//! every other host name, such as a node's own, for a bucket.
+//! of the path does (path style).
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -13,9 +12,8 @@ use axum::http::HeaderMap;
 use axum::http::header::HOST;
 use axum::http::uri::Authority;
 use quorate_model::objects::{BucketName, NameError, ObjectError, ObjectName};
-use s3s::{S3Result, s3_error};
 
-use crate::error::to_s3_error;
+use crate::error::{S3Error, S3Result, s3_error, to_s3_error};
 use crate::query::percent_decode;
 use crate::request::S3Request;
 
@@ -85,7 +83,7 @@ pub(super) fn object_name(name: &str) -> S3Result<ObjectName> {
     ObjectName::new(name).map_err(name_error)
 }
 
-fn name_error(error: NameError) -> s3s::S3Error {
+fn name_error(error: NameError) -> S3Error {
     to_s3_error(error.into())
 }
 

@@ -1,7 +1,7 @@
 //! Computes the MD5 of a request body for its ETag, and verifies the checksums that the client sent.
 //!
-//! Recent SDKs send the checksum in a trailer, which `s3s` extracts from the body. Checksums are verified before the
-//! object's manifest is written.
+//! Recent SDKs send the checksum in a trailer, which follows the body. Checksums are verified before the object's
+//! manifest is written.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,11 +12,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::CrcAlgorithm;
 use futures_util::TryStreamExt as _;
+use md5::{Digest as _, Md5};
+use quorate_frontend::sigv4::to_hex;
 use quorate_model::objects::{ByteSource, ChecksumType, ObjectDigest, ObjectLabels};
-use s3s::checksum::ChecksumHasher;
-use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
-use s3s::{S3Error, S3ErrorCode, S3Result, TrailingHeaders, dto, s3_error};
+use ring::digest;
 
+use crate::auth::Trailers;
+use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};
 use crate::request::{BodyStream, header_text};
 use crate::response::set_header;
 
@@ -64,16 +66,16 @@ fn unsupported(name: &str) -> S3Error {
 
 pub(super) const fn type_name(checksum_type: ChecksumType) -> &'static str {
     match checksum_type {
-        ChecksumType::Composite => dto::ChecksumType::COMPOSITE,
-        ChecksumType::FullObject => dto::ChecksumType::FULL_OBJECT,
+        ChecksumType::Composite => "COMPOSITE",
+        ChecksumType::FullObject => "FULL_OBJECT",
     }
 }
 
 pub(super) fn parse_type(headers: &HeaderMap) -> S3Result<Option<ChecksumType>> {
     match header_text(headers, TYPE_HEADER).map(str::to_ascii_uppercase).as_deref() {
         None => Ok(None),
-        Some(dto::ChecksumType::COMPOSITE) => Ok(Some(ChecksumType::Composite)),
-        Some(dto::ChecksumType::FULL_OBJECT) => Ok(Some(ChecksumType::FullObject)),
+        Some("COMPOSITE") => Ok(Some(ChecksumType::Composite)),
+        Some("FULL_OBJECT") => Ok(Some(ChecksumType::FullObject)),
         Some(_) => Err(s3_error!(InvalidRequest, "invalid {TYPE_HEADER}; use COMPOSITE or FULL_OBJECT")),
     }
 }
@@ -124,30 +126,14 @@ impl<'a> Checksum<'a> {
     }
 
     /// Returns the type of an object's checksum.
-    pub(super) fn type_element(self) -> dto::ChecksumType {
-        let checksum_type = if self.value.contains('-') { ChecksumType::Composite } else { ChecksumType::FullObject };
-        dto::ChecksumType::from_static(type_name(checksum_type))
+    pub(super) fn type_name(self) -> &'static str {
+        type_name(if self.value.contains('-') { ChecksumType::Composite } else { ChecksumType::FullObject })
     }
 
     pub(super) fn set_header(self, headers: &mut HeaderMap) {
         set_header(headers, checksum_header(self.algorithm).expect("the algorithm is supported"), self.value);
     }
 }
-
-/// Returns an `s3s` document with an optional [`Checksum`] in the field for its algorithm.
-macro_rules! with_checksum {
-    ($document:expr, $checksum:expr) => {{
-        let (mut document, checksum) = ($document, $checksum);
-        let value = |name| checksum.filter(|it| it.algorithm == name).map(|it| it.value.to_owned());
-        document.checksum_crc32 = value("crc32");
-        document.checksum_crc32c = value("crc32c");
-        document.checksum_crc64nvme = value("crc64nvme");
-        document.checksum_sha1 = value("sha1");
-        document.checksum_sha256 = value("sha256");
-        document
-    }};
-}
-pub(super) use with_checksum;
 
 /// The checksums and length that a request declares for its body. The default declares nothing.
 #[derive(Default)]
@@ -157,12 +143,12 @@ pub(super) struct ExpectedChecksums {
     algorithm: Option<&'static str>,
     /// The checksum with `algorithm`, unless it is in `trailers`.
     value: Option<String>,
-    trailers: Option<TrailingHeaders>,
+    trailers: Option<Trailers>,
 }
 
 impl ExpectedChecksums {
     /// Reads headers that have passed [`validate_checksum_headers`].
-    pub(super) fn from_request(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> Self {
+    pub(super) fn from_request(headers: &HeaderMap, trailers: Option<Trailers>) -> Self {
         let algorithm = declared_names(headers).find_map(checksum_name);
         Self {
             length: header_text(headers, LENGTH).and_then(|length| length.parse().ok()),
@@ -194,7 +180,7 @@ impl ExpectedChecksums {
             compare(MD5, expected.trim(), &STANDARD.encode(md5))?;
         }
         let Some(algorithm) = self.algorithm else { return Ok(()) };
-        let trailer = || self.trailers.as_ref()?.read(|trailers| declared_value(trailers, algorithm))?;
+        let trailer = || declared_value(self.trailers.as_ref()?.get()?, algorithm);
         let found = computed.iter().find(|(name, _)| checksum_name(name) == Some(algorithm));
         let (name, found) = found.expect("the hasher computes the declared checksum");
         compare(name, &self.value.clone().or_else(trailer).unwrap_or_default(), found)
@@ -226,10 +212,45 @@ fn compare(name: &str, expected: &str, found: &str) -> S3Result<()> {
 pub(super) struct BodyHasher(Arc<Mutex<HasherState>>);
 
 /// The running checksums and byte count of an S3 request body.
+#[derive(Default)]
 struct HasherState {
     md5: Md5,
-    checksums: ChecksumHasher,
+    /// The header and the state of each checksum.
+    checksums: Vec<(&'static str, ChecksumHasher)>,
     bytes: u64,
+}
+
+/// The state of one checksum.
+enum ChecksumHasher {
+    Crc(CrcAlgorithm, Box<crc_fast::Digest>),
+    Sha(Box<digest::Context>),
+}
+
+impl ChecksumHasher {
+    fn new(algorithm: &str) -> Self {
+        match (algorithm, CRC_ALGORITHMS.into_iter().find(|(name, _)| *name == algorithm)) {
+            (_, Some((_, crc))) => Self::Crc(crc, crc_fast::Digest::new(crc).into()),
+            ("sha1", _) => Self::Sha(digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY).into()),
+            ("sha256", _) => Self::Sha(digest::Context::new(&digest::SHA256).into()),
+            _ => unreachable!("the algorithm is one of `ALGORITHMS`"),
+        }
+    }
+
+    fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Crc(_, state) => state.update(bytes),
+            Self::Sha(state) => state.update(bytes),
+        }
+    }
+
+    /// Returns the checksum in base64.
+    fn finish(self) -> String {
+        match self {
+            Self::Crc(CrcAlgorithm::Crc64Nvme, state) => STANDARD.encode(state.finalize().to_be_bytes()),
+            Self::Crc(_, state) => STANDARD.encode(&state.finalize().to_be_bytes()[4..]),
+            Self::Sha(state) => STANDARD.encode(state.finish()),
+        }
+    }
 }
 
 impl BodyHasher {
@@ -241,13 +262,8 @@ impl BodyHasher {
     /// Like [`Self::new`], but also computes `algorithms`.
     pub(super) fn with_algorithms(declared: &ExpectedChecksums, algorithms: &[&str]) -> Self {
         let has = |name: &str| declared.algorithm == Some(name) || algorithms.contains(&name);
-        let checksums = ChecksumHasher {
-            crc32: has("crc32").then(Crc32::new),
-            crc32c: has("crc32c").then(Crc32c::new),
-            sha1: has("sha1").then(Sha1::new),
-            sha256: has("sha256").then(Sha256::new),
-            crc64nvme: has("crc64nvme").then(Crc64Nvme::new),
-        };
+        let selected = ALGORITHMS.into_iter().filter(|(name, _)| has(name));
+        let checksums = selected.map(|(name, header)| (header, ChecksumHasher::new(name))).collect();
         Self(Arc::new(Mutex::new(HasherState { md5: Md5::new(), checksums, bytes: 0 })))
     }
 
@@ -260,21 +276,19 @@ impl BodyHasher {
     pub(super) fn update(&self, bytes: &[u8]) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.md5.update(bytes);
-        state.checksums.update(bytes);
+        for (_, checksum) in &mut state.checksums {
+            checksum.update(bytes);
+        }
         state.bytes += bytes.len() as u64;
     }
 
     /// Verifies the body against its declared length and checksums, and returns its ETag and checksums.
     pub(super) fn finish(&self, declared: &ExpectedChecksums) -> io::Result<ObjectDigest> {
-        let empty = HasherState { md5: Md5::new(), checksums: ChecksumHasher::default(), bytes: 0 };
-        let state = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), empty);
-        let (md5, all) = (state.md5.finalize(), state.checksums.finalize());
-        let values =
-            [all.checksum_crc32, all.checksum_crc32c, all.checksum_crc64nvme, all.checksum_sha1, all.checksum_sha256];
-        let computed = ALGORITHMS.into_iter().zip(values);
-        let headers = computed.filter_map(|((_, header), value)| value.map(|it| (header.to_owned(), it))).collect();
+        let state = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let md5 = state.md5.finalize();
+        let headers = state.checksums.into_iter().map(|(header, state)| (header.to_owned(), state.finish())).collect();
         declared.verify(state.bytes, &md5, &headers).map_err(io::Error::other)?;
-        Ok(ObjectDigest { headers, ..hex(&md5).into() })
+        Ok(ObjectDigest { headers, ..to_hex(&md5).into() })
     }
 }
 
@@ -283,14 +297,9 @@ pub(super) fn multipart_etag<'a>(etags: impl ExactSizeIterator<Item = &'a str>) 
     let (mut md5, count) = (Md5::new(), etags.len());
     for etag in etags {
         // Parts uploaded by the Rust client have no MD5, so hash the text of their ETag instead.
-        md5.update(&unhex(etag).unwrap_or_else(|| etag.as_bytes().to_vec()));
+        md5.update(unhex(etag).unwrap_or_else(|| etag.as_bytes().to_vec()));
     }
-    format!("{}-{count}", hex(&md5.finalize()))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    format!("{}-{count}", to_hex(&md5.finalize()))
 }
 
 fn unhex(text: &str) -> Option<Vec<u8>> {
@@ -340,13 +349,19 @@ mod tests {
     }
 
     #[test]
+    fn sha_checksums_have_their_known_values() {
+        verify(&[("x-amz-checksum-sha1", "qvTGHdzF6KLavt4PO0gs2a6pQ00=")]).unwrap();
+        verify(&[("x-amz-checksum-sha256", "LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=")]).unwrap();
+    }
+
+    #[test]
     fn multipart_etag_matches_the_aws_format() {
         // Equivalent to `aws s3api complete-multipart-upload` with two parts that both contain "hello".
         let part = "5d41402abc4b2a76b9719d911017c592";
         let etag = multipart_etag([part, part].into_iter());
         let mut md5 = Md5::new();
-        md5.update(&unhex(part).unwrap());
-        md5.update(&unhex(part).unwrap());
-        assert_eq!(etag, format!("{}-2", hex(&md5.finalize())));
+        md5.update(unhex(part).unwrap());
+        md5.update(unhex(part).unwrap());
+        assert_eq!(etag, format!("{}-2", to_hex(&md5.finalize())));
     }
 }

@@ -11,36 +11,27 @@ use axum::response::Response;
 use bytes::Bytes;
 use quick_xml::escape::partial_escape;
 use quorate_protocol::wire::{Failure, FailureCode};
-use s3s::{S3Error, S3ErrorCode};
 
+use crate::error::{S3Error, S3ErrorCode};
 use crate::xml::{DECLARATION, needs_reference};
 
 /// The maximum number of characters in an element. Messages quote the request, and errors reserve no memory.
 const TEXT_CHARS_MAX: usize = 1200;
 
-/// The names and texts of additional elements. [`S3Error`] has no field for them, so they are attached as its source.
-#[derive(Debug, thiserror::Error)]
-#[error("{0:?}")]
-struct ErrorDetails(Vec<(&'static str, String)>);
-
 /// Creates an S3 error with the message `summary` and one extra XML element for each entry of `details`.
 pub(super) fn error(code: S3ErrorCode, summary: &str, details: &[(&'static str, &dyn Display)]) -> S3Error {
-    let mut error = S3Error::with_message(code, summary.to_owned());
-    error.set_source(Box::new(ErrorDetails(details.iter().map(|(name, value)| (*name, value.to_string())).collect())));
-    error
+    let details = details.iter().map(|(name, value)| (*name, value.to_string())).collect();
+    S3Error { details, ..S3Error::with_message(code, summary.to_owned()) }
 }
 
-/// Builds the response for an error. A custom error code has status 400 unless the error sets another.
+/// Builds the response for an error.
 pub(super) fn error_response(error: &S3Error, path: &str, request_id: &str) -> Response {
-    let code = error.code().as_str();
-    let mut elements = vec![("Code", code), ("Message", error.message().unwrap_or(code))];
-    if let Some(ErrorDetails(details)) = error.source().and_then(|source| source.downcast_ref()) {
-        elements.extend(details.iter().map(|(name, text)| (*name, text.as_str())));
-    }
+    let mut elements = vec![("Code", error.code.as_str()), ("Message", &error.message)];
+    elements.extend(error.details.iter().map(|(name, text)| (*name, text.as_str())));
     elements.extend([("Resource", path), ("RequestId", request_id)]);
     let mut response = Response::new(Body::from(encode(&elements)));
-    *response.status_mut() = error.status_code().unwrap_or(StatusCode::BAD_REQUEST);
-    *response.headers_mut() = error.headers().cloned().unwrap_or_default();
+    *response.status_mut() = error.status;
+    *response.headers_mut() = error.headers.as_deref().cloned().unwrap_or_default();
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {
         response.headers_mut().insert(RETRY_AFTER, 1.into());

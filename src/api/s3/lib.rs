@@ -14,10 +14,6 @@
 //!
 //! `tasks` holds object GC and the other background tasks. They share [`S3Shared`] with the requests.
 //!
-//! The `s3s` crate verifies version 4 signatures, decodes signed bodies and defines the response documents. Its router
-//! and request parsers are not used, because they skip unknown subresources, XML elements and CDATA, and reject header
-//! values that AWS accepts. Its log output is always discarded, because it can contain valid signatures.
-//!
 //! # Limitations
 //!
 //! Versioning and per-object permissions are not supported. `src/docs/s3.md` lists all differences from Amazon S3.
@@ -42,6 +38,7 @@ mod stats;
 mod tasks;
 mod transfer;
 mod xml;
+mod xml_writer;
 
 pub use state::S3Shared;
 pub use stats::ObjectStats;

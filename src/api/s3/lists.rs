@@ -4,24 +4,27 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_model::objects::{ListOptions, ObjectInfo, ObjectListing};
-use s3s::S3Result;
-use s3s::dto::{
-    CommonPrefix, EncodingType, ListObjectVersionsOutput, ListObjectsOutput, ListObjectsV2Output, Object,
-    ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass, Owner,
-};
 
-use crate::buckets::owner;
 use crate::checksum::Checksum;
-use crate::error::{invalid_argument, to_s3_error};
+use crate::error::{S3Result, invalid_argument, to_s3_error};
 use crate::objects::{NULL_VERSION, check_version_id};
 use crate::query::{Query, parse_integer};
 use crate::request::S3Request;
-use crate::response::{self, to_i64, to_timestamp, url_encode};
+use crate::response::url_encode;
+use crate::xml_writer::XmlWriter;
 
 /// The default and maximum number of entries in one page of a listing.
 const PAGE_SIZE_MAX: i32 = 1000;
 /// The prefix of a decoded continuation token, which precedes the marker of the next page.
 const TOKEN_PREFIX: &[u8] = b"from:";
+
+/// The form of an object's entry in a listing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EntryFormat {
+    WithOwner,
+    WithoutOwner,
+    Version,
+}
 
 /// The encoding of object keys in a listing. URL encoding helps clients whose XML parser cannot read every key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,14 +37,14 @@ impl KeyEncoding {
     pub(super) fn parse(query: &Query) -> S3Result<Self> {
         match query.get("encoding-type") {
             None => Ok(Self::Plain),
-            Some(EncodingType::URL) => Ok(Self::Url),
+            Some("url") => Ok(Self::Url),
             Some(other) => Err(invalid_argument("encoding-type", other, "invalid encoding-type; use url")),
         }
     }
 
-    /// Returns the `EncodingType` element of a response.
-    pub(super) fn element(self) -> Option<EncodingType> {
-        (self == Self::Url).then(|| EncodingType::from_static(EncodingType::URL))
+    /// Returns the text of the `EncodingType` element of a response.
+    pub(super) fn name(self) -> Option<&'static str> {
+        (self == Self::Url).then_some("url")
     }
 
     pub(super) fn encode(self, text: &str) -> String {
@@ -53,22 +56,27 @@ impl KeyEncoding {
         query.get(name).map(|text| self.encode(text))
     }
 
-    pub(super) fn common_prefixes(self, prefixes: &[String]) -> Vec<CommonPrefix> {
-        prefixes.iter().map(|group| CommonPrefix { prefix: Some(self.encode(group)) }).collect()
+    pub(super) fn write_common_prefixes(self, xml: &mut XmlWriter, prefixes: &[String]) {
+        for prefix in prefixes {
+            xml.open("CommonPrefixes").text("Prefix", &self.encode(prefix)).close();
+        }
     }
 
-    fn object(self, info: &ObjectInfo, owner: Option<Owner>) -> Object {
-        let checksum = Checksum::of(&info.labels);
-        Object {
-            storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
-            owner,
-            checksum_algorithm: checksum.map(|checksum| vec![checksum.algorithm.to_uppercase().into()]),
-            checksum_type: checksum.map(Checksum::type_element),
-            key: Some(self.encode(&info.name)),
-            size: to_i64(info.size),
-            e_tag: Some(response::to_etag(&info.etag)),
-            last_modified: Some(to_timestamp(info.modified)),
-            ..Default::default()
+    fn write_objects(self, xml: &mut XmlWriter, objects: &[ObjectInfo], format: EntryFormat) {
+        let is_version = format == EntryFormat::Version;
+        for info in objects {
+            xml.open(if is_version { "Version" } else { "Contents" });
+            if let Some(checksum) = Checksum::of(&info.labels) {
+                xml.text("ChecksumAlgorithm", &checksum.algorithm.to_uppercase());
+                xml.text("ChecksumType", checksum.type_name());
+            }
+            xml.etag(&info.etag).optional("IsLatest", is_version.then_some("true"));
+            xml.text("Key", &self.encode(&info.name)).time("LastModified", info.modified);
+            if format != EntryFormat::WithoutOwner {
+                xml.account("Owner");
+            }
+            xml.value("Size", &info.size).text("StorageClass", "STANDARD");
+            xml.optional("VersionId", is_version.then_some(NULL_VERSION)).close();
         }
     }
 
@@ -116,19 +124,16 @@ pub(super) async fn objects(request: &S3Request) -> S3Result<Response> {
     // AWS sends `NextMarker` only with a delimiter, so many clients need a last key to continue from.
     let options = list_options(request, size, query.get("marker"))?;
     let page = request.objects().list_nonempty(request.bucket(), options).await.map_err(to_s3_error)?;
-    Ok(response::xml(&ListObjectsOutput {
-        name: Some(request.bucket().to_string()),
-        prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
-        marker: Some(encoding.parameter(query, "marker").unwrap_or_default()),
-        delimiter: encoding.parameter(query, "delimiter"),
-        encoding_type: encoding.element(),
-        max_keys: Some(size.requested),
-        is_truncated: Some(page.next.is_some()),
-        next_marker: encoding.next_marker(&page),
-        contents: Some(page.objects.iter().map(|info| encoding.object(info, Some(owner()))).collect()),
-        common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
-        ..Default::default()
-    }))
+    let mut xml = XmlWriter::new("ListBucketResult");
+    xml.text("Name", request.bucket().as_str());
+    xml.text("Prefix", &encoding.parameter(query, "prefix").unwrap_or_default());
+    xml.text("Marker", &encoding.parameter(query, "marker").unwrap_or_default());
+    xml.value("MaxKeys", &size.requested).value("IsTruncated", &page.next.is_some());
+    encoding.write_objects(&mut xml, &page.objects, EntryFormat::WithOwner);
+    encoding.write_common_prefixes(&mut xml, &page.common_prefixes);
+    xml.optional("Delimiter", encoding.parameter(query, "delimiter"));
+    xml.optional("NextMarker", encoding.next_marker(&page)).optional("EncodingType", encoding.name());
+    Ok(xml.respond())
 }
 
 pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
@@ -143,24 +148,19 @@ pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
         .map_err(|_| invalid_argument("fetch-owner", &fetch_owner, "invalid fetch-owner; use true or false"))?;
     let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
     let page = list_page(request, size, query.get("start-after")).await?;
-    Ok(response::xml(&ListObjectsV2Output {
-        name: Some(request.bucket().to_string()),
-        prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
-        delimiter: encoding.parameter(query, "delimiter"),
-        start_after: query.sent("start-after").map(|key| encoding.encode(key)),
-        encoding_type: encoding.element(),
-        max_keys: Some(size.requested),
-        key_count: i32::try_from(page.objects.len() + page.common_prefixes.len()).ok(),
-        continuation_token: query.sent("continuation-token").map(str::to_owned),
-        is_truncated: Some(page.next.is_some()),
-        next_continuation_token: page
-            .next
-            .as_ref()
-            .map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat())),
-        contents: Some(page.objects.iter().map(|info| encoding.object(info, with_owner.then(owner))).collect()),
-        common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
-        ..Default::default()
-    }))
+    let next_token = page.next.as_ref().map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat()));
+    let format = if with_owner { EntryFormat::WithOwner } else { EntryFormat::WithoutOwner };
+    let mut xml = XmlWriter::new("ListBucketResult");
+    xml.text("Name", request.bucket().as_str());
+    xml.text("Prefix", &encoding.parameter(query, "prefix").unwrap_or_default());
+    xml.value("MaxKeys", &size.requested).value("KeyCount", &(page.objects.len() + page.common_prefixes.len()));
+    xml.optional("ContinuationToken", query.sent("continuation-token"));
+    xml.value("IsTruncated", &page.next.is_some()).optional("NextContinuationToken", next_token);
+    encoding.write_objects(&mut xml, &page.objects, format);
+    encoding.write_common_prefixes(&mut xml, &page.common_prefixes);
+    xml.optional("Delimiter", encoding.parameter(query, "delimiter")).optional("EncodingType", encoding.name());
+    xml.optional("StartAfter", query.sent("start-after").map(|key| encoding.encode(key)));
+    Ok(xml.respond())
 }
 
 /// Lists each object as its only version, as AWS does for a bucket that never had versioning.
@@ -174,34 +174,18 @@ pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
     check_version_id(version_marker)?;
     let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
     let page = list_page(request, size, marker).await?;
-    let versions = page.objects.iter().map(|info| encoding.object(info, Some(owner()))).map(|object| ObjectVersion {
-        checksum_algorithm: object.checksum_algorithm,
-        checksum_type: object.checksum_type,
-        e_tag: object.e_tag,
-        is_latest: Some(true),
-        key: object.key,
-        last_modified: object.last_modified,
-        owner: object.owner,
-        restore_status: None,
-        size: object.size,
-        storage_class: Some(ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD)),
-        version_id: Some(NULL_VERSION.to_owned()),
-    });
-    Ok(response::xml(&ListObjectVersionsOutput {
-        name: Some(request.bucket().to_string()),
-        prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
-        key_marker: Some(encoding.parameter(query, "key-marker").unwrap_or_default()),
-        version_id_marker: Some(version_marker.unwrap_or_default().to_owned()),
-        delimiter: encoding.parameter(query, "delimiter"),
-        encoding_type: encoding.element(),
-        max_keys: Some(size.requested),
-        is_truncated: Some(page.next.is_some()),
-        next_key_marker: encoding.next_marker(&page),
-        next_version_id_marker: page.next.is_some().then(|| NULL_VERSION.to_owned()),
-        versions: Some(versions.collect()),
-        common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
-        ..Default::default()
-    }))
+    let mut xml = XmlWriter::new("ListVersionsResult");
+    encoding.write_common_prefixes(&mut xml, &page.common_prefixes);
+    xml.optional("Delimiter", encoding.parameter(query, "delimiter")).optional("EncodingType", encoding.name());
+    xml.value("IsTruncated", &page.next.is_some()).text("KeyMarker", &encoding.encode(marker.unwrap_or_default()));
+    xml.value("MaxKeys", &size.requested).text("Name", request.bucket().as_str());
+    if let Some(next) = encoding.next_marker(&page) {
+        xml.text("NextKeyMarker", &next).text("NextVersionIdMarker", NULL_VERSION);
+    }
+    xml.text("Prefix", &encoding.parameter(query, "prefix").unwrap_or_default());
+    xml.text("VersionIdMarker", version_marker.unwrap_or_default());
+    encoding.write_objects(&mut xml, &page.objects, EntryFormat::Version);
+    Ok(xml.respond())
 }
 
 /// Returns the page at the continuation token, or else after `marker`.

@@ -7,12 +7,11 @@
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use futures_util::future::BoxFuture;
-use s3s::{S3Error, S3Result, s3_error};
 
 use crate::address::{ADDRESSING_HINT, S3Address};
 use crate::buckets::{OWNER, acl, cors, lifecycle, policy, unconfigured};
 use crate::checksum::validate_checksum_headers;
-use crate::error::invalid_argument;
+use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
 use crate::objects::COPY_SOURCE;
 use crate::query::Query;
 use crate::request::S3Request;
@@ -333,7 +332,7 @@ mod tests {
         let (address, query) = (S3Address::parse(None, &headers, path).unwrap(), Query::parse(query).unwrap());
         Operation::find(&method.parse().unwrap(), &address, &query, &headers)
             .and_then(|operation| operation.validate(&query, &headers).map(|()| operation.name))
-            .map_err(|error| error.message().unwrap().to_owned())
+            .map_err(|error| error.message)
     }
 
     #[test]

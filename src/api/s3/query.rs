@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::str::FromStr;
 
 use percent_encoding::percent_decode_str;
-use s3s::dto::{Timestamp, TimestampFormat};
-use s3s::{S3Result, s3_error};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
-use crate::error::invalid_argument;
+use crate::error::{S3Result, invalid_argument, s3_error};
 
 /// The maximum number of parameters. A presigned URL has one for each metadata entry, and about ten others.
 const PARAMETERS_MAX: usize = 256;
@@ -64,6 +64,10 @@ impl Query {
         self.get(name).map(|text| parse_integer(name, text)).transpose()
     }
 
+    pub(super) fn as_slice(&self) -> &[(String, String)] {
+        &self.0
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
@@ -75,9 +79,9 @@ pub(super) fn parse_integer<T: FromStr>(name: &str, text: &str) -> S3Result<T> {
         .map_err(|_| invalid_argument(name, text, &format!("Provided {name} not an integer or within integer range")))
 }
 
-/// Parses an ISO 8601 time. The parser of `s3s` alone would accept any character in place of the `T`.
-pub(super) fn parse_iso_time(text: &str) -> Option<Timestamp> {
-    Timestamp::parse(TimestampFormat::DateTime, text).ok().filter(|_| text.contains('T'))
+/// Parses an ISO 8601 time. The parser for RFC 3339 alone would accept any character in place of the `T`.
+pub(super) fn parse_iso_time(text: &str) -> Option<OffsetDateTime> {
+    OffsetDateTime::parse(text, &Rfc3339).ok().filter(|_| text.contains('T'))
 }
 
 /// Decodes the percent escapes of a URL component.

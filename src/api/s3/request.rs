@@ -12,12 +12,11 @@ use quorate_config::server::ListenerTls;
 use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::Attempt;
 use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectStore};
-use s3s::{S3Result, TrailingHeaders, s3_error};
 
 use crate::address::{AddressingStyle, S3Address};
-use crate::auth::S3Caller;
+use crate::auth::{S3Caller, Trailers};
 use crate::checksum::{BodyHasher, ExpectedChecksums};
-use crate::error::{body_error, invalid_argument};
+use crate::error::{S3Result, body_error, invalid_argument, s3_error};
 use crate::query::Query;
 use crate::response::url_encode;
 use crate::state::S3Shared;
@@ -42,7 +41,7 @@ pub(super) struct S3Request {
     /// The headers, each with one value, including those that were sent as query parameters or form fields.
     pub(super) headers: HeaderMap,
     /// The trailers of an `aws-chunked` body, which are available once the body has been read.
-    pub(super) trailers: Option<TrailingHeaders>,
+    pub(super) trailers: Option<Trailers>,
     /// The decoded body. The mutex lets a handler take it while borrowing the other fields.
     pub(super) body: Mutex<Option<BodyStream>>,
 }

@@ -1,4 +1,4 @@
-//! Constructors for successful S3 responses, and conversions to the types of their documents.
+//! Constructors for successful S3 responses, and conversions of their values.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_protocol::types::WallTime;
-use s3s::dto::{ETag, Timestamp};
+use time::OffsetDateTime;
 
 /// The characters that are escaped in the keys of URLs and listings: all except `/` and the unreserved ones.
 const URL_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
@@ -18,11 +18,6 @@ pub(super) fn empty(status: StatusCode) -> Response {
     let mut response = Response::default();
     *response.status_mut() = status;
     response
-}
-
-/// Returns a response with status 200 and an XML body. Fields of `document` that S3 sends as headers are omitted.
-pub(super) fn xml(document: &impl s3s::xml::Serialize) -> Response {
-    xml_body(Body::from(super::xml::serialize(document)))
 }
 
 /// Returns a response with status 200, whose body is XML.
@@ -43,11 +38,6 @@ pub(super) fn set_etag(headers: &mut HeaderMap, etag: &str) {
     set_header(headers, ETAG, format!("\"{etag}\""));
 }
 
-/// Converts an ETag for a document. `s3s` writes it without escaping, and a native client can store any text.
-pub(super) fn to_etag(etag: &str) -> ETag {
-    ETag::Strong(quick_xml::escape::partial_escape(etag).into_owned())
-}
-
 pub(super) fn url_encode(text: &str) -> String {
     utf8_percent_encode(text, URL_ENCODE_SET).to_string()
 }
@@ -57,12 +47,7 @@ pub(super) fn to_system_time(at: WallTime) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(at.as_millis().min(253_402_300_799_000))
 }
 
-/// Converts a wall-clock time to an S3 timestamp.
-pub(super) fn to_timestamp(at: WallTime) -> Timestamp {
+/// Converts a wall-clock time for comparison with a date in a request.
+pub(super) fn to_timestamp(at: WallTime) -> OffsetDateTime {
     to_system_time(at).into()
-}
-
-/// Converts a size to the signed integer that S3 responses use, or returns `None` on overflow.
-pub(super) fn to_i64(number: u64) -> Option<i64> {
-    i64::try_from(number).ok()
 }

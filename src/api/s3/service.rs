@@ -11,15 +11,16 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_frontend::system::wall_clock;
+use quorate_frontend::sigv4::set_response_date;
+use quorate_frontend::system::random;
 use quorate_frontend::{HttpPeer, Router};
 use quorate_protocol::wire::{ClientInterface, Failure};
-use s3s::{S3Error, S3Result, s3_error};
 
 use crate::address::{HostNameGuard, S3Address};
-use crate::auth::{self, S3Caller, SignatureVerifier};
+use crate::auth::{self, S3Caller};
 use crate::buckets::REGION;
 use crate::buckets::cors::{self, CorsRequest};
+use crate::error::{S3Error, S3Result, s3_error};
 use crate::error_xml::{error_response, listener_error};
 use crate::operations::Operation;
 use crate::query::Query;
@@ -35,9 +36,8 @@ const HEALTH_PATH: &str = "/_health";
 struct S3Service {
     shared: Arc<S3Shared>,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
-    verifier: SignatureVerifier,
     host_names: HostNameGuard,
-    /// The next `x-amz-request-id`. It is seeded from the start time, so that IDs do not repeat after a restart.
+    /// The next `x-amz-request-id`. It starts at a random number, so that IDs do not repeat after a restart.
     next_request_id: AtomicU64,
 }
 
@@ -67,9 +67,8 @@ impl S3Shared {
         Arc::new(S3Service {
             shared: self.clone(),
             is_ready,
-            verifier: SignatureVerifier::new(self),
             host_names: HostNameGuard::default(),
-            next_request_id: AtomicU64::new(wall_clock().as_millis() << 20),
+            next_request_id: AtomicU64::new(u64::from_be_bytes(random())),
         })
     }
 }
@@ -123,6 +122,7 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     if route == "s3 HeadBucket" && response.status() != StatusCode::NOT_FOUND {
         set_header(response.headers_mut(), "x-amz-bucket-region", REGION);
     }
+    set_response_date(response.headers_mut(), service.shared.backend.now());
     cors::add_vary(response.headers_mut());
     set_header(response.headers_mut(), "x-amz-request-id", id);
     // In a response to HEAD, hyper omits the body, and would also omit a length of 0.
@@ -134,8 +134,8 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
 
 /// Returns the response for an error, and logs the error if it is internal.
 fn report_error(error: &S3Error, path: &str, id: &str) -> Response {
-    if error.status_code() == Some(StatusCode::INTERNAL_SERVER_ERROR) {
-        tracing::warn!(%id, path, error = error.message(), "an S3 request failed with an internal error");
+    if error.status == StatusCode::INTERNAL_SERVER_ERROR {
+        tracing::warn!(%id, path, error = error.message, "an S3 request failed with an internal error");
     }
     error_response(error, path, id)
 }
@@ -181,7 +181,7 @@ impl S3Service {
             Ok(Operation { name: "PostObject", .. }) => {
                 Box::pin(auth::verify_form(&self.shared, request, &mut address, &mut query)).await?
             }
-            _ => self.verifier.verify(request, &address, &mut query)?,
+            _ => auth::verify_request(&self.shared, request, &address, &mut query)?,
         };
         // Anonymous requests must not cause status 501, which counts as a server error.
         let operation = operation.map_err(|error| if signed.key_id.is_some() { error } else { auth::unsigned() })?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_config::server::S3Config;
+use quorate_frontend::sigv4::SigningKeyCache;
 use quorate_frontend::{
     Backend, ClientIdentity, MemoryCharge, NodeItemStore, RetryPolicy, ShardClient, StoreAccounting,
 };
@@ -23,6 +24,7 @@ pub struct S3Shared {
     pub(crate) transfers: TransferBudget,
     pub(crate) counters: ObjectCounters,
     pub(crate) bucket_configs: BucketConfigCache,
+    pub(crate) signing_keys: SigningKeyCache,
     /// The bucket whose lifecycle rules were last changed through this node.
     pub(crate) lifecycle_changed: watch::Sender<Option<BucketName>>,
 }
@@ -39,6 +41,7 @@ impl S3Shared {
             config,
             counters: ObjectCounters::default(),
             bucket_configs: BucketConfigCache::default(),
+            signing_keys: SigningKeyCache::default(),
             lifecycle_changed: watch::Sender::new(None),
         })
     }

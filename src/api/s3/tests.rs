@@ -11,8 +11,7 @@ use quorate_config::ByteSize;
 use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::HttpPeer;
 use quorate_frontend::audit::AuditOutcome;
-use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN};
-use quorate_frontend::system::wall_clock;
+use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, wall_clock};
 use quorate_model::objects::{BucketName, ObjectStore};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
@@ -21,7 +20,7 @@ use ring::hmac;
 use crate::S3Shared;
 use crate::response::url_encode;
 
-fn open() -> (FakeBackend, Arc<S3Shared>) {
+pub(crate) fn open() -> (FakeBackend, Arc<S3Shared>) {
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
     let config = S3Config { listen, tls: ListenerTls::Off, domain: None, transfer_memory: ByteSize::new(32 << 20) };
     let node = FakeBackend::new();
@@ -29,7 +28,7 @@ fn open() -> (FakeBackend, Arc<S3Shared>) {
 }
 
 /// Sends a request with a presigned URL of version 2, which is the simplest signature.
-async fn send(s3: &Arc<S3Shared>, method: &str, path: &str, body: &str) -> Response<String> {
+pub(crate) async fn send(s3: &Arc<S3Shared>, method: &str, path: &str, body: &str) -> Response<String> {
     send_with_headers(s3, method, path, body, &[]).await
 }
 
@@ -50,11 +49,17 @@ async fn send_with_headers(
         .fold(Request::builder(), |request, (name, value)| request.header(*name, *value))
         .method(method)
         .uri(format!("{path}?AWSAccessKeyId={TOKEN}&Expires={expires}&Signature={}", url_encode(&signature)))
-        .header("host", "localhost")
-        .header("content-length", body.len())
-        .body(Body::from(body.to_owned()));
+        .body(body.to_owned());
+    route(s3, request.unwrap()).await
+}
+
+/// Adds the host and the length to a request, and returns its response.
+pub(crate) async fn route(s3: &Arc<S3Shared>, mut request: Request<String>) -> Response<String> {
+    let length = request.body().len();
+    request.headers_mut().insert("host", "localhost".parse().unwrap());
+    request.headers_mut().insert("content-length", length.into());
     let peer = HttpPeer::from_ip(Ipv4Addr::LOCALHOST.into());
-    let (parts, body) = s3.router(Box::new(|| true)).route(peer, request.unwrap()).await.into_parts();
+    let (parts, body) = s3.router(Box::new(|| true)).route(peer, request.map(Body::from)).await.into_parts();
     Response::from_parts(parts, String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap())
 }
 

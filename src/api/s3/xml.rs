@@ -1,16 +1,16 @@
-//! Strict parsing of XML request bodies, and escaping of XML responses.
+//! Strict parsing of XML request bodies.
 //!
-//! Object keys can contain control characters that XML 1.0 forbids. Like AWS, this module reads and writes them as
+//! Object keys can contain control characters that XML 1.0 forbids. Like AWS, the API reads and writes them as
 //! character references.
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 use std::str::FromStr;
 
 use quick_xml::Reader;
 use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
+use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};
 use crate::error_xml;
 
 /// The start of every response document.
@@ -169,33 +169,11 @@ pub(super) fn needs_reference(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}' | '\u{fffe}' | '\u{ffff}')
 }
 
-/// Serializes a response document.
-pub(super) fn serialize(document: &impl s3s::xml::Serialize) -> String {
-    let mut bytes = Vec::from(DECLARATION);
-    document.serialize(&mut s3s::xml::Serializer::new(&mut bytes)).expect("writing to a Vec cannot fail");
-    escape_controls(String::from_utf8(bytes).expect("a document consists of strings"))
-}
-
-/// Replaces control characters by references. They occur only in text, because documents are not indented.
-fn escape_controls(document: String) -> String {
-    if !document.contains(needs_reference) {
-        return document;
-    }
-    let mut escaped = String::with_capacity(document.len());
-    for character in document.chars() {
-        match needs_reference(character) {
-            true => write!(escaped, "&#x{:x};", u32::from(character)).expect("writing to a String cannot fail"),
-            false => escaped.push(character),
-        }
-    }
-    escaped
-}
-
 #[cfg(test)]
 mod tests {
-    use s3s::dto::CreateMultipartUploadOutput;
 
     use super::*;
+    use crate::xml_writer::XmlWriter;
 
     fn key(document: &str, root: &str) -> S3Result<String> {
         XmlElement::parse(document.as_bytes(), root)?.fields(|fields| fields.required("Key")?.text())
@@ -204,15 +182,14 @@ mod tests {
     #[test]
     fn every_character_of_a_key_survives_a_round_trip() {
         let all: String = " \r\n]]>".chars().chain('\u{1}'..='\u{1ffff}').chain([char::MAX, ' ']).collect();
-        let document = serialize(&CreateMultipartUploadOutput { key: Some(all.clone()), ..Default::default() });
+        let document = XmlWriter::new("InitiateMultipartUploadResult").text("Key", &all).finish();
         assert!(!document.contains(char::is_control));
         assert!(key(&document, "InitiateMultipartUploadResult").unwrap() == all);
     }
 
     #[test]
     fn markup_in_an_etag_is_escaped() {
-        let result = s3s::dto::CopyPartResult { e_tag: Some(crate::response::to_etag("<&")), ..Default::default() };
-        assert!(serialize(&result).contains(r#"<ETag>"&lt;&amp;"</ETag>"#));
+        assert!(XmlWriter::new("A").etag("<&").finish().contains(r#"<ETag>"&lt;&amp;"</ETag>"#));
     }
 
     #[test]
@@ -241,7 +218,7 @@ mod tests {
             "<!DOCTYPE A><A><Key/></A>",
             "<?xml version='1.0' encoding='latin1'?><A><Key>\u{e4}</Key></A>",
         ] {
-            assert_eq!(key(document, "A").expect_err(document).code(), &S3ErrorCode::MalformedXML);
+            assert_eq!(key(document, "A").expect_err(document).code, S3ErrorCode::MalformedXML);
         }
     }
 }

@@ -50,18 +50,9 @@ impl LogHandle {
 /// Returns a filter that logs Quorate at `level` and libraries at `warn`.
 ///
 /// `quinn_proto` is limited to errors because it warns about malformed packets, with which an attacker could flood the
-/// log. `s3s` is disabled (see [`silence_s3s`]).
+/// log.
 fn default_filter(level: &str) -> EnvFilter {
-    silence_s3s(EnvFilter::new(format!("quorate={level},quinn_proto=error,warn")))
-}
-
-/// Disables logging by `s3s`. It logs every missing object as an error. It also logs the expected signature of a
-/// rejected request, which a reader of the log could use.
-fn silence_s3s(filter: EnvFilter) -> EnvFilter {
-    match "s3s=off".parse() {
-        Ok(directive) => filter.add_directive(directive),
-        Err(_) => filter,
-    }
+    EnvFilter::new(format!("quorate={level},quinn_proto=error,warn"))
 }
 
 /// Starts logging to standard error. `node` is `None` in a process that runs several nodes.
@@ -70,7 +61,7 @@ pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHan
     let env_filter = directives.as_ref().map(EnvFilter::try_new);
     let is_reloadable = !matches!(env_filter, Some(Ok(_)));
     let (env_filter, parse_error) = match env_filter {
-        Some(Ok(filter)) => (Some(silence_s3s(filter)), None),
+        Some(Ok(filter)) => (Some(filter), None),
         Some(Err(error)) => (None, Some(error)),
         None => (None, None),
     };

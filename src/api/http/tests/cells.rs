@@ -1,6 +1,6 @@
 //! The timestamps of cells in a column that keeps several versions.
 
-use quorate_frontend::system::wall_clock;
+use quorate_frontend::fake_node::wall_clock;
 use quorate_protocol::types::{WallTime, WriteId};
 
 use super::TestServer;

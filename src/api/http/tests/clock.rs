@@ -1,6 +1,6 @@
 //! Tests of a node whose own clock is an hour ahead of the other members' clocks.
 
-use quorate_frontend::system::wall_clock;
+use quorate_frontend::fake_node::wall_clock;
 use quorate_protocol::types::{WallTime, WriteId};
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! Request headers that change the meaning of a write.
 
-use quorate_frontend::system::wall_clock;
+use quorate_frontend::fake_node::wall_clock;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::WriteId;
 use quorate_protocol::wire::FailureCode;

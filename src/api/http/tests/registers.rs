@@ -1,7 +1,6 @@
 //! Requests for the items of linearizable tables.
 
-use quorate_frontend::fake_node::ScriptedReply;
-use quorate_frontend::system::wall_clock;
+use quorate_frontend::fake_node::{ScriptedReply, wall_clock};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::wire::{FailureCode, UpdateRequest};

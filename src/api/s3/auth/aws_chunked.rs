@@ -1,193 +1,231 @@
-//! Limits the chunk size of `aws-chunked` request bodies, because `s3s` buffers each chunk completely.
+//! Decoding of `aws-chunked` request bodies.
 //!
 //! ```text
-//!   hex length [; chunk-signature=..] CRLF | bytes | CRLF     repeated; trailers follow a chunk of length 0
+//!   hex length [;chunk-signature=..] CRLF | bytes | CRLF     repeated; trailers follow a chunk of length 0
 //! ```
 //!
-//! Some SDKs, such as the AWS SDK for Go v2, send an entire file as one chunk. Unsigned chunks are split as their bytes
-//! arrive. Signed chunks cannot be split, so their size is limited.
+//! Some SDKs, such as the AWS SDK for Go v2, send an entire file as one chunk. The bytes of unsigned chunks are passed
+//! on as they arrive. A signed chunk is held back until it is verified, so its size is limited.
 
-use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, OnceLock};
 
-use axum::body::Body;
-use axum::http::HeaderMap;
-use bytes::{Buf as _, Bytes};
-use futures_util::{TryStreamExt as _, stream};
-use s3s::StdError;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_frontend::sigv4::ChunkVerifier;
 
-use super::signature::CONTENT_SHA256;
-use crate::request::header_text;
+use super::payload::CONTENT_SHA256;
+use crate::error::{S3Error, S3Result, body_error, s3_error};
+use crate::request::{BodyStream, header_text};
 
 /// Maximum size of a signed chunk in bytes. SDKs use 64 KiB to 1 MiB.
 const SIGNED_CHUNK_BYTES_MAX: u64 = 2 << 20;
+/// Maximum size of the line before a chunk in bytes. A length and a signature need about 90.
+const LINE_BYTES_MAX: usize = 1024;
+/// Maximum size of all trailers in bytes. A checksum and a signature need about 160.
+const TRAILER_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the most bytes that `s3s` buffers to verify the body of a request with these headers.
+/// The trailers of a body, which are available once it has been read and verified.
+pub(crate) type Trailers = Arc<OnceLock<HeaderMap>>;
+
+/// Returns the most bytes that are buffered to verify the body of a request with these headers.
 pub(crate) fn decoder_bytes_max(headers: &HeaderMap) -> u64 {
     let hash = header_text(headers, CONTENT_SHA256).unwrap_or_default();
     if hash.starts_with("STREAMING-AWS4") { SIGNED_CHUNK_BYTES_MAX } else { 0 }
 }
 
-/// Converts a request body for `s3s`. Limits its chunks if `content_sha256` declares the `aws-chunked` encoding.
-pub(super) fn limit_chunks(content_sha256: &str, body: Body) -> s3s::Body {
-    if !content_sha256.starts_with("STREAMING") {
-        return s3s::Body::http_body_unsync(body);
-    }
-    let decoder = AwsChunkedDecoder::new(!content_sha256.starts_with("STREAMING-UNSIGNED"));
-    let chunks = stream::try_unfold((body.into_data_stream(), decoder), |(mut body, mut decoder)| async move {
-        loop {
-            if let Some(chunk) = decoder.next() {
-                return Ok::<_, StdError>(Some((chunk, (body, decoder))));
+/// Decodes a body whose data has `length` bytes. Without a `verifier`, its chunks and trailers are unsigned.
+pub(super) fn decode(body: BodyStream, length: u64, verifier: Option<ChunkVerifier>) -> (BodyStream, Trailers) {
+    let trailers = Trailers::default();
+    let decoder = AwsChunkedDecoder {
+        body: body.fuse(),
+        received: Bytes::new(),
+        verifier,
+        chunk_left: None,
+        trailers: trailers.clone(),
+    };
+    let data = stream::try_unfold((decoder, 0), move |(mut decoder, total)| async move {
+        match decoder.next().await? {
+            Some(data) => {
+                let total = total + data.len() as u64;
+                Ok(Some((data, (decoder, total))))
             }
-            let Some(received) = body.try_next().await? else { return Ok(None) };
-            decoder.push(received)?;
+            // The length is signed, so it also protects a body whose final chunk is missing.
+            None if total == length => Ok(None),
+            None => Err(s3_error!(
+                IncompleteBody,
+                "the request declared a body length of {length}, but the actual length is {total}"
+            )),
         }
     });
-    s3s::Body::http_body_unsync(Body::from_stream(chunks))
+    (Box::pin(data.map_err(io::Error::other)), trailers)
 }
 
-/// A client error in the framing of an `aws-chunked` request body.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-enum AwsChunkedError {
-    /// A signed chunk exceeds the size limit. The client can retry with smaller chunks.
-    #[error("a signed chunk of the request body has {0} bytes; the limit is {SIGNED_CHUNK_BYTES_MAX}")]
-    ChunkTooLong(u64),
-    /// The body does not follow the `aws-chunked` syntax.
-    #[error("the request body has invalid aws-chunked encoding")]
-    Malformed,
+fn malformed(reason: &str) -> S3Error {
+    s3_error!(IncompleteBody, "the request body has invalid aws-chunked encoding: {reason}")
 }
 
-/// The position of the parser within an `aws-chunked` body.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DecoderState {
-    /// Reading a chunk's hexadecimal length. Holds the value of the digits so far.
-    Length(Option<u64>),
-    /// Skipping the rest of a chunk's header line. Holds the chunk length.
-    Extension(u64),
-    /// Reading a chunk's data. Holds the number of remaining bytes.
-    Data(u64),
-    /// Reading the CRLF after a chunk's data. Holds the number of CRLF bytes read so far.
-    DataEnd(usize),
-    /// Passing through the trailers after the last chunk.
-    Trailers,
-}
-
-/// A streaming filter for `aws-chunked` bodies that splits unsigned chunks and limits the size of signed ones.
-#[derive(Debug)]
+/// A parser that reads a body only as far as the next piece of data.
 struct AwsChunkedDecoder {
-    is_signed: bool,
-    state: DecoderState,
-    output: VecDeque<Bytes>,
+    body: stream::Fuse<BodyStream>,
+    /// The bytes that have been taken from `body`, but not yet parsed.
+    received: Bytes,
+    verifier: Option<ChunkVerifier>,
+    /// The number of unread bytes of the current chunk, or `None` between chunks.
+    chunk_left: Option<u64>,
+    trailers: Trailers,
 }
-
-const LINE_END: &[u8; 2] = b"\r\n";
 
 impl AwsChunkedDecoder {
-    const fn new(is_signed: bool) -> Self {
-        Self { is_signed, state: DecoderState::Length(None), output: VecDeque::new() }
+    /// Returns the next piece of data, or `None` at the end of the body.
+    async fn next(&mut self) -> S3Result<Option<Bytes>> {
+        if let Some(data) = self.read_data().await? {
+            return Ok(Some(data));
+        }
+        let line = self.read_line().await?;
+        // A body may end before or within the line of its final chunk. `decode` checks that no data is missing.
+        if line.is_empty() || (line.starts_with(b"0") && !line.ends_with(b"\n")) {
+            return Ok(None);
+        }
+        let (length, extension) = parse_line(&line).ok_or_else(|| malformed("a chunk must start with its length"))?;
+        self.chunk_left = (length > 0).then_some(length);
+        let data = match self.verifier {
+            Some(_) => Some(self.read_signed_chunk(length, extension).await?),
+            None => self.read_data().await?,
+        };
+        if length == 0 {
+            return self.read_trailers().await.map(|()| None);
+        }
+        Ok(data)
     }
 
-    /// Returns the next output buffer to pass to `s3s`, if any.
-    fn next(&mut self) -> Option<Bytes> {
-        self.output.pop_front()
+    /// Waits until `received` is not empty. Returns `false` at the end of the body.
+    async fn fill(&mut self) -> S3Result<bool> {
+        while self.received.is_empty() {
+            let Some(bytes) = self.body.try_next().await.map_err(body_error)? else { return Ok(false) };
+            self.received = bytes;
+        }
+        Ok(true)
     }
 
-    /// Parses received body bytes and queues the resulting output.
-    fn push(&mut self, mut received: Bytes) -> Result<(), AwsChunkedError> {
-        if self.is_signed {
-            self.output.push_back(received.clone());
+    /// Returns the next line including its end, which is missing if the body ends first.
+    async fn read_line(&mut self) -> S3Result<Vec<u8>> {
+        let mut line = Vec::new();
+        while !line.ends_with(b"\n") && self.fill().await? {
+            let length = self.received.iter().position(|byte| *byte == b'\n').map_or(self.received.len(), |at| at + 1);
+            if line.len() + length > LINE_BYTES_MAX {
+                return Err(malformed(&format!("a line between chunks exceeds {LINE_BYTES_MAX} bytes")));
+            }
+            line.extend_from_slice(&self.received.split_to(length));
         }
-        while let Some(byte) = received.first().copied() {
-            self.state = match self.state {
-                DecoderState::Data(left) => {
-                    let data = received.split_to(usize::try_from(left).unwrap_or(usize::MAX).min(received.len()));
-                    let left = left - data.len() as u64;
-                    self.emit(&[format!("{:x}\r\n", data.len()).into(), data, Bytes::from_static(LINE_END)]);
-                    if left == 0 { DecoderState::DataEnd(0) } else { DecoderState::Data(left) }
+        Ok(line)
+    }
+
+    /// Returns the next piece of the current chunk, or `None` after its end.
+    async fn read_data(&mut self) -> S3Result<Option<Bytes>> {
+        match self.chunk_left.take() {
+            None => Ok(None),
+            Some(0) => match self.read_line().await?.as_slice() {
+                b"" | b"\r\n" => Ok(None),
+                _ => Err(malformed("a chunk must end with CRLF")),
+            },
+            Some(left) => {
+                if !self.fill().await? {
+                    return Err(malformed("it ends within a chunk"));
                 }
-                DecoderState::Trailers => {
-                    self.emit(&[received]);
-                    return Ok(());
-                }
-                state => {
-                    received.advance(1);
-                    self.advance(state, byte)?
-                }
-            };
+                let data = self.received.split_to(usize::try_from(left).unwrap_or(usize::MAX).min(self.received.len()));
+                self.chunk_left = Some(left - data.len() as u64);
+                Ok(Some(data))
+            }
         }
+    }
+
+    async fn read_signed_chunk(&mut self, length: u64, extension: &[u8]) -> S3Result<Bytes> {
+        if length > SIGNED_CHUNK_BYTES_MAX {
+            return Err(s3_error!(
+                IncompleteBody,
+                "a signed chunk of the request body has {length} bytes; the limit is {SIGNED_CHUNK_BYTES_MAX}"
+            ));
+        }
+        let signature = extension.strip_prefix(b";chunk-signature=").and_then(|rest| rest.strip_suffix(b"\r\n"));
+        let signature = signature.filter(|signature| signature.len() == 64);
+        let signature = signature.ok_or_else(|| malformed("each chunk needs a chunk-signature of 64 digits"))?;
+        // A list of the pieces would take far more memory than their bytes if the sender made them tiny.
+        let mut data = Vec::new();
+        while let Some(piece) = self.read_data().await? {
+            data.extend_from_slice(&piece);
+        }
+        let verifier = self.verifier.as_mut().expect("the body is signed");
+        verifier.verify_chunk(&data, &String::from_utf8_lossy(signature))?;
+        Ok(data.into())
+    }
+
+    async fn read_trailers(&mut self) -> S3Result<()> {
+        let mut text = Vec::new();
+        while self.fill().await? {
+            if text.len() + self.received.len() > TRAILER_BYTES_MAX {
+                return Err(malformed(&format!("the trailers exceed {TRAILER_BYTES_MAX} bytes")));
+            }
+            text.extend_from_slice(&std::mem::take(&mut self.received));
+        }
+        let mut trailers = parse_trailers(&text).ok_or_else(|| malformed("a trailer must have the form NAME:VALUE"))?;
+        match (&mut self.verifier, trailers.remove("x-amz-trailer-signature")) {
+            (Some(verifier), Some(hex)) => verifier.verify_trailers(&trailers, hex.to_str().unwrap_or_default())?,
+            (Some(_), None) if !trailers.is_empty() => return Err(malformed("x-amz-trailer-signature is missing")),
+            _ => {}
+        }
+        self.trailers.get_or_init(|| trailers);
         Ok(())
     }
+}
 
-    /// Consumes one byte of chunk framing and returns the next parser state.
-    fn advance(&mut self, state: DecoderState, byte: u8) -> Result<DecoderState, AwsChunkedError> {
-        match (state, byte) {
-            (DecoderState::Length(Some(length)), b';' | b'\r') => Ok(DecoderState::Extension(length)),
-            (DecoderState::Length(so_far), _) => {
-                let digit = char::from(byte).to_digit(16).ok_or(AwsChunkedError::Malformed)?;
-                let length = so_far.unwrap_or(0).checked_mul(16).ok_or(AwsChunkedError::Malformed)?;
-                Ok(DecoderState::Length(Some(length | u64::from(digit))))
-            }
-            (DecoderState::Extension(0), b'\n') => {
-                self.emit(&[Bytes::from_static(b"0\r\n")]);
-                Ok(DecoderState::Trailers)
-            }
-            (DecoderState::Extension(length), b'\n') if self.is_signed && length > SIGNED_CHUNK_BYTES_MAX => {
-                Err(AwsChunkedError::ChunkTooLong(length))
-            }
-            (DecoderState::Extension(length), b'\n') => Ok(DecoderState::Data(length)),
-            (DecoderState::DataEnd(0), b'\r') => Ok(DecoderState::DataEnd(1)),
-            (DecoderState::DataEnd(1), b'\n') => Ok(DecoderState::Length(None)),
-            (DecoderState::Extension(_), _) => Ok(state),
-            _ => Err(AwsChunkedError::Malformed),
-        }
-    }
+/// Splits the line before a chunk into the length and the rest.
+fn parse_line(line: &[u8]) -> Option<(u64, &[u8])> {
+    let (digits, rest) = line.split_at(line.iter().position(|byte| !byte.is_ascii_hexdigit())?);
+    let length = u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
+    matches!(rest, [b';' | b'\r', ..]).then_some((length, rest))
+}
 
-    /// Queues re-chunked bytes of an unsigned `aws-chunked` body as output. Does nothing for signed bodies, which pass
-    /// through unchanged.
-    fn emit(&mut self, parts: &[Bytes]) {
-        if !self.is_signed {
-            self.output.extend(parts.iter().cloned());
-        }
+/// Parses the lines after the last chunk. Clients differ in their line ends and empty lines.
+fn parse_trailers(text: &[u8]) -> Option<HeaderMap> {
+    let mut trailers = HeaderMap::new();
+    for line in str::from_utf8(text).ok()?.split('\n').filter(|line| !matches!(*line, "" | "\r")) {
+        let (name, value) = line.split_once(':')?;
+        trailers.try_append(HeaderName::try_from(name).ok()?, HeaderValue::try_from(value.trim_ascii()).ok()?).ok()?;
     }
+    Some(trailers)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(is_signed: bool, body: &[u8], size: usize) -> Result<Vec<u8>, AwsChunkedError> {
-        let mut decoder = AwsChunkedDecoder::new(is_signed);
-        body.chunks(size).try_for_each(|bytes| decoder.push(Bytes::copy_from_slice(bytes)))?;
-        Ok(std::iter::from_fn(|| decoder.next()).flatten().collect())
+    /// Decodes an unsigned body that arrives in pieces of `size` bytes.
+    async fn read(body: &str, length: u64, size: usize) -> io::Result<(Vec<Bytes>, Trailers)> {
+        let pieces: Vec<_> = body.as_bytes().chunks(size).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
+        let (data, trailers) = decode(stream::iter(pieces).boxed(), length, None);
+        Ok((data.try_collect().await?, trailers))
     }
 
-    #[test]
-    fn unsigned_chunks_are_split_and_trailers_preserved() {
-        let body = b"b\r\nhello world\r\n2\r\n!!\r\n0\r\nx-amz-checksum-crc32:ffff\r\n\r\n";
-        assert_eq!(read(false, body, body.len()).unwrap(), body);
-        let end = "2\r\n!!\r\n0\r\nx-amz-checksum-crc32:ffff\r\n\r\n";
-        assert_eq!(read(false, body, 9).unwrap(), format!("6\r\nhello \r\n5\r\nworld\r\n{end}").into_bytes());
-        let letters =
-            "hello world!!".chars().flat_map(|letter| ['1', '\r', '\n', letter, '\r', '\n']).collect::<String>();
-        let trailers = end.strip_prefix("2\r\n!!\r\n").unwrap();
-        assert_eq!(read(false, body, 1).unwrap(), (letters + trailers).into_bytes());
-    }
-
-    #[test]
-    fn signed_chunks_pass_through_unless_too_large() {
-        let body = b"5;chunk-signature=ab\r\nhello\r\n0;chunk-signature=cd\r\n\r\n";
+    #[tokio::test]
+    async fn unsigned_chunks_are_split_and_trailers_preserved() {
+        let body = "b\r\nhello world\r\n2;a=b\r\n!!\r\n0\r\nX-Amz-Checksum-Crc32: ffff\n\r\n\r\n";
         for size in 1..=body.len() {
-            assert_eq!(read(true, body, size).unwrap(), body);
-            assert_eq!(
-                read(true, b"200001;chunk-signature=ab\r\n", size),
-                Err(AwsChunkedError::ChunkTooLong(0x0020_0001))
-            );
+            let (pieces, trailers) = read(body, 13, size).await.unwrap();
+            assert!(pieces.concat() == b"hello world!!" && pieces.iter().all(|piece| piece.len() <= size));
+            assert_eq!(trailers.get().unwrap()["x-amz-checksum-crc32"], "ffff");
         }
     }
 
-    #[test]
-    fn malformed_chunk_framing_is_rejected() {
-        for body in ["hello", "\r\n", "5\r\nhello!", "5\r\nhello\r5", "fffffffffffffffff\r\n", ";\r\n"] {
-            assert_eq!(read(false, body.as_bytes(), 3), Err(AwsChunkedError::Malformed), "{body:?}");
+    #[tokio::test]
+    async fn malformed_chunk_framing_is_rejected() {
+        let long_line = format!("5;{}\r\nhello\r\n0\r\n", "a".repeat(LINE_BYTES_MAX));
+        let long_trailer = format!("5\r\nhello\r\n0\r\na:{}", "a".repeat(TRAILER_BYTES_MAX));
+        let lengths = ["hello", "\r\n", ";\r\n", "+5\r\nhello\r\n", "fffffffffffffffff\r\n", &long_line];
+        let ends = ["5\r\nhello!", "5\r\nhello\r5", "6\r\nhello", "4\r\nhell\r\n", "5\r\nhello\r\nx"];
+        for body in lengths.into_iter().chain(ends).chain(["5\r\nhello\r\n0\r\na\r\n", &long_trailer]) {
+            assert_eq!(body_error(read(body, 5, 3).await.expect_err(body)).code.as_str(), "IncompleteBody");
         }
     }
 }

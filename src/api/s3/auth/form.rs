@@ -10,22 +10,19 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use multer::{Field, Multipart};
-use quorate_frontend::sigv4::SigningKey;
-use quorate_frontend::system::wall_clock;
-use s3s::post_policy::{PostPolicy, PostPolicyCondition, PostPolicyError};
-use s3s::{S3Error, S3Result, s3_error};
+use quorate_frontend::sigv4::{ALGORITHM, AwsService, Credential};
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header, wrong_signature};
+use super::form_policy::FormPolicy;
+use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header};
 use super::{find_key, presigned_v2, unsigned};
 use crate::address::{S3Address, object_name};
+use crate::error::{S3Error, S3Result, s3_error};
 use crate::objects::STORED_HEADERS;
-use crate::query::{Query, parse_iso_time};
+use crate::query::Query;
 use crate::request::{BodyStream, header_text};
 use crate::response::to_timestamp;
 use crate::state::S3Shared;
@@ -54,8 +51,9 @@ pub(crate) async fn verify_form(
     let key_id = verify_signature(shared, &fields)?;
     let encoded = required(&fields, "policy")?;
     let presigned = Some(xxh3_128(encoded.as_bytes()));
-    let policy = parse_policy(encoded).map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
-    if policy.expiration <= to_timestamp(wall_clock()) {
+    let policy =
+        FormPolicy::parse(encoded).map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
+    if policy.expiration <= to_timestamp(shared.backend.now()) {
         return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
     }
 
@@ -65,7 +63,7 @@ pub(crate) async fn verify_form(
     fields.insert("bucket".to_owned(), bucket)?;
     let fields = expand_file_name(&fields, file.file_name().unwrap_or_default())?;
     address.key = Some(object_name(required(&fields, "key")?)?);
-    check_conditions(&policy, &fields)?;
+    policy.check_fields(&fields)?;
     if names_other_bucket {
         return Err(s3_error!(InvalidArgument, "the form field bucket differs from the bucket in the URL"));
     }
@@ -81,14 +79,6 @@ pub(crate) async fn verify_form(
         }
     }
     Ok(VerifiedRequest { key_id: Some(key_id), presigned, headers, body: limit_length(&policy, file), trailers: None })
-}
-
-fn parse_policy(encoded: &str) -> Result<PostPolicy, PostPolicyError> {
-    let policy = PostPolicy::from_base64(encoded)?;
-    let document: serde_json::Value = serde_json::from_slice(&STANDARD.decode(encoded).unwrap_or_default())?;
-    let expiration = document["expiration"].as_str().unwrap_or_default();
-    let invalid = || PostPolicyError::InvalidExpiration(format!("{expiration}; use 2026-11-02T08:00:00Z"));
-    parse_iso_time(expiration).map(|_| policy).ok_or_else(invalid)
 }
 
 /// Returns the headers that describe the endpoint. Refuses options outside the form, which the policy does not cover.
@@ -169,19 +159,16 @@ fn verify_signature(shared: &S3Shared, fields: &Query) -> S3Result<String> {
         presigned_v2::verify_hmac(&find_key(shared, key_id)?.1, policy, signature)?;
         return Ok(key_id.to_owned());
     }
-    let credential: Vec<_> = required(fields, "x-amz-credential")?.split('/').collect();
-    let ([key_id, scope @ ..], "AWS4-HMAC-SHA256") = (credential.as_slice(), required(fields, "x-amz-algorithm")?)
-    else {
-        return Err(s3_error!(InvalidArgument, "x-amz-algorithm must be AWS4-HMAC-SHA256"));
-    };
-    if !matches!(scope, [_, _, "s3", "aws4_request"]) {
+    let credential = Credential::parse(required(fields, "x-amz-credential")?);
+    if required(fields, "x-amz-algorithm")? != ALGORITHM {
+        return Err(s3_error!(InvalidArgument, "x-amz-algorithm must be {ALGORITHM}"));
+    }
+    let Some(credential) = credential.filter(|credential| credential.is_for(AwsService::S3)) else {
         return Err(s3_error!(InvalidArgument, "x-amz-credential must be KEY/DATE/REGION/s3/aws4_request"));
-    }
-    let key = SigningKey::derive(&find_key(shared, key_id)?.1, &scope.join("/"));
-    if !key.verify(policy, required(fields, "x-amz-signature")?) {
-        return Err(wrong_signature());
-    }
-    Ok((*key_id).to_owned())
+    };
+    let (_, secret) = find_key(shared, credential.key_id())?;
+    shared.signing_keys.verify_policy(&credential, &secret, policy, required(fields, "x-amz-signature")?)?;
+    Ok(credential.key_id().to_owned())
 }
 
 /// Replaces `${filename}` in all fields by the last segment of `path`.
@@ -197,40 +184,9 @@ fn expand_file_name(fields: &Query, path: &str) -> S3Result<Query> {
     Ok(expanded)
 }
 
-/// Checks that the fields satisfy every condition, and that every field has a condition.
-fn check_conditions(policy: &PostPolicy, fields: &Query) -> S3Result<()> {
-    let mut covered = Vec::new();
-    for condition in &policy.conditions {
-        let actual = |field| fields.get(field).unwrap_or_default();
-        let (operator, field, operand, holds) = match condition {
-            PostPolicyCondition::ContentLengthRange { .. } => continue,
-            PostPolicyCondition::Eq { field, value } => ("eq", field, value, actual(field) == value),
-            // Browsers use the last entry of a list, so `image/png,text/html` must not pass as an image.
-            PostPolicyCondition::StartsWith { field, prefix } if field == "content-type" => {
-                ("starts-with", field, prefix, actual(field).split(',').all(|entry| entry.trim().starts_with(prefix)))
-            }
-            PostPolicyCondition::StartsWith { field, prefix } => {
-                ("starts-with", field, prefix, actual(field).starts_with(prefix))
-            }
-        };
-        if !holds {
-            let condition = format!("[\"{operator}\", \"${field}\", {operand:?}]");
-            return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy Condition failed: {condition}"));
-        }
-        covered.push(field.as_str());
-    }
-    match fields.iter().find(|(name, _)| !covered.contains(name)) {
-        Some((name, _)) => Err(s3_error!(AccessDenied, "Invalid according to Policy: Extra input fields: {name}")),
-        None => Ok(()),
-    }
-}
-
 /// Returns the bytes of the file, which fail as soon as their length is known to violate the policy.
-fn limit_length(policy: &PostPolicy, file: Field<'static>) -> BodyStream {
-    let (min, max) = policy.conditions.iter().fold((0, u64::MAX), |(low, high), condition| match *condition {
-        PostPolicyCondition::ContentLengthRange { min, max } => (min.max(low), max.min(high)),
-        _ => (low, high),
-    });
+fn limit_length(policy: &FormPolicy, file: Field<'static>) -> BodyStream {
+    let (min, max) = policy.file_bytes.clone().into_inner();
     let chunks = stream::try_unfold((file, 0), move |(mut file, length)| async move {
         let chunk = file.chunk().await.map_err(malformed)?;
         let length = length + chunk.as_ref().map_or(0, |bytes| bytes.len() as u64);

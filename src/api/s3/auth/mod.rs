@@ -5,9 +5,13 @@
 
 mod aws_chunked;
 mod form;
+mod form_policy;
+mod payload;
 mod presigned_v2;
 mod public;
 mod signature;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -19,14 +23,14 @@ use quorate_model::objects::{BucketAcl, BucketName};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::wire::{Failure, FailureCode};
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
-pub(super) use self::aws_chunked::decoder_bytes_max;
+pub(super) use self::aws_chunked::{Trailers, decoder_bytes_max};
 pub(super) use self::form::verify_form;
 use self::public::PublicAccess;
-pub(super) use self::signature::{SignatureVerifier, copy_query_headers, join_repeated_headers};
+pub(super) use self::signature::{copy_query_headers, join_repeated_headers, verify_request};
 use crate::address::S3Address;
 use crate::buckets::acl::canned_acl;
+use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};
 use crate::objects::{COPY_SOURCE, CopySource, open};
 use crate::operations::{AccessRule, Operation};
 use crate::query::Query;
@@ -119,7 +123,7 @@ impl S3Caller {
         }
         operation.validate(query, headers).map_err(|mut error| {
             // Status 501 would count as a server error.
-            error.set_status_code(StatusCode::BAD_REQUEST);
+            error.status = StatusCode::BAD_REQUEST;
             error
         })
     }

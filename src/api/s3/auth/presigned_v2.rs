@@ -1,19 +1,18 @@
 //! Presigned URLs with signature version 2, which boto3 still generates by default.
-//!
-//! `s3s` does not compare these signatures in constant time, so its timing would reveal the correct prefix.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate_frontend::system::wall_clock;
+use quorate_frontend::sigv4::SignatureError;
 use quorate_protocol::access::AccessSecret;
 use ring::hmac;
-use s3s::{S3Result, s3_error};
 
 use super::find_key;
-use super::signature::{AMZ_PREFIX, CONTENT_SHA256, wrong_signature};
+use super::payload::{CONTENT_SHA256, UNSIGNED_PAYLOAD};
+use super::signature::{AMZ_PREFIX, wrong_signature};
 use crate::address::{AddressingStyle, S3Address};
+use crate::error::{S3Result, s3_error};
 use crate::query::Query;
 use crate::state::S3Shared;
 
@@ -43,10 +42,10 @@ pub(super) fn verify(shared: &S3Shared, request: &Parts, address: &S3Address, qu
         }
         result => result?,
     }
-    if wall_clock().as_millis() > expires.saturating_mul(1000) {
-        return Err(s3_error!(AccessDenied, "Request has expired"));
+    if shared.backend.now().as_millis() > expires.saturating_mul(1000) {
+        return Err(SignatureError::UrlExpired.into());
     }
-    if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != "UNSIGNED-PAYLOAD") {
+    if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != UNSIGNED_PAYLOAD) {
         return Err(s3_error!(InvalidRequest, "{CONTENT_SHA256} requires signature version 4"));
     }
     let key_id = key_id.to_owned();

@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use quorate_model::objects::{BucketAcl, BucketConfig, BucketGeneration, BucketName, ObjectName};
-use s3s::{S3ErrorCode, S3Result};
 
 use super::unsigned;
 use crate::buckets::cached_config;
-use crate::error::to_s3_error;
+use crate::error::{S3ErrorCode, S3Result, to_s3_error};
 use crate::request::S3Request;
 use crate::state::S3Shared;
 
@@ -61,7 +60,7 @@ impl PublicAccess {
     /// Withholds the parts of an operation's result that are not public.
     pub(super) async fn filter(&self, request: &S3Request, result: S3Result<Response>) -> S3Result<Response> {
         // As in Amazon S3, only a caller that may list the bucket learns that a key is missing.
-        let is_missing = result.as_ref().is_err_and(|error| *error.code() == S3ErrorCode::NoSuchKey);
+        let is_missing = result.as_ref().is_err_and(|error| error.code == S3ErrorCode::NoSuchKey);
         if is_missing && self.acl == BucketAcl::Private {
             return Err(unsigned());
         }

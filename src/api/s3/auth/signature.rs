@@ -1,4 +1,4 @@
-//! Verification of the signature in an `Authorization` header or a presigned URL.
+//! The rules of the S3 API for signed headers and presigned URLs, which [`quorate_frontend::sigv4`] verifies.
 //!
 //! Signature version 4 covers only the headers that it lists, so a proxy or the holder of a presigned URL could add
 //! others. For example, `x-amz-copy-source` turns an upload into a copy. All `x-amz-*` headers must therefore be
@@ -9,41 +9,31 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::{Arc, Mutex};
 
+use axum::body::HttpBody as _;
 use axum::extract::Request;
-use axum::http::header::AUTHORIZATION;
-use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Uri};
-use futures_util::{FutureExt as _, TryStreamExt as _};
-use s3s::auth::{S3Auth, SecretKey};
-use s3s::route::S3Route;
-use s3s::service::{S3Service, S3ServiceBuilder};
-use s3s::validation::NameValidation;
-use s3s::{S3Error, S3ErrorCode, S3Response, S3Result, StdError, TrailingHeaders, s3_error};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use quorate_frontend::sigv4::{
+    ALGORITHM, AwsService, ChunkVerifier, PRESIGNED_PARAMETERS, Signature, SignatureError, SignedRequest,
+};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{aws_chunked, find_key, form, presigned_v2};
+use super::aws_chunked::{self, Trailers};
+use super::payload::{self, CONTENT_SHA256, Payload};
+use super::{find_key, form, presigned_v2};
 use crate::address::S3Address;
-use crate::error::invalid_argument;
+use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error};
 use crate::query::Query;
-use crate::request::{BodyStream, header_text};
+use crate::request::BodyStream;
 use crate::state::S3Shared;
-use crate::xml::XmlElement;
 
-/// Maximum validity of a version 4 presigned URL in seconds: seven days, as in AWS.
-const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
-/// The maximum number of signed headers, which is more than the listener accepts.
-const SIGNED_HEADERS_MAX: usize = 1024;
 /// The name prefix of S3-specific headers.
 pub(super) const AMZ_PREFIX: &str = "x-amz-";
-/// The header that carries the SHA-256 hash or the encoding of a request body.
-pub(super) const CONTENT_SHA256: &str = "x-amz-content-sha256";
 /// The prefixes of `x-amz-*` headers that need no signature. A wrong hash is detected anyway, and URLs are presigned
 /// before the body exists. Amazon's CDN adds the other headers, which have no effect.
 const UNSIGNED_HEADERS: [&str; 2] = [CONTENT_SHA256, "x-amz-cf-"];
-/// The parameters that make up the signature of a version 4 presigned URL.
-const PRESIGNED_PARAMETERS: [&str; 6] =
-    ["X-Amz-Algorithm", "X-Amz-Credential", "X-Amz-Date", "X-Amz-Expires", "X-Amz-Signature", "X-Amz-SignedHeaders"];
 
 /// The parts of a request whose signature is valid or absent.
 pub(crate) struct VerifiedRequest {
@@ -54,7 +44,7 @@ pub(crate) struct VerifiedRequest {
     pub(crate) headers: HeaderMap,
     /// The decoded body, which fails if it does not match the signature.
     pub(crate) body: BodyStream,
-    pub(crate) trailers: Option<TrailingHeaders>,
+    pub(crate) trailers: Option<Trailers>,
 }
 
 /// Joins the values of each repeated header with commas, as signers do, so that handlers see exactly what was signed.
@@ -115,153 +105,113 @@ pub(super) fn wrong_signature() -> S3Error {
     )
 }
 
-/// Verifies the signatures of all requests except form uploads.
-pub(crate) struct SignatureVerifier {
-    shared: Arc<S3Shared>,
-    version4: S3Service,
-}
-
-impl SignatureVerifier {
-    pub(crate) fn new(shared: &Arc<S3Shared>) -> Self {
-        let mut builder = S3ServiceBuilder::new(ReturnRequest);
-        builder.set_route(ReturnRequest);
-        builder.set_validation(ReturnRequest);
-        builder.set_auth(SecretLookup(shared.clone()));
-        Self { shared: shared.clone(), version4: builder.build() }
-    }
-
-    /// Verifies the signature of a request, if it has one, and removes its parameters from `query`.
-    pub(crate) fn verify(&self, request: Request, address: &S3Address, query: &mut Query) -> S3Result<VerifiedRequest> {
-        let signature = query.get("X-Amz-Signature").or(query.get("Signature"));
-        let presigned = signature.map(|signature| xxh3_128(signature.as_bytes()));
-        let is_presigned = PRESIGNED_PARAMETERS.iter().any(|name| query.contains(name));
-        let verified = match (request.headers().contains_key(AUTHORIZATION), is_presigned, query.contains("Signature"))
-        {
-            (false, false, is_version2) => {
-                let (parts, body) = request.into_parts();
-                let key_id =
-                    is_version2.then(|| presigned_v2::verify(&self.shared, &parts, address, query)).transpose()?;
-                let body = Box::pin(body.into_data_stream().map_err(io::Error::other));
-                VerifiedRequest { key_id, presigned, headers: parts.headers, body, trailers: None }
+impl From<SignatureError> for S3Error {
+    fn from(error: SignatureError) -> Self {
+        let code = match error {
+            SignatureError::Mismatch => return wrong_signature(),
+            SignatureError::WrongScopeDate => S3ErrorCode::SignatureDoesNotMatch,
+            SignatureError::TooOld { .. } | SignatureError::TooNew { .. } => S3ErrorCode::RequestTimeTooSkewed,
+            SignatureError::UrlExpired => S3ErrorCode::AccessDenied,
+            SignatureError::MissingQueryParameter(_) | SignatureError::InvalidLifetime => {
+                S3ErrorCode::AuthorizationQueryParametersError
             }
-            (true, false, false) | (false, true, false) => {
-                check_signed_headers(query, request.headers())?;
-                self.verify_version4(request, presigned)?
-            }
-            _ => {
-                return Err(s3_error!(
-                    InvalidArgument,
-                    "the request has two signatures; sign either a header or the URL"
-                ));
-            }
+            _ => S3ErrorCode::InvalidRequest,
         };
-        query.remove_if(is_amz_name);
-        Ok(verified)
-    }
-
-    fn verify_version4(&self, request: Request, presigned: Option<u128>) -> S3Result<VerifiedRequest> {
-        // `s3s` would buffer such a body and look for the signature in it.
-        if request.method() == Method::POST && form::has_form(request.headers()) {
-            return Err(s3_error!(InvalidRequest, "Content-Type multipart/form-data is supported only in PostObject"));
-        }
-        let (parts, body) = request.into_parts();
-        let body = aws_chunked::limit_chunks(header_text(&parts.headers, CONTENT_SHA256).unwrap_or_default(), body);
-        // `s3s` waits only to hash a body, which it does without a time limit for a sender that is not authenticated.
-        let response = self.version4.call(Request::from_parts(parts, body)).now_or_never();
-        let response = response.ok_or_else(|| s3_error!(InvalidRequest, "missing header {CONTENT_SHA256}"))?;
-        let mut response =
-            response.map_err(|error| s3_error!(InternalError, "failed to verify a signature: {error:?}"))?;
-        let returned = response.extensions_mut().remove::<ReturnedRequest>();
-        let Some(request) = returned.and_then(|request| Arc::into_inner(request)?.into_inner().ok()) else {
-            return Err(decode_error(&response.body().bytes().unwrap_or_default())?);
-        };
-        if request.service.as_deref() != Some("s3") {
-            return Err(s3_error!(AuthorizationHeaderMalformed, "the service in the credential scope must be s3"));
-        }
-        Ok(VerifiedRequest {
-            key_id: request.credentials.map(|credentials| credentials.access_key),
-            presigned,
-            headers: request.headers,
-            body: Box::pin(request.input.map_err(signed_body_error)),
-            trailers: request.trailing_headers,
-        })
+        Self::with_message(code, error.to_string())
     }
 }
 
-/// Recovers the error from a response of `s3s`.
-fn decode_error(document: &[u8]) -> S3Result<S3Error> {
-    XmlElement::parse(document, "Error")?.fields(|error| {
-        Ok(match (error.required("Code")?.value()?, error.text("Message")?) {
-            // The sender is not authenticated, so it must not cause a server error.
-            (S3ErrorCode::NotImplemented, Some(message)) => S3Error::with_message(S3ErrorCode::InvalidRequest, message),
-            (code, Some(message)) => S3Error::with_message(code, message),
-            (S3ErrorCode::SignatureDoesNotMatch, None) => wrong_signature(),
-            (code, None) => code.into(),
-        })
+/// Verifies the signature, if any, of a request other than a form upload, and removes its parameters from `query`.
+pub(crate) fn verify_request(
+    shared: &S3Shared,
+    request: Request,
+    address: &S3Address,
+    query: &mut Query,
+) -> S3Result<VerifiedRequest> {
+    let signature = query.get("X-Amz-Signature").or(query.get("Signature"));
+    let presigned = signature.map(|signature| xxh3_128(signature.as_bytes()));
+    let is_presigned = PRESIGNED_PARAMETERS.iter().any(|name| query.contains(name));
+    let verified = match (request.headers().contains_key(AUTHORIZATION), is_presigned, query.contains("Signature")) {
+        (false, false, is_version2) => {
+            let (parts, body) = request.into_parts();
+            let key_id = is_version2.then(|| presigned_v2::verify(shared, &parts, address, query)).transpose()?;
+            let body = Box::pin(body.into_data_stream().map_err(io::Error::other));
+            VerifiedRequest { key_id, presigned, headers: parts.headers, body, trailers: None }
+        }
+        (true, false, false) | (false, true, false) => verify_version4(shared, request, query, presigned)?,
+        _ => return Err(s3_error!(InvalidArgument, "the request has two signatures; sign either a header or the URL")),
+    };
+    query.remove_if(is_amz_name);
+    Ok(verified)
+}
+
+fn verify_version4(
+    shared: &S3Shared,
+    request: Request,
+    query: &Query,
+    presigned: Option<u128>,
+) -> S3Result<VerifiedRequest> {
+    let (mut head, body) = request.into_parts();
+    let signature = parse_signature(query, &head.headers)?;
+    check_signed_headers(&signature, query, &head.headers)?;
+    if head.method == Method::POST && form::has_form(&head.headers) {
+        return Err(s3_error!(InvalidRequest, "Content-Type multipart/form-data is supported only in PostObject"));
+    }
+    let decoded_length = payload::decoded_length(&head.headers)?;
+    signature.validate(shared.backend.now())?;
+    let (payload, payload_text) = Payload::parse(&head.headers, &signature)?;
+    let (_, secret) = find_key(shared, signature.key_id())?;
+    let signed = SignedRequest { head: &head, query: query.as_slice(), payload: payload_text };
+    let key = shared.signing_keys.verify(&signature, &secret, &signed)?;
+    let key_id = Some(signature.key_id().to_owned());
+
+    let has_length = head.headers.contains_key(CONTENT_LENGTH) || body.size_hint().exact().is_some();
+    let missing_length = |name| s3_error!(MissingContentLength, "missing header: {name}");
+    let body = body.into_data_stream().map_err(io::Error::other).boxed();
+    let (body, trailers) = match payload {
+        Payload::Unsigned if has_length || signature.is_presigned() => (body, None),
+        Payload::Hashed(hash) if has_length => (payload::verify_hash(body, hash), None),
+        Payload::Unsigned | Payload::Hashed(_) => return Err(missing_length("content-length")),
+        Payload::Chunked { is_signed, has_trailer } => {
+            if has_trailer && !head.headers.contains_key("x-amz-trailer") {
+                return Err(s3_error!(InvalidRequest, "missing header: x-amz-trailer"));
+            }
+            let length = decoded_length.ok_or_else(|| missing_length("x-amz-decoded-content-length"))?;
+            let verifier = is_signed.then(|| ChunkVerifier::new(&signature, key));
+            let (body, trailers) = aws_chunked::decode(body, length, verifier);
+            // The limits of the handlers apply to the decoded body.
+            if let Some(value) = head.headers.get_mut(CONTENT_LENGTH) {
+                *value = length.into();
+            }
+            (body, Some(trailers))
+        }
+    };
+    Ok(VerifiedRequest { key_id, presigned, headers: head.headers, body, trailers })
+}
+
+fn parse_signature<'a>(query: &'a Query, headers: &'a HeaderMap) -> S3Result<Signature<'a>> {
+    let Some(authorization) = headers.get(AUTHORIZATION) else {
+        return Ok(Signature::from_query(AwsService::S3, query.as_slice())?);
+    };
+    let has_one_list = |parameters: &str| {
+        let mut lists = parameters.split("SignedHeaders=").skip(1);
+        lists.next().is_some_and(|rest| rest.contains(',')) && lists.next().is_none()
+    };
+    Signature::from_headers(AwsService::S3, headers).map_err(|error| {
+        match authorization.to_str().unwrap_or_default().split_once(' ') {
+            Some((ALGORITHM, parameters)) if has_one_list(parameters) => error.into(),
+            Some(("AWS", _)) => s3_error!(
+                InvalidRequest,
+                "signature version 2 is not supported; sign requests with {ALGORITHM} (signature version 4)"
+            ),
+            _ => s3_error!(AuthorizationHeaderMalformed, "use {ALGORITHM} with one list of signed headers"),
+        }
     })
 }
 
-/// Classifies a body error of `s3s` by its message, because the error types are private.
-fn signed_body_error(error: StdError) -> io::Error {
-    match error.to_string() {
-        text if text.contains("SignatureMismatch") => io::Error::other(wrong_signature()),
-        text if text.contains("Sha256Mismatch") => io::Error::other(S3Error::with_message(
-            S3ErrorCode::Custom("XAmzContentSHA256Mismatch".into()),
-            "The provided 'x-amz-content-sha256' header does not match what was computed.",
-        )),
-        _ => io::Error::other(error),
-    }
-}
-
-/// Supplies `s3s` with the secrets of access keys.
-struct SecretLookup(Arc<S3Shared>);
-
-#[async_trait::async_trait]
-impl S3Auth for SecretLookup {
-    async fn get_secret_key(&self, key_id: &str) -> S3Result<SecretKey> {
-        Ok(find_key(&self.0, key_id)?.1.expose().into())
-    }
-}
-
-/// An `s3s` route that returns every correctly signed request in a response extension. `s3s` has no other interface to
-/// its signature verification.
-struct ReturnRequest;
-
-type ReturnedRequest = Arc<Mutex<s3s::S3Request<s3s::Body>>>;
-
-impl s3s::S3 for ReturnRequest {}
-
-impl NameValidation for ReturnRequest {
-    /// Accepts any name, because the path of a virtual-hosted request does not start with a bucket.
-    fn validate_bucket_name(&self, _: &str) -> bool {
-        true
-    }
-}
-
-#[async_trait::async_trait]
-impl S3Route for ReturnRequest {
-    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
-        true
-    }
-
-    async fn call(&self, request: s3s::S3Request<s3s::Body>) -> S3Result<S3Response<s3s::Body>> {
-        let mut response = S3Response::new(s3s::Body::empty());
-        response.extensions.insert::<ReturnedRequest>(Arc::new(Mutex::new(request)));
-        Ok(response)
-    }
-}
-
-/// Rejects a version 4 request with an excessive expiry, or whose signature omits a header that it must cover.
-fn check_signed_headers(query: &Query, headers: &HeaderMap) -> S3Result<()> {
-    let list = match headers.get(AUTHORIZATION) {
-        Some(authorization) => signed_headers(authorization.to_str().unwrap_or_default())?,
-        None => presigned_headers(query)?,
-    };
-    // `s3s` copies a header each time that it is listed, so a small request could otherwise allocate gigabytes.
-    let mut listed = BTreeSet::new();
-    if !list.split(';').all(|name| listed.insert(name) && listed.len() <= SIGNED_HEADERS_MAX) {
-        return Err(s3_error!(InvalidRequest, "SignedHeaders must list at most {SIGNED_HEADERS_MAX} names, each once"));
-    }
+/// Rejects a version 4 signature that omits a header that it must cover.
+fn check_signed_headers(signature: &Signature<'_>, query: &Query, headers: &HeaderMap) -> S3Result<()> {
+    let listed: BTreeSet<_> = signature.signed_headers().iter().copied().collect();
     let unsigned = |name| s3_error!(AccessDenied, "header {name} must be included in the request signature");
     if !listed.contains("host") {
         return Err(unsigned("host"));
@@ -278,8 +228,8 @@ fn check_signed_headers(query: &Query, headers: &HeaderMap) -> S3Result<()> {
     Ok(())
 }
 
-/// Rejects a value whose meaning the signature does not protect. `s3s` leaves a header out of the signature if it is
-/// not UTF-8, and normalizes all Unicode whitespace, which is harmless only in free text such as a file name.
+/// Rejects a value whose meaning the signature does not protect. Signers disagree about text that is not UTF-8, and
+/// all Unicode whitespace is signed as a space, which is harmless only in free text such as a file name.
 fn check_signed_value(name: &str, value: &HeaderValue) -> S3Result<()> {
     let is_free_text = name == "content-disposition" || name.starts_with("x-amz-meta-");
     match str::from_utf8(value.as_bytes()) {
@@ -288,42 +238,13 @@ fn check_signed_value(name: &str, value: &HeaderValue) -> S3Result<()> {
     }
 }
 
-/// Returns the list of signed headers of a presigned URL.
-fn presigned_headers(query: &Query) -> S3Result<&str> {
-    if let Some(missing) = PRESIGNED_PARAMETERS.iter().find(|name| query.get(name).is_none()) {
-        return Err(s3_error!(AuthorizationQueryParametersError, "the presigned URL has no {missing} parameter"));
-    }
-    if !matches!(query.integer("X-Amz-Expires"), Ok(Some(..=PRESIGNED_SECONDS_MAX))) {
-        return Err(s3_error!(
-            AuthorizationQueryParametersError,
-            "X-Amz-Expires must be at most {PRESIGNED_SECONDS_MAX} seconds"
-        ));
-    }
-    Ok(query.get("X-Amz-SignedHeaders").unwrap_or_default())
-}
-
-/// Returns the list of signed headers exactly as `s3s` reads it from an `Authorization` header.
-///
-/// The signature does not cover this header itself. `s3s` accepts any text as the algorithm and skips listed headers
-/// that are absent, so a looser parser could be made to find names that were never signed.
-fn signed_headers(authorization: &str) -> S3Result<&str> {
-    let mut parts = authorization.split("SignedHeaders=").skip(1);
-    match (parts.next().and_then(|rest| rest.split_once(',')), parts.next()) {
-        (Some((list, _)), None) if authorization.starts_with("AWS4-HMAC-SHA256 ") => Ok(list),
-        _ if authorization.starts_with("AWS ") => Err(s3_error!(
-            InvalidRequest,
-            "signature version 2 is not supported; sign requests with AWS4-HMAC-SHA256 (signature version 4)"
-        )),
-        _ => Err(s3_error!(AuthorizationHeaderMalformed, "use AWS4-HMAC-SHA256 with one list of signed headers")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const URL: &str = "X-Amz-Algorithm=a&X-Amz-Credential=c&X-Amz-Date=d&X-Amz-Signature=x&X-Amz-Expires=604800&\
-                       X-Amz-SignedHeaders=host%3Bx-amz-meta-a";
+    const URL: &str = "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=k/d/r/s3/aws4_request&X-Amz-Date=d&\
+                       X-Amz-Signature=0000000000000000000000000000000000000000000000000000000000000000&\
+                       X-Amz-Expires=604800&X-Amz-SignedHeaders=host%3Bx-amz-meta-a";
 
     fn headers(headers: &[(&'static str, &'static str)]) -> HeaderMap {
         headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
@@ -332,8 +253,8 @@ mod tests {
     fn verify(query: &str, found: &[(&'static str, &'static str)]) -> Result<(), String> {
         let (query, mut headers) = (Query::parse(query).unwrap(), headers(found));
         copy_query_headers(&query, &mut headers)
-            .and_then(|()| check_signed_headers(&query, &headers))
-            .map_err(|error| error.message().unwrap().to_owned())
+            .and_then(|()| check_signed_headers(&parse_signature(&query, &headers)?, &query, &headers))
+            .map_err(|error| error.message)
     }
 
     #[test]
@@ -344,7 +265,8 @@ mod tests {
         assert!(verify(&URL.replace("604800", "604801"), &[]).unwrap_err().contains("604800 seconds"));
         let signed = "AWS4-HMAC-SHA256 Credential=k/d/r/s3/aws4_request, SignedHeaders=host;x-amz-date, Signature=0";
         assert_eq!(verify("", &[("authorization", signed), ("x-amz-date", "d")]), Ok(()));
-        assert!(verify("", &[("authorization", signed), ("x-amz-copy-source", "/secret/key")]).is_err());
+        let copy = [("authorization", signed), ("x-amz-date", "d"), ("x-amz-copy-source", "/secret/key")];
+        assert!(verify("", &copy).unwrap_err().contains("x-amz-copy-source"));
     }
 
     /// Regression test: an eavesdropper could turn an upload into a copy of any object that its signer may read.
@@ -354,7 +276,8 @@ mod tests {
             "SignedHeaders=x-amz-copy-source Credential=k/d/r/s3/aws4_request, SignedHeaders=host, Signature=0",
             "AWS4-HMAC-SHA256 Credential=k/d/r/s3/aws4_request, SignedHeaders=host;x-amz-copy-source x, Signature=0",
         ] {
-            verify("", &[("authorization", edited), ("x-amz-copy-source", "/secret/key")]).expect_err(edited);
+            verify("", &[("authorization", edited), ("x-amz-date", "d"), ("x-amz-copy-source", "/secret/key")])
+                .expect_err(edited);
         }
     }
 

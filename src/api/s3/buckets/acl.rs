@@ -5,14 +5,13 @@
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use quorate_model::objects::BucketAcl;
-use s3s::dto::{AccessControlPolicy, Grant, Grantee, Owner, Permission, Type};
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
-use super::{configure, owner, read_config};
-use crate::error::{invalid_argument, to_s3_error};
+use super::{OWNER, configure, read_config};
+use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::request::{S3Request, header_text};
 use crate::response;
 use crate::xml::XmlFields;
+use crate::xml_writer::XmlWriter;
 
 const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 /// A header that the operation table accepts only if it names the owner, so that it is equivalent to `private`.
@@ -68,8 +67,8 @@ pub(crate) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
 
 async fn requested_acl(request: &S3Request) -> S3Result<BucketAcl> {
     read_acl(request).await.map_err(|mut error| {
-        if *error.code() == S3ErrorCode::MalformedXML {
-            error.set_code(S3ErrorCode::MalformedACLError);
+        if error.code == S3ErrorCode::MalformedXML {
+            error.code = S3ErrorCode::MalformedACLError;
         }
         error
     })
@@ -86,7 +85,12 @@ async fn read_acl(request: &S3Request) -> S3Result<BucketAcl> {
 
 /// Returns the canned ACL to which a list of grants is equivalent.
 fn parse_policy(policy: &mut XmlFields) -> S3Result<BucketAcl> {
-    if policy.optional("Owner")?.map(|it| it.fields(parse_id)).transpose()?.is_some_and(|id| id != owner().id) {
+    if policy
+        .optional("Owner")?
+        .map(|it| it.fields(parse_id))
+        .transpose()?
+        .is_some_and(|id| id.as_deref() != Some(OWNER))
+    {
         return Err(unsupported("a change of the Owner"));
     }
     let (mut acl, mut has_owner) = (BucketAcl::Private, false);
@@ -95,8 +99,8 @@ fn parse_policy(policy: &mut XmlFields) -> S3Result<BucketAcl> {
             grant.fields(|grant| Ok((grant.required("Grantee")?, grant.required("Permission")?.text()?)))?;
         let (id, uri) = grantee.fields(|grantee| Ok((parse_id(grantee)?, grantee.text("URI")?)))?;
         match (permission.as_str(), uri.as_deref()) {
-            ("FULL_CONTROL", None) if id == owner().id => has_owner = true,
-            ("READ" | "READ_ACP" | "WRITE" | "WRITE_ACP", None) if id == owner().id => {}
+            ("FULL_CONTROL", None) if id.as_deref() == Some(OWNER) => has_owner = true,
+            ("READ" | "READ_ACP" | "WRITE" | "WRITE_ACP", None) if id.as_deref() == Some(OWNER) => {}
             ("READ", Some(ALL_USERS)) if id.is_none() => acl = BucketAcl::PublicRead,
             _ => return Err(unsupported(&format!("a Grant of {permission} to {}", uri.or(id).unwrap_or_default()))),
         }
@@ -116,14 +120,13 @@ fn unsupported(feature: &str) -> S3Error {
 }
 
 fn describe(acl: BucketAcl) -> Response {
-    let grantee =
-        |kind| Grantee { display_name: None, email_address: None, id: None, type_: Type::from_static(kind), uri: None };
-    let grant = |grantee, name| Grant { grantee: Some(grantee), permission: Some(Permission::from_static(name)) };
-    let Owner { display_name, id } = owner();
-    let mut grants =
-        vec![grant(Grantee { display_name, id, ..grantee(Type::CANONICAL_USER) }, Permission::FULL_CONTROL)];
+    let mut xml = XmlWriter::without_namespace("AccessControlPolicy");
+    xml.open("AccessControlList");
+    xml.open("Grant").open_typed("Grantee", "CanonicalUser").text("DisplayName", OWNER).text("ID", OWNER).close();
+    xml.text("Permission", "FULL_CONTROL").close();
     if acl == BucketAcl::PublicRead {
-        grants.push(grant(Grantee { uri: Some(ALL_USERS.to_owned()), ..grantee(Type::GROUP) }, Permission::READ));
+        xml.open("Grant").open_typed("Grantee", "Group").text("URI", ALL_USERS).close();
+        xml.text("Permission", "READ").close();
     }
-    response::xml(&AccessControlPolicy { grants: Some(grants), owner: Some(owner()) })
+    xml.close().account("Owner").respond()
 }

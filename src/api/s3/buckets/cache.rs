@@ -13,8 +13,8 @@ use futures_util::future::{BoxFuture, Shared};
 use quorate_frontend::{ClientIdentity, NodeItemStore};
 use quorate_model::objects::{BucketConfig, BucketGeneration, BucketName, ObjectError, ObjectStore};
 use quorate_protocol::wire::Failure;
-use s3s::{S3Result, s3_error};
 
+use crate::error::{S3Result, s3_error};
 use crate::state::S3Shared;
 
 /// The time from the start of a load until its result expires. Other nodes apply a change after this delay.

@@ -10,14 +10,14 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use quorate_model::objects::{BucketConfig, BucketName, CorsRule};
-use s3s::dto::{CORSConfiguration, CORSRule};
-use s3s::{S3Result, s3_error};
 
-use super::{cached_config, configure, custom_error, not_configured, read_config};
+use super::{cached_config, configure, not_configured, read_config};
+use crate::error::{S3Result, s3_error};
 use crate::request::{S3Request, header_text};
 use crate::response::{self, set_header};
 use crate::state::S3Shared;
 use crate::xml::{XmlElement, XmlFields, malformed};
+use crate::xml_writer::XmlWriter;
 
 const RULES_MAX: usize = BucketConfig::CORS_RULES_MAX;
 const VALUES_MAX: usize = BucketConfig::CORS_VALUES_MAX;
@@ -42,15 +42,13 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     if rules.is_empty() {
         return Err(not_configured(request, "NoSuchCORSConfiguration", "The CORS configuration does not exist"));
     }
-    let rules = rules.into_iter().map(|rule| CORSRule {
-        allowed_headers: Some(rule.headers),
-        allowed_methods: rule.methods,
-        allowed_origins: rule.origins,
-        expose_headers: Some(rule.expose_headers),
-        id: rule.id,
-        max_age_seconds: rule.max_age_seconds.and_then(|seconds| seconds.try_into().ok()),
-    });
-    Ok(response::xml(&CORSConfiguration { cors_rules: rules.collect() }))
+    let mut xml = XmlWriter::without_namespace("CORSConfiguration");
+    for rule in rules {
+        xml.open("CORSRule").repeated("AllowedHeader", &rule.headers).repeated("AllowedMethod", &rule.methods);
+        xml.repeated("AllowedOrigin", &rule.origins).repeated("ExposeHeader", &rule.expose_headers);
+        xml.optional("ID", rule.id).optional("MaxAgeSeconds", rule.max_age_seconds).close();
+    }
+    Ok(xml.respond())
 }
 
 fn parse_rules(document: XmlElement) -> S3Result<Vec<CorsRule>> {
@@ -89,7 +87,7 @@ fn parse_rule(fields: &mut XmlFields) -> S3Result<CorsRule> {
 
 /// Answers an `OPTIONS` request. A missing bucket gets the same response as one without a matching rule.
 pub(crate) async fn preflight(shared: &Arc<S3Shared>, bucket: &BucketName, headers: &HeaderMap) -> S3Result<Response> {
-    let bad_request = |message: &str| custom_error(StatusCode::BAD_REQUEST, "BadRequest", message, &[]);
+    let bad_request = |message: &str| s3_error!(BadRequest, "{message}");
     let origin_and_method = header_text(headers, ORIGIN).zip(header_text(headers, ACCESS_CONTROL_REQUEST_METHOD));
     let (origin, method) =
         origin_and_method.ok_or_else(|| bad_request("OPTIONS needs Origin and Access-Control-Request-Method"))?;
@@ -101,7 +99,7 @@ pub(crate) async fn preflight(shared: &Arc<S3Shared>, bucket: &BucketName, heade
     let cached = cached_config(shared, bucket).await?;
     let Some(rule) = cached.as_deref().and_then(|(_, config)| find_rule(&config.cors, origin, method, &names)) else {
         let message = "no CORS rule of the bucket allows this origin, method and headers; add one with PutBucketCors";
-        return Err(custom_error(StatusCode::FORBIDDEN, "AccessForbidden", message, &[]));
+        return Err(s3_error!(AccessForbidden, "{message}"));
     };
     let mut response = response::empty(StatusCode::OK);
     allow(rule, origin, response.headers_mut());

@@ -8,15 +8,14 @@ use quorate_frontend::system::random;
 use quorate_model::json::format_time;
 use quorate_model::objects::{BucketConfig, Expiration, LifecycleRule, ObjectName};
 use quorate_protocol::types::WallTime;
-use s3s::dto::{self, ExpirationStatus, Timestamp, TimestampFormat};
-use s3s::{S3Result, s3_error};
 
 use super::{configure, not_configured, read_config};
-use crate::error::invalid_argument;
+use crate::error::{S3Result, invalid_argument, s3_error};
 use crate::query::parse_iso_time;
 use crate::request::S3Request;
-use crate::response::{self, set_header, to_i64, to_timestamp};
+use crate::response::{self, set_header};
 use crate::xml::{XmlElement, XmlFields, malformed};
+use crate::xml_writer::XmlWriter;
 
 const RULES_MAX: usize = BucketConfig::LIFECYCLE_RULES_MAX;
 /// The maximum length of a rule's ID, as in Amazon S3.
@@ -49,8 +48,11 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
             "The lifecycle configuration does not exist",
         ));
     }
-    let rules = Some(rules.into_iter().map(rule_element).collect());
-    let mut response = response::xml(&dto::GetBucketLifecycleConfigurationOutput { rules, ..Default::default() });
+    let mut xml = XmlWriter::new("LifecycleConfiguration");
+    for rule in &rules {
+        write_rule(&mut xml, rule);
+    }
+    let mut response = xml.respond();
     set_header(response.headers_mut(), TRANSITION_SIZE, TRANSITION_SIZE_DEFAULT);
     Ok(response)
 }
@@ -105,8 +107,8 @@ fn parse_rule(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
         _ => return Err(malformed("a Rule needs either a Filter or a Prefix")),
     };
     let is_enabled = match fields.required("Status")?.text()?.as_str() {
-        ExpirationStatus::ENABLED => true,
-        ExpirationStatus::DISABLED => false,
+        "Enabled" => true,
+        "Disabled" => false,
         _ => return Err(malformed("Status must be Enabled or Disabled")),
     };
     let id = fields.text("ID")?.filter(|id| !id.is_empty());
@@ -148,16 +150,10 @@ fn parse_expiration(fields: &mut XmlFields) -> S3Result<Expiration> {
     }
     let Some(text) = fields.value::<String>("Date")? else { return parse_days(fields, "Days").map(Expiration::Days) };
     let date = parse_iso_time(&text).ok_or_else(|| malformed("invalid value in Date"))?;
-    let midnight = epoch_seconds(&date).filter(|seconds| seconds.is_multiple_of(DAY_SECONDS));
+    let seconds = u64::try_from(date.unix_timestamp()).ok();
+    let midnight = seconds.filter(|seconds| seconds.is_multiple_of(DAY_SECONDS) && date.microsecond() == 0);
     let seconds = midnight.ok_or_else(|| invalid_argument("Date", &text, "'Date' must be at midnight GMT"))?;
     Ok(Expiration::Date(WallTime::from_millis(seconds * 1_000)))
-}
-
-/// Returns the Unix time of a date, if it is a whole number of seconds and not negative.
-fn epoch_seconds(date: &Timestamp) -> Option<u64> {
-    let mut text = Vec::new();
-    date.format(TimestampFormat::EpochSeconds, &mut text).ok()?;
-    str::from_utf8(&text).ok()?.parse().ok()
 }
 
 fn parse_days(fields: &mut XmlFields, name: &str) -> S3Result<u32> {
@@ -166,30 +162,31 @@ fn parse_days(fields: &mut XmlFields, name: &str) -> S3Result<u32> {
     positive.ok_or_else(|| invalid_argument(name, days, &format!("'{name}' must be a positive integer")))
 }
 
-fn rule_element(rule: LifecycleRule) -> dto::LifecycleRule {
-    let conditions = condition_count(&rule);
-    let prefix = Some(rule.prefix.clone()).filter(|prefix| !prefix.is_empty() || conditions == 0);
-    let [object_size_greater_than, object_size_less_than] = [rule.larger_than, rule.smaller_than].map(|it| to_i64(it?));
-    let filter = if conditions > 1 {
-        let and = dto::LifecycleRuleAndOperator { object_size_greater_than, object_size_less_than, prefix, tags: None };
-        dto::LifecycleRuleFilter { and: Some(and), ..Default::default() }
-    } else {
-        dto::LifecycleRuleFilter { object_size_greater_than, object_size_less_than, prefix, ..Default::default() }
-    };
-    let status = if rule.is_enabled { ExpirationStatus::ENABLED } else { ExpirationStatus::DISABLED };
-    let abort = |days: u32| dto::AbortIncompleteMultipartUpload { days_after_initiation: days.try_into().ok() };
-    dto::LifecycleRule {
-        abort_incomplete_multipart_upload: rule.abort_upload_days.map(abort),
-        expiration: rule.expiration.map(|expiration| match expiration {
-            Expiration::Days(days) => dto::LifecycleExpiration { days: days.try_into().ok(), ..Default::default() },
-            Expiration::Date(date) => dto::LifecycleExpiration { date: Some(to_timestamp(date)), ..Default::default() },
-        }),
-        filter: rule.has_filter.then_some(filter),
-        id: Some(rule.id),
-        noncurrent_version_expiration: None,
-        noncurrent_version_transitions: None,
-        prefix: (!rule.has_filter).then_some(rule.prefix),
-        status: ExpirationStatus::from_static(status),
-        transitions: None,
+fn write_rule(xml: &mut XmlWriter, rule: &LifecycleRule) {
+    xml.open("Rule");
+    if let Some(days) = rule.abort_upload_days {
+        xml.open("AbortIncompleteMultipartUpload").value("DaysAfterInitiation", &days).close();
     }
+    if let Some(expiration) = rule.expiration {
+        match expiration {
+            Expiration::Days(days) => xml.open("Expiration").value("Days", &days).close(),
+            Expiration::Date(date) => xml.open("Expiration").time("Date", date).close(),
+        };
+    }
+    if rule.has_filter {
+        xml.open("Filter");
+        match condition_count(rule) {
+            0 => xml.text("Prefix", ""),
+            1 => write_conditions(xml, rule),
+            _ => write_conditions(xml.open("And"), rule).close(),
+        };
+        xml.close();
+    }
+    xml.text("ID", &rule.id).optional("Prefix", (!rule.has_filter).then_some(&rule.prefix));
+    xml.text("Status", if rule.is_enabled { "Enabled" } else { "Disabled" }).close();
+}
+
+fn write_conditions<'a>(xml: &'a mut XmlWriter, rule: &LifecycleRule) -> &'a mut XmlWriter {
+    xml.optional("ObjectSizeGreaterThan", rule.larger_than).optional("ObjectSizeLessThan", rule.smaller_than);
+    xml.optional("Prefix", (!rule.prefix.is_empty()).then_some(&rule.prefix))
 }

@@ -15,15 +15,14 @@ use axum::response::Response;
 use quorate_frontend::audit::{AuditOutcome, PendingActions};
 use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError};
 use quorate_protocol::wire::Failure;
-use s3s::dto::{Bucket, GetBucketLocationOutput, GetBucketVersioningOutput, ListBucketsOutput, Owner};
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 pub(crate) use self::cache::BucketConfigCache;
 pub(super) use self::cache::cached_config;
-use crate::error::{invalid_argument, to_s3_error};
+use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::error_xml;
 use crate::request::S3Request;
-use crate::response::{self, set_header, to_timestamp};
+use crate::response::{self, set_header};
+use crate::xml_writer::XmlWriter;
 
 /// The region that is reported for all buckets. Requests can name any region.
 pub(super) const REGION: &str = "us-east-1";
@@ -37,7 +36,7 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     let ownership = request.header("x-amz-object-ownership").unwrap_or_default();
     if acl == Some(BucketAcl::PublicRead) && ownership.eq_ignore_ascii_case("BucketOwnerEnforced") {
         let message = "BucketOwnerEnforced disables ACLs; omit either it or public-read";
-        return Err(custom_error(StatusCode::BAD_REQUEST, "InvalidBucketAclWithObjectOwnership", message, &[]));
+        return Err(s3_error!(InvalidBucketAclWithObjectOwnership, "{message}"));
     }
     let region = match request.optional_xml("CreateBucketConfiguration").await? {
         Some(document) => document.fields(|configuration| {
@@ -78,13 +77,13 @@ pub(super) async fn delete(request: &S3Request) -> S3Result<Response> {
 
 pub(super) async fn location(request: &S3Request) -> S3Result<Response> {
     require_bucket(request).await?;
-    Ok(response::xml(&GetBucketLocationOutput::default()))
+    Ok(XmlWriter::new("LocationConstraint").respond())
 }
 
 /// Handles `GetBucketVersioning` by reporting that versioning was never enabled.
 pub(super) async fn versioning(request: &S3Request) -> S3Result<Response> {
     require_bucket(request).await?;
-    Ok(response::xml(&GetBucketVersioningOutput::default()))
+    Ok(XmlWriter::new("VersioningConfiguration").respond())
 }
 
 /// Lists the buckets that the request's principal may read.
@@ -108,17 +107,14 @@ pub(super) async fn list(request: &S3Request) -> S3Result<Response> {
     });
     let page: Vec<_> = rest.by_ref().take(limit).collect();
     let last = page.last().filter(|_| rest.next().is_some()).map(|bucket| bucket.name.to_string());
-    let entries = page.into_iter().map(|bucket| Bucket {
-        name: Some(bucket.name.to_string()),
-        creation_date: Some(to_timestamp(bucket.created)),
-        bucket_region: has_parameter.then(|| REGION.to_owned()),
-    });
-    Ok(response::xml(&ListBucketsOutput {
-        buckets: Some(entries.collect()),
-        owner: Some(owner()),
-        prefix: request.query.sent("prefix").map(str::to_owned),
-        continuation_token: last,
-    }))
+    let mut xml = XmlWriter::new("ListAllMyBucketsResult");
+    xml.open("Buckets");
+    for bucket in page {
+        xml.open("Bucket").optional("BucketRegion", has_parameter.then_some(REGION));
+        xml.time("CreationDate", bucket.created).text("Name", bucket.name.as_str()).close();
+    }
+    xml.close().optional("ContinuationToken", last).account("Owner");
+    Ok(xml.optional("Prefix", request.query.sent("prefix")).respond())
 }
 
 async fn require_bucket(request: &S3Request) -> S3Result<()> {
@@ -144,14 +140,8 @@ async fn configure(
 }
 
 /// Returns the error for a part of the configuration that the request's bucket does not have.
-fn not_configured(request: &S3Request, code: &str, message: &str) -> S3Error {
-    custom_error(StatusCode::NOT_FOUND, code, message, &[("BucketName", request.bucket())])
-}
-
-fn custom_error(status: StatusCode, code: &str, message: &str, details: &[(&'static str, &dyn Display)]) -> S3Error {
-    let mut error = error_xml::error(S3ErrorCode::Custom(code.into()), message, details);
-    error.set_status_code(status);
-    error
+fn not_configured(request: &S3Request, code: &'static str, message: &str) -> S3Error {
+    error_xml::error(S3ErrorCode::NotConfigured(code), message, &[("BucketName", request.bucket())])
 }
 
 /// Records the result of changing a bucket, and returns it.
@@ -167,9 +157,4 @@ fn audited(action: PendingActions, result: Result<(), ObjectError<Failure>>) -> 
         Err(_) => action.finish(AuditOutcome::Unknown, None),
     }
     result
-}
-
-/// Returns the fixed owner that is reported for all buckets and objects.
-pub(super) fn owner() -> Owner {
-    Owner { display_name: Some(OWNER.to_owned()), id: Some(OWNER.to_owned()) }
 }

@@ -7,14 +7,14 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use quorate_model::objects::{BucketName, PublicReadPolicy};
-use s3s::dto::PolicyStatus;
-use s3s::{S3Result, s3_error};
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
 use super::{configure, not_configured, read_config};
+use crate::error::{S3Result, s3_error};
 use crate::request::S3Request;
 use crate::response::{self, set_header};
+use crate::xml_writer::XmlWriter;
 
 /// The maximum size of a policy, as in Amazon S3.
 const POLICY_BYTES_MAX: usize = 20 << 10;
@@ -45,7 +45,7 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
 /// Handles `GetBucketPolicyStatus`. Every supported policy is public.
 pub(crate) async fn status(request: &S3Request) -> S3Result<Response> {
     read_policy(request).await?;
-    Ok(response::xml(&PolicyStatus { is_public: Some(true) }))
+    Ok(XmlWriter::without_namespace("PolicyStatus").value("IsPublic", &true).respond())
 }
 
 async fn read_policy(request: &S3Request) -> S3Result<PublicReadPolicy> {

@@ -4,10 +4,9 @@
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
-use s3s::{S3Result, s3_error};
 
 use super::{not_configured, require_bucket};
-use crate::error::to_s3_error;
+use crate::error::{S3Result, s3_error, to_s3_error};
 use crate::request::S3Request;
 use crate::response::{self, set_header};
 

@@ -10,19 +10,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::checksum_combine;
 use quorate_model::objects::{ChecksumMode, ChecksumType, ListedPart, ObjectDigest, PartSelection};
-use s3s::dto::CompleteMultipartUploadOutput;
-use s3s::{S3Result, s3_error};
 
 use super::{find_upload, parse_id, part_number, requested_id};
 use crate::checksum::{
     ALGORITHMS, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, checksum_header, multipart_etag,
-    parse_type, type_name, with_checksum,
+    parse_type, type_name,
 };
-use crate::error::{no_such_upload, to_upload_error};
+use crate::error::{S3Result, no_such_upload, s3_error, to_upload_error};
 use crate::objects::write_condition;
 use crate::request::S3Request;
-use crate::response;
 use crate::xml::{XmlElement, malformed};
+use crate::xml_writer::XmlWriter;
 
 const SIZE_HEADER: &str = "x-amz-mp-object-size";
 const UNSUPPORTED_CHECKSUMS: [&str; 5] =
@@ -64,15 +62,10 @@ pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
     let completion = objects.complete(upload, &condition, &selected, |parts| digest(parts).map_err(io::Error::other));
     let stored = completion.await.map_err(to_upload_error(id))?;
     let checksum = Checksum::of(&stored.labels);
-    let output = CompleteMultipartUploadOutput {
-        bucket: Some(request.bucket().to_string()),
-        key: Some(request.key().to_string()),
-        location: Some(request.object_url()),
-        e_tag: Some(response::to_etag(&stored.etag)),
-        checksum_type: checksum.map(Checksum::type_element),
-        ..Default::default()
-    };
-    Ok(response::xml(&with_checksum!(output, checksum)))
+    let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
+    xml.text("Bucket", request.bucket().as_str());
+    xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name)).etag(&stored.etag);
+    Ok(xml.text("Key", request.key().as_str()).text("Location", &request.object_url()).respond())
 }
 
 fn parse_part(element: XmlElement) -> S3Result<(PartSelection, DeclaredChecksums)> {

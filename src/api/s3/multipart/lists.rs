@@ -1,21 +1,15 @@
 //! The `ListParts` and `ListMultipartUploads` operations.
 
 use axum::response::Response;
-use quorate_model::objects::{ChecksumMode, ListedUpload, UploadListOptions};
+use quorate_model::objects::{ChecksumMode, UploadListOptions};
 use quorate_protocol::types::WallTime;
-use s3s::S3Result;
-use s3s::dto::{
-    ChecksumAlgorithm, ChecksumType, Initiator, ListMultipartUploadsOutput, ListPartsOutput, MultipartUpload, Owner,
-    Part, StorageClass,
-};
 
 use super::{format_id, parse_id, requested_id, require_upload};
-use crate::buckets::owner;
-use crate::checksum::{Checksum, type_name, with_checksum};
-use crate::error::{invalid_argument, to_s3_error, to_upload_error};
+use crate::checksum::{Checksum, type_name};
+use crate::error::{S3Result, invalid_argument, to_s3_error, to_upload_error};
 use crate::lists::{KeyEncoding, PageSize, parse_count};
 use crate::request::S3Request;
-use crate::response::{self, to_i64, to_timestamp};
+use crate::xml_writer::XmlWriter;
 
 pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
     let (id, size) = (requested_id(request), PageSize::parse(&request.query, "max-parts")?);
@@ -23,35 +17,20 @@ pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
     let upload = require_upload(request).await?;
     let parts = request.objects().parts(request.bucket(), request.key(), upload.id).await;
     let mut rest = parts.map_err(to_upload_error(id))?.into_iter().filter(|part| i32::from(part.number) > marker);
-    let entries = rest.by_ref().take(size.limit).map(|part| {
-        let entry = Part {
-            part_number: Some(part.number.into()),
-            size: to_i64(part.extent.size),
-            e_tag: Some(response::to_etag(&part.etag)),
-            last_modified: Some(to_timestamp(WallTime::from_millis(part.modified))),
-            ..Default::default()
-        };
+    let page: Vec<_> = rest.by_ref().take(size.limit).collect();
+    let mut xml = XmlWriter::new("ListPartsResult");
+    xml.text("Bucket", request.bucket().as_str());
+    write_mode(&mut xml, upload.checksum.as_ref());
+    xml.account("Initiator").value("IsTruncated", &(rest.next().is_some() && !page.is_empty()));
+    xml.text("Key", &upload.name).value("MaxParts", &size.requested);
+    xml.value("NextPartNumberMarker", &page.last().map_or(marker, |part| part.number.into()));
+    xml.account("Owner").value("PartNumberMarker", &marker);
+    for part in page {
         let checksum = upload.checksum.as_ref().and_then(|mode| Checksum::find(&part.checksums, &mode.algorithm));
-        with_checksum!(entry, checksum)
-    });
-    let page: Vec<_> = entries.collect();
-    let (checksum_algorithm, checksum_type) = upload.checksum.as_ref().map(mode_elements).unzip();
-    Ok(response::xml(&ListPartsOutput {
-        bucket: Some(request.bucket().to_string()),
-        key: Some(upload.name),
-        upload_id: Some(id.to_owned()),
-        max_parts: Some(size.requested),
-        part_number_marker: Some(marker),
-        next_part_number_marker: page.last().map_or(Some(marker), |part| part.part_number),
-        is_truncated: Some(rest.next().is_some() && !page.is_empty()),
-        parts: Some(page),
-        initiator: Some(initiator()),
-        owner: Some(owner()),
-        storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
-        checksum_algorithm,
-        checksum_type,
-        ..Default::default()
-    }))
+        xml.open("Part").checksum(checksum).etag(&part.etag).time("LastModified", WallTime::from_millis(part.modified));
+        xml.value("PartNumber", &part.number).value("Size", &part.extent.size).close();
+    }
+    Ok(xml.text("StorageClass", "STANDARD").text("UploadId", id).respond())
 }
 
 pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
@@ -68,46 +47,29 @@ pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
     let (mut uploads, mut groups) = (Vec::new(), Vec::new());
     for (name, upload) in page.entries {
         match upload {
-            Some(upload) => uploads.push(upload_element(encoding.encode(&name), &upload)),
+            Some(upload) => uploads.push((name, upload)),
             None => groups.push(name),
         }
     }
-    Ok(response::xml(&ListMultipartUploadsOutput {
-        bucket: Some(request.bucket().to_string()),
-        prefix: Some(encoding.encode(prefix)),
-        delimiter: encoding.parameter(query, "delimiter"),
-        key_marker: Some(encoding.encode(after_name)),
-        upload_id_marker: Some(id_marker.unwrap_or_default().to_owned()),
-        encoding_type: encoding.element(),
-        max_uploads: Some(size.requested),
-        is_truncated: Some(page.is_truncated && size.limit > 0),
-        next_key_marker: Some(encoding.encode(&last_name)),
-        next_upload_id_marker: Some(last_upload.map(|upload| format_id(upload.id)).unwrap_or_default()),
-        uploads: Some(uploads),
-        common_prefixes: Some(encoding.common_prefixes(&groups)),
-        ..Default::default()
-    }))
-}
-
-fn upload_element(key: String, upload: &ListedUpload) -> MultipartUpload {
-    let (checksum_algorithm, checksum_type) = upload.checksum.as_ref().map(mode_elements).unzip();
-    MultipartUpload {
-        key: Some(key),
-        upload_id: Some(format_id(upload.id)),
-        initiated: Some(to_timestamp(WallTime::from_millis(upload.created))),
-        initiator: Some(initiator()),
-        owner: Some(owner()),
-        storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
-        checksum_algorithm,
-        checksum_type,
+    let mut xml = XmlWriter::new("ListMultipartUploadsResult");
+    xml.text("Bucket", request.bucket().as_str());
+    encoding.write_common_prefixes(&mut xml, &groups);
+    xml.optional("Delimiter", encoding.parameter(query, "delimiter")).optional("EncodingType", encoding.name());
+    xml.value("IsTruncated", &(page.is_truncated && size.limit > 0)).text("KeyMarker", &encoding.encode(after_name));
+    xml.value("MaxUploads", &size.requested).text("NextKeyMarker", &encoding.encode(&last_name));
+    xml.text("NextUploadIdMarker", &last_upload.map(|upload| format_id(upload.id)).unwrap_or_default());
+    xml.text("Prefix", &encoding.encode(prefix)).text("UploadIdMarker", id_marker.unwrap_or_default());
+    for (name, upload) in uploads {
+        write_mode(xml.open("Upload"), upload.checksum.as_ref());
+        xml.time("Initiated", WallTime::from_millis(upload.created)).account("Initiator");
+        xml.text("Key", &encoding.encode(&name)).account("Owner").text("StorageClass", "STANDARD");
+        xml.text("UploadId", &format_id(upload.id)).close();
     }
+    Ok(xml.respond())
 }
 
-fn mode_elements(mode: &ChecksumMode) -> (ChecksumAlgorithm, ChecksumType) {
-    (mode.algorithm.to_uppercase().into(), ChecksumType::from_static(type_name(mode.checksum_type)))
-}
-
-fn initiator() -> Initiator {
-    let Owner { display_name, id } = owner();
-    Initiator { display_name, id }
+fn write_mode(xml: &mut XmlWriter, mode: Option<&ChecksumMode>) {
+    if let Some(ChecksumMode { algorithm, checksum_type }) = mode {
+        xml.text("ChecksumAlgorithm", &algorithm.to_uppercase()).text("ChecksumType", type_name(*checksum_type));
+    }
 }

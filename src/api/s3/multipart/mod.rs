@@ -11,18 +11,17 @@ pub(super) use complete::complete;
 pub(super) use lists::{list_parts, list_uploads};
 use quorate_model::objects::{ChecksumMode, ChecksumType, ListedPart, ObjectError, PARTS_MAX, Upload};
 use quorate_protocol::types::WallTime;
-use s3s::dto::{CopyPartResult, CreateMultipartUploadOutput};
-use s3s::{S3Result, s3_error};
 
 use crate::checksum::{
     ALGORITHM_HEADER, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, parse_algorithm,
-    parse_type, type_name, with_checksum,
+    parse_type, type_name,
 };
-use crate::error::{invalid_argument, no_such_upload, to_s3_error, to_upload_error};
+use crate::error::{S3Result, invalid_argument, no_such_upload, s3_error, to_s3_error, to_upload_error};
 use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length};
 use crate::request::{BodyStream, S3Request};
-use crate::response::{self, set_etag, set_header, to_timestamp};
+use crate::response::{self, set_etag, set_header};
 use crate::transfer::storage_quota::UploadSpace;
+use crate::xml_writer::XmlWriter;
 
 const COPY_RANGE: &str = "x-amz-copy-source-range";
 
@@ -67,12 +66,9 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     let target = (request.bucket(), request.key());
     UploadSpace::reserve(request, 0).await?;
     let id = request.objects().create_upload_with_checksum(target, labels, mode.clone()).await.map_err(to_s3_error)?;
-    let mut response = response::xml(&CreateMultipartUploadOutput {
-        bucket: Some(request.bucket().to_string()),
-        key: Some(request.key().to_string()),
-        upload_id: Some(format_id(id)),
-        ..Default::default()
-    });
+    let mut xml = XmlWriter::new("InitiateMultipartUploadResult");
+    xml.text("Bucket", request.bucket().as_str()).text("Key", request.key().as_str()).text("UploadId", &format_id(id));
+    let mut response = xml.respond();
     if let Some(mode) = mode {
         set_header(response.headers_mut(), ALGORITHM_HEADER, mode.algorithm.to_uppercase());
         set_header(response.headers_mut(), TYPE_HEADER, type_name(mode.checksum_type));
@@ -123,13 +119,9 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let _space = UploadSpace::reserve(request, range.end - range.start).await?;
     let body = body_stream(request.caller.clone(), source, range);
     let part = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
-    let result = CopyPartResult {
-        e_tag: Some(response::to_etag(&part.etag)),
-        last_modified: Some(to_timestamp(WallTime::from_millis(part.modified))),
-        ..Default::default()
-    };
     let checksum = upload.checksum.and_then(|mode| Checksum::find(&part.checksums, &mode.algorithm));
-    Ok(response::xml(&with_checksum!(result, checksum)))
+    let mut xml = XmlWriter::without_namespace("CopyPartResult");
+    Ok(xml.checksum(checksum).etag(&part.etag).time("LastModified", WallTime::from_millis(part.modified)).respond())
 }
 
 /// Parses the range of a copy. Unlike that of a read, it needs both ends and must lie within the source.

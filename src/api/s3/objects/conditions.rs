@@ -4,10 +4,10 @@ use axum::http::HeaderMap;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use quorate_model::objects::{ObjectCondition, ObjectInfo};
 use quorate_protocol::types::WallTime;
-use s3s::dto::{Timestamp, TimestampFormat};
-use s3s::{S3Result, s3_error};
+use time::macros::format_description;
+use time::{OffsetDateTime, PrimitiveDateTime};
 
-use crate::error::{invalid_argument, precondition_failed};
+use crate::error::{S3Result, invalid_argument, precondition_failed, s3_error};
 use crate::request::header_text;
 use crate::response::to_timestamp;
 
@@ -65,11 +65,14 @@ impl ConditionHeaders {
     }
 }
 
-/// Parses an HTTP date. `s3s` knows only the current format, and `httpdate` only the years from 1970.
-fn parse_date(text: &str) -> Option<Timestamp> {
-    Timestamp::parse(TimestampFormat::HttpDate, text)
-        .ok()
-        .or_else(|| Some(httpdate::parse_http_date(text).ok()?.into()))
+/// Parses an HTTP date. `httpdate` knows the obsolete formats, but refuses wrong weekdays and the years before 1970.
+fn parse_date(text: &str) -> Option<OffsetDateTime> {
+    let format =
+        format_description!("[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT");
+    match PrimitiveDateTime::parse(text, format) {
+        Ok(date) => Some(date.assume_utc()),
+        Err(_) => httpdate::parse_http_date(text).ok().map(OffsetDateTime::from),
+    }
 }
 
 /// Removes the quotes of an ETag, which S3 clients often omit.

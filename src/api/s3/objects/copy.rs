@@ -4,18 +4,16 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
 use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectName};
-use s3s::dto::CopyObjectResult;
-use s3s::{S3Result, s3_error};
 
 use super::conditions::check_copy_source;
 use super::{body_stream, check_version_id, parse_labels, parse_tags, write_condition};
 use crate::address::{bucket_name, object_name};
-use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm, with_checksum};
-use crate::error::{invalid_argument, to_s3_error};
+use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
+use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::percent_decode;
 use crate::request::{S3Request, header_text};
-use crate::response::{self, to_timestamp};
 use crate::transfer::storage_quota::UploadSpace;
+use crate::xml_writer::XmlWriter;
 
 /// The header that names the source of a copy.
 pub(crate) const COPY_SOURCE: &str = "x-amz-copy-source";
@@ -57,7 +55,7 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let is_same_object = target == (&names.bucket, &names.key);
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
     let source = open_copy_source(request).await;
-    if source.as_ref().is_err_and(|error| error.status_code().is_some_and(|status| status.is_client_error())) {
+    if source.as_ref().is_err_and(|error| error.status.is_client_error()) {
         request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)?;
     }
     let source = source?;
@@ -93,11 +91,7 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     };
     let stored = stored.map_err(to_s3_error)?;
     let checksum = Checksum::of(&stored.labels);
-    let result = CopyObjectResult {
-        checksum_type: checksum.map(Checksum::type_element),
-        e_tag: Some(response::to_etag(&stored.etag)),
-        last_modified: Some(to_timestamp(stored.modified)),
-        ..Default::default()
-    };
-    Ok(response::xml(&with_checksum!(result, checksum)))
+    let mut xml = XmlWriter::without_namespace("CopyObjectResult");
+    xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name));
+    Ok(xml.etag(&stored.etag).time("LastModified", stored.modified).respond())
 }

@@ -4,16 +4,15 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::{StreamExt as _, stream};
 use quorate_model::objects::ObjectCondition;
-use s3s::dto::{DeleteObjectsOutput, DeletedObject, Error};
-use s3s::{S3ErrorCode, S3Result};
 
 use super::check_version_id;
 use super::conditions::{etag_condition, write_condition};
 use crate::address::object_name;
-use crate::error::to_s3_error;
+use crate::error::{S3ErrorCode, S3Result, to_s3_error};
 use crate::request::S3Request;
 use crate::response;
 use crate::xml::{XmlElement, malformed};
+use crate::xml_writer::XmlWriter;
 
 /// The number of objects that a `DeleteObjects` request deletes concurrently.
 const DELETE_CONCURRENCY: usize = 8;
@@ -66,20 +65,23 @@ pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
     request.objects().find_bucket(request.bucket()).await.map_err(to_s3_error)?;
     let results = stream::iter((0..).zip(deletions))
         .map(|(position, deletion)| async move { (deletion.apply(request, position).await, deletion) });
-    let (mut results, mut deleted, mut errors) = (results.buffered(DELETE_CONCURRENCY), Vec::new(), Vec::new());
+    let mut results = results.buffered(DELETE_CONCURRENCY);
+    let mut xml = XmlWriter::new("DeleteResult");
+    let mut errors = Vec::new();
     while let Some((result, Deletion { key, version_id, .. })) = results.next().await {
         match result {
             Ok(()) if is_quiet => {}
-            Ok(()) => deleted.push(DeletedObject { key: Some(key), version_id, ..Default::default() }),
+            Ok(()) => {
+                xml.open("Deleted").text("Key", &key).optional("VersionId", version_id).close();
+            }
             // The other keys have the same owners, and each would wait for them in turn.
-            Err(error) if *error.code() == S3ErrorCode::ServiceUnavailable => return Err(error),
-            Err(error) => errors.push(Error {
-                code: Some(error.code().as_str().to_owned()),
-                message: error.message().map(str::to_owned),
-                key: Some(key),
-                version_id,
-            }),
+            Err(error) if error.code == S3ErrorCode::ServiceUnavailable => return Err(error),
+            Err(error) => errors.push((error, key, version_id)),
         }
     }
-    Ok(response::xml(&DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() }))
+    for (error, key, version_id) in errors {
+        xml.open("Error").text("Code", error.code.as_str()).text("Key", &key).text("Message", &error.message);
+        xml.optional("VersionId", version_id).close();
+    }
+    Ok(xml.respond())
 }

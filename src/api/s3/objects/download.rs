@@ -22,12 +22,11 @@ use futures_util::stream::{self, BoxStream, FuturesOrdered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_frontend::{MemoryCharge, NodeItemStore};
 use quorate_model::objects::{CHUNK_BYTES, Object};
-use s3s::{S3Error, S3Result, s3_error};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
 use crate::auth::S3Caller;
-use crate::error::to_s3_error;
+use crate::error::{S3Result, s3_error, to_s3_error};
 use crate::transfer::budget::{DownloadQuota, Pace};
 use crate::transfer::slow_down;
 
@@ -175,7 +174,7 @@ impl Download {
                     drop(permit);
                     Ok(Buffer { bytes, charge })
                 });
-                read.await.map_err(S3Error::internal_error)?
+                read.await.map_err(|_| s3_error!(InternalError, "the read of a chunk was canceled"))?
             }));
         }
     }

@@ -7,10 +7,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_model::objects::ObjectLabels;
-use s3s::{S3Result, s3_error};
 
 use crate::checksum::checksum_name;
-use crate::error::to_s3_error;
+use crate::error::{S3Result, s3_error, to_s3_error};
 
 /// Request headers that are stored with an object and returned when it is read.
 pub(crate) const STORED_HEADERS: [&str; 6] =

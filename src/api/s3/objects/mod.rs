@@ -20,13 +20,13 @@ pub(super) use put::{post, put, require_length};
 pub(super) use read::{body_stream, get, head, open};
 pub(super) use tags::{delete_tags, get_tags, parse_tags, put_tags};
 
-use crate::error::invalid_argument;
+use crate::error::{S3Result, invalid_argument};
 
 /// The ID of the only version of an object in a bucket without versioning.
 pub(super) const NULL_VERSION: &str = "null";
 
 /// Rejects any version ID other than [`NULL_VERSION`].
-pub(super) fn check_version_id(version: Option<&str>) -> s3s::S3Result<()> {
+pub(super) fn check_version_id(version: Option<&str>) -> S3Result<()> {
     match version {
         None | Some(NULL_VERSION) => Ok(()),
         Some(other) => Err(invalid_argument("versionId", other, "Invalid version id specified")),

@@ -3,15 +3,14 @@
 use axum::http::header::{CONTENT_LENGTH, LOCATION, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
-use s3s::xml::{SerResult, Serialize, Serializer};
-use s3s::{S3Result, s3_error};
 
 use super::{parse_labels, parse_tags, write_condition};
 use crate::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
-use crate::error::{invalid_argument, to_s3_error};
+use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::request::{S3Request, header_text};
 use crate::response::{self, set_etag, set_header, url_encode};
 use crate::transfer::storage_quota::UploadSpace;
+use crate::xml_writer::XmlWriter;
 
 /// Refuses an upload without a declared body, which HTTP would treat as empty.
 pub(crate) fn require_length(request: &S3Request) -> S3Result<()> {
@@ -51,8 +50,9 @@ pub(crate) async fn post(request: &S3Request) -> S3Result<Response> {
         }
         (None, Some("200")) => response::empty(StatusCode::OK),
         (None, Some("201")) => {
-            let elements = [("Location", location.as_str()), ("Bucket", bucket), ("Key", key), ("ETag", etag)];
-            let mut response = response::xml(&PostResponse(&elements));
+            let mut xml = XmlWriter::without_namespace("PostResponse");
+            xml.text("Location", &location).text("Bucket", bucket).text("Key", key).text("ETag", etag);
+            let mut response = xml.respond();
             *response.status_mut() = StatusCode::CREATED;
             response
         }
@@ -89,16 +89,7 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     set_etag(&mut headers, &stored.etag);
     if let Some(checksum) = Checksum::of(&stored.labels) {
         checksum.set_header(&mut headers);
-        set_header(&mut headers, TYPE_HEADER, checksum.type_element().as_str());
+        set_header(&mut headers, TYPE_HEADER, checksum.type_name());
     }
     Ok(headers)
-}
-
-/// The names and texts of the elements in the response to a form upload.
-struct PostResponse<'a>(&'a [(&'a str, &'a str)]);
-
-impl Serialize for PostResponse<'_> {
-    fn serialize<W: std::io::Write>(&self, serializer: &mut Serializer<W>) -> SerResult {
-        serializer.element("PostResponse", |inner| self.0.iter().try_for_each(|(name, text)| inner.content(name, text)))
-    }
 }

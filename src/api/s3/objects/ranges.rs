@@ -5,11 +5,11 @@
 use std::fmt::Display;
 use std::ops::Range;
 
+use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_RANGE, IF_RANGE, RANGE};
-use axum::http::{HeaderMap, StatusCode};
 use quorate_model::objects::{Extent, ObjectInfo};
-use s3s::{S3ErrorCode, S3Result, s3_error};
 
+use crate::error::{S3ErrorCode, S3Result, s3_error};
 use crate::error_xml;
 use crate::request::header_text;
 use crate::response::set_header;
@@ -54,7 +54,7 @@ impl ObjectRange {
                 error_xml::error(S3ErrorCode::InvalidRange, "The requested range is not satisfiable", &details);
             let mut headers = HeaderMap::new();
             set_header(&mut headers, CONTENT_RANGE, format!("bytes */{size}"));
-            error.set_headers(headers);
+            error.headers = Some(Box::new(headers));
             return Err(error);
         }
         Ok(Self { content_range: content_range(&bytes, size), bytes, parts_count: None })
@@ -68,10 +68,7 @@ impl ObjectRange {
         let found = before.and_then(|before| Some((sizes.get(..before)?.iter().sum::<u64>(), sizes.get(before)?)));
         let (start, length) = found.ok_or_else(|| {
             let details: [(_, &dyn Display); 2] = [("ActualPartCount", &sizes.len()), ("PartNumberRequested", &number)];
-            let code = S3ErrorCode::Custom("InvalidPartNumber".into());
-            let mut error = error_xml::error(code, "The requested partnumber is not satisfiable", &details);
-            error.set_status_code(StatusCode::RANGE_NOT_SATISFIABLE);
-            error
+            error_xml::error(S3ErrorCode::InvalidPartNumber, "The requested partnumber is not satisfiable", &details)
         })?;
         let bytes = start..start + length;
         let parts = parts.and_then(|parts| i32::try_from(parts.len()).ok());
@@ -139,7 +136,7 @@ mod tests {
         }
         for (range, size) in [("bytes=-0", 3), ("bytes=3-", 3), ("bytes=4-9", 3), ("bytes=0-0", 0)] {
             let error = ranged(range, &none, size).expect_err(range);
-            assert_eq!(error.headers().unwrap()[CONTENT_RANGE], format!("bytes */{size}"));
+            assert_eq!(error.headers.unwrap()[CONTENT_RANGE], format!("bytes */{size}"));
         }
         for range in ["bytes=2-1", "bytes=0-0,2-2", "lines=1-2", "bytes=+1-2", "bytes=-", "1-2"] {
             assert_eq!(ranged(range, &none, 3).unwrap(), (0..3, None), "{range}");
@@ -174,8 +171,8 @@ mod tests {
         assert_eq!(requested(2, Some(&parts[..])).unwrap(), part(5..8, "bytes 5-7/8", Some(2)));
         for (number, parts) in [(2, None), (3, Some(&parts[..])), (0, None), (-1, None)] {
             let error = requested(number, parts).unwrap_err();
-            assert_eq!(error.code().as_str(), "InvalidPartNumber");
-            assert_eq!(error.status_code(), Some(StatusCode::RANGE_NOT_SATISFIABLE));
+            assert_eq!(error.code.as_str(), "InvalidPartNumber");
+            assert_eq!(error.status, 416);
         }
         let both = [(RANGE, "bytes=-1".parse().unwrap())].into_iter().collect();
         assert!(ObjectRange::resolve(Some(1), &both, &info(8), None).is_err());

@@ -10,14 +10,13 @@ use axum::response::Response;
 use futures_util::StreamExt as _;
 use quorate_frontend::NodeItemStore;
 use quorate_model::objects::Object;
-use s3s::S3Result;
 
 use super::conditions::{ReadCondition, evaluate_read};
 use super::labels::response_headers;
 use super::ranges::ObjectRange;
 use crate::auth::S3Caller;
 use crate::checksum::{Checksum, TYPE_HEADER};
-use crate::error::{invalid_argument, precondition_failed, to_s3_error};
+use crate::error::{S3Result, invalid_argument, precondition_failed, to_s3_error};
 use crate::multipart::part_number;
 use crate::request::{BodyStream, S3Request};
 use crate::response::{self, set_etag, set_header, to_system_time};
@@ -90,7 +89,7 @@ fn add_checksum(headers: &mut HeaderMap, object: &Object<NodeItemStore>, part: O
         None if *bytes == (0..object.info().size) => checksum.set_header(headers),
         None => return,
     }
-    set_header(headers, TYPE_HEADER, checksum.type_element().as_str());
+    set_header(headers, TYPE_HEADER, checksum.type_name());
 }
 
 /// Applies the `response-*` parameters, whose names the operation table has validated.

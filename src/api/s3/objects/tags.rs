@@ -4,22 +4,24 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use s3s::dto::{GetObjectTaggingOutput, Tag};
-use s3s::{S3Result, s3_error};
 
 use super::read::open;
-use crate::error::{invalid_argument, to_s3_error};
+use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::Query;
 use crate::request::S3Request;
 use crate::response;
 use crate::xml::XmlElement;
+use crate::xml_writer::XmlWriter;
 
 const TAGGING: &str = "x-amz-tagging";
 
 pub(crate) async fn get_tags(request: &S3Request) -> S3Result<Response> {
-    let tags = open(request).await?.info().labels.tags.clone();
-    let tag_set = tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect();
-    Ok(response::xml(&GetObjectTaggingOutput { tag_set, ..Default::default() }))
+    let mut xml = XmlWriter::new("Tagging");
+    xml.open("TagSet");
+    for (key, value) in &open(request).await?.info().labels.tags {
+        xml.open("Tag").text("Key", key).text("Value", value).close();
+    }
+    Ok(xml.close().respond())
 }
 
 pub(crate) async fn put_tags(request: &S3Request) -> S3Result<Response> {

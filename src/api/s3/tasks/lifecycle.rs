@@ -7,7 +7,6 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_frontend::system::wall_clock;
 use quorate_model::objects::{BucketName, LifecycleCursor, ObjectStore};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -31,7 +30,7 @@ pub(crate) async fn run_lifecycle(shared: Arc<S3Shared>) {
             () = sleep_until(turn_ends) => None,
             Ok(()) = receiver.changed() => receiver.borrow_and_update().clone(),
         };
-        turn_ends = Instant::now() + rest_of_turn();
+        turn_ends = Instant::now() + rest_of_turn(&shared);
         if !can_collect(&shared) {
             continue;
         }
@@ -63,7 +62,7 @@ pub(crate) async fn run_lifecycle(shared: Arc<S3Shared>) {
     }
 }
 
-fn rest_of_turn() -> Duration {
+fn rest_of_turn(shared: &S3Shared) -> Duration {
     let turn_ms = GC_INTERVAL.as_secs() * 1_000;
-    Duration::from_millis(turn_ms - wall_clock().as_millis() % turn_ms)
+    Duration::from_millis(turn_ms - shared.backend.now().as_millis() % turn_ms)
 }

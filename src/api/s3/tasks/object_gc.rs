@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_frontend::system::wall_clock;
 use quorate_model::objects::{BucketName, GcCursor, ObjectStore, first_manifest_address};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::NodeId;
@@ -77,7 +76,7 @@ pub(super) fn can_collect(shared: &S3Shared) -> bool {
 
 pub(super) fn is_my_turn(shared: &S3Shared, bucket: &BucketName) -> bool {
     let owners = bucket_owners(shared, bucket);
-    let turns = wall_clock().as_millis() / u64::try_from(GC_INTERVAL.as_millis()).unwrap_or(u64::MAX);
+    let turns = shared.backend.now().as_millis() / u64::try_from(GC_INTERVAL.as_millis()).unwrap_or(u64::MAX);
     let turn = usize::try_from(turns).unwrap_or_default().checked_rem(owners.len());
     turn.and_then(|turn| owners.get(turn)) == Some(&shared.backend.node())
 }
@@ -87,4 +86,17 @@ pub(super) fn bucket_owners(shared: &S3Shared, bucket: &BucketName) -> Vec<NodeI
     let Some(view) = shared.backend.view() else { return Vec::new() };
     let hash = KeyHash::of(&first_manifest_address(bucket), view.layout.parameters().hash_seed);
     view.layout.owners(partition_of(hash, view.layout.partition_bits())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corrected_clock_alone_does_not_permit_deletion() {
+        let (node, s3) = crate::tests::open();
+        assert!(can_collect(&s3));
+        node.set_time(s3.backend.now());
+        assert!(!can_collect(&s3));
+    }
 }

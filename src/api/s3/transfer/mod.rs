@@ -20,11 +20,11 @@ use futures_util::{TryStreamExt as _, stream};
 use hyper::body::{Frame, SizeHint};
 use quorate_frontend::MemoryCharge;
 use quorate_model::objects::CHUNK_BYTES;
-use s3s::{S3Error, S3Result, s3_error};
 use tokio::time::{Instant, timeout};
 
 use self::budget::{BufferUse, PRESIGNED_UPLOADS_MAX};
 use crate::auth::{S3Caller, decoder_bytes_max};
+use crate::error::{S3Error, S3Result, s3_error};
 use crate::operations::Operation;
 use crate::request::{BodyStream, DOCUMENT_BYTES_MAX, S3Request};
 use crate::state::S3Shared;
@@ -68,7 +68,8 @@ async fn reserve(request: &S3Request, bytes: u64) -> S3Result<Option<MemoryCharg
     if bytes == 0 {
         return Ok(None);
     }
-    let (client, bytes) = (request.caller.identity(), usize::try_from(bytes).map_err(S3Error::internal_error)?);
+    let client = request.caller.identity();
+    let bytes = usize::try_from(bytes).map_err(|error| s3_error!(InternalError, "invalid buffer size: {error}"))?;
     let purpose = if request.presigned.is_some() { BufferUse::PresignedBody } else { BufferUse::Body };
     request.shared.transfers.reserve(&client, bytes, purpose).await.map(Some).ok_or_else(slow_down)
 }

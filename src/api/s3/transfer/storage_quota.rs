@@ -4,12 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use futures_util::StreamExt as _;
 use quorate_frontend::StorageReservation;
 use quorate_protocol::wire::{Failure, FailureCode};
-use s3s::{S3Error, S3ErrorCode, S3Result};
 
+use crate::error::{S3Error, S3ErrorCode, S3Result};
 use crate::request::{BodyStream, S3Request};
 
 /// The number of times that a request waits for a new measurement, which is enough for two. SDKs give up sooner.
@@ -59,7 +58,5 @@ pub(crate) fn quota_error(failure: Failure) -> S3Error {
     if failure.code == FailureCode::Overloaded {
         return S3Error::with_message(S3ErrorCode::SlowDown, failure.message);
     }
-    let mut error = S3Error::with_message(S3ErrorCode::Custom("QuotaExceeded".into()), failure.message);
-    error.set_status_code(StatusCode::FORBIDDEN);
-    error
+    S3Error::with_message(S3ErrorCode::QuotaExceeded, failure.message)
 }

@@ -1,13 +1,44 @@
-//! Conversion of object store errors to S3 errors.
+//! The errors of S3 requests, and the conversion of object store errors to them.
+
+mod code;
 
 use std::fmt::Display;
 
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError, TagError};
 use quorate_protocol::wire::{Failure, FailureCode};
-use s3s::{S3Error, S3ErrorCode};
 
+pub(crate) use self::code::S3ErrorCode;
 use crate::error_xml;
+
+pub(crate) type S3Result<T> = Result<T, S3Error>;
+
+/// The contents of an error response.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {message}", .code.as_str())]
+pub(crate) struct S3Error {
+    pub(crate) code: S3ErrorCode,
+    pub(crate) status: StatusCode,
+    pub(crate) message: String,
+    /// The names and texts of additional elements.
+    pub(crate) details: Vec<(&'static str, String)>,
+    pub(crate) headers: Option<Box<HeaderMap>>,
+}
+
+impl S3Error {
+    /// Creates an error with the usual status of `code`.
+    pub(crate) const fn with_message(code: S3ErrorCode, message: String) -> Self {
+        Self { code, status: code.status(), message, details: Vec::new(), headers: None }
+    }
+}
+
+/// Creates an [`S3Error`] from the name of its code, and the arguments of `format!`.
+macro_rules! s3_error {
+    ($code:ident, $($message:tt)+) => {
+        $crate::error::S3Error::with_message($crate::error::S3ErrorCode::$code, format!($($message)+))
+    };
+}
+pub(crate) use s3_error;
 
 /// Converts an object store error to the corresponding S3 error code and message.
 pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
@@ -46,10 +77,10 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,
         ObjectError::Name(_) | ObjectError::InvalidSnapshot(_) => Code::InvalidArgument,
         ObjectError::Labels(LabelError::Tags(TagError::TooMany(_))) => {
-            return S3Error::with_message(Code::Custom("BadRequest".into()), "Object tags cannot be greater than 10");
+            return s3_error!(BadRequest, "Object tags cannot be greater than 10");
         }
         ObjectError::Labels(LabelError::Tags(TagError::ReservedKey)) => {
-            return S3Error::with_message(Code::InvalidTag, "Your TagKey cannot be prefixed with aws:");
+            return s3_error!(InvalidTag, "Your TagKey cannot be prefixed with aws:");
         }
         ObjectError::Labels(LabelError::Tags(_)) => Code::InvalidTag,
         ObjectError::Labels(LabelError::Headers(_) | LabelError::Entries(_)) => Code::RequestHeaderSectionTooLarge,
@@ -68,11 +99,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
             FailureCode::TooLarge => Code::EntityTooLarge,
             FailureCode::NotAllowed => Code::AccessDenied,
             // SDKs would retry a 503.
-            FailureCode::DiskFull => {
-                let mut error = S3Error::with_message(Code::Custom("InsufficientStorage".into()), text);
-                error.set_status_code(StatusCode::INSUFFICIENT_STORAGE);
-                return error;
-            }
+            FailureCode::DiskFull => Code::InsufficientStorage,
             _ => Code::ServiceUnavailable,
         },
     };
@@ -117,7 +144,7 @@ mod tests {
     fn unknown_outcome_returns_500_whatever_its_cause() {
         for code in [FailureCode::OutcomeUnknown, FailureCode::Overloaded, FailureCode::Conflict] {
             let error = to_s3_error(ObjectError::OutcomeUnknown(Box::new(Failure::new(code, "no reply"))));
-            assert_eq!(error.status_code().unwrap(), 500);
+            assert_eq!(error.status, 500);
         }
     }
 }

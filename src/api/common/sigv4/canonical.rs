@@ -1,0 +1,90 @@
+//! The canonical form of a request, whose hash is signed.
+
+use axum::http::request::Parts;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use ring::digest::{Context, SHA256};
+
+use super::{ALGORITHM, AwsService, Signature, SigningKey, is_hex_digest, to_hex};
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
+
+/// The parts of a request that a signature covers.
+pub struct SignedRequest<'a> {
+    /// The method, the path and the headers. The path is not normalized, because `a//b` and `a/../b` are keys in S3.
+    pub head: &'a Parts,
+    /// The decoded parameters. The API passes those on which it acts, so that two parsers cannot disagree.
+    pub query: &'a [(String, String)],
+    /// The [digest](super::hex_digest) of the body, or the keyword that replaces it.
+    pub payload: &'a str,
+}
+
+impl SignedRequest<'_> {
+    /// Returns whether `key` made `signature` for this request.
+    pub(super) fn matches(&self, signature: &Signature<'_>, key: &SigningKey) -> bool {
+        if signature.service == AwsService::S3 && !is_hex_digest(signature.hex) {
+            return false;
+        }
+        // The lookup ignores case, so other spellings could list one large header many times.
+        let is_present =
+            |name: &&str| !name.bytes().any(|byte| byte.is_ascii_uppercase()) && self.head.headers.contains_key(*name);
+        if !signature.signed_headers.iter().all(is_present) {
+            return false;
+        }
+        let matches_path = |path: &str| {
+            let lines = [ALGORITHM, signature.date, signature.credential.scope, &self.hash(signature, path)];
+            key.verify(lines.join("\n").as_bytes(), signature.hex)
+        };
+        let sent = self.head.uri.path();
+        let canonical = percent_encode(&percent_decode_str(sent).collect::<Vec<_>>(), ESCAPED_IN_PATH).to_string();
+        // Some clients sign the path as they send it, for example with `=` unescaped. Both forms name the same key.
+        matches_path(&canonical) || (sent != canonical && matches_path(sent))
+    }
+
+    fn hash(&self, signature: &Signature<'_>, path: &str) -> String {
+        let mut hasher = Context::new(&SHA256);
+        for part in [self.head.method.as_str(), "\n", path, "\n", &self.canonical_query(signature), "\n"] {
+            hasher.update(part.as_bytes());
+        }
+        let mut names = signature.signed_headers.clone();
+        // In a URL, the list is itself signed, and gives the order that the signer used.
+        if !signature.is_presigned() {
+            names.sort_unstable();
+        }
+        for name in &names {
+            hasher.update(name.as_bytes());
+            for (index, value) in self.head.headers.get_all(*name).iter().enumerate() {
+                hasher.update(if index == 0 { b":" } else { b"," });
+                hash_header_value(&mut hasher, signature.service, value.as_bytes());
+            }
+            hasher.update(b"\n");
+        }
+        for part in ["\n", &names.join(";"), "\n", self.payload] {
+            hasher.update(part.as_bytes());
+        }
+        to_hex(hasher.finish().as_ref())
+    }
+
+    fn canonical_query(&self, signature: &Signature<'_>) -> String {
+        let escape = |text: &str| percent_encode(text.as_bytes(), ESCAPED).to_string();
+        let signed = self.query.iter().filter(|(name, _)| !(signature.is_presigned() && name == "X-Amz-Signature"));
+        let mut pairs: Vec<_> = signed.map(|(name, value)| [escape(name), escape(value)]).collect();
+        pairs.sort_unstable();
+        pairs.iter().map(|pair| pair.join("=")).collect::<Vec<_>>().join("&")
+    }
+}
+
+/// Hashes the words of a header value with single spaces between them.
+fn hash_header_value(hasher: &mut Context, service: AwsService, value: &[u8]) {
+    let add_word = |(index, word): (usize, &[u8])| {
+        if index > 0 {
+            hasher.update(b" ");
+        }
+        hasher.update(word);
+    };
+    match (service, str::from_utf8(value)) {
+        // File names contain non-ASCII spaces, which the SDKs for Python and JavaScript also replace.
+        (AwsService::S3, Ok(text)) => text.split_whitespace().map(str::as_bytes).enumerate().for_each(add_word),
+        _ => value.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).enumerate().for_each(add_word),
+    }
+}

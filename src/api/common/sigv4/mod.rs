@@ -1,0 +1,321 @@
+//! Verification of AWS Signature Version 4, for the S3 and DynamoDB APIs.
+//!
+//! 1. [`Signature::from_headers`] or [`Signature::from_query`] parses the signature of a request.
+//! 2. [`Signature::validate`] checks its scope and its date, which needs neither the secret nor the body.
+//! 3. [`SigningKeyCache::verify`] checks it against the [`SignedRequest`].
+//! 4. [`ChunkVerifier`] checks the chunks and the trailers of a body that has signatures of its own.
+//!
+//! A form has only a [`Credential`] and a signed policy, for [`SigningKeyCache::verify_policy`].
+//!
+//! Each API decides which headers must be signed, and maps [`SignatureError`] to its own codes. This module reads no
+//! clock: callers pass [`Backend::now`](crate::Backend::now). Signatures are compared in constant time, and no error
+//! quotes one, whether received or expected.
+
+mod canonical;
+mod chunks;
+mod keys;
+#[cfg(test)]
+mod tests;
+
+use std::time::{Duration, SystemTime};
+
+use axum::http::HeaderMap;
+use axum::http::header::DATE;
+use quorate_protocol::types::WallTime;
+
+pub use self::canonical::SignedRequest;
+pub use self::chunks::ChunkVerifier;
+pub use self::keys::{SigningKey, SigningKeyCache};
+
+/// The name of the only supported algorithm.
+pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+/// The parameters that make up the signature of a presigned URL.
+pub const PRESIGNED_PARAMETERS: [&str; 6] =
+    ["X-Amz-Algorithm", "X-Amz-Credential", "X-Amz-Date", "X-Amz-Expires", "X-Amz-Signature", "X-Amz-SignedHeaders"];
+/// The largest difference between the date of a signature and the node's clock, as at AWS.
+const SKEW_MAX: Duration = Duration::from_secs(15 * 60);
+/// Maximum validity of a presigned URL in seconds: seven days, as at AWS.
+const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 60 * 60;
+/// Maximum length of a credential in bytes: the longest key ID, and a scope with a long name for its region.
+const CREDENTIAL_BYTES_MAX: usize = 256;
+/// The maximum number of signed headers, which is more than the listener accepts.
+const SIGNED_HEADERS_MAX: usize = 1024;
+
+/// The API that receives a signature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AwsService {
+    /// The S3 API.
+    S3,
+    /// The DynamoDB API.
+    DynamoDb,
+}
+
+impl AwsService {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::S3 => "s3",
+            Self::DynamoDb => "dynamodb",
+        }
+    }
+}
+
+/// The reason for which a signature is refused. Nothing was changed, and only a new signature can succeed.
+///
+/// The messages that start with a capital letter are those of AWS. SDKs recognize clock skew by their words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum SignatureError {
+    #[error("Request is missing Authentication Token")]
+    MissingAuthorization,
+    #[error("the header {0} must occur once, and be ASCII")]
+    AmbiguousHeader(&'static str),
+    #[error("the {0} must use the algorithm {ALGORITHM}")]
+    UnsupportedAlgorithm(&'static str),
+    #[error("the Authorization header has an unknown or repeated parameter")]
+    UnknownParameter,
+    #[error("Authorization header requires '{0}' parameter.")]
+    MissingParameter(&'static str),
+    #[error("the presigned URL has no {0} parameter")]
+    MissingQueryParameter(&'static str),
+    #[error("X-Amz-Expires must be at most {PRESIGNED_SECONDS_MAX} seconds")]
+    InvalidLifetime,
+    #[error("X-Amz-Signature must be 64 hexadecimal digits in lower case")]
+    InvalidHex,
+    #[error("SignedHeaders must list at most {SIGNED_HEADERS_MAX} names, each once")]
+    InvalidHeaderList,
+    #[error("Credential must be KEY/DATE/REGION/{}/aws4_request, in at most {CREDENTIAL_BYTES_MAX} bytes", .0.name())]
+    InvalidCredential(AwsService),
+    #[error("Credential should be scoped to correct service: '{}'.", .0.name())]
+    WrongService(AwsService),
+    #[error("Authorization header requires existence of a 'X-Amz-Date' header.")]
+    MissingDate,
+    #[error("X-Amz-Date must be in ISO-8601 'basic format', YYYYMMDDTHHMMSSZ")]
+    InvalidDate,
+    #[error("the date in the credential scope must have the form YYYYMMDD")]
+    InvalidScopeDate,
+    #[error("Date in Credential scope does not match X-Amz-Date")]
+    WrongScopeDate,
+    #[error(
+        "Signature expired: {} is now earlier than {} ({} - 15 min.)",
+        format_date(*.signed_at), format_date(*.now - SKEW_MAX), format_date(*.now)
+    )]
+    TooOld { signed_at: SystemTime, now: SystemTime },
+    #[error(
+        "Signature not yet current: {} is still later than {} ({} + 15 min.)",
+        format_date(*.signed_at), format_date(*.now + SKEW_MAX), format_date(*.now)
+    )]
+    TooNew { signed_at: SystemTime, now: SystemTime },
+    #[error("Request has expired")]
+    UrlExpired,
+    #[error(
+        "The request signature we calculated does not match the signature you provided. Check your secret key, and \
+         that no proxy changes the Host header."
+    )]
+    Mismatch,
+}
+
+/// The ID of an access key, and the scope for which a signing key is derived from its secret.
+#[derive(Debug, Clone, Copy)]
+pub struct Credential<'a> {
+    /// The key ID and the scope, separated by a slash.
+    text: &'a str,
+    key_id: &'a str,
+    scope: &'a str,
+    day: &'a str,
+    service: &'a str,
+}
+
+impl<'a> Credential<'a> {
+    /// Parses `KEY/DATE/REGION/SERVICE/aws4_request`. The region can have any name.
+    #[must_use]
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (key_id, scope) = text.split_once('/')?;
+        let mut parts = scope.split('/');
+        let [Some(day), Some(_region), Some(service), Some("aws4_request"), None] = [(); 5].map(|()| parts.next())
+        else {
+            return None;
+        };
+        (text.len() <= CREDENTIAL_BYTES_MAX).then_some(Self { text, key_id, scope, day, service })
+    }
+
+    /// Returns the ID of the access key.
+    #[must_use]
+    pub const fn key_id(&self) -> &'a str {
+        self.key_id
+    }
+
+    /// Returns whether the scope names `service`.
+    #[must_use]
+    pub fn is_for(&self, service: AwsService) -> bool {
+        self.service == service.name()
+    }
+}
+
+/// The signature of a request, which is well formed but not yet verified. It is not `Debug`, so it cannot be logged.
+pub struct Signature<'a> {
+    service: AwsService,
+    credential: Credential<'a>,
+    /// The value of `X-Amz-Date`.
+    date: &'a str,
+    /// The time for which a presigned URL is valid, or `None` for an `Authorization` header.
+    lifetime: Option<Duration>,
+    /// Distinct names, in the order in which they were sent.
+    signed_headers: Vec<&'a str>,
+    hex: &'a str,
+}
+
+impl<'a> Signature<'a> {
+    /// Parses the signature in the `Authorization` header.
+    pub fn from_headers(service: AwsService, headers: &'a HeaderMap) -> Result<Self, SignatureError> {
+        let authorization = single_header(headers, "authorization")?.ok_or(SignatureError::MissingAuthorization)?;
+        let Some((ALGORITHM, parameters)) = authorization.split_once(' ') else {
+            return Err(SignatureError::UnsupportedAlgorithm("Authorization header"));
+        };
+        let mut values = [("Credential", None), ("SignedHeaders", None), ("Signature", None)];
+        for parameter in parameters.split([',', ' ', '\t']).filter(|parameter| !parameter.is_empty()) {
+            let (name, value) = parameter.split_once('=').unwrap_or_default();
+            let Some((_, slot @ None)) = values.iter_mut().find(|(known, _)| *known == name) else {
+                return Err(SignatureError::UnknownParameter);
+            };
+            *slot = Some(value);
+        }
+        let [credential, names, hex] = values.map(|(name, value)| value.ok_or(SignatureError::MissingParameter(name)));
+        Ok(Self {
+            service,
+            signed_headers: parse_header_list(names?)?,
+            credential: Credential::parse(credential?).ok_or(SignatureError::InvalidCredential(service))?,
+            date: single_header(headers, "x-amz-date")?.ok_or(SignatureError::MissingDate)?,
+            lifetime: None,
+            hex: hex?,
+        })
+    }
+
+    /// Parses the signature of a presigned URL from its decoded parameters, whose names must be distinct.
+    pub fn from_query(service: AwsService, query: &'a [(String, String)]) -> Result<Self, SignatureError> {
+        let mut values = [""; PRESIGNED_PARAMETERS.len()];
+        for (slot, wanted) in values.iter_mut().zip(PRESIGNED_PARAMETERS) {
+            let found = query.iter().find(|(name, value)| name == wanted && !value.is_empty());
+            *slot = &found.ok_or(SignatureError::MissingQueryParameter(wanted))?.1;
+        }
+        let [algorithm, credential, date, seconds, hex, names] = values;
+        let Ok(seconds @ ..=PRESIGNED_SECONDS_MAX) = seconds.parse() else {
+            return Err(SignatureError::InvalidLifetime);
+        };
+        if algorithm != ALGORITHM {
+            return Err(SignatureError::UnsupportedAlgorithm("presigned URL"));
+        }
+        // A URL's uploads are limited by the text of its signature, which must therefore have only one spelling.
+        if !is_hex_digest(hex) {
+            return Err(SignatureError::InvalidHex);
+        }
+        Ok(Self {
+            service,
+            signed_headers: parse_header_list(names)?,
+            credential: Credential::parse(credential).ok_or(SignatureError::InvalidCredential(service))?,
+            date,
+            lifetime: Some(Duration::from_secs(seconds)),
+            hex,
+        })
+    }
+
+    /// Returns the ID of the access key that the signature names.
+    #[must_use]
+    pub const fn key_id(&self) -> &'a str {
+        self.credential.key_id
+    }
+
+    /// Returns the names of the headers that the signature claims to cover.
+    #[must_use]
+    pub fn signed_headers(&self) -> &[&'a str] {
+        &self.signed_headers
+    }
+
+    /// Returns whether the signature is that of a presigned URL.
+    #[must_use]
+    pub const fn is_presigned(&self) -> bool {
+        self.lifetime.is_some()
+    }
+
+    /// Checks the scope, and that the signature is valid at the time `now`.
+    pub fn validate(&self, now: WallTime) -> Result<(), SignatureError> {
+        let signed_at = parse_date(self.date).ok_or(SignatureError::InvalidDate)?;
+        if !self.credential.is_for(self.service) {
+            return Err(SignatureError::WrongService(self.service));
+        }
+        if self.date.get(..8) != Some(self.credential.day) {
+            parse_date(&format!("{}T000000Z", self.credential.day)).ok_or(SignatureError::InvalidScopeDate)?;
+            return Err(SignatureError::WrongScopeDate);
+        }
+        let now = to_system_time(now);
+        match self.lifetime {
+            _ if now + SKEW_MAX < signed_at => Err(SignatureError::TooNew { signed_at, now }),
+            None if signed_at + SKEW_MAX < now => Err(SignatureError::TooOld { signed_at, now }),
+            Some(lifetime) if signed_at + lifetime < now => Err(SignatureError::UrlExpired),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Splits `SignedHeaders`. A name that is listed many times would make the node hash a large header as often.
+fn parse_header_list(list: &str) -> Result<Vec<&str>, SignatureError> {
+    let names: Vec<_> = list.split(';').take(SIGNED_HEADERS_MAX + 1).collect();
+    let mut sorted = names.clone();
+    sorted.sort_unstable();
+    let is_valid = names.len() <= SIGNED_HEADERS_MAX && sorted.is_sorted_by(|a, b| a < b);
+    if is_valid { Ok(names) } else { Err(SignatureError::InvalidHeaderList) }
+}
+
+/// Returns the value of a header that must not be repeated, because a proxy and the node might use different
+/// occurrences.
+pub fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, SignatureError> {
+    let mut values = headers.get_all(name).iter();
+    match (values.next().map(|value| value.to_str()), values.next()) {
+        (None, _) => Ok(None),
+        (Some(Ok(value)), None) => Ok(Some(value)),
+        _ => Err(SignatureError::AmbiguousHeader(name)),
+    }
+}
+
+/// Sets the `Date` header of a response to `now`. SDKs adjust the dates of their signatures to this header, and hyper
+/// would take it from the uncorrected clock.
+pub fn set_response_date(headers: &mut HeaderMap, now: WallTime) {
+    let date = httpdate::fmt_http_date(to_system_time(now));
+    headers.insert(DATE, date.try_into().expect("a date is ASCII"));
+}
+
+/// Converts the node's time, up to the start of the year 9999. The date formatters panic after that year.
+fn to_system_time(now: WallTime) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(now.as_millis().min(253_370_764_800_000))
+}
+
+/// Parses a time of the form `20150830T123600Z`.
+fn parse_date(text: &str) -> Option<SystemTime> {
+    let &[y1, y2, y3, y4, m1, m2, d1, d2, b'T', h1, h2, i1, i2, s1, s2, b'Z'] = text.as_bytes() else { return None };
+    let extended = [y1, y2, y3, y4, b'-', m1, m2, b'-', d1, d2, b'T', h1, h2, b':', i1, i2, b':', s1, s2, b'Z'];
+    humantime::parse_rfc3339(str::from_utf8(&extended).ok()?).ok()
+}
+
+/// Formats a time like `X-Amz-Date`.
+#[must_use]
+pub fn format_date(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "")
+}
+
+/// Encodes bytes as hexadecimal digits in lower case.
+#[must_use]
+pub fn to_hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+}
+
+/// Returns the SHA-256 digest of `bytes` in the form in which it is signed.
+#[must_use]
+pub fn hex_digest(bytes: &[u8]) -> String {
+    to_hex(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref())
+}
+
+/// Returns whether `text` has the form of a [`hex_digest`].
+#[must_use]
+pub fn is_hex_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+}

@@ -1,0 +1,192 @@
+//! Tests of every kind of signature against an in-memory node.
+
+use std::sync::Arc;
+
+use axum::http::Request;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_frontend::fake_node::{SECRET, TOKEN, sign_v4, wall_clock};
+use quorate_frontend::sigv4::{ALGORITHM, format_date, hex_digest};
+use quorate_model::json::format_time;
+use quorate_protocol::types::WallTime;
+use ring::hmac;
+
+use crate::S3Shared;
+use crate::response::{to_system_time, url_encode};
+use crate::tests::{open, route, send};
+
+/// A key whose canonical form differs from the one that is sent and signed.
+const PATH: &str = "/photos/year=2026";
+const CHECKSUM: &str = "x-amz-checksum-crc32:NhCmhg==";
+
+/// A way to sign the upload of `hello` to [`PATH`].
+type Upload = fn(&Signer) -> Request<String>;
+
+/// A client whose signatures are valid for 15 minutes.
+struct Signer {
+    date: String,
+    scope: String,
+    expires: u64,
+}
+
+impl Signer {
+    fn at(seconds: u64) -> Self {
+        let date = format_date(to_system_time(WallTime::from_millis(seconds * 1_000)));
+        Self { scope: format!("{}/any/s3/aws4_request", &date[..8]), date, expires: seconds + 900 }
+    }
+
+    fn sign(&self, suffix: &str, text: &str) -> String {
+        sign_v4(SECRET, &self.scope, &format!("{ALGORITHM}{suffix}\n{}\n{}\n{text}", self.date, self.scope))
+    }
+
+    /// Returns a request with an `Authorization` header, and its signature.
+    fn authorize(&self, payload: &str) -> (Request<String>, String) {
+        let mut headers = vec![("host", "localhost"), ("x-amz-date", &self.date)];
+        headers.extend(payload.starts_with("STREAMING").then_some(("x-amz-decoded-content-length", "5")));
+        headers.extend(payload.ends_with("TRAILER").then_some(("x-amz-trailer", "x-amz-checksum-crc32")));
+        let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", value, "\n"]).collect();
+        let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
+        let hex = self.sign("", &hex_digest(format!("PUT\n{PATH}\n\n{lines}\n{names}\n{payload}").as_bytes()));
+        let value = format!("{ALGORITHM} Credential={TOKEN}/{},SignedHeaders={names},Signature={hex}", self.scope);
+        let request = Request::put(PATH).header("authorization", value).header("x-amz-content-sha256", payload);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        (request.body("hello".to_owned()).unwrap(), hex)
+    }
+
+    fn hashed(&self) -> Request<String> {
+        self.authorize(&hex_digest(b"hello")).0
+    }
+
+    fn unsigned_chunks(&self) -> Request<String> {
+        self.authorize("STREAMING-UNSIGNED-PAYLOAD-TRAILER").0.map(|_| format!("5\r\nhello\r\n0\r\n{CHECKSUM}\r\n\r\n"))
+    }
+
+    fn signed_chunks(&self, suffix: &str) -> Request<String> {
+        let (request, mut hex) = self.authorize(&format!("STREAMING-{ALGORITHM}-PAYLOAD{suffix}"));
+        let mut parts = Vec::new();
+        for data in ["hel", "lo", ""] {
+            hex = self.sign("-PAYLOAD", &format!("{hex}\n{}\n{}", hex_digest(b""), hex_digest(data.as_bytes())));
+            parts.push(format!("{};chunk-signature={hex}\r\n{data}\r\n", data.len()));
+        }
+        if !suffix.is_empty() {
+            hex = self.sign(suffix, &format!("{hex}\n{}", hex_digest(format!("{CHECKSUM}\n").as_bytes())));
+            parts.push(format!("{CHECKSUM}\r\nx-amz-trailer-signature:{hex}\r\n\r\n"));
+        }
+        request.map(|_| parts.concat())
+    }
+
+    fn url_v4(&self) -> Request<String> {
+        let query = format!(
+            "X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={TOKEN}%2F{}&X-Amz-Date={}&X-Amz-Expires=900&\
+             X-Amz-SignedHeaders=host",
+            self.scope.replace('/', "%2F"),
+            self.date
+        );
+        let hash = hex_digest(format!("PUT\n{PATH}\n{query}\nhost:localhost\n\nhost\nUNSIGNED-PAYLOAD").as_bytes());
+        Request::put(format!("{PATH}?{query}&X-Amz-Signature={}", self.sign("", &hash))).body("hello".into()).unwrap()
+    }
+
+    fn url_v2(&self) -> Request<String> {
+        let signature = url_encode(&sign_v2(&format!("PUT\n\n\n{}\n{PATH}", self.expires)));
+        let url = format!("{PATH}?AWSAccessKeyId={TOKEN}&Expires={}&Signature={signature}", self.expires);
+        Request::put(url).body("hello".into()).unwrap()
+    }
+
+    fn policy(&self) -> String {
+        let fields = ["$bucket", "$key", "$x-amz-algorithm", "$x-amz-credential"];
+        let conditions = fields.map(|field| ["starts-with", field, ""]);
+        let expiration = format_time(WallTime::from_millis(self.expires * 1_000));
+        STANDARD.encode(serde_json::json!({ "expiration": expiration, "conditions": conditions }).to_string())
+    }
+
+    fn form_v4(&self) -> Request<String> {
+        form(&[
+            ("policy", &self.policy()),
+            ("x-amz-algorithm", ALGORITHM),
+            ("x-amz-credential", &format!("{TOKEN}/{}", self.scope)),
+            ("x-amz-signature", &sign_v4(SECRET, &self.scope, &self.policy())),
+        ])
+    }
+
+    fn form_v2(&self) -> Request<String> {
+        form(&[("policy", &self.policy()), ("AWSAccessKeyId", TOKEN), ("signature", &sign_v2(&self.policy()))])
+    }
+}
+
+fn sign_v2(text: &str) -> String {
+    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, SECRET.as_bytes());
+    STANDARD.encode(hmac::sign(&key, text.as_bytes()))
+}
+
+fn form(fields: &[(&str, &str)]) -> Request<String> {
+    let start = "--b\r\nContent-Disposition: form-data; name=\"";
+    let fields = fields.iter().chain(&[("key", "year=2026"), ("file", "hello")]);
+    let body: String = fields.flat_map(|(name, value)| [start, name, "\"\r\n\r\n", value, "\r\n"]).collect();
+    Request::post("/photos").header("content-type", "multipart/form-data; boundary=b").body(body + "--b--").unwrap()
+}
+
+async fn assert_refused(s3: &Arc<S3Shared>, request: Request<String>, needle: &str) {
+    let response = route(s3, request).await;
+    assert!(response.status().is_client_error() && response.body().contains(needle), "{needle}: {response:?}");
+    assert_eq!(send(s3, "GET", PATH, "").await.status(), 404);
+}
+
+/// Regression test: a node that knew that its clock was wrong served expired URLs, or refused valid signatures.
+#[tokio::test]
+async fn every_kind_of_signature_expires_by_the_corrected_clock() {
+    let uploads: [(Upload, _); _] = [
+        (Signer::hashed, "RequestTimeTooSkewed"),
+        (Signer::unsigned_chunks, "RequestTimeTooSkewed"),
+        (|signer| signer.signed_chunks(""), "RequestTimeTooSkewed"),
+        (|signer| signer.signed_chunks("-TRAILER"), "RequestTimeTooSkewed"),
+        (Signer::url_v4, "Request has expired"),
+        (Signer::url_v2, "Request has expired"),
+        (Signer::form_v4, "Policy expired"),
+        (Signer::form_v2, "Policy expired"),
+    ];
+    let local = wall_clock().as_millis() / 1_000;
+    for now in [local - 1_200, local + 1_200] {
+        for (upload, error) in uploads {
+            let (node, s3) = open();
+            let corrected = WallTime::from_millis(now * 1_000);
+            node.set_time(corrected);
+            send(&s3, "PUT", "/photos", "").await;
+            assert_refused(&s3, upload(&Signer::at(now - 901)), error).await;
+            for early in [Signer::hashed, Signer::url_v4] {
+                assert_refused(&s3, early(&Signer::at(now + 901)), "RequestTimeTooSkewed").await;
+            }
+            let response = route(&s3, upload(&Signer::at(now - 899))).await;
+            assert_eq!(send(&s3, "GET", PATH, "").await.body(), "hello", "{response:?}");
+            assert_eq!(response.headers()["date"], httpdate::fmt_http_date(to_system_time(corrected)));
+        }
+    }
+}
+
+#[tokio::test]
+async fn changed_truncated_or_oversized_body_stores_nothing() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let signer = Signer::at(wall_clock().as_millis() / 1_000);
+    for (request, old, new, error) in [
+        (signer.hashed(), "hello", "", "XAmzContentSHA256Mismatch"),
+        (signer.hashed(), "hello", &*"a".repeat(1 << 20), "XAmzContentSHA256Mismatch"),
+        (signer.unsigned_chunks(), "hello", "jello", "BadDigest"),
+        (signer.form_v4(), "/any/", "/other/", "SignatureDoesNotMatch"),
+        (signer.signed_chunks(""), "lo\r", "la\r", "SignatureDoesNotMatch"),
+        (signer.signed_chunks(""), "chunk-signature", "other", "needs a chunk-signature"),
+        (signer.signed_chunks(""), "3;", "200001;", "the limit is 2097152"),
+        (signer.signed_chunks("-TRAILER"), "NhCm", "AAAA", "SignatureDoesNotMatch"),
+        (signer.signed_chunks("-TRAILER"), "trailer-signature", "other", "x-amz-trailer-signature is missing"),
+    ] {
+        assert_refused(&s3, request.map(|body| body.replace(old, new)), error).await;
+    }
+    for (suffix, needed) in [("", "lo"), ("-TRAILER", "trailer-signature:")] {
+        let request = signer.signed_chunks(suffix);
+        for length in 0..request.body().find(needed).unwrap() + needed.len() {
+            assert_refused(&s3, request.clone().map(|body| body[..length].to_owned()), "<Code>").await;
+        }
+    }
+    let mut downgraded = signer.signed_chunks("-TRAILER").map(|_| signer.unsigned_chunks().into_body());
+    downgraded.headers_mut().insert("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER".parse().unwrap());
+    assert_refused(&s3, downgraded, "SignatureDoesNotMatch").await;
+}
