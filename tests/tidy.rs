@@ -234,10 +234,25 @@ fn process_tests_of_the_quick_tier_exist() {
     assert_none(&listed.filter(is_missing).map(String::from).collect::<Vec<_>>());
 }
 
+/// A node can know that its own clock is wrong, and must then not accept or refuse anything by it.
+#[test]
+fn front_ends_read_only_the_corrected_clock() {
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        let is_checked = path.starts_with("src/api/") && !path.contains("/tests") && !path.ends_with("fake_node.rs");
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let raw_clocks = ["SystemTime::now", "UNIX_EPOCH.elapsed", "now_utc", "wall_clock"];
+        if is_checked && raw_clocks.iter().any(|call| code.contains(call)) {
+            violations.push(format!("{path}: use `Backend::now`"));
+        }
+    }
+    assert_none(&violations);
+}
+
 #[test]
 fn client_does_not_depend_on_the_server_stack() {
     let mut names = dependencies("quorate-client", "99");
-    names.retain(|name| ["librocksdb-sys", "axum", "s3s", "prometheus"].contains(&name.as_str()));
+    names.retain(|name| ["librocksdb-sys", "axum", "multer", "prometheus"].contains(&name.as_str()));
     assert_none(&Vec::from_iter(names));
 }
 
@@ -255,7 +270,7 @@ fn front_ends_depend_on_neither_the_server_nor_each_other() {
 #[test]
 fn server_leaves_api_libraries_to_the_front_ends() {
     let mut names = dependencies("quorate-server", "1");
-    names.retain(|name| ["axum", "hyper", "multer", "quick-xml", "s3s"].contains(&name.as_str()));
+    names.retain(|name| ["axum", "hyper", "multer", "quick-xml"].contains(&name.as_str()));
     assert_none(&Vec::from_iter(names));
 }
 

@@ -1,10 +1,11 @@
-//! Tests of clock skew with last-writer-wins tables and TTLs.
+//! Tests of clock skew with last-writer-wins tables, TTLs and signatures.
 
 use std::process::Command;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
+use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
 use crate::support::http::item_path;
+use crate::support::s3::S3Client;
 use crate::wait_for;
 
 const TABLE: &str = "latest";
@@ -32,7 +33,10 @@ pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
 
 /// Starts a cluster with a last-writer-wins table and the given clock offsets in seconds.
 fn with_clocks(ahead: [i64; 3]) -> TestCluster {
-    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    start_with_clocks(TestCluster::prepare(ClusterOptions::SMALL), ahead)
+}
+
+fn start_with_clocks(mut cluster: TestCluster, ahead: [i64; 3]) -> TestCluster {
     for (node, ahead) in ahead.into_iter().enumerate() {
         set_clock(&mut cluster, node, ahead);
         cluster.start_node(node);
@@ -175,5 +179,36 @@ fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
     cluster.wait_ready(&[0]);
     for node in [1, 2] {
         cluster.http(node).get("/readyz").expect_error(503, "not_ready", &["correct the system clock"]);
+    }
+}
+
+/// Regression test: a node whose clock was behind served expired URLs, and one that was ahead refused valid ones.
+#[test]
+fn s3_signatures_expire_by_the_corrected_clock() {
+    let cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    for (node, name) in NAMES.iter().enumerate().take(3) {
+        let section = format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.s3_address(node));
+        std::fs::write(cluster.path(&format!("{name}.toml")), cluster.config(node) + &section).unwrap();
+    }
+    cluster.write_profile("admin.toml", "ops");
+    let clocks = [0, -SKEW_SECS, SKEW_SECS];
+    // All clocks are shifted, because the certificates are not valid in the past.
+    let cluster = start_with_clocks(cluster, clocks.map(|ahead| ahead + SKEW_SECS));
+    wait_for_skew(&cluster, clocks);
+    let key = cluster.command("admin.toml").args(["access", "key", "add", "app", "--json"]).run().expect_code(0).json();
+    for node in 0..3 {
+        let s3 = S3Client::new(cluster.s3_address(node), &key);
+        let list_buckets = |ahead: i64| {
+            let signed_at = SystemTime::now() + Duration::from_secs((ahead + SKEW_SECS).unsigned_abs());
+            s3.http.get(&s3.presign_at(signed_at, "GET", "/", None))
+        };
+        wait_for("the node accepts a current URL", || {
+            let response = list_buckets(0);
+            if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+        });
+        for (ahead, error) in [(-SKEW_SECS, "Request has expired"), (SKEW_SECS, "RequestTimeTooSkewed")] {
+            let response = list_buckets(ahead).expect(403);
+            assert!(String::from_utf8_lossy(&response.body).contains(error), "node {node}: {response}");
+        }
     }
 }

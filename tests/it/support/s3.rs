@@ -42,9 +42,20 @@ impl S3Client {
 
     /// Appends a signature to `target`, whose query parameters must be sorted and have the form `name=value`.
     pub(crate) fn presign(&self, method: &str, target: &str, header: Option<(&str, &str)>) -> String {
+        self.presign_at(SystemTime::now(), method, target, header)
+    }
+
+    /// Like [`Self::presign`], for a URL that is valid for ten minutes from `now`.
+    pub(crate) fn presign_at(
+        &self,
+        now: SystemTime,
+        method: &str,
+        target: &str,
+        header: Option<(&str, &str)>,
+    ) -> String {
         let (path, query) =
             target.split_once('?').map_or((target, String::new()), |(path, query)| (path, format!("&{query}")));
-        let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
+        let now = humantime::format_rfc3339_seconds(now).to_string().replace(['-', ':'], "");
         let scope = format!("{}/us-east-1/s3/aws4_request", &now[..8]);
         let (name, line) =
             header.map(|(name, value)| (format!(";{name}"), format!("{name}:{value}\n"))).unwrap_or_default();
