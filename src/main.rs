@@ -1,15 +1,12 @@
 //! The `quorate` binary: server, command-line client and tools.
 
-#[path = "tools/cli/mod.rs"]
-mod cli;
-
 use std::process::ExitCode;
 
 // Cargo unifies features across the packages of one build, so building this binary together with the simulator would
 // compile the injected bugs into it.
 const _: () = assert!(
     cfg!(debug_assertions) || !quorate_protocol::FAULT_INJECTION,
-    "a release build of `quorate` must not enable `fault-injection`; build `quorate-sim` in a separate command"
+    "a release build of `quorate` must not enable `fault-injection`; select it alone, with `--package quorate`"
 );
 
 // A binary that loads a prebuilt RocksDB runs only on this machine, and that library may compute checksums in software.
@@ -23,5 +20,5 @@ const _: () = assert!(
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    cli::run()
+    quorate_cli::run()
 }

@@ -47,7 +47,7 @@ pub(super) fn group_commands(root: Command) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::command;
+    use crate::command;
 
     #[test]
     fn every_command_is_in_exactly_one_group() {

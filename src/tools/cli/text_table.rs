@@ -180,6 +180,6 @@ mod tests {
         let cells = vec![vec![TableCell::styled("alive", TextStyle::Good), TableCell::new("\x1b[32m\nx")]];
         let columns = [TableColumn::text("STATE", 0), TableColumn::text("B", 0)];
         let (lines, _) = TextTable::new(&columns, cells).render(None, Colors::ALL);
-        assert_eq!(crate::cli::output::render(lines[1].as_bytes()), "\x1b[32malive\x1b[0m  \\x1b[32m\\nx");
+        assert_eq!(crate::output::render(lines[1].as_bytes()), "\x1b[32malive\x1b[0m  \\x1b[32m\\nx");
     }
 }

@@ -13,10 +13,10 @@ use quorate_protocol::types::ClusterId;
 use serde_json::json;
 
 use super::{print_rows, session};
-use crate::cli::cluster::MemberArgs;
-use crate::cli::connection::Connector;
-use crate::cli::exit_code::CommandOutcome;
-use crate::cli::output;
+use crate::cluster::MemberArgs;
+use crate::connection::Connector;
+use crate::exit_code::CommandOutcome;
+use crate::output;
 
 /// The subcommands of `quorate access cert`.
 #[derive(Debug, Subcommand)]

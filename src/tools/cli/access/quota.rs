@@ -8,11 +8,11 @@ use quorate_report::quotas::{COLUMNS, amount, quota_row};
 use serde_json::json;
 
 use super::session;
-use crate::cli::cluster::MemberArgs;
-use crate::cli::connection::Connector;
-use crate::cli::exit_code::{CommandOutcome, UsageError};
-use crate::cli::output::{self, Colors};
-use crate::cli::text_table::TextTable;
+use crate::cluster::MemberArgs;
+use crate::connection::Connector;
+use crate::exit_code::{CommandOutcome, UsageError};
+use crate::output::{self, Colors};
+use crate::text_table::TextTable;
 
 /// Limit the size of tables and buckets, and request rates.
 ///

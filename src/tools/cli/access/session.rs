@@ -4,13 +4,13 @@ use quorate_client::PolicySession;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::types::ClusterId;
 
-use crate::cli::cluster::{MemberArgs, dial_any};
-use crate::cli::connection::{Connector, block_on};
-use crate::cli::exit_code::CommandOutcome;
-use crate::cli::output;
+use crate::cluster::{MemberArgs, dial_any};
+use crate::connection::{Connector, block_on};
+use crate::exit_code::CommandOutcome;
+use crate::output;
 
 /// Connects to all members, runs `work`, and then warns of each member that failed to respond.
-pub(in crate::cli) fn run<T>(
+pub(crate) fn run<T>(
     member: MemberArgs,
     connector: &Connector,
     work: impl AsyncFnOnce(&mut PolicySession) -> anyhow::Result<T>,
@@ -45,6 +45,6 @@ pub(super) async fn apply(session: &mut PolicySession, change: &AccessPolicy) ->
 }
 
 /// Returns the outcome of a revocation or a change of settings, which every member must confirm.
-pub(in crate::cli) fn confirmed_outcome(session: &PolicySession) -> CommandOutcome {
+pub(crate) fn confirmed_outcome(session: &PolicySession) -> CommandOutcome {
     if session.failed().is_empty() { CommandOutcome::Success } else { CommandOutcome::Unconfirmed }
 }

@@ -12,13 +12,13 @@ use quorate_protocol::types::TableName;
 use serde_json::{Value as Json, json};
 
 use super::{BackupArgs, BackupName, LimitArgs, defects_json, render, require_intact, show_progress};
-use crate::cli::address::{from_base64, invalid_base64, parse_table_name};
-use crate::cli::confirm::confirm;
-use crate::cli::exit_code::UsageError;
-use crate::cli::import::RestoreWarnings;
-use crate::cli::tables::describe_settings;
-use crate::cli::text_table::TableColumn;
-use crate::cli::{output, units};
+use crate::address::{from_base64, invalid_base64, parse_table_name};
+use crate::confirm::confirm;
+use crate::exit_code::UsageError;
+use crate::import::RestoreWarnings;
+use crate::tables::describe_settings;
+use crate::text_table::TableColumn;
+use crate::{output, units};
 
 /// Restore a backup, or one of its tables, buckets or keys.
 ///

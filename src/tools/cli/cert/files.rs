@@ -31,13 +31,7 @@ pub(super) fn write_leaf(leaf: &Leaf, dir: &Path, name: &str, force: bool, next_
 
 /// Copies the files that the holder of the certificate `name` needs from `dir` to `target`. The copies of the
 /// certificate and the key get the base name `copy_name`.
-pub(in crate::cli) fn copy(
-    dir: &Path,
-    name: &str,
-    target: &Path,
-    copy_name: &str,
-    now: CertTime,
-) -> anyhow::Result<String> {
+pub(crate) fn copy(dir: &Path, name: &str, target: &Path, copy_name: &str, now: CertTime) -> anyhow::Result<String> {
     let copies = LeafFiles::new(target, copy_name)?;
     let files = CredentialFiles::named(dir, name);
     // This also refuses the CA's own key, because its certificate has no role.

@@ -40,18 +40,14 @@ impl InitArgs {
 }
 
 /// A certificate to issue unless its file exists.
-pub(in crate::cli) struct WantedCertificate<'a> {
-    pub(in crate::cli) name: &'a str,
-    pub(in crate::cli) role: Role,
-    pub(in crate::cli) hosts: Vec<String>,
+pub(crate) struct WantedCertificate<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) role: Role,
+    pub(crate) hosts: Vec<String>,
 }
 
 /// Creates the CA and the certificates that `dir` lacks, and returns a report with one line per certificate.
-pub(in crate::cli) fn create_missing(
-    dir: &Path,
-    wanted: Vec<WantedCertificate<'_>>,
-    now: CertTime,
-) -> anyhow::Result<String> {
+pub(crate) fn create_missing(dir: &Path, wanted: Vec<WantedCertificate<'_>>, now: CertTime) -> anyhow::Result<String> {
     let exists = |name: &str| CredentialFiles::named(dir, name).certificate.exists();
     let ca = dir.join(CERTIFICATE_FILE);
     let mut report = String::new();

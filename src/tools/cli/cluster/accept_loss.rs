@@ -9,10 +9,10 @@ use quorate_protocol::wire::NodeStatus;
 use super::admin::{MemberArgs, dial_any};
 use super::label::labels_of;
 use super::members::query_all;
-use crate::cli::confirm::confirm;
-use crate::cli::connection::{Connector, block_on};
-use crate::cli::exit_code::CommandOutcome;
-use crate::cli::output;
+use crate::confirm::confirm;
+use crate::connection::{Connector, block_on};
+use crate::exit_code::CommandOutcome;
+use crate::output;
 
 /// Accept that a majority of the owners of some partitions has lost data.
 ///

@@ -9,8 +9,8 @@ use quorate_client::AdminClient;
 use quorate_pki::{Credentials, Role};
 use quorate_protocol::types::HostPort;
 
-use crate::cli::connection::Connector;
-use crate::cli::request::parse_timeout;
+use crate::connection::Connector;
+use crate::request::parse_timeout;
 
 /// The arguments that locate an administrator's credentials: three files, or a directory and a certificate name.
 #[derive(Debug, Clone, Args)]
@@ -59,7 +59,7 @@ impl AdminArgs {
 
 /// The arguments for connecting to a cluster member as an administrator.
 #[derive(Debug, Clone, Args)]
-pub(in crate::cli) struct MemberArgs {
+pub(crate) struct MemberArgs {
     /// Control address of any member. Default: the nodes in the profile.
     #[arg(long, value_name = "ADDR")]
     member: Option<HostPort>,
@@ -80,7 +80,7 @@ impl MemberArgs {
     }
 
     /// Like [`Self::resolve`], but also uses a client certificate in the profile, for commands that grants can permit.
-    pub(in crate::cli) fn resolve_any_role(
+    pub(crate) fn resolve_any_role(
         self,
         connector: &Connector,
     ) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
@@ -94,10 +94,7 @@ impl MemberArgs {
 
     /// Returns the node addresses, credentials and timeout for connecting as an administrator. An administrator
     /// certificate in the client profile is used only if no certificate flag was given.
-    pub(in crate::cli) fn resolve(
-        self,
-        connector: &Connector,
-    ) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
+    pub(crate) fn resolve(self, connector: &Connector) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
         // `--member` may name a node of another cluster than the development cluster.
         let dev_admin = connector.dev_admin().filter(|_| self.member.is_none());
         let profile = dev_admin.as_ref().unwrap_or(connector).options(None);
@@ -117,7 +114,7 @@ impl MemberArgs {
 }
 
 /// Returns an administrative connection to the first of `nodes` that is a working member.
-pub(in crate::cli) async fn dial_any(
+pub(crate) async fn dial_any(
     nodes: &[HostPort],
     credentials: &Credentials,
     timeout: Duration,

@@ -178,17 +178,14 @@ pub(super) fn run(args: ChangeArgs, connector: &Connector) -> anyhow::Result<Com
 }
 
 /// Applies a membership change without requiring `--commit`, and prints its plan.
-pub(in crate::cli) fn change_unconfirmed(
-    desired: &DesiredChange,
-    connector: &Connector,
-) -> anyhow::Result<CommandOutcome> {
+pub(crate) fn change_unconfirmed(desired: &DesiredChange, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let options = connector.options(None)?;
     let member = (options.nodes, options.credentials, options.timeouts.request);
     block_on(change(desired, &Confirmation::Any, &super::admin::progress_command(connector), member))
 }
 
 /// Fails unless at least one node in the profile responds.
-pub(in crate::cli) fn ensure_reachable(connector: &Connector) -> anyhow::Result<()> {
+pub(crate) fn ensure_reachable(connector: &Connector) -> anyhow::Result<()> {
     let options = connector.options(None)?;
     block_on(async {
         dial_any(&options.nodes, &options.credentials, options.timeouts.request).await?.close().await;

@@ -18,7 +18,7 @@ use super::name_value::NameValue;
 
 /// A requested membership change: nodes to add or remove, and new weights, zones or addresses.
 #[derive(Debug, Clone, Default, Args)]
-pub(in crate::cli) struct DesiredChange {
+pub(crate) struct DesiredChange {
     /// Add an uninitialized node, by name and control address. Its default weight is the median weight of the members.
     /// May be repeated.
     #[arg(long = "add", value_name = "NAME=ADDR")]
@@ -59,12 +59,12 @@ struct MetadataDraft {
 
 impl DesiredChange {
     /// Creates a membership change that adds one node to the cluster.
-    pub(in crate::cli) fn add_node(name: String, value: HostPort) -> Self {
+    pub(crate) fn add_node(name: String, value: HostPort) -> Self {
         Self { add: vec![NameValue { name, value }], ..Self::default() }
     }
 
     /// Creates a membership change that moves all data off one member and then removes it.
-    pub(in crate::cli) fn remove_node(name: String) -> Self {
+    pub(crate) fn remove_node(name: String) -> Self {
         Self { remove: vec![name], ..Self::default() }
     }
 

@@ -25,9 +25,9 @@ use serde::Serialize;
 
 use super::admin::{MemberArgs, dial_any};
 use super::settings::{Assignment, ConsequenceArgs, InitialSettings};
-use crate::cli::connection::{Connector, block_on};
-use crate::cli::exit_code::{CommandOutcome, UnknownOutcome, is_unknown_outcome};
-use crate::cli::output;
+use crate::connection::{Connector, block_on};
+use crate::exit_code::{CommandOutcome, UnknownOutcome, is_unknown_outcome};
+use crate::output;
 
 const LEVEL: FormatLevel = FormatLevel::LATEST;
 

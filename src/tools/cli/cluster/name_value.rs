@@ -4,9 +4,9 @@ use std::str::FromStr;
 
 /// A `NAME=VALUE` command-line argument that assigns a value to a node or table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cli) struct NameValue<T> {
-    pub(in crate::cli) name: String,
-    pub(in crate::cli) value: T,
+pub(crate) struct NameValue<T> {
+    pub(crate) name: String,
+    pub(crate) value: T,
 }
 
 impl<T: FromStr<Err: ToString>> FromStr for NameValue<T> {

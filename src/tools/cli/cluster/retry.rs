@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cli::exit_code::{CommandOutcome, is_broken_pipe};
-use crate::cli::output;
+use crate::exit_code::{CommandOutcome, is_broken_pipe};
+use crate::output;
 
 /// The pause between attempts. A node starts in about this time.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

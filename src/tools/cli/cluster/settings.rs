@@ -21,11 +21,11 @@ use serde_json::{Value as Json, json};
 use super::CreatePlan;
 use super::admin::MemberArgs;
 use super::retry::PermanentError;
-use crate::cli::access::session;
-use crate::cli::connection::Connector;
-use crate::cli::exit_code::{CommandOutcome, UsageError};
-use crate::cli::output::{self, Colors};
-use crate::cli::text_table::TextTable;
+use crate::access::session;
+use crate::connection::Connector;
+use crate::exit_code::{CommandOutcome, UsageError};
+use crate::output::{self, Colors};
+use crate::text_table::TextTable;
 
 /// Show the cluster settings, and the node settings that should agree.
 ///
@@ -100,7 +100,7 @@ impl FromStr for Assignment {
 }
 
 /// Parses a value of `setting`, and checks its range.
-pub(in crate::cli) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
+pub(crate) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
     let value = match setting {
         Setting::ReadQuorum | Setting::WriteQuorum => text.parse().context("expected a number of replicas")?,
         Setting::ValueBytesMax => text.parse::<ByteSize>()?.as_bytes(),

@@ -17,9 +17,9 @@ use quorate_pki::{CertTime, CredentialFiles, Identity, Role, pem};
 use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, Roster};
 use quorate_protocol::types::HostPort;
 
-use crate::cli::cert::{WantedCertificate, copy, create_missing};
-use crate::cli::cluster::NameValue;
-use crate::cli::exit_code::UsageError;
+use crate::cert::{WantedCertificate, copy, create_missing};
+use crate::cluster::NameValue;
+use crate::exit_code::UsageError;
 
 /// The TCP port of each node's HTTPS listener.
 const HTTPS_PORT: u16 = 7443;
@@ -201,7 +201,7 @@ mod tests {
     fn files_load_for_each_kind_of_address_and_hold_only_their_own_key() {
         let dir = tempfile::tempdir().unwrap();
         init(dir.path(), "n1=10.0.0.1:7400 n2=[2001:db8::2]:7400 n3=kv3.example.org:7500").unwrap();
-        let packaged = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/quorate.toml"));
+        let packaged = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/quorate.toml"));
         for (name, listen) in [("n1", "10.0.0.1:7400"), ("n2", "[2001:db8::2]:7400"), ("n3", "0.0.0.0:7500")] {
             let host = dir.path().join("hosts").join(name);
             let text = fs::read_to_string(host.join("quorate.env")).unwrap();

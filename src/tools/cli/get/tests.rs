@@ -7,7 +7,7 @@ use quorate_protocol::types::{ActorId, Hlc, WallTime, WriteId};
 use quorate_protocol::version::Dot;
 
 use super::*;
-use crate::cli::{Cli, Command};
+use crate::{Cli, Command};
 
 fn value(bytes: &'static str, counter: u64) -> Value {
     Value {

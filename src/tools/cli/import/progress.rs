@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use quorate_protocol::types::WriteId;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::output;
+use crate::output;
 
 /// The suffix that is appended to the input's file name to name the progress file.
 const SUFFIX: &str = ".quorate-progress";

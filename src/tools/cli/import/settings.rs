@@ -5,8 +5,8 @@ use quorate_client::Client;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{ConflictPolicy, TableName};
 
-use crate::cli::output;
-use crate::cli::tables::{describe_settings, ensure_no_siblings, unreached_note};
+use crate::output;
+use crate::tables::{describe_settings, ensure_no_siblings, unreached_note};
 
 const REMEDY: &str = "or pass --skip-settings to import only the items";
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use quorate_protocol::types::limits::MERGED_VERSIONS_MAX;
 use quorate_protocol::types::{Address, Hlc, TableName, WriteId};
 
-use crate::cli::jsonl::envelope::{LINE_BYTES_MAX, is_envelope_line};
-use crate::cli::jsonl::{ImportExpiry, ItemLine};
+use crate::jsonl::envelope::{LINE_BYTES_MAX, is_envelope_line};
+use crate::jsonl::{ImportExpiry, ItemLine};
 
 /// Returns whether `path` names standard input, a pipe or another stream that can be read only once.
 pub(super) fn is_stream(path: &Path) -> bool {

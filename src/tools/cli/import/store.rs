@@ -8,7 +8,7 @@ use quorate_protocol::wire::FailureCode;
 
 use super::RestoreWarnings;
 use super::source::{ImportItem, ImportVersion};
-use crate::cli::jsonl::ImportExpiry;
+use crate::jsonl::ImportExpiry;
 
 /// The action that an import takes when an item already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

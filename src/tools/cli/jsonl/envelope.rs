@@ -19,11 +19,11 @@ use quorate_protocol::types::{TableName, plural};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::cli::cluster::ConflictPolicyArg;
+use crate::cluster::ConflictPolicyArg;
 
 /// The maximum length in bytes of a line in an import file. It fits the largest value with every byte escaped as
 /// `\u0000`.
-pub(in crate::cli) const LINE_BYTES_MAX: usize = VALUE_BYTES_MAX * 6 + 64 * 1024;
+pub(crate) const LINE_BYTES_MAX: usize = VALUE_BYTES_MAX * 6 + 64 * 1024;
 
 const FORMAT: u32 = 1;
 
@@ -50,12 +50,12 @@ struct RawTableSettings {
 }
 
 /// Returns whether `line` starts like the header or trailer of an export file.
-pub(in crate::cli) fn is_envelope_line(line: &[u8]) -> bool {
+pub(crate) fn is_envelope_line(line: &[u8]) -> bool {
     line.starts_with(b"{\"export")
 }
 
 /// A writer that surrounds the item lines of an export with a header and a checksum trailer.
-pub(in crate::cli) struct ExportWriter<W> {
+pub(crate) struct ExportWriter<W> {
     out: W,
     hash: Box<Xxh3Default>,
     lines: u64,
@@ -63,10 +63,7 @@ pub(in crate::cli) struct ExportWriter<W> {
 
 impl<W: Write> ExportWriter<W> {
     /// Starts an export file by writing its header line, which holds the settings of `tables`.
-    pub(in crate::cli) fn start<'a>(
-        out: W,
-        tables: impl IntoIterator<Item = (&'a str, TableSettings)>,
-    ) -> io::Result<Self> {
+    pub(crate) fn start<'a>(out: W, tables: impl IntoIterator<Item = (&'a str, TableSettings)>) -> io::Result<Self> {
         let tables = tables.into_iter().map(|(name, TableSettings { conflicts, ttl_ms, versions })| {
             (name.to_owned(), RawTableSettings { conflicts: conflicts.as_str().to_owned(), ttl_ms, versions })
         });
@@ -77,13 +74,13 @@ impl<W: Write> ExportWriter<W> {
     }
 
     /// Writes item lines, each of which must end with a newline.
-    pub(in crate::cli) fn write_items(&mut self, lines: &str) -> io::Result<()> {
+    pub(crate) fn write_items(&mut self, lines: &str) -> io::Result<()> {
         self.lines += lines.lines().count() as u64;
         self.write(lines)
     }
 
     /// Ends the export file with a trailer line that holds a count and a checksum, and flushes the output.
-    pub(in crate::cli) fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         let trailer = EnvelopeLine::Trailer { lines: self.lines, xxh128: format_checksum(&self.hash) };
         self.write(&(serde_json::to_string(&trailer)? + "\n"))?;
         self.out.flush()
@@ -97,18 +94,18 @@ impl<W: Write> ExportWriter<W> {
 
 /// The hash, line count and table settings of an import file, collected while validating it before any item is written.
 #[derive(Debug)]
-pub(in crate::cli) struct InputSummary {
+pub(crate) struct InputSummary {
     /// The hash of the whole input, which identifies it when an import is resumed.
-    pub(in crate::cli) digest: u128,
+    pub(crate) digest: u128,
     /// The number of lines in the import file, excluding an export's header and trailer.
-    pub(in crate::cli) lines: u64,
+    pub(crate) lines: u64,
     /// The table settings from the header of the export file that is being imported.
-    pub(in crate::cli) tables: Vec<(TableName, TableSettings)>,
+    pub(crate) tables: Vec<(TableName, TableSettings)>,
 }
 
 /// Reads all of `input` to validate it before an import. Fails if it is empty, or if it is an export that was truncated
 /// or changed.
-pub(in crate::cli) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
+pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
     let (mut hash, mut chunk) = (Xxh3Default::new(), Vec::new());
     let (mut header, mut has_trailer, mut lines, mut is_line_start) = (None, false, 0, true);
     while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk)? > 0 {

@@ -8,8 +8,8 @@ use quorate_report::inspection::{
     replica_row, version_row,
 };
 
-use crate::cli::output::{Colors, TextStyle};
-use crate::cli::text_table::TextTable;
+use crate::output::{Colors, TextStyle};
+use crate::text_table::TextTable;
 
 /// Formats an item's placement, one row per node, and the versions of each distinct copy.
 pub(super) fn to_text(

@@ -18,9 +18,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::exit_code::CommandOutcome;
-use crate::cli::output;
-use crate::cli::signals::{self, SignalListener};
+use crate::exit_code::CommandOutcome;
+use crate::output;
+use crate::signals::{self, SignalListener};
 
 /// The interval at which processes that were told to stop are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -12,9 +12,9 @@ use serde_json::{Value as Json, json};
 
 use super::rates::{NodeRates, OperationRates};
 use super::watch::{ClusterSamples, NodeSamples, SAMPLES_MAX};
-use crate::cli::output::{Colors, TextStyle};
-use crate::cli::text_table::{TableCell, TableColumn, TextTable, truncate};
-use crate::cli::{member_status, units};
+use crate::output::{Colors, TextStyle};
+use crate::text_table::{TableCell, TableColumn, TextTable, truncate};
+use crate::{member_status, units};
 
 /// The columns of the node table. A narrow terminal drops the columns with the highest numbers first.
 const COLUMNS: [TableColumn; 13] = [

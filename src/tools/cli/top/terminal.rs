@@ -83,7 +83,7 @@ impl Terminal {
         queue!(out, BeginSynchronizedUpdate)?;
         for (row, line) in (0_u16..).zip(lines.iter().take(rows)) {
             queue!(out, MoveTo(0, row))?;
-            out.write_all(crate::cli::output::render(line.as_bytes()).as_bytes())?;
+            out.write_all(crate::output::render(line.as_bytes()).as_bytes())?;
             queue!(out, Clear(ClearType::UntilNewLine))?;
             if usize::from(row) + 1 < rows {
                 queue!(out, MoveTo(0, row + 1))?;

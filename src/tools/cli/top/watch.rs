@@ -9,8 +9,8 @@ use quorate_protocol::wire::{NodeStatsReply, NodeStatus};
 use tokio::task::JoinSet;
 
 use super::rates::NodeRates;
-use crate::cli::member_status::MemberStatus;
-use crate::cli::text_table::TableCell;
+use crate::member_status::MemberStatus;
+use crate::text_table::TableCell;
 
 /// The number of samples kept per node: one minute at the default interval.
 pub(super) const SAMPLES_MAX: usize = 60;
@@ -140,17 +140,17 @@ impl NodeSamples {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::cli::top::rates::OperationRates;
+    use crate::top::rates::OperationRates;
     use quorate_report::test_util::{member, status};
 
-    pub(in crate::cli::top) fn rates(requests: u32, p99_ms: u64) -> NodeRates {
+    pub(in crate::top) fn rates(requests: u32, p99_ms: u64) -> NodeRates {
         let (started, p99) = (f64::from(requests), Some(Duration::from_millis(p99_ms)));
         let gets = OperationRates { started, failed: 0.0, p50: Some(Duration::from_micros(310)), p99 };
         NodeRates { gets, puts: OperationRates::default(), in_flight: 2, queued: Some(4) }
     }
 
     /// Builds a test node with the given history of request rates. A node without any sample is unresponsive.
-    pub(in crate::cli::top) fn node_samples(number: u128, history: Vec<Option<NodeRates>>) -> NodeSamples {
+    pub(in crate::top) fn node_samples(number: u128, history: Vec<Option<NodeRates>>) -> NodeSamples {
         let status = history.iter().any(Option::is_some).then(status).ok_or_else(|| "timed out".to_owned());
         let rates = history.last().cloned().flatten();
         let member = member(number, status);

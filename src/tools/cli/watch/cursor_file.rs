@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use quorate_client::WatchCursor;
 
-use crate::cli::exit_code::UsageError;
-use crate::cli::output;
+use crate::exit_code::UsageError;
+use crate::output;
 
 /// Maximum number of bytes that are read from the file. It exceeds the length of any cursor.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;

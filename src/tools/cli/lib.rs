@@ -2,7 +2,7 @@
 //!
 //! Arguments are processed in two steps. First, clap parses them into an `...Args` struct. Then a `validate` method
 //! checks addresses, contexts and limits before any node is contacted. A failure in either step is a usage error.
-//! Library errors are converted to `anyhow` errors only here and in `main.rs`.
+//! Library errors are converted to `anyhow` errors only in this crate.
 //!
 //! | Exit code | Meaning |
 //! |---|---|
@@ -142,7 +142,7 @@ enum Command {
 
 /// Parses the process arguments, runs the selected command and returns its exit code.
 #[must_use]
-pub(crate) fn run() -> ExitCode {
+pub fn run() -> ExitCode {
     let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = match parsed {
         Ok(cli) => cli,
