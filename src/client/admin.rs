@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_pki::Credentials;
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
@@ -88,17 +89,20 @@ impl AdminClient {
         Self::connect_with(self.dialer.clone(), member.address.clone(), Some(member.id), self.timeout).await
     }
 
-    pub(crate) async fn connect_with(
+    /// Opens a session. The future is boxed, so that the handshake is not compiled again in each calling crate.
+    pub(crate) fn connect_with(
         dialer: Arc<Dialer>,
         address: HostPort,
         expected: Option<NodeId>,
         timeout: Duration,
-    ) -> Result<Self, ClientError> {
-        let session = dialer.dial(&address, expected, timeout).await?;
-        let opened = RpcClient::open(session, dialer.stats.clone()).await;
-        let (rpc, driver) = opened.map_err(|source| ClientError::Session { address: address.clone(), source })?;
-        dialer.runtime().spawn(driver);
-        Ok(Self { rpc, address, timeout, dialer })
+    ) -> BoxFuture<'static, Result<Self, ClientError>> {
+        Box::pin(async move {
+            let session = dialer.dial(&address, expected, timeout).await?;
+            let opened = RpcClient::open(session, dialer.stats.clone()).await;
+            let (rpc, driver) = opened.map_err(|source| ClientError::Session { address: address.clone(), source })?;
+            dialer.runtime().spawn(driver);
+            Ok(Self { rpc, address, timeout, dialer })
+        })
     }
 
     /// Returns the address at which the node accepts administrative requests.

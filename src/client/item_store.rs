@@ -230,7 +230,8 @@ impl TimedItemStore for ClientItemStore {
 
 impl SpawningStore for ClientItemStore {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(task);
+        // Boxed tasks share one instance of Tokio's task harness.
+        tokio::spawn(futures_util::FutureExt::boxed(task));
     }
 
     fn executor_id(&self) -> u64 {

@@ -261,7 +261,7 @@ impl RegisterStore for NodeItemStore {
 
 impl SpawningStore for NodeItemStore {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(task);
+        crate::spawn(task);
     }
 
     /// The worker threads of a node run until it stops, so they count as one executor. They then share the queue of an

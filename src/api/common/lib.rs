@@ -17,6 +17,7 @@
 //! | `item_store` | The `ItemStore` on which the data models run inside a node |
 //! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
+//! | `task` | Spawning of tasks behind a trait object |
 //! | `identity` | The client identity, to which quotas apply |
 //! | [`sigv4`] | Verification of AWS Signature Version 4 |
 //! | `client_certificates` | The client certificates that are in use |
@@ -42,6 +43,7 @@ pub mod sigv4;
 mod stats;
 mod storage_meter;
 pub mod system;
+mod task;
 
 pub use backend::{Backend, PendingReply, ShardRequest};
 pub use client_certificates::{ClientCertificates, ClientHandshake};
@@ -59,3 +61,4 @@ pub use log_limit::RateLimitedLog;
 pub use shard_client::{RetryPolicy, ShardClient, is_malformed_reply};
 pub use stats::{HttpCounters, HttpStats, RouteStats};
 pub use storage_meter::{StorageMeter, StorageReservation};
+pub use task::spawn;

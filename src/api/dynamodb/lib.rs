@@ -24,7 +24,7 @@ mod state;
 mod stats;
 mod sweeper;
 
-pub use state::DynamoDbShared;
+pub use state::{DynamoDbShared, start_operation};
 pub use stats::{DynamoDbStats, OperationStats};
 
 #[cfg(test)]

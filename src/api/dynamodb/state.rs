@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_config::server::DynamoDbConfig;
-use quorate_dynamodb::Database;
-use quorate_frontend::{Backend, RetryPolicy, ShardClient};
+use quorate_dynamodb::{Call, Database, DecodedRequest, Session};
+use quorate_frontend::{Backend, NodeItemStore, RetryPolicy, ShardClient};
 use quorate_protocol::types::TableOwner;
 
 use crate::memory::{BUDGET_BYTES, RequestBudget};
@@ -51,4 +51,10 @@ impl DynamoDbShared {
     pub(crate) fn lock_stats(&self) -> MutexGuard<'_, DynamoDbStats> {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Calls [`Session::start`], so that other crates share this crate's machine code for the operations.
+#[inline(never)]
+pub fn start_operation<'a>(session: &'a Session<'_, NodeItemStore>, request: DecodedRequest) -> Call<'a> {
+    session.start(request)
 }

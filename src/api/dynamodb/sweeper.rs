@@ -9,11 +9,15 @@ use quorate_protocol::types::{NodeId, TableOwner};
 use crate::state::DynamoDbShared;
 
 impl DynamoDbShared {
-    /// Sweeps each table for which this node is the first live owner of the catalog item. Never returns. `is_alive`
-    /// returns whether another member is alive.
+    /// Starts a task that sweeps each table for which this node is the first live owner of the catalog item.
+    /// `is_alive` returns whether another member is alive.
     ///
     /// A node without a listener runs this too, because the listeners may all be on nodes that do not own that item.
-    pub async fn run_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
+    pub fn spawn_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
+        quorate_frontend::spawn(self.run_sweeper(is_alive));
+    }
+
+    async fn run_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
         let shards = ShardClient::new(self.backend.clone(), RetryPolicy::Persistent, TableOwner::DynamoDb);
         let backend = self.backend.clone();
         let mut sweeper = Sweeper::new(self.database.clone(), &NodeItemStore::for_node(shards))

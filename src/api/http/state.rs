@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_frontend::body::{self, BufferedBody};
 use quorate_frontend::{Backend, BodyBudget, ClientIdentity, HttpMemoryBudget, NodeItemStore, ShardClient};
 use quorate_pki::Role;
@@ -51,6 +52,9 @@ pub trait Monitor: Debug + Send + Sync {
         source: String,
         change: TableChange,
     ) -> BoxFuture<'a, Result<Tables, Failure>>;
+
+    /// Calls [`Session::start`] for the console. A direct call would compile every operation into this crate too.
+    fn start_dynamodb<'a>(&self, session: &'a Session<'_, NodeItemStore>, request: DecodedRequest) -> Call<'a>;
 
     /// Checks whether the node is ready to serve requests.
     ///

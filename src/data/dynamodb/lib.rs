@@ -48,7 +48,7 @@ pub mod value;
 pub use error::{Error, ErrorKind};
 pub use injected_bug::InjectedBug;
 pub use items::REQUEST_TIMEOUT;
-pub use operations::{DecodedRequest, Operation};
+pub use operations::{Call, DecodedRequest, Operation};
 pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, Store};
 pub use stats::{Counter, Stats};
 pub use transactions::CancellationReason;

@@ -37,7 +37,7 @@ pub(crate) trait Request: DeserializeOwned + Send {
 }
 
 /// A running request. It is boxed, so that a `GetItem` does not carry the state of the largest operation.
-type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, Error>> + Send + 'a>>;
+pub type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, Error>> + Send + 'a>>;
 
 /// A request that is decoded, but not yet authorized. [`Session::start`] runs it.
 pub struct DecodedRequest(AnyRequest);

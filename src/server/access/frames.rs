@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_frontend::spawn;
 use quorate_model::objects::require_known;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource, TableOperation};
@@ -127,7 +128,7 @@ impl AccessControl {
         let peer = peer.clone();
         let sender = sender.clone();
         let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
-        tokio::spawn(async move {
+        spawn(async move {
             if let Ok(reply) = reply_rx.await {
                 send_reply(&sender, filter(&access, &peer, reply));
             }

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_dynamodb_http::DynamoDbShared;
+use quorate_frontend::NodeItemStore;
 use quorate_http::{MemberQuery, Monitor};
 use quorate_pki::{ReloadableCredentials, Role};
 use quorate_protocol::access::QuotaStatus;
@@ -200,6 +202,10 @@ impl Monitor for NodeMonitor {
         change: TableChange,
     ) -> BoxFuture<'a, Result<Tables, Failure>> {
         Box::pin(super::tables::change(&self.shared, &self.commands, principal, source, change))
+    }
+
+    fn start_dynamodb<'a>(&self, session: &'a Session<'_, NodeItemStore>, request: DecodedRequest) -> Call<'a> {
+        quorate_dynamodb_http::start_operation(session, request)
     }
 
     fn readiness(&self) -> Result<(), String> {

@@ -9,9 +9,10 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 use quorate_dynamodb_http::DynamoDbShared;
-use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, tls_source};
+use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, spawn, tls_source};
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
 use quorate_protocol::membership::MemberState;
@@ -95,11 +96,13 @@ impl HttpThread {
         let (done_tx, done_rx) = oneshot::channel::<()>();
         std::thread::Builder::new().name("http".to_owned()).spawn(move || {
             runtime.block_on(async {
-                threads.workers().least_loaded().runtime().spawn(crate::quota::run_measurements(shared.clone()));
-                threads.workers().least_loaded().runtime().spawn(crate::findings::run(shared.clone()));
-                threads.workers().least_loaded().runtime().spawn(dynamodb.run_sweeper(is_alive));
-                tokio::spawn(async move { shared.process.run().await });
-                threads.workers().least_loaded().runtime().spawn(async move { s3.spawn_tasks() });
+                let spawn_on_worker =
+                    |task: BoxFuture<'static, ()>| threads.workers().least_loaded().runtime().spawn(task);
+                spawn_on_worker(Box::pin(crate::quota::run_measurements(shared.clone())));
+                spawn_on_worker(Box::pin(crate::findings::run(shared.clone())));
+                spawn_on_worker(Box::pin(async move { dynamodb.spawn_sweeper(is_alive) }));
+                spawn_on_worker(Box::pin(async move { s3.spawn_tasks() }));
+                spawn(async move { shared.process.run().await });
                 match serve(listeners).await {
                     Ok(aborted) => tracing::debug!(aborted, "the HTTP server stopped"),
                     Err(error) => tracing::error!(%error, "the HTTP server stopped unexpectedly"),
@@ -138,7 +141,7 @@ async fn serve(listeners: Vec<Listener>) -> io::Result<usize> {
 fn http_tls(credentials: &ReloadableCredentials) -> Result<TlsSource, TlsError> {
     let (tls_tx, tls) = watch::channel(tls_config(&credentials.current())?);
     let mut renewals = credentials.subscribe();
-    tokio::spawn(async move {
+    spawn(async move {
         while renewals.changed().await.is_ok() {
             let credentials = renewals.borrow_and_update().clone();
             let config = tls_config(&credentials);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_frontend::spawn;
 use quorate_model::objects::BucketConfig;
 use quorate_pki::Role;
 use quorate_protocol::access::{Resource, TableOperation};
@@ -197,7 +198,7 @@ fn catalog_actions(frame: &Frame) -> Option<Vec<Action>> {
 /// Returns a channel that records the outcome in a shard's reply to an `Update`, and passes the reply on to `sender`.
 pub(crate) fn update_recorder(pending: PendingActions, sender: FrameSender) -> oneshot::Sender<Frame> {
     let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
-    tokio::spawn(async move {
+    spawn(async move {
         let Ok(reply) = reply_rx.await else { return };
         if reply.kind() == Some(Kind::UpdateReply) {
             match UpdateReply::decode(reply.body.clone()) {

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorate_frontend::spawn;
 use quorate_pki::{Identity, Role};
 use quorate_protocol::ring::{MemberRegistry, RemovedBy, Roster};
 use quorate_protocol::types::{BootGeneration, NodeId};
@@ -96,7 +97,7 @@ impl AuthorizerState {
             }
         };
         if self.registry.removal(node).is_some_and(|removal| removal.by == RemovedBy::Itself) {
-            tokio::spawn(async move {
+            spawn(async move {
                 tokio::time::sleep(DEPARTURE_GRACE).await;
                 close_all();
             });

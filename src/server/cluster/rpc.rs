@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_frontend::spawn;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
@@ -337,7 +338,7 @@ impl ControlHandler {
         shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
         let responder = responder.defer();
         let commands = self.0.commands.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             if shared.quarantine.is_active() {
                 // The queue closes only when the node stops.
                 drop(commands.send(ControlCommand::EndQuarantine).await);
@@ -366,7 +367,7 @@ impl ControlHandler {
         let text = "only nodes can inspect items on the control port; send the request to a shard port";
         let node = peer.node().ok_or_else(|| Failure::new(FailureCode::Unsupported, text))?;
         let (shared, responder, body) = (self.0.shared.clone(), responder.defer(), frame.body.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let reply = super::member_queries::inspect(&shared, node, body).await;
             responder.send(&shared, reply.map(|frame| (frame.kind().unwrap_or(Kind::Error), frame.body)));
         });
@@ -377,7 +378,7 @@ impl ControlHandler {
         let request = decode_control(&frame.body, "reachability check").map_err(bad_input)?;
         super::reach::validate(&request).map_err(bad_input)?;
         let (cx, responder) = (self.0.clone(), responder.defer());
-        tokio::spawn(async move {
+        spawn(async move {
             let unreachable = super::reach::check(&cx, &request).await;
             responder.send(&cx.shared, Ok((Kind::ReachReply, encode_control(&unreachable))));
         });
@@ -387,7 +388,7 @@ impl ControlHandler {
     fn handle_record_backup(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let request = decode_control(&frame.body, "backup").map_err(bad_input)?;
         let (shared, responder) = (self.0.shared.clone(), responder.defer());
-        tokio::spawn(async move {
+        spawn(async move {
             let result = crate::backups::record(&shared, request).await;
             responder.send(&shared, result.map(|()| (Kind::Pong, Bytes::new())));
         });
@@ -446,7 +447,7 @@ impl ControlHandler {
             false => Err(mpsc::error::TrySendError::Full(command(reply_tx))),
         };
         let (shared, responder) = (self.0.shared.clone(), responder.defer());
-        tokio::spawn(async move {
+        spawn(async move {
             let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
             let reply = match sent {
                 Err(mpsc::error::TrySendError::Full(_)) => {
@@ -500,7 +501,7 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
         let owner = ControlLink { cx: cx.clone(), node: member.id, peer };
         let (link, task) = Link::new(options, owner);
         cx.shared.add_link(member.id, link);
-        tokio::spawn(task);
+        spawn(task);
     }
 }
 

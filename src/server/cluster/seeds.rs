@@ -35,9 +35,9 @@ pub(crate) fn spawn(cx: &ControlContext) {
     let view = cx.shared.view();
     let members = view.iter().flat_map(|view| view.roster.members());
     let former = members.map(|member| member.address.clone()).take(FORMER_ADDRESSES_MAX).collect();
-    tokio::spawn(search(cx.clone(), former));
+    quorate_frontend::spawn(search(cx.clone(), former));
     let cx = cx.clone();
-    tokio::spawn(async move {
+    quorate_frontend::spawn(async move {
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
             for member in cx.shared.links().values().filter_map(Link::peer) {
@@ -68,7 +68,7 @@ pub(crate) async fn dial_seed(
     let session = try_each(addresses, |at| connect(&cx.endpoint, config.clone(), at, None, &hello, options)).await?;
     let opened = tokio::time::timeout(timeout, RpcClient::open(session, cx.accept_policy.stats.clone())).await;
     let (client, driver) = opened.unwrap_or(Err(SessionError::Unreachable(timeout)))?;
-    tokio::spawn(driver);
+    quorate_frontend::spawn(async { drop(driver.await) });
     Ok(client)
 }
 

@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use quorate_frontend::ClientCertificates;
+use quorate_frontend::{ClientCertificates, spawn};
 use quorate_pki::Identity;
 use quorate_protocol::wire::Hello;
 use quorate_transport::{
@@ -69,7 +69,7 @@ impl Acceptor {
             let (from, validated) = (incoming.remote_address().ip(), incoming.remote_address_validated());
             match handshakes.admit(from, validated, Instant::now()) {
                 HandshakeDecision::Accept => {
-                    tokio::spawn(acceptor.clone().serve_connection(incoming, handshakes.start(), handler.clone()));
+                    spawn(acceptor.clone().serve_connection(incoming, handshakes.start(), handler.clone()));
                 }
                 HandshakeDecision::Retry => {
                     acceptor.accept_policy.stats.record_challenged();

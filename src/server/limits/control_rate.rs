@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_frontend::spawn;
 use quorate_pki::Role;
 use quorate_protocol::wire::{Failure, Frame};
 use quorate_transport::client_quota::ClientUsage;
@@ -101,7 +102,7 @@ impl<H> RateLimitedHandler<H> {
         if self.gate.is_open() {
             self.gate.close();
             let gate = self.gate.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 tokio::time::sleep(PAUSE).await;
                 gate.open();
             });

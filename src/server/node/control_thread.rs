@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_config::StorageConfig;
 use quorate_config::{ByteSize, ServerConfig};
+use quorate_frontend::spawn;
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
@@ -103,7 +104,7 @@ pub(super) struct ControlPlane {
 /// Creates the rules for incoming connections, and starts the task that logs their rejections.
 fn start_accept_policy(shared: &NodeShared, stats: Arc<TransportStats>) -> AcceptPolicy {
     let rejections = RejectionLog::default();
-    tokio::spawn(rejections.clone().run());
+    spawn(rejections.clone().run());
     AcceptPolicy {
         authorizer: RosterAuthorizer::new(shared.node),
         stats,
@@ -185,8 +186,8 @@ impl ControlPlane {
             })?);
         }
         let accept_policy = start_accept_policy(&shared, stats);
-        tokio::spawn(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
-        tokio::spawn(reloader.run(current.clone(), shared.clone()));
+        spawn(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
+        spawn(reloader.run(current.clone(), shared.clone()));
         let rate_limiter = RateLimiter::default();
         let cx = ControlContext {
             shared: shared.clone(),
@@ -223,10 +224,10 @@ impl ControlPlane {
 
     /// Starts the HTTP and control listeners and, if the node is already a member, activates its shards.
     pub(super) async fn start(&mut self) -> Result<(), NodeError> {
-        tokio::spawn(audit::writer::run(self.shared.clone()));
-        tokio::spawn(backups::run(self.shared.clone()));
-        tokio::spawn(crate::quota::run(self.shared.clone()));
-        tokio::spawn(crate::metrics::activity::run(self.shared.clone()));
+        spawn(audit::writer::run(self.shared.clone()));
+        spawn(backups::run(self.shared.clone()));
+        spawn(crate::quota::run(self.shared.clone()));
+        spawn(crate::metrics::activity::run(self.shared.clone()));
         if self.accept_loss {
             audit::record_local(
                 &self.shared,
@@ -261,13 +262,13 @@ impl ControlPlane {
         }
         let cx = self.cx.clone();
         let acceptor = Acceptor::new(cx.endpoint.clone(), ConnectionPurpose::Control, cx.accept_policy.clone());
-        tokio::spawn(acceptor.run(cx));
-        tokio::spawn(super::rejoin::run(self.cx.clone()));
+        spawn(acceptor.run(cx));
+        spawn(super::rejoin::run(self.cx.clone()));
         seeds::spawn(&self.cx);
         let shared = self.shared.clone();
-        tokio::spawn(watch_disk(move || shared.poll_disk_space()));
+        spawn(watch_disk(move || shared.poll_disk_space()));
         let shared = self.shared.clone();
-        tokio::spawn(watch_disk(move || shared.poll_chunk_space()));
+        spawn(watch_disk(move || shared.poll_chunk_space()));
         Ok(())
     }
 
@@ -352,8 +353,8 @@ impl ControlPlane {
         self.shared.set_gossip(gossip.clone());
         self.shared.readiness.start_connecting(self.shared.clock.instant());
         sync_member_links(&self.cx, &view);
-        tokio::spawn(gossip::run(gossip, self.shared.clone()));
-        tokio::spawn(clock_skew::run(self.shared.clone()));
+        spawn(gossip::run(gossip, self.shared.clone()));
+        spawn(clock_skew::run(self.shared.clone()));
         self.poll_policy_sync();
         self.phase_reporter.enter(NodePhase::Member { partitions: owned.len() });
         tracing::info!(

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use quorate_dynamodb::tables::{TableName, read_definition};
-use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter};
+use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter, spawn};
 use quorate_model::objects::{BucketName, ListOptions, ObjectError, ObjectStore, first_manifest_address, quota_bytes};
 use quorate_pki::Role;
 use quorate_protocol::merkle::Usage;
@@ -109,7 +109,7 @@ async fn run_tables(shared: &Arc<NodeShared>) {
                 let scanner = scanner.clone();
                 let sum = dynamodb.clone();
                 let meter = meter.clone();
-                tokio::spawn(async move {
+                spawn(async move {
                     // The name is looked up each time, because it gets a new ID when its table is created again.
                     match paced(&scanner.turn, read_definition(&store, &table)).await {
                         Ok(Some(definition)) => {

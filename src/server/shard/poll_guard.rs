@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_frontend::spawn;
 use quorate_protocol::wire::{CHANGES_WAIT_MAX, Frame};
 use quorate_transport::{FrameSender, Peer, failure_frame};
 use tokio::sync::oneshot;
@@ -24,7 +25,7 @@ pub(super) fn poll_guard(
     let poll = poll.clone();
     let idle_at = shared.clock.instant().after(CHANGES_WAIT_MAX / 2);
     let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
-    tokio::spawn(async move {
+    spawn(async move {
         let Ok(reply) = reply_rx.await else { return };
         let mut allowed = shared.access.authorize_frame(&role, &poll);
         if shared.clock.instant() < idle_at {

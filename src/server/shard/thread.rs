@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use quorate_frontend::spawn;
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
 use quorate_protocol::replica::ReadError;
@@ -125,7 +126,7 @@ fn run(
             }
         };
         drop(bound.send(Ok(())));
-        tokio::spawn(reload_server_config(endpoint.clone(), renewals, ConnectionPurpose::Data));
+        spawn(reload_server_config(endpoint.clone(), renewals, ConnectionPurpose::Data));
         let startup = loop {
             tokio::select! {
                 biased;

@@ -10,6 +10,7 @@
 //! by the duration of the measurement.
 
 use std::cell::RefCell;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -128,20 +129,24 @@ fn stream_rng(settings: &RunSettings, share: WorkerShare, stream: RngStream) -> 
 }
 
 /// Generates this process's part of the load in a benchmark run, and returns the raw measurements.
-pub(crate) async fn measure(
-    client: &Client,
-    settings: &RunSettings,
-    items: &mut SharedItemState,
+///
+/// The future is boxed, so that it is compiled in this crate instead of the less optimized command line.
+pub(crate) fn measure<'a>(
+    client: &'a Client,
+    settings: &'a RunSettings,
+    items: &'a mut SharedItemState,
     detail: LatencyDetail,
-    monitored: &[MonitoredProcess],
-    observer: &mut dyn RunObserver,
-) -> Result<RunTotals, LoadError> {
-    settings.check()?;
-    items.0.borrow().check(settings)?;
-    if let Some(verifier) = items.0.borrow_mut().verifier_mut() {
-        verifier.take_results();
-    }
-    LocalSet::new().run_until(measure_local(client, settings, items, detail, monitored, observer)).await
+    monitored: &'a [MonitoredProcess],
+    observer: &'a mut dyn RunObserver,
+) -> Pin<Box<dyn Future<Output = Result<RunTotals, LoadError>> + 'a>> {
+    Box::pin(async move {
+        settings.check()?;
+        items.0.borrow().check(settings)?;
+        if let Some(verifier) = items.0.borrow_mut().verifier_mut() {
+            verifier.take_results();
+        }
+        LocalSet::new().run_until(measure_local(client, settings, items, detail, monitored, observer)).await
+    })
 }
 
 async fn measure_local(

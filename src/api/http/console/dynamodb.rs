@@ -75,7 +75,8 @@ async fn call(request: &DataRequest, operation: Operation, body: Json) -> Result
         node_store: &NodeItemStore::for_node(state.shards.clone()),
         requester: request,
     };
-    let response = session.call(operation, body.to_string().as_bytes()).await?;
+    let call = state.monitor.start_dynamodb(&session, operation.decode(body.to_string().as_bytes())?);
+    let response = call.await?;
     serde_json::from_slice(&response).map_err(|error| Error::new(ErrorKind::InternalServerError, error.to_string()))
 }
 

@@ -5,6 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_dynamodb::{Call, DecodedRequest, Session};
+use quorate_frontend::NodeItemStore;
 use quorate_frontend::fake_node::node;
 use quorate_pki::Role;
 use quorate_protocol::ring::{ClusterMetadata, Tables};
@@ -66,6 +68,10 @@ impl Monitor for FakeMonitor {
 
     fn change_table<'a>(&'a self, _: &'a Role, _: String, _: TableChange) -> BoxFuture<'a, Result<Tables, Failure>> {
         Box::pin(async { Err(Failure::new(FailureCode::Unsupported, "this node has no control thread")) })
+    }
+
+    fn start_dynamodb<'a>(&self, session: &'a Session<'_, NodeItemStore>, request: DecodedRequest) -> Call<'a> {
+        session.start(request)
     }
 
     fn readiness(&self) -> Result<(), String> {

@@ -6,6 +6,8 @@ mod object_gc;
 
 use std::sync::Arc;
 
+use quorate_frontend::spawn;
+
 use crate::state::S3Shared;
 
 impl S3Shared {
@@ -13,8 +15,8 @@ impl S3Shared {
     ///
     /// A node without an S3 listener needs them too, because the Rust client also stores objects.
     pub fn spawn_tasks(self: &Arc<Self>) {
-        tokio::spawn(object_gc::run_object_gc(self.clone()));
-        tokio::spawn(lifecycle::run_lifecycle(self.clone()));
-        tokio::spawn(bucket_usage::run_bucket_usage(self.clone()));
+        spawn(object_gc::run_object_gc(self.clone()));
+        spawn(lifecycle::run_lifecycle(self.clone()));
+        spawn(bucket_usage::run_bucket_usage(self.clone()));
     }
 }
