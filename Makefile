@@ -1,5 +1,4 @@
-# `make run` starts a local cluster and `make test` runs the quick test tier. `src/docs/testing.md` describes the tiers
-# and the Cargo profiles.
+# `make help` lists the main targets. `src/docs/testing.md` describes the test tiers, the suites and the builds.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -8,7 +7,7 @@ SHELL := /bin/bash
 .ONESHELL:
 MAKEFLAGS += --no-print-directory
 
-IN_CI := $(filter-out 0 false,$(CI))
+export IN_CI := $(filter-out 0 false,$(CI))
 
 # If CI or QUORATE_CACHE is set, build outside the checkout, so that the next checkout reuses dependencies and tools.
 # An explicit CARGO_TARGET_DIR or an unwritable cache directory disables this.
@@ -28,97 +27,117 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 # CI runs all tests even after a failure, never updates Cargo.lock, and has no use for incremental state.
 ifneq ($(IN_CI),)
 LOCKED := --locked
+KEEP_GOING := --no-fail-fast
 export NEXTEST_PROFILE := ci
 export CARGO_INCREMENTAL := 0
 endif
-NEXTEST_PROFILE ?= default
 
-NEXTEST := cargo nextest run $(LOCKED) --profile $(NEXTEST_PROFILE)
-# The simulator is built on its own, because Cargo would unify its `fault-injection` feature into the server.
-DEV := --workspace --exclude quorate-sim
-SIM := --cargo-profile sim --package quorate-sim --package quorate-protocol
-RELEASE := --release --package quorate --test it
-SYSTEM := $(RELEASE) --config .cargo/system.toml
-# The default filter in .config/nextest.toml selects the quick tier. The system tier runs the rest.
-ALL := --ignore-default-filter
-# Tests that do not fit into the system tier's budget. `make soak-system` runs them.
-LONG_SIM := test(/^(layout_changes_with_one_fault_|fixed_seeds_|large_clusters_)/)
-LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
-	or test(/^(sites::|watch::delete_is_delivered_|python::recipes_survive_)/) \
-	or test(/^chunk_files::(chunk_directory_without_space_|failing_chunk_disk_)/) or test(/^s3::slow_copies_/) \
-	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
-	or test(/^(bench_run::(stall_|open_loop_)|full_disk::(full_cluster_|s3_frees_)|image::pods_|s3::restic_)/))
+TARGET := $(or $(CARGO_TARGET_DIR),target)
+# The one build of `make run`, the process tests and the simulator. Cargo derives the features from the selected
+# packages, so any other selection would compile our crates again.
+SHARED := $(LOCKED) --config .cargo/run.toml --package quorate --package quorate-sim
+UNIT := $(LOCKED) --workspace --lib --test fuzz
+RELEASE := $(LOCKED) --release --package quorate
 
-.PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
-	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
-	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release \
-	deps-run deps-previous fuzz deps-fuzz soak-dynamodb deps-dynamodb bench-sites deps-sites bench-ycsb \
-	deps-plots advisories deps-deny soak-mixed
+# Many tests wait for timers or the disk, so two share a core.
+export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 
-help: ## list the targets
-	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+# The names of the tests that are marked `#[ignore = "TIER"]`: $(call tier,TIER)
+tier = $$(grep -rhA1 --include='*.rs' '\[ignore = "$(1)"\]$$' src tests | sed -n 's/.*fn \(\w*\)(.*/\1/p')
+# Runs those of the process tests whose names contain FILTER: $(call nextest,BUILD,TIER)
+nextest = cargo nextest run $(1) --test it --run-ignored only -E "test(/.*$(FILTER)/)$${except:-}" $(ARGS) $(call tier,$(2))
 
-run: deps-run ## start three nodes in one process; ARGS go to `quorate dev`, such as ARGS=--ephemeral
-	@exec cargo --config .cargo/run.toml run $(LOCKED) -- dev $(ARGS)
+.PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 
-test: ## the quick tier: lints, unit tests, the simulator and quick process tests
-	@.ci/stages $@ deps-test +build-sim fmt clippy build-dev unit doctest process build-sim sim
+help:
+	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' Makefile
 
-test-system: ## the system tier: process tests on an optimized binary, third-party clients, containers; needs root
-	@.ci/stages $@ deps-system deny doc sim-system build-release process-system
+# The nodes run from a copy, because plain Cargo commands replace the original with a slower binary.
+run: ## start three local nodes; ARGS go to `quorate dev`
+	@.ci/preflight ports $(ARGS)
+	.ci/preflight disk 3
+	.ci/deps run
+	cargo build $(SHARED) --bin quorate
+	install -D "$(TARGET)/debug/quorate" target/quorate
+	exec target/quorate dev $(ARGS)
 
-build: deps ## build `quorate` and `quorate-sim` in target/release
-	cargo build --release $(LOCKED)
+test: ## unit tests, quick process tests and 100 simulated clusters
+	@.ci/preflight disk 10
+	.ci/stages $@ deps-run build-shared process seeds build-unit unit
+
+check: ## lints, documentation, injected bugs, models and fresh seeds
+	@.ci/preflight disk 12
+	.ci/stages $@ deps-run fmt deny clippy doc doctest models sim-checks
+
+test-system: ## chaos, third-party clients and containers; needs root
+	@.ci/preflight disk 12
+	.ci/stages $@ deps-system build-shared process-system
+
+sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 30'
+	@cargo build $(SHARED) --bin quorate-sim
+	exec "$(TARGET)/debug/quorate-sim" $(ARGS)
+
+soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed or manifests
+
+bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, etcd, sites, moves or scale
+
+soak-% bench-%:
+	@echo 'there is no suite "$*"; `make help` lists them' >&2
+	exit 1
+
+build: build-release ## `quorate` and `quorate-sim` for production, in target/release
 	cargo build --release $(LOCKED) --package quorate-sim
 
-package: deps-package ## build a Debian package in target/debian
-	cargo build --release $(LOCKED)
+package: deps-package build-release
 	mkdir -p target/debian
-	deploy/package "$(or $(CARGO_TARGET_DIR),target)/release/quorate" target/debian
+	deploy/package "$(TARGET)/release/quorate" target/debian
 
 IMAGE ?= localhost/quorate:latest
 
-image: deps ## build a container image with docker, podman or buildah; IMAGE sets the tag and ENGINE the tool
-	cargo build --release $(LOCKED)
-	deploy/image "$(or $(CARGO_TARGET_DIR),target)/release/quorate" "$(IMAGE)"
+image: build-release
+	deploy/image "$(TARGET)/release/quorate" "$(IMAGE)"
 
 # The check for known vulnerabilities comes before the long build. Only SKIP_ADVISORIES=1 omits it.
 ADVISORIES := $(if $(filter 1,$(SKIP_ADVISORIES)),,advisories)
 
-release: $(ADVISORIES) deps-release ## build the package, tarball, image, wheel and bill of materials in target/dist
-	cargo build --release --locked
+release: $(ADVISORIES) deps-release ## all artifacts, in target/dist; `package` and `image` build one
+	make build-release LOCKED=--locked
 	mkdir -p target
 	rm -rf target/dist
-	deploy/release "$(or $(CARGO_TARGET_DIR),target)/release/quorate" target/dist
+	deploy/release "$(TARGET)/release/quorate" target/dist
 	[[ -n "$(ADVISORIES)" ]] || echo '*** release: SKIPPED the check for known vulnerabilities (SKIP_ADVISORIES=1)' >&2
 
-# cargo-deny fetches the advisory database with git, which can take it from a local clone instead.
-ifdef ADVISORY_DB
-advisories deny: export GIT_CONFIG_COUNT := 1
-advisories deny: export GIT_CONFIG_KEY_0 := url.file://$(abspath $(ADVISORY_DB)).insteadOf
-advisories deny: export GIT_CONFIG_VALUE_0 := https://github.com/RustSec/advisory-db
-endif
+clean: ## remove what was built in this checkout
+	rm -rf target .cargo/local.toml
 
-advisories: deps-deny ## check the dependencies for known vulnerabilities; ADVISORY_DB names a clone of the database
-	@[[ -z "$(ADVISORY_DB)" ]] || git -C "$(ADVISORY_DB)" show --no-patch --format='advisories: the database is from %cs' main
-	cargo deny --locked --log-level error --workspace check advisories || {
-	  echo '*** advisories: the check failed or could not run; see deploy/install.md#release-artifacts' >&2
-	  exit 1
-	}
+deps:
+	@.ci/preflight disk 4 release
+	.ci/deps build
 
-deps: ## install missing compilers and compile the vendored RocksDB, once per machine
-	@.ci/deps build
+deps-%:
+	@.ci/deps $*
 
-deps-compilers deps-run deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release \
-deps-previous deps-fuzz deps-dynamodb deps-sites deps-plots deps-deny:
-	@.ci/deps $(@:deps-%=%)
-
-# Stages of `make test`. Each can be run alone; ARGS go to nextest.
-
-clippy build-dev unit doctest process build-sim sim doc sim-system build-release: deps-test
 build-release: deps
-deny: deps-deny
-process-system: deps-system
+	cargo build $(RELEASE)
+
+# The stages of the tiers. Each can be run alone; FILTER selects tests by name, and ARGS go to the test runner.
+
+build-shared process seeds build-unit unit clippy doc doctest models sim-checks: deps-run
+
+build-shared:
+	cargo test $(SHARED) --test it --test tidy --test sim --no-run
+
+process:
+	cargo test $(SHARED) --test it --test tidy $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
+
+seeds:
+	cargo test $(SHARED) --test sim --quiet -- $(FILTER) $(ARGS)
+
+build-unit:
+	cargo test $(UNIT) --no-run
+
+unit:
+	cargo test $(UNIT) $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
 
 fmt:
 	cargo fmt --all --check
@@ -128,32 +147,20 @@ clippy:
 	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	cargo clippy $(LOCKED) --package quorate-shard -- -D warnings
 
-build-dev:
-	$(NEXTEST) $(DEV) --no-run
-
-# Many tests wait for timers or the disk, so two share a core.
-unit process: export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
-
-# The tests of `quorate-protocol` run in the `sim` stage, because the planner is slow without optimization.
-unit:
-	$(NEXTEST) $(DEV) -E 'not binary(=it) and not package(=quorate-protocol)' $(ARGS)
+doc:
+	RUSTDOCFLAGS='-D warnings' cargo doc $(LOCKED) --workspace --no-deps
 
 doctest:
-	cargo test $(LOCKED) $(DEV) --doc
+	cargo test $(LOCKED) --workspace --doc --quiet
 
-process:
-	$(NEXTEST) $(DEV) -E 'binary(=it)' $(ARGS)
+models:
+	@cargo test $(UNIT) $(KEEP_GOING) --quiet -- --ignored $(or $(FILTER),$(call tier,check)) $(ARGS)
 
-build-sim:
-	$(NEXTEST) $(SIM) --no-run
-
-sim:
-	$(NEXTEST) $(SIM) $(ARGS)
-
-# Stages of `make test-system`.
+sim-checks:
+	@cargo test $(SHARED) --test sim -- --ignored $(or $(FILTER),$(call tier,check)) $(ARGS)
 
 # The advisory database is a git repository. Without network access that check is skipped, with a message.
-deny:
+deny: deps-deny
 	@echo 'cargo deny check bans licenses sources'
 	cargo deny --log-level error --workspace check bans licenses sources
 	if timeout 60 cargo deny --log-level off fetch db 2>/dev/null; then
@@ -162,54 +169,56 @@ deny:
 	  echo '*** deny: SKIPPED the check for known vulnerabilities: github.com/RustSec/advisory-db cannot be fetched'
 	fi
 
-doc:
-	RUSTDOCFLAGS='-D warnings' cargo doc $(LOCKED) --workspace --no-deps
+# cargo-deny fetches the advisory database with git, which can take it from a local clone instead.
+ifdef ADVISORY_DB
+advisories deny: export GIT_CONFIG_COUNT := 1
+advisories deny: export GIT_CONFIG_KEY_0 := url.file://$(abspath $(ADVISORY_DB)).insteadOf
+advisories deny: export GIT_CONFIG_VALUE_0 := https://github.com/RustSec/advisory-db
+endif
 
-sim-system:
-	$(NEXTEST) $(SIM) $(ALL) -E 'not default() and not $(LONG_SIM)' $(ARGS)
+advisories: deps-deny
+	@[[ -z "$(ADVISORY_DB)" ]] || git -C "$(ADVISORY_DB)" show --no-patch --format='advisories: the database is from %cs' main
+	cargo deny --locked --log-level error --workspace check advisories || {
+	  echo '*** advisories: the check failed or could not run; see deploy/install.md#release-artifacts' >&2
+	  exit 1
+	}
 
-build-release:
-	$(NEXTEST) $(SYSTEM) --no-run
-
-# Most of these tests wait for timers, so four of them share two cores. .config/nextest.toml lists the exceptions.
-process-system:
-	@skipped='none()'
-	if ! command -v minio >/dev/null; then
+process-system: deps-system
+	@if ! command -v minio >/dev/null; then
 	  echo '*** process-system: SKIPPED the backup to MinIO: put minio or micromamba on the PATH'
-	  skipped='test(::minio_)'
+	  except=' and not test(::minio_)'
 	fi
-	NEXTEST_TEST_THREADS=4 $(NEXTEST) $(SYSTEM) $(ALL) -E 'not default() and not $(LONG_PROCESS)'" and not $$skipped" $(ARGS)
+	$(call nextest,$(SHARED),system)
 
-# Open-ended runs.
+# The suites of `make soak`.
 
-soak: manifests soak-sim ## run `manifests`, then `soak-sim`
+soak-system: deps deps-system deps-go deps-previous
+	@export OLD_QUORATE="$$(.ci/deps previous-path)"
+	[[ -n "$(FILTER)" ]] || cargo test $(SHARED) --test sim -- --ignored $(call tier,soak)
+	cargo test $(RELEASE) --test it --quiet -- $(FILTER)
+	$(call nextest,$(RELEASE),\(system\|soak\))
 
-manifests: deps-manifests ## validate the Kubernetes manifests with a real API server, and the Compose file
-	cargo build $(LOCKED)
-	export PATH="$$(.ci/deps manifests-path):$$PATH"
-	tests/manifests "$(or $(CARGO_TARGET_DIR),target)/debug/quorate"
-
-soak-sim: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
-	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
-
-soak-system: deps-system deps-go deps-previous ## long tests, upgrade tests, and the quick process tests, optimized
-	$(NEXTEST) $(SIM) $(ALL) --run-ignored all -E '$(LONG_SIM)'
-	OLD_QUORATE="$$(.ci/deps previous-path)" $(NEXTEST) $(SYSTEM) $(ALL) -E 'default() or $(LONG_PROCESS)'
-
-soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites against the S3 API; ARGS select tests
+soak-s3: deps-s3
 	@export S3_CLIENTS="$$(.ci/deps s3-path)"
 	export PATH="$$S3_CLIENTS/bin:$$PATH"
-	cargo test $(LOCKED) $(SYSTEM) -- --ignored --nocapture s3::$(ARGS)
+	$(call nextest,$(SHARED) --profile clients,soak-s3)
 
-soak-dynamodb: deps-dynamodb ## run the AWS CLI, OpenTofu, Vault and libraries against the DynamoDB API; ARGS select tests
+soak-dynamodb: deps-dynamodb
 	@export DYNAMODB_CLIENTS="$$(.ci/deps dynamodb-path)"
 	export PATH="$$DYNAMODB_CLIENTS/bin:$$PATH"
-	cargo test $(LOCKED) $(SYSTEM) -- --ignored --nocapture --test-threads 2 dynamodb::applications::$(ARGS)
+	$(call nextest,$(SHARED) --profile clients,soak-dynamodb)
 
 MINUTES ?= 60
 
-soak-mixed: deps ## load on all APIs under faults, ring changes and backups, for MINUTES (60); SEED repeats the faults
-	MINUTES=$(MINUTES) cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture endurance::
+soak-mixed: deps
+	@MINUTES=$(MINUTES) cargo test $(RELEASE) --test it -- --ignored --nocapture $(call tier,soak-mixed)
+
+soak-manifests: deps-manifests
+	cargo build $(SHARED) --bin quorate
+	export PATH="$$(.ci/deps manifests-path):$$PATH"
+	tests/manifests "$(TARGET)/debug/quorate"
+
+# Fuzzing.
 
 FUZZ_TARGETS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
 FUZZ_SECONDS ?= 300
@@ -217,8 +226,8 @@ FUZZ_SECONDS ?= 300
 FUZZ_LIMITS := -timeout=5 -rss_limit_mb=1024 -max_len=1048576
 
 # libFuzzer adds new inputs to the first of its directories, so the corpus in the checkout stays unchanged.
-fuzz: deps-fuzz ## fuzz the decoders for FUZZ_SECONDS per target; FUZZ_TARGETS selects some, and ARGS go to libFuzzer
-	@out="$$(realpath -m "$(or $(CARGO_TARGET_DIR),target)")/fuzz"
+fuzz: deps-fuzz ## fuzz the decoders of FUZZ_TARGETS for FUZZ_SECONDS each
+	@out="$$(realpath -m "$(TARGET)")/fuzz"
 	cd tests/fuzz
 	export CARGO_PROFILE_RELEASE_LTO=false
 	host="$$(rustc --print host-tuple)"
@@ -231,28 +240,25 @@ fuzz: deps-fuzz ## fuzz the decoders for FUZZ_SECONDS per target; FUZZ_TARGETS s
 	    "$$out/corpus/$$target" "corpus/$$target"
 	done
 
-bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
-	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)
+# The suites of `make bench`. NEW_QUORATE names another server to measure.
 
-# If NEW_QUORATE names the server, the quicker build of the system tier is enough for the load generator.
-SCALE := cargo bench $(LOCKED) --bench scale $(if $(NEW_QUORATE),--config .cargo/system.toml)
+SERVER := $(or $(NEW_QUORATE),$(TARGET)/release/quorate)
+BUILD_SERVER := $(if $(NEW_QUORATE),,build-release)
 
-bench-scale: deps ## slow nodes, flushes, repair, objects and large data, in about 45 minutes; ARGS select scenarios
-	@exec $(SCALE) -- $(ARGS)
+bench-load: $(BUILD_SERVER)
+	@exec "$(SERVER)" bench suite $(ARGS)
 
-bench-sites: deps-sites $(if $(NEW_QUORATE),,deps) ## three sites on slow links, in six minutes; ARGS select scenarios
-	@[[ -n "$(NEW_QUORATE)" ]] || cargo build --release $(LOCKED)
-	exec python3 -B tests/bench/sites/main.py "$(or $(NEW_QUORATE),$(or $(CARGO_TARGET_DIR),target)/release/quorate)" $(ARGS)
+bench-ycsb: deps-plots $(BUILD_SERVER)
+	@exec /usr/bin/python3 -B tests/bench/ycsb.py "$(SERVER)" src/docs
 
-bench-ycsb: deps-plots $(if $(NEW_QUORATE),,deps) ## YCSB A to F and a killed node, in five minutes; draws the plots in src/docs
-	@[[ -n "$(NEW_QUORATE)" ]] || cargo build --release $(LOCKED)
-	exec /usr/bin/python3 -B tests/bench/ycsb.py "$(or $(NEW_QUORATE),$(or $(CARGO_TARGET_DIR),target)/release/quorate)" src/docs
+bench-sites: deps-sites $(BUILD_SERVER)
+	@exec python3 -B tests/bench/sites/main.py "$(SERVER)" $(ARGS)
 
-bench-etcd: deps-etcd ## compare linearizable tables with a three-member etcd cluster, in two minutes
-	@exec $(SCALE) -- etcd $(ARGS)
+bench-scale: deps
+	@exec cargo bench $(LOCKED) --package quorate --bench scale -- $(ARGS)
 
-bench-moves: deps ## measure the speed of rebalancing and its effect on requests
-	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture rebalance_speed::
+bench-etcd: deps-etcd
+	@exec make bench-scale ARGS='etcd $(ARGS)'
 
-clean: ## remove what was built in this checkout; RocksDB stays in the cache
-	rm -rf target .cargo/local.toml
+bench-moves: deps
+	@cargo test $(RELEASE) --test it -- --ignored --nocapture $(call tier,bench-moves)

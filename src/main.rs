@@ -9,12 +9,6 @@ const _: () = assert!(
     "a release build of `quorate` must not enable `fault-injection`; select it alone, with `--package quorate`"
 );
 
-// A binary that loads a prebuilt RocksDB runs only on this machine, and that library may compute checksums in software.
-const _: () = assert!(
-    cfg!(debug_assertions) || option_env!("ROCKSDB_PREBUILT").is_none(),
-    "a release build of `quorate` needs the vendored RocksDB; run `make deps` first, or use `make build`"
-);
-
 /// The global allocator. Its speed matters because a node allocates hundreds of thousands of small messages per second.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -180,7 +180,6 @@ fn data_models_name_no_system_module_but_tokio_channels() {
     assert_none(&violations);
 }
 
-/// nextest accepts a filter that matches nothing, so a renamed test would silently leave the quick tier.
 /// `output` escapes what a user may have written. The other two files pass their text through the same function.
 #[test]
 fn commands_write_to_the_standard_streams_only_through_output() {
@@ -189,7 +188,11 @@ fn commands_write_to_the_standard_streams_only_through_output() {
     for (path, text) in texts(".rs") {
         let text = text.replace("io::stdout().is_terminal()", "").replace("io::stderr().is_terminal()", "");
         let writes = ["io::stdout", "io::stderr", "print!(", "println!("].iter().any(|call| text.contains(call));
-        if writes && path.starts_with("src/tools/cli/") && !allowed.contains(&path.as_str()) {
+        if writes
+            && path.starts_with("src/tools/cli/")
+            && !path.ends_with("/build.rs")
+            && !allowed.contains(&path.as_str())
+        {
             violations.push(format!("{path}: use the functions of src/tools/cli/output.rs"));
         }
     }
@@ -222,16 +225,52 @@ fn commands_take_the_time_from_the_cluster() {
     assert_none(&violations);
 }
 
+/// The Makefile passes the names of a tier's tests to the test runner, which matches them as substrings. A mark that it
+/// does not find would silently take a test out of CI.
 #[test]
-fn process_tests_of_the_quick_tier_exist() {
-    let config = read(".config/nextest.toml");
-    let listed = config.split("test(=").skip(1).filter_map(|rest| rest.split(')').next());
-    let is_missing = |test: &&str| {
-        let (module, name) = test.split_once("::").unwrap_or(("main", test));
-        let file = if root().join("tests/it").join(module).is_dir() { "/mod.rs" } else { ".rs" };
-        !read(&format!("tests/it/{module}{file}")).contains(&format!("fn {name}("))
-    };
-    assert_none(&listed.filter(is_missing).map(String::from).collect::<Vec<_>>());
+fn every_ignored_test_belongs_to_one_tier() {
+    let sources = texts(".rs");
+    let mut violations = Vec::new();
+    let mut tests = Vec::new();
+    for (path, text) in &sources {
+        let tiers = match path {
+            _ if path.starts_with("tests/it/") => "system soak soak-s3 soak-dynamodb soak-mixed bench-moves",
+            _ if path.starts_with("tests/sim/tests/") => "check soak",
+            _ => "check",
+        };
+        let pairs = text.lines().map(str::trim).zip(text.lines().skip(1));
+        for (mark, next) in pairs.filter(|(line, _)| line.starts_with("#[ignore")) {
+            let tier = mark.strip_prefix("#[ignore = \"").and_then(|it| it.strip_suffix("\"]")).unwrap_or_default();
+            let is_known = tier.starts_with("manual: ") || tiers.split(' ').any(|known| known == tier);
+            match identifiers(next).skip_while(|word| *word != "fn").nth(1) {
+                Some(name) if is_known => tests.push((name, tier)),
+                _ => violations.push(format!("{path}: {mark} must precede `fn`, and name one of: {tiers}")),
+            }
+        }
+    }
+    for (name, tier) in &tests {
+        let others = tests.iter().filter(|(other, other_tier)| other.contains(name) && other_tier != tier);
+        violations.extend(others.map(|(other, _)| format!("{name} also selects {other}; rename one")));
+    }
+    assert_none(&violations);
+}
+
+/// The layers are those of `src/README.md`.
+#[test]
+fn no_crate_depends_on_a_higher_layer() {
+    let layers = ["src/core/", "src/data/", "src/client", "src/api/", "src/server", "src/tools/", "tests/"];
+    let layer = |path: &str| layers.iter().position(|layer| path.starts_with(layer));
+    let workspace = read("Cargo.toml");
+    let crates: Vec<_> = workspace.lines().filter_map(|line| line.split_once(" = { path = \"")).collect();
+    assert!(crates.len() > 10, "{crates:?}");
+    let mut violations = Vec::new();
+    for (path, manifest) in texts("/Cargo.toml") {
+        let lines = manifest.lines().take_while(|line| *line != "[dev-dependencies]");
+        let used: Vec<_> = lines.filter_map(|line| line.split([' ', '.']).next()).collect();
+        let higher = crates.iter().filter(|(name, folder)| used.contains(name) && layer(folder) > layer(&path));
+        violations.extend(higher.map(|(name, _)| format!("{path}: {name}")));
+    }
+    assert_none(&violations);
 }
 
 /// A node can know that its own clock is wrong, and must then not accept or refuse anything by it.
@@ -274,16 +313,22 @@ fn server_leaves_api_libraries_to_the_front_ends() {
     assert_none(&Vec::from_iter(names));
 }
 
-/// Otherwise `make test` would compile that dependency again after `make run`, along with all that depend on it.
+/// Otherwise a test would compile that dependency again after `make run`, along with all that depend on it. If a crate
+/// lacks a feature, add what enables it to `tests/features`.
 #[test]
-fn tests_enable_no_further_features_of_dependencies() {
+fn all_builds_enable_the_same_features_of_dependencies() {
     let features = |selection: &[&str]| {
         let arguments = [&["tree", "--offline", "--prefix=none", "--format={p} {f}"], selection].concat();
         let tree = output_of(env!("CARGO"), &arguments).expect("`cargo tree` succeeds");
         tree.lines().map(|line| line.replace(" (*)", "")).collect::<BTreeSet<_>>()
     };
-    let tested = features(&["--workspace", "--exclude=quorate-sim"]);
-    let mut rebuilt = &features(&["--edges=no-dev"]) - &tested;
+    let tested = features(&["--workspace"]);
+    let mut rebuilt = &features(&["--package=quorate", "--edges=no-dev"]) - &tested;
+    for line in tested.iter().filter(|line| line.starts_with("quorate")) {
+        let package = line.split(' ').next().unwrap_or_default();
+        rebuilt
+            .extend(features(&["--package", package]).difference(&tested).map(|line| format!("{line} in {package}")));
+    }
     // proptest needs the Unicode tables of regex-syntax, on which only the log filter depends.
     rebuilt.retain(|line| !line.starts_with("quorate") && !line.starts_with("regex-syntax "));
     assert_none(&Vec::from_iter(rebuilt));

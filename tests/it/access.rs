@@ -210,6 +210,7 @@ fn every_kind_and_route_is_denied_without_a_grant() {
 }
 
 #[test]
+#[ignore = "system"]
 fn new_cluster_denies_until_the_printed_command_is_run() {
     let mut cluster = TestCluster::prepare(ONE_NODE);
     cluster.start_node(0);
@@ -232,6 +233,7 @@ fn new_cluster_denies_until_the_printed_command_is_run() {
 }
 
 #[test]
+#[ignore = "system"]
 fn open_ended_scan_stays_in_its_table() {
     let (cluster, runtime) = (start(ONE_NODE), runtime());
     cluster.access("grant carol read table:shop").expect_code(0);
@@ -270,6 +272,7 @@ fn open_ended_scan_stays_in_its_table() {
 }
 
 #[test]
+#[ignore = "system"]
 fn no_reply_leaks_key_names() {
     let cluster = start(ONE_NODE);
     cluster.access("grant carol admin table:own").expect_code(0);
@@ -334,6 +337,7 @@ fn forged_flags_grant_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn admin_grant_covers_settings_and_drop_of_its_table_only() {
     let cluster = start(ONE_NODE);
     cluster.access("grant carol admin table:own").expect_code(0);
@@ -348,6 +352,7 @@ fn admin_grant_covers_settings_and_drop_of_its_table_only() {
 }
 
 #[test]
+#[ignore = "system"]
 fn objects_over_quic_need_a_grant_on_all_buckets() {
     let cluster = start(ONE_NODE);
     as_app(&cluster, "object put photos/cat carol.toml");
@@ -364,6 +369,7 @@ fn objects_over_quic_need_a_grant_on_all_buckets() {
 }
 
 #[test]
+#[ignore = "system"]
 fn commands_report_missing_entries_and_remaining_access() {
     let cluster = TestCluster::start(ONE_NODE);
     cluster.access("grant shop write table:a table:b").expect_code(0);
@@ -392,6 +398,7 @@ fn commands_report_missing_entries_and_remaining_access() {
 }
 
 #[test]
+#[ignore = "system"]
 fn revoke_reaches_open_connections() {
     let cluster = start(ClusterOptions::MULTI_SHARD);
     // The grant comes from an administrator whose clock is centuries ahead.
@@ -414,6 +421,7 @@ fn revoke_reaches_open_connections() {
 }
 
 #[test]
+#[ignore = "system"]
 fn grants_survive_restart() {
     let mut cluster = start(ONE_NODE);
     for line in ["grant carol write table:carts table:payroll", "key add carol", "revoke carol table:payroll"] {
@@ -432,6 +440,7 @@ fn grants_survive_restart() {
 }
 
 #[test]
+#[ignore = "system"]
 fn returning_node_does_not_undo_a_revoke() {
     let mut cluster = start(ClusterOptions::SMALL);
     cluster.access("grant carol read table:old").expect_code(0);
@@ -460,6 +469,7 @@ fn returning_node_does_not_undo_a_revoke() {
 }
 
 #[test]
+#[ignore = "system"]
 fn node_with_an_empty_disk_receives_the_policy() {
     let mut cluster = start(ClusterOptions::SMALL);
     cluster.access("grant carol read table:carts").expect_code(0);
@@ -481,6 +491,7 @@ fn node_with_an_empty_disk_receives_the_policy() {
 
 /// Regression test: only the control connections of a removed member were closed.
 #[test]
+#[ignore = "system"]
 fn removed_member_loses_its_shard_connections() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
     cluster.nodes[3].signal(Signal::TERM);
@@ -496,6 +507,7 @@ fn removed_member_loses_its_shard_connections() {
 }
 
 #[test]
+#[ignore = "system"]
 fn member_that_left_cannot_keep_a_connection_open() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL }), runtime());
     // With the `Hello` of the running n4, the connection counts as one of that process.
@@ -512,6 +524,7 @@ fn member_that_left_cannot_keep_a_connection_open() {
 }
 
 #[test]
+#[ignore = "system"]
 fn removed_node_at_a_seed_address_cannot_add_grants() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
     cluster.nodes[3].signal(Signal::TERM);
@@ -533,6 +546,7 @@ fn removed_node_at_a_seed_address_cannot_add_grants() {
 }
 
 #[test]
+#[ignore = "system"]
 fn join_and_layout_change_cannot_carry_grants() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.nodes[2].kill();
@@ -559,6 +573,7 @@ fn join_and_layout_change_cannot_carry_grants() {
 }
 
 #[test]
+#[ignore = "system"]
 fn denied_write_to_a_linearizable_item_has_a_known_outcome() {
     let cluster = start(ONE_NODE);
     let error = runtime().block_on(async {
@@ -571,6 +586,7 @@ fn denied_write_to_a_linearizable_item_has_a_known_outcome() {
 
 /// The other members may have a grant that the node has missed, so clients must try them.
 #[test]
+#[ignore = "system"]
 fn node_without_a_majority_denies_with_a_retryable_error() {
     let mut cluster = start(ClusterOptions::SMALL);
     let mut connection = Connection::to_shard(&cluster, "carol", 2);

@@ -180,6 +180,7 @@ fn each_batch_element_is_checked() {
 }
 
 #[test]
+#[ignore = "system"]
 fn token_works_over_tls_without_a_client_certificate() {
     let cluster = start_cluster();
     access(&cluster, "grant shop write table:carts");
@@ -274,6 +275,7 @@ fn revoke_reaches_open_connections() {
 }
 
 #[test]
+#[ignore = "system"]
 fn token_expires_on_an_open_connection() {
     let cluster = TestCluster::start(ONE_NODE);
     let bearer = format!("Authorization: Bearer {}\r\n", add_token(&cluster, "app --expires 5s")[1]);

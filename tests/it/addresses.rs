@@ -42,7 +42,8 @@ impl Network {
             "touch hosts resolv.conf; echo 'hosts: files dns' >nsswitch.conf; \
              if test \"$(id -u)\" -ne 0; then root='sudo -n'; fi; \
              $root unshare --mount --net --pid --fork --kill-child --mount-proc sh -ec 'ip link set lo up; \
-             for file in *; do mount --bind $file /etc/$file; done; {ISOLATED}=1 \"$0\" --exact {test}' '{program}'"
+             for file in *; do mount --bind $file /etc/$file; done; {ISOLATED}=1 \"$0\" --ignored --exact {test}' \
+             '{program}'"
         );
         let output = shell_with_timeout(&line, dir.path(), 2 * DEADLINE).expect_code(0);
         assert!(output.text().contains(" 1 passed"), "{output}");
@@ -142,6 +143,7 @@ fn set_hosts([a, b, c]: [&str; 3]) {
 }
 
 #[test]
+#[ignore = "system"]
 fn all_nodes_return_with_new_addresses() {
     let Some(mut net) = Network::isolate() else { return };
     net.launch(IPS);
@@ -159,6 +161,7 @@ fn all_nodes_return_with_new_addresses() {
 }
 
 #[test]
+#[ignore = "system"]
 fn administrator_connects_nodes_that_all_moved_without_seeds() {
     let Some(mut net) = Network::isolate() else { return };
     net.launch(IPS);
@@ -171,6 +174,7 @@ fn administrator_connects_nodes_that_all_moved_without_seeds() {
 
 /// There are no seeds, and the only member that keeps its address is down during the swap.
 #[test]
+#[ignore = "system"]
 fn two_nodes_swap_addresses() {
     let Some(mut net) = Network::isolate() else { return };
     net.launch(IPS);
@@ -184,6 +188,7 @@ fn two_nodes_swap_addresses() {
 }
 
 #[test]
+#[ignore = "system"]
 fn killed_nodes_return_one_by_one_on_new_addresses() {
     let Some(mut net) = Network::isolate() else { return };
     net.launch(IPS);
@@ -196,6 +201,7 @@ fn killed_nodes_return_one_by_one_on_new_addresses() {
 
 /// The restored disk lists the node at its current address, so only its peers know that it has to announce it.
 #[test]
+#[ignore = "system"]
 fn restored_node_takes_back_its_address_and_clients_follow() {
     let Some(mut net) = Network::isolate() else { return };
     net.launch(IPS);
@@ -216,6 +222,7 @@ fn restored_node_takes_back_its_address_and_clients_follow() {
 }
 
 #[test]
+#[ignore = "system"]
 fn name_resolves_only_later() {
     let Some(mut net) = Network::isolate() else { return };
     net.start_all(IPS, NAMES);
@@ -241,6 +248,7 @@ fn name_resolves_only_later() {
 }
 
 #[test]
+#[ignore = "system"]
 fn client_resolves_again() {
     let Some(mut net) = Network::isolate() else { return };
     set_hosts(IPS);
@@ -254,6 +262,7 @@ fn client_resolves_again() {
 }
 
 #[test]
+#[ignore = "system"]
 fn members_reach_a_node_whose_name_still_has_its_old_ip_address() {
     let Some(mut net) = Network::isolate() else { return };
     set_hosts(IPS);
@@ -264,6 +273,7 @@ fn members_reach_a_node_whose_name_still_has_its_old_ip_address() {
 }
 
 #[test]
+#[ignore = "system"]
 fn hanging_resolver_stalls_neither_requests_nor_shutdown() {
     let Some(mut net) = Network::isolate() else { return };
     // A lookup takes 150 s, which exceeds the deadline of every step below.
@@ -280,6 +290,7 @@ fn hanging_resolver_stalls_neither_requests_nor_shutdown() {
 }
 
 #[test]
+#[ignore = "system"]
 fn create_and_change_require_that_running_nodes_reach_each_other() {
     let Some(mut net) = Network::isolate() else { return };
     let rule = |rule: &str| drop(shell(&format!("ip rule {rule}"), Path::new("/")).expect_code(0));
@@ -309,6 +320,7 @@ fn create_and_change_require_that_running_nodes_reach_each_other() {
 }
 
 #[test]
+#[ignore = "system"]
 fn node_waits_for_its_listen_name() {
     let Some(mut net) = Network::isolate() else { return };
     let node = &mut net.cluster.nodes[0];
@@ -321,6 +333,7 @@ fn node_waits_for_its_listen_name() {
 
 /// Regression test: the process kept its shard connections, and voted as n3 in addition to its successor.
 #[test]
+#[ignore = "system"]
 fn paused_process_forms_no_quorum_after_it_was_replaced() {
     let Some(mut net) = Network::isolate() else { return };
     net.set_seeds("127.0.1.1:7400,127.0.1.2:7400");
@@ -341,6 +354,7 @@ fn paused_process_forms_no_quorum_after_it_was_replaced() {
 
 /// Regression test: members accepted requests from one process of n3, and sent theirs to another.
 #[test]
+#[ignore = "system"]
 fn members_do_not_dial_a_copy_of_a_connected_process() {
     let Some(mut net) = Network::isolate() else { return };
     net.launch(IPS);
@@ -354,6 +368,7 @@ fn members_do_not_dial_a_copy_of_a_connected_process() {
 
 /// Regression test: the two clusters merged their items, layouts and access policies.
 #[test]
+#[ignore = "system"]
 fn disk_of_an_earlier_cluster_with_the_same_certificates_is_rejected() {
     let Some(mut net) = Network::isolate() else { return };
     net.launch(IPS);
@@ -370,6 +385,7 @@ fn disk_of_an_earlier_cluster_with_the_same_certificates_is_rejected() {
 
 /// Regression test: the node served every request that its peers did, but was not ready until n4 returned.
 #[test]
+#[ignore = "system"]
 fn refilled_node_is_ready_while_an_owner_of_some_partitions_is_down() {
     let Some(mut net) = Network::isolate() else { return };
     net.set_seeds("127.0.1.2:7400");

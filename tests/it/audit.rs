@@ -206,6 +206,7 @@ fn policy_session_applies_and_audits_thousands_of_grants() {
 }
 
 #[test]
+#[ignore = "system"]
 fn actions_without_a_quorum_are_recorded_and_survive_a_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     (1..3).for_each(|node| cluster.nodes[node].kill());

@@ -66,6 +66,7 @@ async fn delete_chunks(site: &Site, chunks: Vec<Address>) {
 
 /// The old chunks are deleted at once, as the garbage collector would delete them during a long backup.
 #[test]
+#[ignore = "system"]
 fn object_overwritten_during_backup_is_whole() {
     const OBJECTS: u64 = 12;
     let (source, store) = (Site::small(), Site::small());
@@ -97,6 +98,7 @@ fn object_overwritten_during_backup_is_whole() {
 }
 
 #[test]
+#[ignore = "system"]
 fn missing_parent_file_is_uploaded_again() {
     let source = Site::small();
     source.fill("t", 0..20, 0);
@@ -112,6 +114,7 @@ fn missing_parent_file_is_uploaded_again() {
 
 /// Covers backups within one second, resumed backups, pruned backups, and two clusters that share a repository.
 #[test]
+#[ignore = "system"]
 fn file_names_are_never_reused() {
     let (sources, store) = ([Site::small(), Site::small()], Site::small());
     let (repository, mut names) = (store.host_repository("r"), BTreeSet::new());
@@ -130,6 +133,7 @@ fn file_names_are_never_reused() {
 }
 
 #[test]
+#[ignore = "system"]
 fn kill_at_every_upload_leaves_the_last_backup_good() {
     let (source, store, target) = (Site::start(1, 1), Site::small(), Site::small());
     let write = |seed| {
@@ -160,6 +164,7 @@ fn kill_at_every_upload_leaves_the_last_backup_good() {
 }
 
 #[test]
+#[ignore = "system"]
 fn resumed_backup_reuses_uploads_and_includes_later_writes() {
     let (source, store) = (Site::small(), Site::small());
     let repository = store.host_repository("r");
@@ -177,6 +182,7 @@ fn resumed_backup_reuses_uploads_and_includes_later_writes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn lost_quorum_exits_with_5_and_the_next_run_resumes() {
     let (mut source, store) = (Site::start(3, 16), Site::small());
     let repository = store.host_repository("r");
@@ -202,6 +208,7 @@ fn lost_quorum_exits_with_5_and_the_next_run_resumes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn backup_with_a_node_down_reports_pending_hints() {
     let (mut source, repository) = (Site::start(4, 4), Repository::local());
     source.cluster.nodes[3].kill();
@@ -219,6 +226,7 @@ fn backup_with_a_node_down_reports_pending_hints() {
 }
 
 #[test]
+#[ignore = "system"]
 fn credentials_are_restored_only_from_an_encrypted_backup() {
     let source = Site::small();
     source.run("put k v");
@@ -252,6 +260,7 @@ fn credentials_are_restored_only_from_an_encrypted_backup() {
 }
 
 #[test]
+#[ignore = "system"]
 fn read_only_principal_backs_up_all_data_but_no_credentials() {
     let (source, repository) = (Site::small(), Repository::local());
     source.fill_with_every_kind();
@@ -278,6 +287,7 @@ fn read_only_principal_backs_up_all_data_but_no_credentials() {
 
 /// By default, `object_store` gives up after ten retries, which take only a few seconds.
 #[test]
+#[ignore = "system"]
 fn backup_outlasts_an_outage_of_the_s3_server() {
     let site = Site::small();
     let repository = site.host_repository("r");

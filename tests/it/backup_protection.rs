@@ -15,6 +15,7 @@ use crate::support::s3_proxy::S3Request;
 use crate::wait_for;
 
 #[test]
+#[ignore = "system"]
 fn prune_keeps_the_backup_of_every_reader() {
     let source = Site::small();
     let store = Site::small();
@@ -34,6 +35,7 @@ fn prune_keeps_the_backup_of_every_reader() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restore_that_starts_just_before_the_manifest_is_deleted_finishes() {
     let source = Site::small();
     let store = Site::small();
@@ -62,6 +64,7 @@ fn start_slow_restore(site: &Site, repository: &Repository, prepare: impl FnOnce
 }
 
 #[test]
+#[ignore = "system"]
 fn killed_restore_keeps_its_backup_until_both_clocks_show_seven_days() {
     let site = Site::small();
     let repository = Repository::local();
@@ -78,6 +81,7 @@ fn killed_restore_keeps_its_backup_until_both_clocks_show_seven_days() {
 }
 
 #[test]
+#[ignore = "system"]
 fn reader_that_cannot_write_to_a_directory_locks_it() {
     let site = Site::small();
     let repository = Repository::local();
@@ -94,6 +98,7 @@ fn reader_that_cannot_write_to_a_directory_locks_it() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restore_with_read_only_credentials_warns_and_succeeds() {
     let source = Site::small();
     let store = Site::small();
@@ -106,6 +111,7 @@ fn restore_with_read_only_credentials_warns_and_succeeds() {
 }
 
 #[test]
+#[ignore = "system"]
 fn seven_backups_read_every_file_again_and_each_about_a_seventh() {
     let source = Site::start(1, 8);
     let store = Site::small();
@@ -135,6 +141,7 @@ fn seven_backups_read_every_file_again_and_each_about_a_seventh() {
 }
 
 #[test]
+#[ignore = "system"]
 fn corrupt_file_is_replaced_within_seven_backups_or_at_once_if_known() {
     let source = Site::small();
     source.fill("t", 0..20, 0);
@@ -156,6 +163,7 @@ fn corrupt_file_is_replaced_within_seven_backups_or_at_once_if_known() {
 }
 
 #[test]
+#[ignore = "system"]
 fn backup_that_is_found_corrupt_is_no_longer_shown_as_verified() {
     let source = Site::small();
     source.fill("t", 0..20, 0);
@@ -176,6 +184,7 @@ fn backup_that_is_found_corrupt_is_no_longer_shown_as_verified() {
 }
 
 #[test]
+#[ignore = "system"]
 fn backup_whose_upload_was_corrupted_is_not_committed() {
     let source = Site::small();
     let store = Site::small();
@@ -194,6 +203,7 @@ fn backup_whose_upload_was_corrupted_is_not_committed() {
 }
 
 #[test]
+#[ignore = "system"]
 fn prune_keeps_the_last_intact_backup_when_a_later_one_is_corrupt() {
     let source = Site::small();
     let repository = Repository::local();
@@ -224,6 +234,7 @@ fn run_service(source: &Site, store: &Site, repository: &Repository, capacity: u
 }
 
 #[test]
+#[ignore = "system"]
 fn full_repository_recovers_under_the_packaged_service() {
     let source = Site::start(1, 1);
     let store = Site::small();
@@ -251,6 +262,7 @@ fn full_repository_recovers_under_the_packaged_service() {
 }
 
 #[test]
+#[ignore = "system"]
 fn planted_names_decide_nothing() {
     const PLANTED: &str = "99991231T235959Z-00000000";
     let source = Site::small();
@@ -269,6 +281,7 @@ fn planted_names_decide_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn backup_of_another_repository_with_the_same_key_does_not_count() {
     let source = Site::small();
     let other = Site::small();
@@ -295,6 +308,7 @@ fn backup_of_another_repository_with_the_same_key_does_not_count() {
 }
 
 #[test]
+#[ignore = "system"]
 fn tables_beyond_the_list_in_the_manifest_are_restored() {
     const TABLES: u64 = 66_000;
     let source = Site::small();

@@ -56,6 +56,7 @@ fn flipped_bit_fails_verify() {
 }
 
 #[test]
+#[ignore = "system"]
 fn flipped_bit_fails_verify_without_encryption() {
     let repository = Repository::at("repository");
     repository.run("init --no-encryption");
@@ -63,6 +64,7 @@ fn flipped_bit_fails_verify_without_encryption() {
 }
 
 #[test]
+#[ignore = "system"]
 fn truncated_file_fails_verify() {
     assert_detected(&Repository::local(), "verify", |path| {
         let bytes = fs::read(path).unwrap();
@@ -71,11 +73,13 @@ fn truncated_file_fails_verify() {
 }
 
 #[test]
+#[ignore = "system"]
 fn missing_file_fails_verify() {
     assert_detected(&Repository::local(), "verify", |path| fs::remove_file(path).unwrap());
 }
 
 #[test]
+#[ignore = "system"]
 fn partial_restore_stores_the_intact_data_and_fails() {
     let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
     source.fill("t", 0..100, 0);
@@ -91,6 +95,7 @@ fn partial_restore_stores_the_intact_data_and_fails() {
 }
 
 #[test]
+#[ignore = "system"]
 fn wrong_key_and_newer_format_are_refused_by_every_command() {
     let (site, repository, other) = (Site::small(), Repository::local(), Repository::local());
     write_and_back_up(&site, &repository, 0);
@@ -113,6 +118,7 @@ fn wrong_key_and_newer_format_are_refused_by_every_command() {
 }
 
 #[test]
+#[ignore = "system"]
 fn interrupted_prune_finishes() {
     let (source, store) = (Site::small(), Site::small());
     let repository = store.host_repository("r");
@@ -130,6 +136,7 @@ fn interrupted_prune_finishes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn prune_keeps_older_backups_while_a_kept_one_is_incomplete() {
     let (source, repository) = (Site::small(), Repository::local());
     let [intact, incomplete] = [0, 1].map(|seed| write_and_back_up(&source, &repository, seed));
@@ -144,6 +151,7 @@ fn prune_keeps_older_backups_while_a_kept_one_is_incomplete() {
 }
 
 #[test]
+#[ignore = "system"]
 fn prune_under_a_prefix() {
     let (source, store) = (Site::small(), Site::small());
     let [repository, sibling, nested] = ["a/b", "a/bc", "a/b/c"].map(|prefix| store.host_repository(prefix));
@@ -164,6 +172,7 @@ fn prune_under_a_prefix() {
 }
 
 #[test]
+#[ignore = "system"]
 fn prune_keeps_the_files_and_the_parent_of_a_running_backup() {
     let (source, other, store) = (Site::small(), Site::small(), Site::small());
     let repository = store.host_repository("r");
@@ -191,6 +200,7 @@ fn prune_keeps_the_files_and_the_parent_of_a_running_backup() {
 }
 
 #[test]
+#[ignore = "system"]
 fn prune_removes_a_killed_backup_once_a_later_one_has_finished() {
     let (source, repository) = (Site::start(1, 16), Repository::local());
     source.fill("t", 0..2000, 0);
@@ -215,6 +225,7 @@ impl Drop for ChildGuard {
 }
 
 #[test]
+#[ignore = "system"]
 fn minio_serves_as_a_repository() {
     let source = Site::small();
     let address = source.cluster.ports.http(1);

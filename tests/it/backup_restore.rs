@@ -38,6 +38,7 @@ fn restore_shows_the_same_records_cells_and_object_times() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restored_bucket_is_public_and_expires_objects_only_on_request() {
     let site = Site::small();
     let repository = Repository::local();
@@ -64,6 +65,7 @@ fn restored_bucket_is_public_and_expires_objects_only_on_request() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restore_five_nodes_into_one() {
     let source = Site::start(5, 8);
     let repository = Repository::local();
@@ -78,6 +80,7 @@ fn restore_five_nodes_into_one() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_table_leaves_the_others_alone() {
     let site = Site::small();
     let repository = Repository::local();
@@ -110,6 +113,7 @@ fn one_table_leaves_the_others_alone() {
 }
 
 #[test]
+#[ignore = "system"]
 fn live_items_change_only_as_the_options_allow() {
     // A linearizable item is always rewritten, which gives it a new revision.
     for (table, replaced) in [("t", 1), ("t.cas", 3)] {
@@ -140,6 +144,7 @@ fn live_items_change_only_as_the_options_allow() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_key_is_restored_with_all_its_items() {
     let site = Site::small();
     let repository = Repository::local();
@@ -158,6 +163,7 @@ fn one_key_is_restored_with_all_its_items() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_bucket_or_object_is_restored_into_a_live_cluster() {
     let site = Site::small();
     let repository = Repository::local();
@@ -187,6 +193,7 @@ fn one_bucket_or_object_is_restored_into_a_live_cluster() {
 }
 
 #[test]
+#[ignore = "system"]
 fn change_of_only_tags_is_backed_up_and_rolled_back() {
     let site = Site::small();
     let repository = Repository::local();
@@ -204,6 +211,7 @@ fn change_of_only_tags_is_backed_up_and_rolled_back() {
 }
 
 #[test]
+#[ignore = "system"]
 fn expired_values_are_skipped_and_counted() {
     let source = Site::small();
     let target = Site::small();
@@ -225,6 +233,7 @@ fn expired_values_are_skipped_and_counted() {
 }
 
 #[test]
+#[ignore = "system"]
 fn rollback_deletes_items_whose_saved_values_have_expired() {
     let site = Site::small();
     let repository = Repository::local();
@@ -249,6 +258,7 @@ fn rollback_deletes_items_whose_saved_values_have_expired() {
 }
 
 #[test]
+#[ignore = "system"]
 fn killed_restore_resumes_without_duplicates() {
     let source = Site::small();
     let target = Site::small();
@@ -274,6 +284,7 @@ fn killed_restore_resumes_without_duplicates() {
 
 /// Revisions follow the clock. A released lock has no value, but its fencing tokens must keep increasing too.
 #[test]
+#[ignore = "system"]
 fn revisions_increase_although_the_source_clock_was_ahead() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
     set_clock(&mut cluster, 0, 24 * 3600);
@@ -304,6 +315,7 @@ fn revisions_increase_although_the_source_clock_was_ahead() {
 }
 
 #[test]
+#[ignore = "system"]
 fn text_from_users_is_escaped_unless_it_is_piped_data() {
     let text = "\x1b[2J\u{9b}2J\u{202e}\nforged";
     let site = Site::small();
@@ -339,6 +351,7 @@ fn text_from_users_is_escaped_unless_it_is_piped_data() {
 
 /// The expected state is the same if the restore is faster than the application. The rate limit makes that unlikely.
 #[test]
+#[ignore = "system"]
 fn skipping_restore_keeps_the_writes_and_deletes_made_during_it() {
     let site = Site::small();
     let repository = Repository::local();
@@ -392,6 +405,7 @@ fn restore_with_interference(
 }
 
 #[test]
+#[ignore = "system"]
 fn restore_is_refused_if_a_table_gets_data_or_settings_after_the_plan() {
     let source = Site::small();
     let target = Site::small();
@@ -406,6 +420,7 @@ fn restore_is_refused_if_a_table_gets_data_or_settings_after_the_plan() {
 }
 
 #[test]
+#[ignore = "system"]
 fn skipping_restore_keeps_the_delete_of_an_object_but_ignores_a_failed_write() {
     let site = Site::small();
     let repository = Repository::local();
@@ -449,6 +464,7 @@ fn no_restore_or_import_replaces_or_deletes_a_held_lock() {
 }
 
 #[test]
+#[ignore = "system"]
 fn commands_use_the_clusters_time_whatever_the_local_clock() {
     let site = Site::small();
     let repository = Repository::local();

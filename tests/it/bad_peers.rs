@@ -86,6 +86,7 @@ fn assert_contains(reason: &str, needles: &[&str]) {
 }
 
 #[test]
+#[ignore = "system"]
 fn invalid_certificates_and_hellos_are_rejected_with_a_reason() {
     let mut target = TargetCluster::new();
     let runtime = runtime();
@@ -244,6 +245,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
 }
 
 #[test]
+#[ignore = "system"]
 fn malformed_frames_from_a_client_close_only_its_session() {
     let mut target = TargetCluster::new();
     let app = target.cluster.credentials("app");
@@ -257,6 +259,7 @@ fn malformed_frames_from_a_client_close_only_its_session() {
 }
 
 #[test]
+#[ignore = "system"]
 fn malformed_frames_from_a_member_close_only_its_session() {
     let mut target = TargetCluster::new();
     // Stop n3 and impersonate it with its certificate.

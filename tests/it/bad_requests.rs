@@ -27,6 +27,7 @@ fn assert_unchanged(cluster: &TestCluster) {
 }
 
 #[test]
+#[ignore = "system"]
 fn cross_origin_requests_and_unknown_hosts_return_403() {
     let (cluster, http, _) = cluster_with_an_item();
     let target = item_path("t", "key");
@@ -45,6 +46,7 @@ fn cross_origin_requests_and_unknown_hosts_return_403() {
 }
 
 #[test]
+#[ignore = "system"]
 fn requests_without_a_valid_token_are_rejected() {
     let (cluster, http, _) = cluster_with_an_item();
     // A wrong token in addition to the correct one, which `HttpClient` sends with every request.
@@ -95,6 +97,7 @@ fn malformed_paths_and_parameters_are_rejected() {
 }
 
 #[test]
+#[ignore = "system"]
 fn requests_over_size_or_sibling_limits_return_413() {
     let (cluster, http, _) = cluster_with_an_item();
     let limit = 1024 * 1024;
@@ -128,6 +131,7 @@ fn requests_over_size_or_sibling_limits_return_413() {
 }
 
 #[test]
+#[ignore = "system"]
 fn malformed_forged_and_foreign_contexts_are_rejected() {
     let (cluster, http, context) = cluster_with_an_item();
     let token = URL_SAFE_NO_PAD.decode(&context).expect("a context is base64url");
@@ -174,6 +178,7 @@ fn send_raw(http: &HttpClient, bytes: &str) -> String {
 }
 
 #[test]
+#[ignore = "system"]
 fn malformed_http_closes_only_its_connection() {
     let (mut cluster, http, _) = cluster_with_an_item();
     for bytes in [

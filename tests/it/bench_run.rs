@@ -64,6 +64,7 @@ fn stall(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn stall_raises_open_loop_p99_but_not_closed_loop_median() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let common = ["--keys", "500", "--value-size", "100", "--warmup", "0s", "--duration", "4s", "--timeout", "20s"];
@@ -104,6 +105,7 @@ async fn overwrite(client: &Client, key: u64, bytes: Bytes) {
 }
 
 #[test]
+#[ignore = "system"]
 fn verify_detects_planted_wrong_and_stale_values() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let arguments = ["--mix", "get=90,put=10", "--keys", "40", "--value-size", "100", "--in-flight", "4", "--verify"];
@@ -135,6 +137,7 @@ fn verify_detects_planted_wrong_and_stale_values() {
 }
 
 #[test]
+#[ignore = "system"]
 fn healthy_cluster_passes_verification_and_resource_usage_is_reported() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let out = path_string(&cluster.path("clean.json"));
@@ -187,6 +190,7 @@ fn healthy_cluster_passes_verification_and_resource_usage_is_reported() {
 }
 
 #[test]
+#[ignore = "system"]
 fn cas_table_is_verified_and_failed_conditions_are_not_errors() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let common = ["--table", "bench.cas", "--keys", "20", "--warmup", "0s", "--duration", "1s", "--timeout", "20s"];
@@ -216,6 +220,7 @@ fn cas_table_is_verified_and_failed_conditions_are_not_errors() {
 }
 
 #[test]
+#[ignore = "system"]
 fn several_processes_share_a_run_and_their_counts_add_up() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let arguments = ["bench", "run", "--processes", "2", "--keys", "301", "--in-flight", "9", "--verify", "--json"];
@@ -235,6 +240,7 @@ fn several_processes_share_a_run_and_their_counts_add_up() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn open_loop_keeps_its_rate_and_several_processes_share_it() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let common =
@@ -253,6 +259,7 @@ fn open_loop_keeps_its_rate_and_several_processes_share_it() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn two_builds_are_compared_in_alternating_rounds() {
     let empty_dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let report = empty_dir.path().join("report.json");

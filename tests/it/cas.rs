@@ -14,6 +14,7 @@ fn run(cluster: &TestCluster, line: &str) -> CommandOutput {
 }
 
 #[test]
+#[ignore = "system"]
 fn all_apis_agree_on_revisions_and_outcomes() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = cluster.http(0);
@@ -55,6 +56,7 @@ fn all_apis_agree_on_revisions_and_outcomes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn table_is_listed_exported_dropped_and_restored() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.write_profile("admin.toml", "ops");

@@ -347,6 +347,7 @@ async fn isolate_lock_holder(cluster: &ProxiedCluster, clients: &[Client; 3]) {
 }
 
 #[test]
+#[ignore = "system"]
 fn registers_counters_and_locks_stay_correct_under_faults() {
     const MEMBERS: [usize; 3] = [0, 1, 2];
     let mut cluster = ProxiedCluster::prepare();
@@ -407,6 +408,7 @@ fn registers_counters_and_locks_stay_correct_under_faults() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_of_64_put_if_absent_wins() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions::DURABLE), runtime());
     let clients = [(); 3].map(|()| cluster.client(&runtime));

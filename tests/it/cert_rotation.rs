@@ -90,6 +90,7 @@ fn wait_for_log_on_all(cluster: &mut TestCluster, needles: &str) {
 /// Node certificates with a lifetime of 60 seconds are renewed while the cluster runs. No write fails, even when the
 /// original certificates expire. A client whose certificate was not renewed gets an error that names the expiry.
 #[test]
+#[ignore = "system"]
 fn short_lived_certificates_are_renewed_under_load() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     for name in NAMES {
@@ -195,6 +196,7 @@ fn assert_disconnected(revoked_client: &Client, cluster: &TestCluster, runtime: 
 }
 
 #[test]
+#[ignore = "system"]
 fn revocation_disconnects_only_the_revoked_client() {
     let cluster = cluster_with_crl("ca.crl");
     let runtime = runtime();
@@ -208,6 +210,7 @@ fn revocation_disconnects_only_the_revoked_client() {
 }
 
 #[test]
+#[ignore = "system"]
 fn revocation_list_appended_to_the_old_one_takes_effect() {
     let cluster = cluster_with_crl("all.crl");
     let runtime = runtime();
@@ -221,6 +224,7 @@ fn revocation_list_appended_to_the_old_one_takes_effect() {
 
 /// Follows the CA rotation procedure in certs/README.md while a client writes.
 #[test]
+#[ignore = "system"]
 fn ca_is_rotated_in_three_steps_under_load() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let writer = Writer::start(&cluster);

@@ -267,6 +267,7 @@ fn restart_all(cluster: &mut ProxiedCluster) {
 }
 
 #[test]
+#[ignore = "system"]
 fn cluster_converges_after_crash_pause_and_full_restart() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "kill", ExpectedService::Available, |cluster| kill_one(cluster, SHORT_FAULT));
@@ -275,6 +276,7 @@ fn cluster_converges_after_crash_pause_and_full_restart() {
 }
 
 #[test]
+#[ignore = "system"]
 fn network_partition_keeps_both_sides_available_and_converges() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "short cut", ExpectedService::Available, |cluster| {
@@ -286,13 +288,15 @@ fn network_partition_keeps_both_sides_available_and_converges() {
 }
 
 #[test]
-fn long_network_partition_keeps_both_sides_available_and_converges() {
+#[ignore = "soak"]
+fn long_partition_keeps_both_sides_available_and_converges() {
     run_fault(&mut start_cluster(), &StrictWorkload::new(), "long cut", ExpectedService::Available, |cluster| {
         cut_two_ways(cluster, LONG_PARTITION_DURATION);
     });
 }
 
 #[test]
+#[ignore = "soak"]
 fn network_partition_in_one_direction_keeps_availability_and_converges() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "short one-way cut", ExpectedService::Available, |cluster| {

@@ -110,6 +110,7 @@ fn assert_exits(cluster: &mut TestCluster, node: usize, directory: &Path, reason
 
 /// I35 (rows keep their files).
 #[test]
+#[ignore = "system"]
 fn objects_and_files_match_after_crashes_and_damage() {
     let mut cluster = TestCluster::prepare(THREE_NODES);
     let directories = ["hdd", "n2/chunks", "n3/chunks"].map(|name| cluster.path(name));
@@ -211,6 +212,7 @@ fn objects_and_files_match_after_crashes_and_damage() {
 }
 
 #[test]
+#[ignore = "system"]
 fn chunk_directory_is_moved_and_its_loss_is_a_lost_disk() {
     let mut cluster = TestCluster::prepare(THREE_NODES);
     let seed = cluster.address(1).to_string();
@@ -282,6 +284,7 @@ impl Drop for LoopDisk {
 
 /// I23 (a healthy majority serves), through the node whose disk fails.
 #[test]
+#[ignore = "soak"]
 fn failing_chunk_disk_is_reported_and_fails_no_upload() {
     let mut cluster = TestCluster::prepare(THREE_NODES);
     // This is dropped first, because a process cannot be killed while it waits for a frozen disk.
@@ -315,6 +318,7 @@ fn failing_chunk_disk_is_reported_and_fails_no_upload() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn failing_chunk_disk_delays_the_exit_but_not_the_clean_shutdown_marker() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..THREE_NODES });
     // This is dropped first, because a process cannot be killed while it waits for a frozen disk.
@@ -387,12 +391,14 @@ fn fill_and_empty(mount_options: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn chunk_directory_without_space_rejects_only_chunks_and_is_emptied() {
     // The reserve is 64 MiB, and writes resume at an eighth above it.
     fill_and_empty("size=76m");
 }
 
 #[test]
+#[ignore = "system"]
 fn chunk_directory_without_inodes_rejects_only_chunks_and_is_emptied() {
     fill_and_empty("size=256m,nr_inodes=24");
 }

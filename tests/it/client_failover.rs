@@ -17,6 +17,7 @@ fn put(runtime: &Runtime, client: &Client) -> Result<(), String> {
 
 /// The node accepts the connections of administrators, and comes first in the profile.
 #[test]
+#[ignore = "system"]
 fn member_with_an_empty_disk_is_skipped() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = runtime();
@@ -40,6 +41,7 @@ fn member_with_an_empty_disk_is_skipped() {
 }
 
 #[test]
+#[ignore = "system"]
 fn running_client_follows_a_revocation_and_a_new_ca() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::SMALL });
     let directory = cluster.path("");

@@ -122,6 +122,7 @@ fn item_with_a_future_timestamp_stays_writable_and_deletable() {
 /// One of three clocks is an hour ahead. Writes still succeed, but none gets its timestamp from that clock. The log,
 /// the status and the metrics identify the node.
 #[test]
+#[ignore = "system"]
 fn skewed_node_timestamps_no_write_and_is_reported() {
     let mut cluster = with_clocks([0, SKEW_SECS, 0]);
     wait_for_skew(&cluster, [0, SKEW_SECS, 0]);
@@ -161,6 +162,7 @@ fn skewed_node_timestamps_no_write_and_is_reported() {
 }
 
 #[test]
+#[ignore = "system"]
 fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
     let clocks = [0, -SKEW_SECS, SKEW_SECS];
     // All clocks are shifted, because the certificates are not valid in the past.
@@ -184,6 +186,7 @@ fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
 
 /// Regression test: a node whose clock was behind served expired URLs, and one that was ahead refused valid ones.
 #[test]
+#[ignore = "system"]
 fn s3_signatures_expire_by_the_corrected_clock() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     for (node, name) in NAMES.iter().enumerate().take(3) {

@@ -113,6 +113,7 @@ fn run_browser(http: &HttpClient, token: &str, pages: &str, directory: &Path) {
 
 /// Also runs the command that each item page suggests, which must print the value and nothing else.
 #[test]
+#[ignore = "system"]
 fn hostile_keys_and_values_are_shown_as_text() {
     let cluster = TestCluster::start(ONE_NODE);
     let http = cluster.http(0);
@@ -140,6 +141,7 @@ fn hostile_keys_and_values_are_shown_as_text() {
 }
 
 #[test]
+#[ignore = "system"]
 fn paged_lists_show_each_of_the_longest_keys_once() {
     let cluster = TestCluster::start(ONE_NODE);
     let (http, tail) = (cluster.http(0), "%3C".repeat(1_000));
@@ -160,6 +162,7 @@ fn paged_lists_show_each_of_the_longest_keys_once() {
 }
 
 #[test]
+#[ignore = "system"]
 fn dynamodb_items_with_the_longest_hostile_keys_are_paged_and_opened() {
     let (cluster, clients) = TestCluster::start_with_dynamodb(ONE_NODE);
     let http = cluster.http(0);
@@ -202,6 +205,7 @@ fn dynamodb_items_with_the_longest_hostile_keys_are_paged_and_opened() {
 }
 
 #[test]
+#[ignore = "system"]
 fn cookie_does_not_open_the_data_api() {
     let cluster = TestCluster::start(ONE_NODE);
     let http = cluster.http(0).with_token(None);
@@ -236,6 +240,7 @@ fn cookie_does_not_open_the_data_api() {
 }
 
 #[test]
+#[ignore = "system"]
 fn pages_show_only_what_the_principal_may_read() {
     let mut cluster = start_cluster();
     cluster.nodes[0].kill();
@@ -266,6 +271,7 @@ fn pages_show_only_what_the_principal_may_read() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restarted_node_shows_no_grants_before_it_has_tried_to_synchronize() {
     let mut cluster = start_cluster_with(ClusterOptions::SMALL);
     (0..3).for_each(|node| cluster.nodes[node].kill());
@@ -277,6 +283,7 @@ fn restarted_node_shows_no_grants_before_it_has_tried_to_synchronize() {
 }
 
 #[test]
+#[ignore = "system"]
 fn pages_render_without_a_quorum() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     cluster.enable_dynamodb();
@@ -307,6 +314,7 @@ fn pages_render_without_a_quorum() {
 
 /// The requests end before the first page is loaded. Those between nodes, for monitoring and for pages must not count.
 #[test]
+#[ignore = "system"]
 fn charts_count_each_client_request_once_and_name_missing_nodes() {
     let mut cluster = start_cluster_with(ClusterOptions::SMALL);
     let http = cluster.http(1);
@@ -333,6 +341,7 @@ fn charts_count_each_client_request_once_and_name_missing_nodes() {
 
 /// Opens the pages with a node down and during a ring change. Also fails on a script error or horizontal overflow.
 #[test]
+#[ignore = "system"]
 fn no_request_leaves_the_origin() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
     cluster.enable_dynamodb();
@@ -355,6 +364,7 @@ fn no_request_leaves_the_origin() {
 
 /// No token opens the audit page, so the browser checks it here.
 #[test]
+#[ignore = "system"]
 fn dev_cluster_prints_a_console_that_needs_no_login() {
     let mut dev = DevProcess::new(&["--nodes", "1"]);
     let http = HttpClient::new(between(&dev.start(), "console http://", "/console\n").unwrap().parse().unwrap());

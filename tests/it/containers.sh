@@ -81,6 +81,22 @@ network() {
     done
 }
 
+# Lets the services load a prebuilt RocksDB, which is usually in a home directory: share_rocksdb ROOT
+share_rocksdb() {
+    local path unit
+    path=$(ldd "$program" | sed -n 's,^\s*\(/.*\)/librocksdb.*,\1,p')
+    [[ -n $path ]] || return 0
+    for unit in "$1"/etc/systemd/system/quorate{,@,-backup}.service.d; do
+        mkdir -p "$unit"
+        printf '[Service]\nProtectHome=tmpfs\nBindReadOnlyPaths=%s\n' "$path" >"$unit/rocksdb.conf"
+    done
+    while [[ -n $path ]]; do
+        mkdir -p "$1$path"
+        chmod o+x "$1$path"
+        path=${path%/*}
+    done
+}
+
 boot() {
     local machine=$1 root
     mkdir -p "$dir/$machine"
@@ -90,6 +106,7 @@ boot() {
         -o "lowerdir=/,upperdir=$dir/$machine/upper,workdir=$dir/$machine/work"
     tr -d - </proc/sys/kernel/random/uuid >"$dir/$machine/root/etc/machine-id"
     echo "$machine" >"$dir/$machine/root/etc/hostname"
+    share_rocksdb "$dir/$machine/root"
     (
         for root in $(groups); do
             mkdir -p "$root/$cgroup-$machine"

@@ -48,6 +48,7 @@ pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
 }
 
 #[test]
+#[ignore = "system"]
 fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     for key in 0..ITEMS {
@@ -146,6 +147,7 @@ fn put_with_write_id(http: &HttpClient, target: &str, key: usize) {
 /// Regression test: a node with a corrupt recent-writes log failed its first start with a disk error. Only a second
 /// start, such as systemd's restart, succeeded, because the first had recorded the corruption.
 #[test]
+#[ignore = "system"]
 fn node_with_a_corrupt_recent_writes_log_starts_on_the_first_attempt() {
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let items = 0..200;
@@ -333,11 +335,13 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
 }
 
 #[test]
+#[ignore = "system"]
 fn corrupt_or_orphaned_hint_does_not_block_purging() {
     check_undeliverable_hint(HintCorruption::Records);
 }
 
 #[test]
+#[ignore = "system"]
 fn corrupt_hint_block_prevents_neither_startup_nor_purging() {
     check_undeliverable_hint(HintCorruption::Block);
 }

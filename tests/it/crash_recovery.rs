@@ -40,6 +40,7 @@ fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
 }
 
 #[test]
+#[ignore = "system"]
 fn quorums_succeed_with_one_node_down_and_fail_with_two() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
@@ -100,6 +101,7 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restarted_node_reconnects_automatically_and_serves_requests() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let mut acked = Acknowledged::new();
@@ -151,6 +153,7 @@ async fn write_until(client: Client, writer: usize, stop: &AtomicBool, count: &A
 }
 
 #[test]
+#[ignore = "system"]
 fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let runtime = runtime();
@@ -220,6 +223,7 @@ fn put_until_closed(http: &HttpClient, writer: usize) -> WriterOutcome {
 }
 
 #[test]
+#[ignore = "system"]
 fn sigterm_completes_in_flight_requests_and_exits_cleanly() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let http = cluster.http(0);
@@ -322,6 +326,7 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
 /// A process with a new disk cannot reset the connections of its killed predecessor. Regression test: the other members
 /// rejected the new process as a duplicate and kept using the old connections until the 12 s idle timeout.
 #[test]
+#[ignore = "system"]
 fn node_with_a_new_disk_connects_before_old_connections_time_out() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let killed = Instant::now();

@@ -91,6 +91,7 @@ fn expire_recent_writes(cluster: &mut TestCluster, owners: &[usize]) {
 /// copy of the request after the second put, when the recent-writes logs no longer contain the write. A pause of that
 /// owner has the same effect, but only if it reads its connections in a certain order.
 #[test]
+#[ignore = "system"]
 fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
     let mut cluster = ProxiedCluster::start_with(|cluster| (0..5).for_each(|node| set_clock(cluster, node, 0)));
     let (owners @ [first, second, _], forwarder) = owners_and_fallback(&cluster);
@@ -116,6 +117,7 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
 }
 
 #[test]
+#[ignore = "system"]
 fn attempts_older_than_the_recent_writes_log_undo_no_delete_or_put() {
     let mut cluster = start(3, "1h");
     let write_id = [("quorate-write-id", "000000000000000000000000000000a1")];
@@ -163,6 +165,7 @@ fn record_that_one_of_two_replicas_loses_is_restored() {
 
 /// A fallback node overwrites its own writes, so the owners never see some of its dots.
 #[test]
+#[ignore = "system"]
 fn purging_resumes_after_an_outage_of_all_owners() {
     let mut cluster = start(4, "1s");
     let (owners, fallback) = owners_and_fallback(&cluster);
@@ -185,6 +188,7 @@ fn purging_resumes_after_an_outage_of_all_owners() {
 }
 
 #[test]
+#[ignore = "system"]
 fn context_of_a_busy_key_shrinks_after_restarts() {
     let mut cluster = start(2, "1s");
     let write = |cluster: &TestCluster| {
@@ -206,6 +210,7 @@ fn context_of_a_busy_key_shrinks_after_restarts() {
 }
 
 #[test]
+#[ignore = "system"]
 fn stale_directory_stops_its_node_until_the_loss_is_accepted() {
     let mut cluster = start(3, "1s");
     cluster.http(0).put(&format!("{STRICT_ITEM}&w=3"), None, b"deleted").expect(200);
@@ -242,6 +247,7 @@ fn stale_directory_stops_its_node_until_the_loss_is_accepted() {
 }
 
 #[test]
+#[ignore = "system"]
 fn record_update_drops_removal_markers_below_the_horizon() {
     let cluster = start(3, "1s");
     let http = cluster.http(0);

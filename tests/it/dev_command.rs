@@ -94,6 +94,7 @@ fn data_directory(banner: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "system"]
 fn ephemeral_cluster_runs_its_suggested_commands_and_leaves_no_files() {
     let mut dev = DevProcess::new(&["--ephemeral"]);
     let banner = dev.start();
@@ -133,6 +134,7 @@ fn ephemeral_cluster_runs_its_suggested_commands_and_leaves_no_files() {
 }
 
 #[test]
+#[ignore = "system"]
 fn cluster_in_a_directory_keeps_its_data_between_runs() {
     let mut dev = DevProcess::new(&["--dir", "kept", "--shards", "2"]);
     let banner = dev.start();
@@ -192,6 +194,7 @@ fn banner_and_benchmark_warn_exactly_if_the_build_is_not_optimized() {
 }
 
 #[test]
+#[ignore = "system"]
 fn start_cleans_up_a_node_that_left_just_before_the_process_was_killed() {
     let mut dev = DevProcess::new(&["--nodes", "2", "--durability", "os"]);
     dev.start();
@@ -210,6 +213,7 @@ fn start_cleans_up_a_node_that_left_just_before_the_process_was_killed() {
 }
 
 #[test]
+#[ignore = "system"]
 fn start_finishes_an_interrupted_setup_and_an_interrupted_clean_up() {
     let mut dev = DevProcess::new(&["--nodes", "1"]);
     let dir = dev.dir.path().join(".quorate");
@@ -225,6 +229,7 @@ fn start_finishes_an_interrupted_setup_and_an_interrupted_clean_up() {
 }
 
 #[test]
+#[ignore = "system"]
 fn cluster_restarts_with_another_listen_address() {
     let mut dev = DevProcess::new(&[]);
     let program = crate::support::process::PROGRAM;
@@ -252,6 +257,7 @@ fn administrative_commands_need_no_flags_on_a_dev_cluster() {
 }
 
 #[test]
+#[ignore = "system"]
 fn chosen_access_keys_are_added_once_and_never_replaced() {
     let mut dev = DevProcess::new(&["--nodes", "1", "--access-key", "first", "--secret-file", "secret"]);
     dev.run("echo 'one/two+3' > secret").expect_code(0);

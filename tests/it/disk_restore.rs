@@ -107,6 +107,7 @@ fn assert_detected_and_repaired(cluster: &mut TestCluster, acked: &Acknowledged)
 }
 
 #[test]
+#[ignore = "system"]
 fn rolled_back_disk_is_detected_and_repaired_before_it_counts() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
@@ -271,12 +272,14 @@ fn all_down_and_n3_restored() -> (TestCluster, Acknowledged) {
 }
 
 #[test]
+#[ignore = "system"]
 fn restored_disk_hides_no_writes_while_the_current_replica_is_down() {
     let (mut cluster, acked) = all_down_and_n3_restored();
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 
 #[test]
+#[ignore = "system"]
 fn removing_a_dead_owner_while_another_is_unverified_needs_accept_loss() {
     let (mut cluster, _) = all_down_and_n3_restored();
     cluster.start_node(0);
@@ -296,6 +299,7 @@ fn removing_a_dead_owner_while_another_is_unverified_needs_accept_loss() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restored_disk_hides_no_writes_after_isolated_restarts() {
     let (mut cluster, acked) = all_down_and_n3_restored();
     for _ in 0..2 {
@@ -306,6 +310,7 @@ fn restored_disk_hides_no_writes_after_isolated_restarts() {
 }
 
 #[test]
+#[ignore = "system"]
 fn flipped_bit_in_the_write_ahead_log_leaves_the_node_unverified() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
@@ -334,6 +339,7 @@ fn flipped_bit_in_the_write_ahead_log_leaves_the_node_unverified() {
 /// The directory shows no sign of the rollback. Only n2 can detect it, and must do so however often n3 has restarted in
 /// the meantime.
 #[test]
+#[ignore = "system"]
 fn volume_rollback_is_detected_after_isolated_restarts() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
@@ -363,6 +369,7 @@ fn volume_rollback_is_detected_after_isolated_restarts() {
 }
 
 #[test]
+#[ignore = "system"]
 fn power_loss_without_fsync_is_detected_after_switching_to_sync() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     write(&cluster.http(0), 0..5, &mut Acknowledged::new());
@@ -400,6 +407,7 @@ fn forget_kernel_boot(directory: &Path) {
 }
 
 #[test]
+#[ignore = "system"]
 fn restarted_nodes_do_not_wait_for_a_dead_node() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
@@ -429,6 +437,7 @@ fn restarted_nodes_do_not_wait_for_a_dead_node() {
 /// The claims reach only n1 and n2. Then n2 loses them, usually within one disk epoch, and n1 stops as soon as n2 is
 /// ready.
 #[test]
+#[ignore = "system"]
 fn i17_name_is_not_won_twice_after_a_short_rollback() {
     let claim = |cluster: &TestCluster, node: usize, name: usize| {
         let path = format!("{}?timeout_ms=500", item_path("names.cas", &name.to_string()));

@@ -86,6 +86,7 @@ async fn write_batch(client: &Client, batch: u32) {
 
 /// The polls wait while the grant is revoked. They cover a shard port, the control port, and forwarding by both.
 #[test]
+#[ignore = "system"]
 fn revoked_grant_ends_the_watch() {
     let cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::SMALL });
     let runtime = runtime();
@@ -122,6 +123,7 @@ fn revoked_grant_ends_the_watch() {
 
 /// The rate quota is far below the 120 polls per second of the idle watches.
 #[test]
+#[ignore = "system"]
 fn many_watches_displace_no_other_request() {
     const WATCHES: u32 = 200;
     const POLLS: f64 = WATCHES as f64 * 6.0;
@@ -190,6 +192,7 @@ fn many_watches_displace_no_other_request() {
 }
 
 #[test]
+#[ignore = "system"]
 fn logs_stay_within_their_limit_and_refuse_no_write() {
     const BYTES_MAX: u64 = 1024 * 1024;
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);

@@ -20,6 +20,7 @@ fn mode_of(path: &Path) -> u32 {
 }
 
 #[test]
+#[ignore = "system"]
 fn world_writable_profile_is_used_only_if_named_explicitly() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let here = cluster.path("somewhere");
@@ -58,6 +59,7 @@ fn data_directory_is_readable_only_by_its_owner() {
 }
 
 #[test]
+#[ignore = "system"]
 fn get_escapes_control_characters_only_on_a_terminal() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let value = b"\x1b]0;owned\x07plain\x1b[2J";
@@ -78,6 +80,7 @@ fn get_escapes_control_characters_only_on_a_terminal() {
 }
 
 #[test]
+#[ignore = "system"]
 fn corrupt_database_error_gives_recovery_steps_that_work() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     for key in 0..50 {
@@ -116,6 +119,7 @@ fn corrupt_database_error_gives_recovery_steps_that_work() {
 /// The control thread serves these requests and also runs gossip, so an unlimited flood would make the node appear
 /// unreachable.
 #[test]
+#[ignore = "system"]
 fn control_port_flood_is_rate_limited_while_others_are_served() {
     const REQUESTS: u64 = 5_000;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
@@ -155,6 +159,7 @@ fn control_port_flood_is_rate_limited_while_others_are_served() {
 
 /// A token key from a stolen disk lets an attacker forge contexts, and use them to discard other clients' writes.
 #[test]
+#[ignore = "system"]
 fn token_key_rotation_keeps_only_the_previous_key_valid() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let target = item_path("t", "key");

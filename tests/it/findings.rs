@@ -165,6 +165,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
 
 /// Regression test: nothing warned of the layout, and `status` did not mention the unavailable partitions.
 #[test]
+#[ignore = "system"]
 fn loss_of_one_of_two_zones_is_predicted_and_reported() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 4, ..ClusterOptions::SMALL });
     cluster.set_purge_after("1s");
@@ -201,6 +202,7 @@ fn loss_of_one_of_two_zones_is_predicted_and_reported() {
 
 /// Regression test: an outage with a known date, such as the expiry of all certificates, showed only in Prometheus.
 #[test]
+#[ignore = "system"]
 fn expiring_certificates_and_other_neglect_are_reported() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     for line in ["ca --days 20", "node n1 --days 2", "node n2", "node n3", "client app", "admin ops"] {
@@ -265,6 +267,7 @@ fn expiring_certificates_and_other_neglect_are_reported() {
 
 /// Regression test: a node that was waiting for its seeds told operators and clients to run `cluster create`.
 #[test]
+#[ignore = "system"]
 fn lost_disks_are_reported_without_advice_to_create_a_cluster() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let seeds = cluster.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -301,6 +304,7 @@ fn lost_disks_are_reported_without_advice_to_create_a_cluster() {
 
 /// The two ends cannot query each other, and must not take that for the failure of a node.
 #[test]
+#[ignore = "system"]
 fn broken_link_is_one_finding_on_every_node() {
     let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
     let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 2 };
@@ -313,6 +317,7 @@ fn broken_link_is_one_finding_on_every_node() {
 
 /// Regression test: every request failed, but `status --check` succeeded, because every node responded.
 #[test]
+#[ignore = "system"]
 fn blocked_shard_ports_are_an_outage() {
     let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
     let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 2 };
@@ -334,6 +339,7 @@ fn blocked_shard_ports_are_an_outage() {
 }
 
 #[test]
+#[ignore = "system"]
 fn single_node_with_an_interrupted_upgrade_is_reported() {
     let cluster = start_at_previous_level(1);
     send_phase(&cluster, 0, FormatPhase::Prepare(FormatLevel::V3));

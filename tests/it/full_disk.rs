@@ -104,6 +104,7 @@ fn cluster_on(disks: &[&SmallDisk]) -> TestCluster {
 }
 
 #[test]
+#[ignore = "system"]
 fn full_disk_forwards_puts_and_serves_reads_and_deletes() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk]);
@@ -164,6 +165,7 @@ fn full_disk_forwards_puts_and_serves_reads_and_deletes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn startup_on_a_full_disk_fails_until_space_is_freed() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk]);
@@ -200,6 +202,7 @@ fn fill(cluster: &TestCluster, round: usize) -> usize {
 }
 
 #[test]
+#[ignore = "system"]
 fn full_cluster_stores_as_much_again_after_each_table_drop() {
     let [Some(first), Some(second), Some(third)] = NAMES.map(|_| SmallDisk::mount()) else { return };
     let disks = [&first, &second, &third];
@@ -246,6 +249,7 @@ fn raise_reserves(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "system"]
 fn objects_can_be_deleted_when_every_disk_is_full() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk; 3]);
@@ -265,6 +269,7 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
 
 /// One upload is to the key of an object that stays, so object GC has to rewrite that manifest.
 #[test]
+#[ignore = "system"]
 fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk; 3]);
@@ -334,6 +339,7 @@ fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
 }
 
 #[test]
+#[ignore = "system"]
 fn dynamodb_table_is_deleted_and_purged_when_every_disk_is_full() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk; 3]);
@@ -364,6 +370,7 @@ fn dynamodb_table_is_deleted_and_purged_when_every_disk_is_full() {
 }
 
 #[test]
+#[ignore = "system"]
 fn compact_command_frees_the_obsolete_bytes_that_status_shows() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));

@@ -40,6 +40,7 @@ fn write(http: &HttpClient, keys: std::ops::Range<usize>, acked: &mut BTreeMap<S
 }
 
 #[test]
+#[ignore = "system"]
 fn writes_survive_two_crashes_and_all_hints_are_delivered() {
     let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
     let mut acked = BTreeMap::new();
@@ -114,6 +115,7 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
 }
 
 #[test]
+#[ignore = "system"]
 fn key_hints_survive_a_crash_and_repair_a_restarted_node_without_anti_entropy() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let wait_for_pending = |cluster: &TestCluster, expected: f64| {

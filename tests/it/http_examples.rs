@@ -41,11 +41,13 @@ fn assert_example_merges_two_siblings(command: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn javascript_example_merges_siblings_despite_lost_replies() {
     assert_example_merges_two_siblings("node src/api/http/examples/shopping_cart.mjs");
 }
 
 #[test]
+#[ignore = "soak"]
 fn go_example_merges_siblings_despite_lost_replies() {
     assert_example_merges_two_siblings("go run src/api/http/examples/shopping_cart.go");
 }

@@ -78,6 +78,7 @@ fn make_table_files(process: &mut Process, token: Option<&str>, address: SocketA
 }
 
 #[test]
+#[ignore = "system"]
 fn idle_connections_do_not_exhaust_the_open_file_limit() {
     let mut cluster = TestCluster::prepare(ClusterOptions::DEFAULT_RING);
     cluster.nodes[0].limit_files(OPEN_FILES_LIMIT);
@@ -93,6 +94,7 @@ fn idle_connections_do_not_exhaust_the_open_file_limit() {
 }
 
 #[test]
+#[ignore = "system"]
 fn idle_connections_do_not_crash_a_dev_cluster() {
     let dir = tempfile::Builder::new().prefix("quorate-it-dev-").tempdir().expect("create a temporary directory");
     let ports = PortBlock::reserve().expect("reserve a block of ports");
@@ -111,6 +113,7 @@ fn idle_connections_do_not_crash_a_dev_cluster() {
 
 /// Without the startup check, the node would fail at its first large write, as if its disk were broken.
 #[test]
+#[ignore = "system"]
 fn startup_fails_if_the_open_file_limit_is_too_low() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let line = format!("ulimit -n 100 && exec {} server --config n1.toml", crate::support::process::PROGRAM);
@@ -123,6 +126,7 @@ fn startup_fails_if_the_open_file_limit_is_too_low() {
 }
 
 #[test]
+#[ignore = "system"]
 fn put_succeeds_despite_a_thousand_idle_connections() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let connections = open_idle_connections(cluster.ports.http(0));
@@ -134,6 +138,7 @@ fn put_succeeds_despite_a_thousand_idle_connections() {
 }
 
 #[test]
+#[ignore = "system"]
 fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let listen = cluster.ports.http(5);
@@ -161,6 +166,7 @@ fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn stalled_uploads_do_not_block_other_writes() {
     const UPLOADS: usize = 66;
     const BYTES: usize = 1024 * 1024;
@@ -270,6 +276,7 @@ fn try_read(stream: &mut TcpStream) -> Option<usize> {
 /// Regression test: one thread rendered `/metrics` and ran gossip, so unauthenticated scrapes could make the node
 /// appear unreachable.
 #[test]
+#[ignore = "system"]
 fn node_stays_reachable_during_a_flood_of_metrics_requests() {
     const FLOOD_DURATION: Duration = Duration::from_secs(12);
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
@@ -315,6 +322,7 @@ fn node_stays_reachable_during_a_flood_of_metrics_requests() {
 /// Regression test: a client that uploaded just above the minimum rate held the entire memory budget for values, so
 /// other clients' writes were rejected.
 #[test]
+#[ignore = "system"]
 fn slow_uploads_of_one_client_do_not_block_other_writes() {
     const BYTES: usize = 1024 * 1024;
     let cluster = TestCluster::start(ClusterOptions::SMALL);
@@ -363,6 +371,7 @@ fn slow_uploads_of_one_client_do_not_block_other_writes() {
 /// Regression test: incomplete headers grew a node from 89 MiB to 350 MiB, so slow unauthenticated clients could get it
 /// killed for lack of memory.
 #[test]
+#[ignore = "system"]
 fn incomplete_headers_on_many_connections_use_bounded_memory() {
     const UNAUTHENTICATED_CLIENTS: usize = 900;
     const BYTES: usize = 190_000;

@@ -5,6 +5,7 @@ use crate::support::cluster::TOKEN;
 use crate::support::command::shell;
 
 #[test]
+#[ignore = "system"]
 fn request_through_nginx_reaches_its_own_item_or_is_refused() {
     let cluster = start_cluster();
     let root = env!("CARGO_MANIFEST_DIR");

@@ -39,6 +39,7 @@ fn run_in_steps(nodes: &[HttpClient], method: &str, target: &str, body: &Json, c
 }
 
 #[test]
+#[ignore = "system"]
 fn http_administers_tables_like_the_command_line() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.write_profile("admin.toml", "ops");

@@ -72,6 +72,7 @@ fn assert_same_items(found: &BTreeMap<ItemAddress, Vec<String>>, expected: &BTre
 }
 
 #[test]
+#[ignore = "system"]
 fn debian_packages_round_trip_through_import_and_export() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let file = packages(&cluster);
@@ -115,6 +116,7 @@ fn second_import_restores_a_deleted_item() {
 
 /// An HTTP client that chooses its own write IDs reuses one for a new write after deleting the item.
 #[test]
+#[ignore = "system"]
 fn write_id_reused_after_a_delete_returns_409() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (target, id) = (item_path("t", "order"), "000000000000000000000000000000a7");
@@ -140,6 +142,7 @@ fn write_id_reused_after_a_delete_returns_409() {
 }
 
 #[test]
+#[ignore = "system"]
 fn killed_import_resumes_without_duplicates() {
     // Sequential writes with fsync make the import slow enough to be killed partway.
     let cluster = TestCluster::start(ClusterOptions::DURABLE);
@@ -190,6 +193,7 @@ fn killed_import_resumes_without_duplicates() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restore_keeps_write_times_and_table_settings() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.write_profile("admin.toml", "ops");
@@ -251,6 +255,7 @@ fn piped_export_is_imported_only_if_it_is_intact() {
 }
 
 #[test]
+#[ignore = "system"]
 fn future_write_times_are_replaced_in_their_order() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let line = |year| format!(r#"{{"key":"k","value":"{year}","context":"c","written_at":"{year}-01-01T00:00:00Z"}}"#);

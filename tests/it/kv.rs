@@ -101,6 +101,7 @@ fn interfaces_agree(options: ClusterOptions) {
 }
 
 #[test]
+#[ignore = "system"]
 fn command_line_http_and_client_agree_with_one_shard() {
     interfaces_agree(ClusterOptions::DURABLE);
 }
@@ -144,6 +145,7 @@ fn concurrent_writers_make_siblings(options: ClusterOptions) {
 
 /// A put without a context overwrites, as users of other stores expect, through every interface and node.
 #[test]
+#[ignore = "system"]
 fn put_without_context_overwrites_the_previous_value() {
     let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
     let quorate = || interfaces.cluster.quorate();
@@ -177,6 +179,7 @@ fn commands_print_the_context_only_on_request() {
 
 /// Two clients create the same item concurrently, after each has read that it does not exist.
 #[test]
+#[ignore = "system"]
 fn concurrent_first_writes_become_siblings() {
     let interfaces = Interfaces::start(ClusterOptions::DURABLE);
     let absent = interfaces.cluster.http(0).get(&item_path(TABLE, "new cart")).expect_error(
@@ -196,6 +199,7 @@ fn writes_with_same_context_become_siblings_with_one_shard() {
 }
 
 #[test]
+#[ignore = "system"]
 fn writes_with_same_context_become_siblings_with_three_shards() {
     concurrent_writers_make_siblings(ClusterOptions::MULTI_SHARD);
 }
@@ -230,6 +234,7 @@ fn delete_removes_only_observed_versions() {
 }
 
 #[test]
+#[ignore = "system"]
 fn command_line_accepts_valid_arguments_and_rejects_invalid_ones() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let quorate = || cluster.quorate();

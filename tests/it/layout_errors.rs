@@ -35,6 +35,7 @@ fn wait_until_done(cluster: &TestCluster) {
 
 /// `cluster undo` does not resume a paused change, and a removal is not done until the node has left.
 #[test]
+#[ignore = "system"]
 fn paused_change_resumes_and_removal_waits_for_the_drain() {
     let mut cluster = three_of_five();
     cluster.start_node(3);
@@ -72,6 +73,7 @@ fn node_of_another_cluster_is_added_after_its_disk_was_emptied() {
 /// Regression test: two of three nodes fail permanently, the second before the first is replaced. The rebalance used to
 /// stall forever, because `--accept-loss` only worked in the command that removed the nodes.
 #[test]
+#[ignore = "system"]
 fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
     let mut cluster = three_of_five();
     let key = |at: u8| item_path("default", &format!("key {at}"));
@@ -106,6 +108,7 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
 
 /// After a disk is lost, a deployment job repeats the original `cluster create`, although the layout has changed.
 #[test]
+#[ignore = "system"]
 fn replaced_disk_receives_the_current_layout_after_an_undo() {
     let mut cluster = three_of_five();
     let key = item_path("default", "key");
@@ -133,6 +136,7 @@ fn replaced_disk_receives_the_current_layout_after_an_undo() {
 
 /// A node without seeds is brought back by the command that `cluster progress` prints.
 #[test]
+#[ignore = "system"]
 fn emptied_node_rejoins_with_add_while_another_member_is_down() {
     let mut cluster = three_of_five();
     cluster.nodes[1].kill();

@@ -68,6 +68,7 @@ fn lock_passes_on_the_token_input_signals_and_exit_code() {
 }
 
 #[test]
+#[ignore = "system"]
 fn waiter_follows_one_feed_log_and_survives_the_kill_of_its_node() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let mut holder = start(&cluster, &["job", "--lease", "1h"], "trap 'exit 0' TERM; echo started; sleep 600 & wait");
@@ -96,6 +97,7 @@ fn waiter_follows_one_feed_log_and_survives_the_kill_of_its_node() {
 }
 
 #[test]
+#[ignore = "system"]
 fn command_and_its_descendants_stop_before_the_takeover() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     // Both the command and its detached grandchild survive SIGTERM.
@@ -130,6 +132,7 @@ fn command_and_its_descendants_stop_before_the_takeover() {
 }
 
 #[test]
+#[ignore = "system"]
 fn command_reads_the_terminal_and_receives_its_interrupt() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let script = "trap 'echo got interrupt; exit' INT; echo started; read line; echo got $line";

@@ -80,6 +80,7 @@
 //! | `bench_run`, `bench_report` | Measurements and reports of `quorate bench` |
 //! | `dashboards`, `prometheus` | The files in `grafana/`, checked statically and with a real Prometheus |
 //! | `sd_notify`, `systemd_units` | Notifications to systemd, and validation of the unit files |
+//! | `preflight` | The checks that precede a build, and the refusal to ship a build for development |
 //! | `production` | The Debian package, and the documented installation and cluster changes in containers |
 //! | `image` | The container image, run as the Kubernetes manifests and the Compose file describe |
 
@@ -142,6 +143,7 @@ mod ordered;
 mod overload;
 mod pages;
 mod port_mapping;
+mod preflight;
 mod production;
 mod prometheus;
 mod python;

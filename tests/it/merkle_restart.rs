@@ -36,6 +36,7 @@ fn write(cluster: &TestCluster, what: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn trees_are_recovered_after_a_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let (loaded, built) = wait_for_trees(&cluster, 1);

@@ -41,6 +41,7 @@ pub(crate) fn split_content(content: &Bytes) -> Vec<io::Result<Bytes>> {
 }
 
 #[test]
+#[ignore = "system"]
 fn upload_and_download_each_survive_a_node_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let (runtime, original) = (runtime(), content(48 * MIB + 7, 1));
@@ -116,6 +117,7 @@ fn command_line_stores_lists_fetches_and_deletes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn undecodable_manifest_is_skipped_counted_logged_and_deleted() {
     let mut cluster = start_cluster();
     let s3 = s3_client(&cluster, "app");
@@ -145,6 +147,7 @@ fn undecodable_manifest_is_skipped_counted_logged_and_deleted() {
 }
 
 #[test]
+#[ignore = "system"]
 fn object_tables_reject_plain_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let needles = &["quorate.objects.cas is reserved for object storage"];
@@ -160,6 +163,7 @@ fn object_tables_reject_plain_writes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn interrupted_upload_and_download_resume() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (runtime, original) = (runtime(), content(70 * MIB, 4));
@@ -208,6 +212,7 @@ fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<us
 }
 
 #[test]
+#[ignore = "system"]
 fn chunks_of_a_replaced_object_are_garbage_collected() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let (runtime, new) = (runtime(), content(3 * MIB, 6));
@@ -249,6 +254,7 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
 }
 
 #[test]
+#[ignore = "system"]
 fn export_omits_and_import_refuses_the_object_tables() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();

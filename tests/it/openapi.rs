@@ -13,6 +13,7 @@ const EXAMPLES: &str = "8";
 const SEED: &str = "1";
 
 #[test]
+#[ignore = "system"]
 fn http_api_conforms_to_its_openapi_description() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let url = format!("http://{}", cluster.http(0).address);
@@ -33,6 +34,7 @@ fn http_api_conforms_to_its_openapi_description() {
 }
 
 #[test]
+#[ignore = "system"]
 fn openapi_generates_a_python_client() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/openapi_client.py");

@@ -99,6 +99,7 @@ impl Model {
 }
 
 #[test]
+#[ignore = "system"]
 fn i34_scans_equal_a_sorted_map_during_kills_and_moves() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, shards: 2, ..ClusterOptions::SMALL });
     (0..4).for_each(|node| cluster.start_node(node));
@@ -137,6 +138,7 @@ fn i34_scans_equal_a_sorted_map_during_kills_and_moves() {
 
 /// The clusters differ in their hash seeds, so the keys fall into other stripes.
 #[test]
+#[ignore = "system"]
 fn scans_equal_a_sorted_map_after_a_restore_and_an_import() {
     let source = Site::start(1, 4);
     let mut model = Model::new(&source.cluster);

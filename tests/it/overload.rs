@@ -91,6 +91,7 @@ fn clients(
 }
 
 #[test]
+#[ignore = "system"]
 fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("create a runtime");
@@ -146,6 +147,7 @@ fn clients_that_read_no_replies_are_limited_to_bounded_memory() {
 const REQUESTS_PER_STREAM: u64 = 30_000;
 
 #[test]
+#[ignore = "system"]
 fn unread_replies_on_the_control_port_use_bounded_memory() {
     const SESSIONS: usize = 64;
     let cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
@@ -206,6 +208,7 @@ const STREAMS: usize = 4;
 const CLIENT_BYTES_MAX: u64 = (64 + 8) * MIB;
 
 #[test]
+#[ignore = "system"]
 fn partial_frames_use_bounded_memory_and_time_out() {
     const SESSIONS: usize = 16;
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
@@ -255,6 +258,7 @@ fn partial_frames_use_bounded_memory_and_time_out() {
 }
 
 #[test]
+#[ignore = "system"]
 fn flood_of_large_values_leaves_memory_bounded() {
     const WRITERS: usize = 16;
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
@@ -291,6 +295,7 @@ fn flood_of_large_values_leaves_memory_bounded() {
 }
 
 #[test]
+#[ignore = "system"]
 fn blocked_requests_of_one_client_do_not_starve_others() {
     const WRITERS: u64 = 5;
     const REQUESTS: u64 = 4_096;
@@ -344,6 +349,7 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
 }
 
 #[test]
+#[ignore = "system"]
 fn requests_that_expire_in_the_queue_fail_without_effect() {
     const CLIENTS: usize = 8;
     const REQUESTS: u64 = 1_500;
@@ -425,6 +431,7 @@ fn update_request(correlation: u64, quorum: u8) -> Frame {
 }
 
 #[test]
+#[ignore = "system"]
 fn client_that_saturates_one_resource_leaves_room_for_others() {
     let floods: [(Request, u64); 4] =
         [(range_request, 2_000), (get_request, 8_000), (scan_request, 8_000), (update_request, 120)];

@@ -36,6 +36,7 @@ fn run(page: &str, directory: &Path) {
 
 /// Only the ports differ from the page.
 #[test]
+#[ignore = "system"]
 fn readme_works_as_typed_on_a_dev_cluster() {
     let mut dev = DevProcess::new(&[]);
     dev.start();
@@ -51,6 +52,7 @@ fn readme_works_as_typed_on_a_dev_cluster() {
 
 /// Only the loopback addresses differ from the page.
 #[test]
+#[ignore = "system"]
 fn tutorial_works_as_typed() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let network = format!("127.65.{}.", std::process::id() % 256);

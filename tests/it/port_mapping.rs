@@ -13,6 +13,7 @@ use crate::watch::Watcher;
 
 /// With four nodes of two shards each, the seed has to pass requests both to another shard and to other owners.
 #[test]
+#[ignore = "system"]
 fn client_behind_a_port_mapping() {
     let mut cluster =
         TestCluster::prepare(ClusterOptions { nodes: 4, shards: 2, proxy_port_offset: 5, ..ClusterOptions::SMALL });

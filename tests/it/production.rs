@@ -151,13 +151,16 @@ fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
 /// Packages the program under test, with a low compression level because the default takes half a minute.
 fn package(directory: &Path) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package");
-    let output = Command::new(script).arg(PROGRAM).arg(directory).arg("--fast").output().expect("bash");
+    let mut command = Command::new(script);
+    command.arg(PROGRAM).arg(directory).arg("--fast").env("ALLOW_DEVELOPMENT_BUILD", "1");
+    let output = command.output().expect("bash");
     let result = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{script}: {result}\n`.ci/deps package` installs what it needs");
     PathBuf::from(String::from_utf8_lossy(&output.stdout).trim())
 }
 
 #[test]
+#[ignore = "system"]
 fn package_has_everything_a_node_needs_and_starts_nothing() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let package = package(directory.path());
@@ -199,6 +202,7 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
 }
 
 #[test]
+#[ignore = "system"]
 fn documented_installation_and_cluster_changes_work_verbatim() {
     let (install_guide, runbook) = (page("deploy/install.md"), page("deploy/README.md"));
     let backup = commands(&page("deploy/backup.md"), "Scheduling with systemd");

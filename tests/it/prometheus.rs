@@ -159,6 +159,7 @@ fn promtool(arguments: &[&str], input: &str) -> Result<String, String> {
 }
 
 #[test]
+#[ignore = "system"]
 fn promtool_accepts_the_configuration_rules_and_alert_tests() {
     let output = promtool(&["check", "config", "prometheus.yml"], "").unwrap();
     assert!(output.contains("SUCCESS: 2 rule files found"), "{output}");
@@ -170,6 +171,7 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
 }
 
 #[test]
+#[ignore = "system"]
 fn every_panel_and_recording_rule_returns_data_under_load() {
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
     let config = format!("{}\n[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.config(0), cluster.s3_address(0));

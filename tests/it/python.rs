@@ -36,21 +36,25 @@ fn run_cases(selection: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn synchronous_client_passes_its_tests() {
     run_cases("-m 'not soak' -k 'not asyncio'");
 }
 
 #[test]
+#[ignore = "system"]
 fn asyncio_client_passes_its_tests() {
     run_cases("-m 'not soak' -k asyncio");
 }
 
 #[test]
+#[ignore = "soak"]
 fn recipes_survive_killed_workers_and_nodes() {
     run_cases("-m soak");
 }
 
 #[test]
+#[ignore = "system"]
 fn package_is_complete_and_passes_strict_type_checks() {
     let dir = install_package();
     let package = format!("'{ROOT}/src/python'");
@@ -70,6 +74,7 @@ fn package_is_complete_and_passes_strict_type_checks() {
 
 /// Only the port differs from the pages, and pip takes the dependencies from the wheels that `.ci/deps` has downloaded.
 #[test]
+#[ignore = "system"]
 fn readme_and_guide_work_as_typed_on_a_dev_cluster() {
     let mut dev = DevProcess::new(&[]);
     dev.start();

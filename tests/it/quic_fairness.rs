@@ -39,6 +39,7 @@ async fn connect_until_rejected(credentials: &Credentials, address: SocketAddr) 
 }
 
 #[test]
+#[ignore = "system"]
 fn member_reconnects_while_a_client_exhausts_its_connection_quota() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = crate::support::cluster::runtime();
@@ -112,6 +113,7 @@ impl Drop for Flood {
 }
 
 #[test]
+#[ignore = "system"]
 fn initial_packet_flood_neither_blocks_peers_nor_fills_the_log() {
     /// Number of distinct Initial packets. It exceeds a port's handshake permits, each of which is held for seconds.
     const PACKETS: usize = 5_000;

@@ -51,6 +51,7 @@ fn address(table: &'static str, key: &'static str) -> Address {
 }
 
 #[test]
+#[ignore = "system"]
 fn table_stays_within_its_quota_and_deletes_free_space() {
     let mut site = Site::start(3, 4);
     site.run("quota set table:carts 100KiB");
@@ -106,6 +107,7 @@ fn table_stays_within_its_quota_and_deletes_free_space() {
 }
 
 #[test]
+#[ignore = "system"]
 fn quota_counts_keys_even_if_the_table_is_not_tracked_by_name() {
     for tables in [0, 1_024] {
         let site = Site::start(1, 1);
@@ -125,6 +127,7 @@ fn quota_counts_keys_even_if_the_table_is_not_tracked_by_name() {
 }
 
 #[test]
+#[ignore = "system"]
 fn empty_objects_and_values_that_look_like_locks_cannot_evade_a_quota() {
     let site = Site::small();
     site.put_object("photos/empty", b"");
@@ -161,6 +164,7 @@ fn locks_are_released_in_a_full_table() {
 }
 
 #[test]
+#[ignore = "system"]
 fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
     let site = Site::small();
     let s3 = &site.s3;
@@ -208,6 +212,7 @@ fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn rate_quota_is_shared_by_all_nodes_and_protocols() {
     const RATE: u32 = 5;
     let site = Site::start(3, 2);
@@ -249,6 +254,7 @@ fn rate_quota_is_shared_by_all_nodes_and_protocols() {
 }
 
 #[test]
+#[ignore = "system"]
 fn quotas_are_audited_and_restored_unless_removed_since() {
     let site = Site::small();
     let repository = Repository::local();

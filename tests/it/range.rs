@@ -55,6 +55,7 @@ fn list_via_client(runtime: &Runtime, client: &Client, mut on_item: impl FnMut(u
 }
 
 #[test]
+#[ignore = "system"]
 fn interfaces_return_the_same_range_and_cursors_survive_restarts() {
     let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let runtime = runtime();
@@ -109,6 +110,7 @@ fn add_sibling_to_last_item(runtime: &Runtime, client: &Client) {
 }
 
 #[test]
+#[ignore = "system"]
 fn invalid_range_requests_are_rejected_with_a_remedy() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = cluster.http(0);

@@ -38,6 +38,7 @@ fn single_node_is_ready_until_it_drains() {
 
 /// n3 reaches the others and could serve, but their requests would fail if the rollout went on to stop one of them.
 #[test]
+#[ignore = "system"]
 fn node_is_not_ready_until_its_peers_have_connected_to_it() {
     let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
     let forward = |cluster: &TestCluster, node, offset: u16| {
@@ -64,6 +65,7 @@ fn node_is_not_ready_until_its_peers_have_connected_to_it() {
 /// HTTP requests are never retried, and go to every node that was ready when it was last probed.
 /// Regression test: two nodes counted as a quorum, although they share no partition.
 #[test]
+#[ignore = "system"]
 fn zone_that_is_cut_off_is_not_ready() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 4, ..ClusterOptions::SMALL });
     (0..4).for_each(|node| cluster.start_node(node));
@@ -76,6 +78,7 @@ fn zone_that_is_cut_off_is_not_ready() {
 }
 
 #[test]
+#[ignore = "system"]
 fn rolling_restart_that_waits_for_readyz_fails_no_request() {
     const KEYS: u64 = 16;
     let mut cluster = TestCluster::prepare(ClusterOptions { shards: 2, ..ClusterOptions::SMALL });

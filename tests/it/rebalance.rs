@@ -165,6 +165,7 @@ fn table_bytes(directory: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "system"]
 fn cluster_grows_and_shrinks_under_load_despite_crashes() {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..3).for_each(|node| cluster.start_node(node));

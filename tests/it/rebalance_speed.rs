@@ -1,7 +1,7 @@
 //! Measures the speed of partition transfers to a new node and to a replaced disk, and their effect on request latency.
 //!
-//! The figures are not asserted. `make bench-moves` prints them, and `src/docs/benchmarks.md` has the results for one
-//! machine.
+//! The figures are not asserted. `make bench SUITE=moves` prints them, and `src/docs/benchmarks.md` has the results for
+//! one machine.
 
 use std::fs;
 use std::sync::{Arc, Mutex};
@@ -71,7 +71,7 @@ async fn send_requests(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>)
 }
 
 #[test]
-#[ignore = "takes minutes and needs an idle machine; run `make bench-moves`"]
+#[ignore = "bench-moves"]
 fn measure_transfer_rate_and_request_latency() {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..5).for_each(|node| cluster.start_node(node));

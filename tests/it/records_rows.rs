@@ -37,6 +37,7 @@ async fn add_to_cart(client: &Client, number: usize, item: &str, note: &str) -> 
 
 /// No cart exists when the network partition begins, and each client can reach only the nodes on its side.
 #[test]
+#[ignore = "system"]
 fn record_updates_from_both_sides_of_a_network_partition_merge() {
     let cluster = ProxiedCluster::start();
     let runtime = runtime();
@@ -192,6 +193,7 @@ async fn row(client: &Client, key: &str, selection: &CellSelection) -> Cells {
 }
 
 #[test]
+#[ignore = "system"]
 fn debian_packages_stored_as_rows_can_be_scanned_by_prefix() {
     let packages = packages();
     let cluster = TestCluster::start(ClusterOptions::SMALL);
@@ -278,6 +280,7 @@ fn column_family_keeps_and_returns_its_newest_versions() {
 }
 
 #[test]
+#[ignore = "system"]
 fn http_and_command_line_share_rows_and_records() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = |node: usize, method: &str, target: &str, body: &str| {
@@ -328,6 +331,7 @@ fn http_and_command_line_share_rows_and_records() {
 
 /// All writers of an item read it before any of them writes, so each would add a sibling.
 #[test]
+#[ignore = "system"]
 fn more_concurrent_writers_than_the_sibling_limit_all_succeed() {
     const WRITERS: usize = 200;
     const TIMEOUT: Duration = Duration::from_secs(60);

@@ -35,6 +35,7 @@ pub(crate) fn restart_empty(cluster: &mut TestCluster, node: usize) {
 
 /// The writes reach only n1 and n3. While n3 is down, a quorum of n2 and the emptied n1 would report them as absent.
 #[test]
+#[ignore = "system"]
 fn lost_disk_rejoins_while_another_node_is_down() {
     const ITEMS: [&str; 2] = ["/v1/kv/t/k?quorum=strict", "/v1/kv/t.cas/k"];
     let mut cluster = start_with_seeds(3, 3);
@@ -78,6 +79,7 @@ fn lost_disk_rejoins_while_another_node_is_down() {
 
 /// The second write reaches only n1 and n2, which then both lose their disks.
 #[test]
+#[ignore = "system"]
 fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
     const ITEM: &str = "/v1/kv/t.cas/k?timeout_ms=500";
     const QUARANTINE_ENDED: &str = "the quarantine after the rejoin has ended";
@@ -123,6 +125,7 @@ fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
 
 /// With a replication factor of 1, a node that joined through its seed would stay unverified forever.
 #[test]
+#[ignore = "system"]
 fn seed_does_not_preempt_a_slow_cluster_create() {
     let cluster = start_with_seeds(2, 2);
     let member = |node: usize| {
@@ -163,6 +166,7 @@ fn seed_admits_neither_a_new_node_nor_a_second_process_nor_a_removed_one() {
 
 /// The removed n4 is the only seed that answers the emptied n3, which is restarted before the members return.
 #[test]
+#[ignore = "system"]
 fn rejoined_node_passes_on_nothing_from_a_removed_seed() {
     let mut cluster = start_with_seeds(4, 4);
     cluster.create().expect_code(0);

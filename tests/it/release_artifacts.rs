@@ -8,6 +8,7 @@ use crate::support::command::shell_with_timeout;
 use crate::support::process::PROGRAM;
 
 #[test]
+#[ignore = "soak"]
 fn artifacts_match_their_checksums_install_and_run() {
     let directory = tempfile::tempdir().unwrap();
     let ports = PortBlock::reserve().unwrap();

@@ -219,7 +219,7 @@ fn released_exports_import() {
 
 /// Writes the fixture of this version, which must not exist.
 #[test]
-#[ignore = "writes to the source tree"]
+#[ignore = "manual: writes to the source tree"]
 fn write_release_fixture() {
     let target = std::path::absolute(RELEASES).unwrap().join(env!("CARGO_PKG_VERSION"));
     assert!(!target.exists(), "{} already exists, and a released fixture must never change", target.display());

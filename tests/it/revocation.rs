@@ -24,6 +24,7 @@ fn start(settings: impl FnOnce(&TestCluster) -> String) -> TestCluster {
 }
 
 #[test]
+#[ignore = "system"]
 fn access_key_is_refused_once_it_has_expired() {
     let cluster = start(|it| format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", it.s3_address(0)));
     let list_buckets = |key| S3Client::new(cluster.s3_address(0), key).request("GET", "/", None, b"");
@@ -66,6 +67,7 @@ fn restart(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "system"]
 fn revoked_administrator_loses_every_listener_but_not_the_renewed_certificate() {
     let mut cluster = start(|it| format!("[http.data]\nlisten = \"{}\"\n", it.s3_address(0)));
     keep_copy_and_renew(&cluster, "ops");
@@ -108,6 +110,7 @@ fn revoked_administrator_loses_every_listener_but_not_the_renewed_certificate() 
 }
 
 #[test]
+#[ignore = "system"]
 fn revoked_member_is_cut_off_until_its_certificate_is_renewed() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.access("cert revoke node/n3").expect_code(0);
@@ -120,6 +123,7 @@ fn revoked_member_is_cut_off_until_its_certificate_is_renewed() {
 }
 
 #[test]
+#[ignore = "system"]
 fn crl_entry_covers_earlier_certificates_and_outlives_its_file() {
     let mut cluster = start(|_| String::new());
     keep_copy_and_renew(&cluster, "ops");

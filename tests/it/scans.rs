@@ -89,6 +89,7 @@ fn help_and_errors_lead_to_an_ordered_table() {
 
 /// Also checks that an export, a drop and an import accept the name of an ordered table.
 #[test]
+#[ignore = "system"]
 fn scans_return_what_gets_return_on_every_kind_of_table() {
     let cluster = TestCluster::start(ONE_NODE);
     let nodes = cluster.http_clients();
@@ -150,6 +151,7 @@ fn scans_return_what_gets_return_on_every_kind_of_table() {
 }
 
 #[test]
+#[ignore = "system"]
 fn row_that_exceeds_a_page_is_split_over_http_and_joined_by_the_command() {
     const COLUMNS: usize = 5;
     let cluster = TestCluster::start(ONE_NODE);
@@ -237,6 +239,7 @@ fn without_times(rows: &[Json]) -> Vec<Json> {
 
 /// The table of web pages from section 2 of the Bigtable paper.
 #[test]
+#[ignore = "system"]
 fn web_pages_keyed_by_reversed_host_are_read_by_domain_and_range() {
     let web = web_pages();
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);

@@ -117,6 +117,7 @@ fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
 }
 
 #[test]
+#[ignore = "system"]
 fn reload_applies_the_log_level_and_rejects_an_invalid_file() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
@@ -156,6 +157,7 @@ fn reload_applies_the_log_level_and_rejects_an_invalid_file() {
 
 /// A FIFO simulates the hung disk: opening it for writing blocks until a reader opens it.
 #[test]
+#[ignore = "system"]
 fn hung_disk_suspends_watchdog_pings_until_it_recovers() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
@@ -190,6 +192,7 @@ fn hung_disk_suspends_watchdog_pings_until_it_recovers() {
 }
 
 #[test]
+#[ignore = "system"]
 fn abstract_socket_receives_readiness_and_startup_errors() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let name = format!("quorate-it-{}", std::process::id());
@@ -210,6 +213,7 @@ fn abstract_socket_receives_readiness_and_startup_errors() {
 }
 
 #[test]
+#[ignore = "system"]
 fn invalid_notify_socket_is_logged_and_the_node_starts() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     cluster.nodes[0].set_env("NOTIFY_SOCKET", "vsock:2:1234");

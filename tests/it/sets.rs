@@ -12,6 +12,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 const COUNT: usize = 10_000;
 
 #[test]
+#[ignore = "system"]
 fn cursor_returns_each_value_once_while_nodes_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let expected: Vec<String> = (0..COUNT).map(|number| format!("{number:05}")).collect();
@@ -46,6 +47,7 @@ fn cursor_returns_each_value_once_while_nodes_restart() {
 }
 
 #[test]
+#[ignore = "system"]
 fn set_deduplicates_values_of_any_length() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let values = |arguments: &[&str]| cluster.quorate().arg("set").args(arguments).run();
@@ -94,6 +96,7 @@ fn http_and_rust_client_updates_match_a_reference_set() {
 
 /// Removes more values than one page scans. Clients of other stores have mistaken such an empty page for the end.
 #[test]
+#[ignore = "system"]
 fn listing_continues_after_an_empty_page() {
     let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
@@ -119,6 +122,7 @@ fn listing_continues_after_an_empty_page() {
 }
 
 #[test]
+#[ignore = "system"]
 fn delete_reports_what_it_deleted_and_needs_all_for_a_set() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();

@@ -23,6 +23,7 @@ fn shown(cluster: &TestCluster, setting: &str) -> Json {
 
 /// Regression test: two of five owners acknowledged a strict write, which a strict read of two others then missed.
 #[test]
+#[ignore = "system"]
 fn two_of_five_replicas_are_no_default_quorum() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 5, ..TINY });
     (0..5).for_each(|node| cluster.start_node(node));
@@ -43,6 +44,7 @@ fn two_of_five_replicas_are_no_default_quorum() {
 }
 
 #[test]
+#[ignore = "system"]
 fn change_applies_without_a_restart_and_reaches_a_returning_member() {
     let mut cluster = TestCluster::start(TINY);
     let path = item_path("carts", "large");
@@ -76,6 +78,7 @@ fn change_applies_without_a_restart_and_reaches_a_returning_member() {
 }
 
 #[test]
+#[ignore = "system"]
 fn member_does_not_start_with_a_configured_value_that_the_cluster_lacks() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, ..TINY });
     admin(&cluster, "cluster enable-formats --set value_bytes_max=2MiB").run().expect_code(0);
@@ -96,6 +99,7 @@ fn member_does_not_start_with_a_configured_value_that_the_cluster_lacks() {
 }
 
 #[test]
+#[ignore = "system"]
 fn node_with_a_configured_value_is_added_only_once_the_cluster_stores_one() {
     let mut cluster = TestCluster::prepare(TINY);
     cluster.nodes[2].set_env("QUORATE_READ_QUORUM", "1");
@@ -112,6 +116,7 @@ fn node_with_a_configured_value_is_added_only_once_the_cluster_stores_one() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restore_raises_the_value_limit_and_a_low_limit_spares_objects() {
     let source = Site::small();
     let repository = Repository::local();
@@ -131,6 +136,7 @@ fn restore_raises_the_value_limit_and_a_low_limit_spares_objects() {
 }
 
 #[test]
+#[ignore = "system"]
 fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 2, ..TINY });
     let derived = std::thread::available_parallelism().unwrap().get().min(8);

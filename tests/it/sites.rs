@@ -1,4 +1,4 @@
-//! A cluster in three network namespaces with thin links, on the test bed of `make bench-sites`.
+//! A cluster in three network namespaces with thin links, on the test bed of `make bench SUITE=sites`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,6 +18,7 @@ fn assert_targets_met(scenario: &str, figures: &[&str]) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn uploads_on_thin_links_fail_no_request_and_send_each_copy_once() {
     let figures = ["Failed uploads", "Failed small puts", "Small puts acknowledged in one site", "Bytes between sites"];
     assert_targets_met("thin-links", &figures);
@@ -25,6 +26,7 @@ fn uploads_on_thin_links_fail_no_request_and_send_each_copy_once() {
 
 /// Regression test: small frames had strict priority, so large puts timed out.
 #[test]
+#[ignore = "soak"]
 fn small_writes_that_fill_a_link_do_not_starve_large_ones() {
     assert_targets_met("shared-links", &["Failed puts of 48 KiB", "Failed puts of 256 KiB"]);
 }

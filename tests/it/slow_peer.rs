@@ -78,6 +78,7 @@ fn format_percentiles(what: &str, times: &[Duration]) -> String {
 }
 
 #[test]
+#[ignore = "system"]
 fn stopped_node_leaves_the_latency_of_the_others_unchanged() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     // Warm up caches, connections and storage files, and discard the result.

@@ -45,6 +45,7 @@ fn node<'a>(json: &'a Json, list: &str, name: &str) -> &'a Json {
 }
 
 #[test]
+#[ignore = "system"]
 fn status_shows_node_state_storage_and_unreachable_nodes() {
     let mut cluster = synced_cluster();
     let json = status(&cluster);
@@ -119,6 +120,7 @@ fn under_load<T: Send>(cluster: &TestCluster, work: impl FnOnce() -> T + Send) -
 }
 
 #[test]
+#[ignore = "system"]
 fn top_once_reports_the_rates_of_every_node_under_load() {
     let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let top = |arguments: &[&str]| cluster.quorate().args(["top", "--once", "--interval", "500ms"]).args(arguments);
@@ -155,6 +157,7 @@ fn top_once_reports_the_rates_of_every_node_under_load() {
 }
 
 #[test]
+#[ignore = "system"]
 fn top_draws_on_a_terminal_and_restores_it_on_exit() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let profile = path_string(&cluster.path("client.toml"));
@@ -203,6 +206,7 @@ fn key_of_n5(cluster: &ProxiedCluster) -> String {
 }
 
 #[test]
+#[ignore = "system"]
 fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
     let mut cluster = ProxiedCluster::start();
     let profile = path_string(&cluster.path("client.toml"));
@@ -302,6 +306,7 @@ fn slow_lines(log: &str) -> Vec<Json> {
 }
 
 #[test]
+#[ignore = "system"]
 fn slow_request_logs_one_line_with_a_latency_breakdown() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let http = cluster.http(0);
@@ -372,6 +377,7 @@ fn slow_request_logs_one_line_with_a_latency_breakdown() {
 }
 
 #[test]
+#[ignore = "system"]
 fn log_format_adapts_to_terminal_journal_or_file() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     // The default for a file is JSON, with the node name in every line.

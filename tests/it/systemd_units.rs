@@ -38,6 +38,7 @@ fn tool(name: &str, arguments: &[&str]) -> (bool, String) {
 }
 
 #[test]
+#[ignore = "system"]
 fn units_pass_systemd_analyze_verify() {
     let dir = units();
     for name in UNITS {
@@ -53,6 +54,7 @@ fn units_pass_systemd_analyze_verify() {
 }
 
 #[test]
+#[ignore = "system"]
 fn units_stay_below_the_security_exposure_threshold() {
     let dir = units();
     for name in UNITS.into_iter().filter(|name| name.ends_with(".service")) {
@@ -71,6 +73,7 @@ fn units_stay_below_the_security_exposure_threshold() {
 }
 
 #[test]
+#[ignore = "system"]
 fn template_unit_differs_only_by_the_instance_name() {
     let settings = |text: String| -> Vec<String> {
         text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).map(str::to_owned).collect()
@@ -85,6 +88,7 @@ fn template_unit_differs_only_by_the_instance_name() {
 }
 
 #[test]
+#[ignore = "system"]
 fn sysusers_and_tmpfiles_create_the_user_and_directories() {
     let root = tempfile::tempdir().expect("failed to create a temporary directory");
     fs::create_dir(root.path().join("etc")).expect("the directory is writable");

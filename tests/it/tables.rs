@@ -51,6 +51,7 @@ fn put(cluster: &TestCluster, key: &str, value: &str, more: &[&str]) {
 }
 
 #[test]
+#[ignore = "system"]
 fn list_counts_each_item_once_despite_crashes() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.wait_all_writable();
@@ -82,6 +83,7 @@ fn list_counts_each_item_once_despite_crashes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn restarted_node_does_not_resurrect_settings_or_items() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
 
@@ -303,6 +305,7 @@ fn write_without_ttl_uses_the_table_default_in_every_api() {
 
 /// An object would be lost if its chunks expired or were overwritten directly.
 #[test]
+#[ignore = "system"]
 fn object_tables_reject_settings_and_direct_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (objects, reason) = ("quorate.object-chunks", "is reserved for object storage");

@@ -33,6 +33,7 @@ fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
 /// An expired value disappears from gets, ranges, key listings and exports, and eventually from every disk. A value
 /// without a TTL remains.
 #[test]
+#[ignore = "system"]
 fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |arguments: &[&str]| cluster.quorate().args(arguments).run();
@@ -95,6 +96,7 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
 
 /// The table `sessions` has a default TTL, which must neither replace a kept expiry nor end a permanent item.
 #[test]
+#[ignore = "system"]
 fn updates_keep_the_expiry_and_a_touch_changes_only_that() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();

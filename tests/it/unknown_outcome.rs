@@ -48,6 +48,7 @@ fn commit_with_the_new_node_paused() -> (TestCluster, Process, CliCommand) {
 
 /// Regression test: the command reported "failed to join" with exit code 1, and the node then joined.
 #[test]
+#[ignore = "system"]
 fn unanswered_join_is_an_unknown_outcome() {
     let (mut cluster, mut running, commit) = commit_with_the_new_node_paused();
     let code = running.wait().code();
@@ -62,6 +63,7 @@ fn unanswered_join_is_an_unknown_outcome() {
 }
 
 #[test]
+#[ignore = "system"]
 fn join_is_sent_again_after_the_node_restarts() {
     let (mut cluster, mut running, _) = commit_with_the_new_node_paused();
     cluster.nodes[3].kill();

@@ -31,7 +31,7 @@ use crate::wait_for;
 const OBJECT_BYTES: usize = 8 << 10;
 
 fn old_program() -> String {
-    std::env::var("OLD_QUORATE").expect("set OLD_QUORATE to the previous release's binary, or run `make soak-system`")
+    std::env::var("OLD_QUORATE").expect("set OLD_QUORATE to the previous release's binary, or run `make soak`")
 }
 
 /// The way in which one worker reaches the cluster.
@@ -245,6 +245,7 @@ fn launch_old_cluster() -> Site {
 /// The previous release writes data of every model and a backup. The cluster is upgraded, rolled back, upgraded and
 /// enabled under load. The data must stay the same, and the backups of both releases must restore.
 #[test]
+#[ignore = "soak"]
 fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
     let old = old_program();
     let mut site = launch_old_cluster();
@@ -312,6 +313,7 @@ fn launch_at_level_1(fixture: &Fixture) -> Site {
 /// The fixture has two replicas, so requests fail while any node is down. The load thus pauses for each restart, and
 /// runs on every mix of releases and levels.
 #[test]
+#[ignore = "soak"]
 fn cluster_of_0_2_that_0_3_has_enabled_upgrades_under_load() {
     let fixture = Fixture::of("0.2.0");
     let mut site = launch_at_level_1(&fixture);
@@ -339,6 +341,7 @@ fn cluster_of_0_2_that_0_3_has_enabled_upgrades_under_load() {
 
 /// Unlike the fixture, this cluster has three replicas, so the load never pauses.
 #[test]
+#[ignore = "soak"]
 fn cluster_from_level_1_upgrades_without_failing_a_request() {
     let old = old_program();
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
@@ -360,6 +363,7 @@ fn cluster_from_level_1_upgrades_without_failing_a_request() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn cluster_that_has_only_prepared_level_2_is_refused_with_the_remedy() {
     let mut cluster = launch_at_level_1(&Fixture::of("0.2.0")).cluster;
     (0..3).for_each(|node| send_phase(&cluster, node, FormatPhase::Prepare(V2)));
@@ -414,6 +418,7 @@ fn enable_with_a_kill_at_each_stage(cluster: &mut TestCluster, load: &Load) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     let old = old_program();
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 2, ..ClusterOptions::SMALL });
@@ -471,6 +476,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afterward() {
     let old = old_program();
     let [mut source, target] = [(); 2].map(|()| {
@@ -512,6 +518,7 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
 
 /// `quorate bench compare` needs this to compare a build with the previous release.
 #[test]
+#[ignore = "soak"]
 fn benchmark_starts_a_local_cluster_of_the_previous_release() {
     let arguments = "bench run --local --keys 10 --warmup 0s --duration 1s --server".split(' ');
     CliCommand::new().args(arguments).arg(old_program()).run().expect_code(0);

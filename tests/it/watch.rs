@@ -208,6 +208,7 @@ fn watch_resumes_from_its_cursor_and_refuses_a_wrong_one() {
 
 /// Regression test: no watch could begin while a site with two nodes was lost.
 #[test]
+#[ignore = "system"]
 fn watch_begins_while_two_of_five_nodes_are_down() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 5, ..ClusterOptions::SMALL });
     cluster.nodes[3].kill();
@@ -223,6 +224,7 @@ fn watch_begins_while_two_of_five_nodes_are_down() {
 }
 
 #[test]
+#[ignore = "system"]
 fn watch_ends_on_a_signal_or_a_closed_pipe_without_passing_unwritten_changes() {
     let cluster = single_node();
     let mut watcher = Watcher::start(&cluster, "client.toml", "t");
@@ -251,6 +253,7 @@ fn watch_ends_on_a_signal_or_a_closed_pipe_without_passing_unwritten_changes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn cursor_of_another_cluster_is_refused() {
     let mut cluster = single_node();
     let watch = format!("watch --cursor {}", last_cursor(run(&cluster, "watch --exit-after 0")));
@@ -264,6 +267,7 @@ fn cursor_of_another_cluster_is_refused() {
 }
 
 #[test]
+#[ignore = "system"]
 fn expiry_is_delivered() {
     let mut cluster = deletes::start(3, "1h");
     let mut watchers = ["t.cas", "t"].map(|table| Watcher::start(&cluster, "client.toml", table));
@@ -289,6 +293,7 @@ fn expiry_is_delivered() {
 
 /// No read shows the purged delete, so the watch has to wait until it is two minutes old.
 #[test]
+#[ignore = "soak"]
 fn delete_is_delivered_after_its_tombstone_is_gone() {
     let cluster = deletes::start(3, "1s");
     let mut watcher = Watcher::start(&cluster, "client.toml", "default");
@@ -302,6 +307,7 @@ fn delete_is_delivered_after_its_tombstone_is_gone() {
 }
 
 #[test]
+#[ignore = "system"]
 fn two_lost_logs_expire_the_cursor() {
     let mut cluster = start_with_seeds(3);
     let mut watcher = Watcher::start(&cluster, "client.toml", "t");
@@ -325,6 +331,7 @@ fn two_lost_logs_expire_the_cursor() {
 
 /// A node returns with a stale copy and an unread log, and a new node receives copies of all items.
 #[test]
+#[ignore = "system"]
 fn node_down_or_moved_does_not_rewind() {
     let mut cluster = start_with_seeds(4);
     let runtime = runtime();
@@ -363,6 +370,7 @@ fn node_down_or_moved_does_not_rewind() {
 
 /// The leave follows the loss of a disk within two minutes, so the cursors would expire if it were a loss too.
 #[test]
+#[ignore = "system"]
 fn mirror_equals_its_table_after_kills_a_lost_disk_and_ring_changes() {
     const TABLES: [&str; 2] = ["t", "t.cas"];
     let mut cluster = start_with_seeds(4);

@@ -359,7 +359,7 @@ impl RunReport {
             control,
             trace: _,
         } = self.overrides;
-        let mut command = format!("cargo run --profile sim -p quorate-sim -- --seed {}", self.options.seed);
+        let mut command = format!("--seed {}", self.options.seed);
         command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&watchers.map(|count| format!(" --watchers {count}")).unwrap_or_default());
@@ -378,7 +378,7 @@ impl RunReport {
             (no_faults, " --no-faults"),
         ];
         command.extend(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)));
-        command
+        format!("make sim ARGS='{command}'")
     }
 
     /// Formats the run's options, grouped by topic. All are included, because any of them may explain a failure.

@@ -3,7 +3,7 @@
 //! This is a best case, useful only for comparing versions of the client: one key and connection, both sides on one
 //! busy thread, perfect batching, in-memory storage and no replication. It does not predict cluster throughput.
 //!
-//! `cargo nextest run --release -p quorate-client --run-ignored only --no-capture timing::`
+//! `cargo test --release -p quorate-client -- --ignored --nocapture --test-threads 1 timing::`
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ fn cpu_time() -> Duration {
 }
 
 #[tokio::test]
-#[ignore = "benchmark"]
+#[ignore = "manual: a benchmark"]
 async fn cost_of_a_get() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;

@@ -15,7 +15,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "soak: too slow for the system tier; `make soak-system` runs it")
+    config.addinivalue_line("markers", "soak: too slow for the system tier; `make soak` runs it")
 
 
 @pytest.fixture(scope="session")

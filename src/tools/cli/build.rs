@@ -1,4 +1,4 @@
-//! Build script of `quorate` and `quorate-sim`: sets `QUORATE_COMMIT` to the commit being built.
+//! Build script of `quorate-cli` and `quorate-sim`: sets `QUORATE_COMMIT` to the commit being built.
 //!
 //! A simulator seed replays only on the commit that ran it, so failure reports name the commit. The value is the first
 //! of these that is available:
@@ -7,7 +7,7 @@
 //! 2. the checked-out commit, with the suffix `-dirty` if the sources differ from it;
 //! 3. `unknown`.
 //!
-//! Only packages with a binary use this script, so that a new commit does not recompile the other crates.
+//! Only these two use this script, so that a new commit does not recompile the other crates.
 
 #![allow(
     clippy::disallowed_methods,
@@ -18,8 +18,12 @@
 use std::path::Path;
 use std::process::Command;
 
-/// The source paths whose changes affect the built binaries, relative to the workspace root.
-const SOURCES: [&str; 3] = ["src", "Cargo.toml", "Cargo.lock"];
+/// The source paths whose changes affect both binaries, relative to the workspace root.
+const SHARED_SOURCES: &[&str] = &["Cargo.toml", "Cargo.lock", "src/core/protocol", "src/core/shard", "src/data"];
+/// The other sources of `quorate`.
+const SERVER_SOURCES: &[&str] = &["src/api", "src/client", "src/core", "src/main.rs", "src/server", "src/tools"];
+/// The other sources of `quorate-sim`.
+const SIM_SOURCES: &[&str] = &["tests/history", "tests/sim"];
 
 /// The files in the git directory that change when the checked-out commit does.
 const GIT_FILES: [&str; 3] = ["HEAD", "logs/HEAD", "packed-refs"];
@@ -43,12 +47,15 @@ fn checked_out_commit() -> Option<String> {
     // In a worktree the git directory is elsewhere, so ask git for the paths.
     let git_files = GIT_FILES.into_iter().chain(branch.as_deref());
     let git_files = git_files.filter_map(|name| git(root, &["rev-parse", "--git-path", name]));
+    let own_sources = if env!("CARGO_PKG_NAME") == "quorate-sim" { SIM_SOURCES } else { SERVER_SOURCES };
+    let sources = [SHARED_SOURCES, own_sources].concat();
+    let watched = git_files.chain(sources.iter().copied().map(String::from));
     // Cargo treats a missing file as changed on every build.
-    for path in git_files.chain(SOURCES.map(String::from)).map(|path| root.join(path)).filter(|path| path.exists()) {
+    for path in watched.map(|path| root.join(path)).filter(|path| path.exists()) {
         println!("cargo::rerun-if-changed={}", path.display());
     }
     let commit = git(root, &["rev-parse", "--short=12", "HEAD"])?;
-    let changes = git(root, &[&["--no-optional-locks", "status", "--porcelain", "--"][..], &SOURCES].concat());
+    let changes = git(root, &[&["--no-optional-locks", "status", "--porcelain", "--"][..], &sources].concat());
     match changes.is_none_or(|files| files.is_empty()) {
         true => Some(commit),
         false => Some(format!("{commit}-dirty")),

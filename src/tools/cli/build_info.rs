@@ -1,4 +1,4 @@
-//! The version of this binary, and the warning about debug builds.
+//! The version of this binary, and the warnings about builds for development.
 
 use quorate_server::BuildInfo;
 
@@ -13,6 +13,22 @@ pub(super) const BUILD: BuildInfo = BuildInfo {
 
 /// The remedy for measuring a debug build.
 pub(super) const USE_RELEASE_BUILD: &str = "for load tests, run `make build` and use target/release/quorate";
+
+/// Returns a warning if this binary must not be deployed. `deploy/check-binary` looks for it.
+pub(super) fn deployment_warning() -> Option<String> {
+    // `.ci/rocksdb` sets this variable.
+    let reason = development_reason(BUILD.version, option_env!("QUORATE_ROCKSDB"))?;
+    Some(format!("this build is for development only, because {reason}; `make build` builds one for production"))
+}
+
+fn development_reason(version: &str, rocksdb: Option<&str>) -> Option<&'static str> {
+    match rocksdb {
+        _ if is_debug(version) => Some("it is not fully optimized"),
+        Some("prebuilt") => Some("it loads a RocksDB library of the machine that built it"),
+        Some("quick") => Some("its RocksDB is not fully optimized"),
+        _ => None,
+    }
+}
 
 /// Returns whether a [`BuildInfo::version`] is that of a debug build, such as the one of `make run`.
 pub(super) fn is_debug(version: &str) -> bool {
@@ -33,6 +49,16 @@ pub(super) fn benchmark_warning(generator: &str, nodes: &[String]) -> Option<Str
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_release_build_with_the_vendored_rocksdb_may_be_deployed() {
+        for (rocksdb, is_fit) in
+            [(None, true), (Some("vendored"), true), (Some("prebuilt"), false), (Some("quick"), false)]
+        {
+            assert_eq!(development_reason("1.0.0", rocksdb).is_none(), is_fit, "{rocksdb:?}");
+            assert!(development_reason("1.0.0+debug", rocksdb).is_some());
+        }
+    }
 
     #[test]
     fn benchmark_warns_about_a_debug_build_on_either_side() {

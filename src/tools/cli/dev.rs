@@ -233,6 +233,8 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
     line(format!("\n  console http://{http}/console"));
     if build_info::is_debug(BUILD.version) {
         line(format!("\n  this is not the optimized build; {USE_RELEASE_BUILD}"));
+    } else if let Some(warning) = build_info::deployment_warning() {
+        line(format!("\n  {warning}"));
     }
     line("\n  try these in another terminal:\n".to_owned());
     line(format!("    {program}{profile} put greeting 'hello, world'"));

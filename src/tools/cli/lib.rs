@@ -154,6 +154,11 @@ pub fn run() -> ExitCode {
         Err(help) => {
             // clap reports `--help` as an error, but prints it to standard output. A closed pipe is ignored.
             help.print().unwrap_or_default();
+            if help.kind() == clap::error::ErrorKind::DisplayVersion
+                && let Some(warning) = build_info::deployment_warning()
+            {
+                output::print_stderr(&format!("warning: {warning}"));
+            }
             return ExitCode::SUCCESS;
         }
     };

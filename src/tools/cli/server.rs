@@ -12,6 +12,7 @@ use quorate_server::node::reload::ConfigReloader;
 use quorate_server::node::startup_phase::PhaseReporter;
 use quorate_server::node::{Node, NodeOptions};
 
+use super::build_info::{self, BUILD};
 use super::config::source_name;
 use super::log::{self, LogHandle};
 use super::output;
@@ -42,18 +43,17 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         tracing::info!(variables = overridden.join(", "), "environment variables override the configuration file");
     }
     config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+    // The version of a debug build already shows in its status.
+    if !build_info::is_debug(BUILD.version)
+        && let Some(warning) = build_info::deployment_warning()
+    {
+        tracing::warn!("{warning}");
+    }
     let (name, listen, http) = (config.name.clone(), config.listen, config.http.listen);
     quorate_storage::set_private_umask();
     let reloads = config_reloader(args.config.clone(), config.clone(), log);
     let (accept_loss, phases) = (args.accept_loss, PhaseReporter::default());
-    let options = NodeOptions {
-        config,
-        open_http: false,
-        accept_loss,
-        phase_reporter: phases,
-        nodes: 1,
-        build: super::build_info::BUILD,
-    };
+    let options = NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, build: BUILD };
     let ready = |node: &Node| {
         let state = node.membership();
         let shards = plural(node.shards(), "shard");

@@ -1,6 +1,6 @@
 //! `quorate sim`: runs the separate `quorate-sim` binary.
 //!
-//! The simulator contains injected bugs, so it is never linked into the server.
+//! The simulator needs injected bugs, which a release build of the server must not contain.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;

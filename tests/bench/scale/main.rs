@@ -1,10 +1,10 @@
 //! Benchmarks of a slow node, repair, disk space, data that exceeds the caches, and linearizable tables.
 //!
 //! ```text
-//!   make bench-scale
-//!   make bench-scale ARGS='repair listing --scale 0.1'
-//!   OLD_QUORATE=/tmp/before NEW_QUORATE=/tmp/after make bench-scale ARGS='small chunks'
-//!   make bench-etcd
+//!   make bench SUITE=scale
+//!   make bench SUITE=scale ARGS='repair listing --scale 0.1'
+//!   OLD_QUORATE=/tmp/before NEW_QUORATE=/tmp/after make bench SUITE=scale ARGS='small chunks'
+//!   make bench SUITE=etcd
 //! ```
 //!
 //! Most results are ratios of two measurements from the same run. Each is a row of a Markdown table, with its target.

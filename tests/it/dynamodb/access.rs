@@ -115,6 +115,7 @@ fn assert_denied(result: Result<Json, DynamoDbError>, grant: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn every_operation_needs_its_level_on_its_table_by_name_and_by_arn() {
     let (cluster, owner) = start();
     for table in ["Payroll", "payroll-read", "payroll-write"] {
@@ -166,6 +167,7 @@ fn every_operation_needs_its_level_on_its_table_by_name_and_by_arn() {
 }
 
 #[test]
+#[ignore = "system"]
 fn every_stream_operation_needs_the_read_grant_on_each_call() {
     let (cluster, owner) = start();
     owner.create_table("payroll");
@@ -212,6 +214,7 @@ fn update(address: &Address, change: Change) -> Frame {
 }
 
 #[test]
+#[ignore = "system"]
 fn native_routes_read_internal_tables_only_with_a_grant_on_all_and_never_write_them() {
     let (cluster, owner) = start();
     add_carol(&cluster);
@@ -293,6 +296,7 @@ fn native_routes_read_internal_tables_only_with_a_grant_on_all_and_never_write_t
 }
 
 #[test]
+#[ignore = "system"]
 fn changes_of_tables_are_audited_with_their_outcomes() {
     let (cluster, owner) = start();
     let eve = cluster.dynamodb_clients("eve", "write dynamodb:*").remove(0);
@@ -322,6 +326,7 @@ fn changes_of_tables_are_audited_with_their_outcomes() {
 }
 
 #[test]
+#[ignore = "system"]
 fn storage_quota_refuses_only_growth_and_follows_the_name() {
     const BYTES: usize = 10 * 1024;
     let (cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
@@ -386,6 +391,7 @@ fn storage_quota_refuses_only_growth_and_follows_the_name() {
 }
 
 #[test]
+#[ignore = "system"]
 fn rate_quota_throttles_only_its_principal() {
     let (cluster, owner) = start();
     owner.create_table("Orders");

@@ -47,6 +47,7 @@ fn delete_table(client: &DynamoDbClient, table: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn all_types_and_long_keys_survive_a_new_cluster_and_a_new_name() {
     let (source, client) = start(2);
     let repository = Repository::local();
@@ -125,6 +126,7 @@ fn all_types_and_long_keys_survive_a_new_cluster_and_a_new_name() {
 }
 
 #[test]
+#[ignore = "system"]
 fn incomplete_tables_are_neither_saved_nor_served() {
     let (site, client) = start(1);
     let store = Site::small();
@@ -169,6 +171,7 @@ fn incomplete_tables_are_neither_saved_nor_served() {
 }
 
 #[test]
+#[ignore = "system"]
 fn definitions_are_in_files_of_their_own_that_are_verified_and_pruned() {
     let (site, client) = start(1);
     let repository = Repository::local();
@@ -204,6 +207,7 @@ fn definitions_are_in_files_of_their_own_that_are_verified_and_pruned() {
 }
 
 #[test]
+#[ignore = "system"]
 fn invalid_entries_are_never_restored() {
     let (site, client) = start(1);
     let repository = Repository::local();

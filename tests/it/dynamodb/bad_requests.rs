@@ -31,6 +31,7 @@ fn read_response(mut stream: TcpStream) -> String {
 }
 
 #[test]
+#[ignore = "system"]
 fn hostile_bodies_get_a_4xx_in_bounded_memory() {
     let (cluster, clients) = TestCluster::start_with_dynamodb(ONE_NODE);
     let client = &clients[0];
@@ -78,6 +79,7 @@ fn hostile_bodies_get_a_4xx_in_bounded_memory() {
 }
 
 #[test]
+#[ignore = "system"]
 fn key_id_alone_gains_no_access_and_uses_up_no_quota() {
     let (mut cluster, clients) = TestCluster::start_with_dynamodb(ONE_NODE);
     let owner = &clients[0];

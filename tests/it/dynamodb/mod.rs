@@ -37,6 +37,7 @@ fn item_written_through_one_node_is_read_through_another() {
 }
 
 #[test]
+#[ignore = "system"]
 fn sixteen_writers_of_one_counter_through_three_nodes_see_no_error() {
     let (_cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
     clients[0].create_table("things");
@@ -61,6 +62,7 @@ fn sixteen_writers_of_one_counter_through_three_nodes_see_no_error() {
 
 /// The client does not retry, so the nodes must.
 #[test]
+#[ignore = "system"]
 fn one_killed_node_causes_no_error_and_two_cause_a_503() {
     let (mut cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
     clients[0].create_table("things");
@@ -79,6 +81,7 @@ fn one_killed_node_causes_no_error_and_two_cause_a_503() {
 }
 
 #[test]
+#[ignore = "system"]
 fn nodes_without_a_listener_purge_deleted_tables() {
     // With this many names, it is certain enough that the first node is not the first owner of all.
     const TABLES: u32 = 16;

@@ -8,6 +8,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::wait_for_slowly;
 
 #[test]
+#[ignore = "system"]
 fn index_is_built_online_and_expired_items_leave_it() {
     let (cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
     let call = |operation, request| clients[0].call(operation, request).unwrap();

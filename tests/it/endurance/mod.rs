@@ -1,4 +1,4 @@
-//! An hour of load on all APIs under faults, cluster changes and backups. `make soak-mixed` runs it.
+//! An hour of load on all APIs under faults, cluster changes and backups. `make soak SUITE=mixed` runs it.
 //!
 //! The test runs in *rounds*. Each starts the workloads on fresh keys, deletes the keys of the previous round, injects
 //! one fault, and checks the histories. Every workload must make progress after the fault, and on a healthy node also
@@ -193,7 +193,7 @@ fn number_from_env(name: &str) -> Option<u64> {
 }
 
 #[test]
-#[ignore = "takes an hour; run `make soak-mixed`"]
+#[ignore = "soak-mixed"]
 fn mixed_load_survives_faults_and_resources_level_off() {
     let minutes = number_from_env("MINUTES").unwrap_or(60);
     let seed = number_from_env("SEED").unwrap_or_else(|| getrandom::u64().unwrap());

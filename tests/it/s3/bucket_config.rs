@@ -11,6 +11,7 @@ const POLICY: &[u8] = br#"{"Statement":
     {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::site/pub/*"}}"#;
 
 #[test]
+#[ignore = "system"]
 fn configuration_takes_effect_and_public_reads_need_a_quorum() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("bucket_config.py");
@@ -30,6 +31,7 @@ fn configuration_takes_effect_and_public_reads_need_a_quorum() {
 }
 
 #[test]
+#[ignore = "system"]
 fn publishing_needs_admin_is_audited_and_gives_nothing_else() {
     let cluster = start_cluster();
     access(&cluster, "grant writer write bucket:site");

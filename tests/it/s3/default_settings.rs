@@ -1,6 +1,6 @@
 //! SDKs, data tools and a browser that are given only an endpoint and an access key.
 //!
-//! `make soak-s3` installs them into the directory `S3_CLIENTS`.
+//! `make soak SUITE=s3` installs them into the directory `S3_CLIENTS`.
 
 use super::S3Cluster;
 use crate::support::cluster::{ClusterOptions, TestCluster};
@@ -21,25 +21,25 @@ fn run(line: &str) {
 }
 
 #[test]
-#[ignore = "needs the JavaScript SDK: make soak-s3"]
+#[ignore = "soak-s3"]
 fn javascript_sdk_works_with_virtual_hosts_and_presigned_requests() {
     run("node javascript_sdk.mjs");
 }
 
 #[test]
-#[ignore = "needs Chromium: make soak-s3"]
+#[ignore = "soak-s3"]
 fn browser_uploads_from_an_allowed_origin_and_shows_a_public_image() {
     run("node browser.mjs $MANUAL");
 }
 
 #[test]
-#[ignore = "needs DuckDB, pyarrow and s3fs: make soak-s3"]
+#[ignore = "soak-s3"]
 fn duckdb_pyarrow_and_s3fs_read_and_write_files() {
     run("python-data data_tools.py");
 }
 
 #[test]
-#[ignore = "needs all clients: make soak-s3"]
+#[ignore = "soak-s3"]
 fn examples_of_the_manual_work_and_opentofu_locks_its_state() {
     run("python-aws manual.py $MANUAL $ADDRESS");
 }

@@ -20,6 +20,7 @@ fn run_phase(s3: &S3Cluster, phase: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn i3_attempts_in_the_buffers_of_a_frozen_node_undo_no_later_write() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.cluster.command("admin.toml").args(["table", "create", "latest", "--conflicts", "lww"]).run().expect_code(0);

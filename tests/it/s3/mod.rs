@@ -93,6 +93,7 @@ impl S3Cluster {
 }
 
 #[test]
+#[ignore = "system"]
 fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("operations.py");
@@ -101,6 +102,7 @@ fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
 }
 
 #[test]
+#[ignore = "system"]
 fn requests_mean_what_they_mean_at_aws_or_are_refused() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let s3 = S3Cluster::start_with(cluster, |node| match node {
@@ -113,11 +115,13 @@ fn requests_mean_what_they_mean_at_aws_or_are_refused() {
 }
 
 #[test]
+#[ignore = "system"]
 fn one_of_several_racing_conditional_writes_wins() {
     S3Cluster::start(ClusterOptions::SMALL).run_script("conditions.py");
 }
 
 #[test]
+#[ignore = "soak"]
 fn slow_copies_outlast_the_read_timeout_and_report_their_result() {
     let (cluster, proxy) = ProxiedCluster::prepare().into_parts();
     let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"");
@@ -129,6 +133,7 @@ fn slow_copies_outlast_the_read_timeout_and_report_their_result() {
 }
 
 #[test]
+#[ignore = "system"]
 fn requests_survive_restarts_and_a_dead_node_but_fail_fast_without_a_majority() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
     let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
@@ -159,6 +164,7 @@ fn requests_survive_restarts_and_a_dead_node_but_fail_fast_without_a_majority() 
 }
 
 #[test]
+#[ignore = "system"]
 fn bad_requests_are_rejected_without_changing_data_or_leaking_secrets() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("bad_requests.py");
@@ -174,6 +180,7 @@ fn bad_requests_are_rejected_without_changing_data_or_leaking_secrets() {
 }
 
 #[test]
+#[ignore = "system"]
 fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let key = s3.cluster.access("key add reader --json").expect_code(0).json();
@@ -205,6 +212,7 @@ fn access_keys_grant_their_scope_on_every_node_until_revoked() {
 /// SDKs send the checksum in a trailer only over TLS. One listener presents its node certificate, and the others a
 /// certificate from an unrelated CA.
 #[test]
+#[ignore = "system"]
 fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let cert = |line: &str| CliCommand::new().current_dir(&cluster.path("")).arg("cert").args(line.split(' ')).run();
@@ -240,6 +248,7 @@ const IDLE_CONNECTIONS: usize = 1_200;
 const CONNECTION_LIMIT: usize = 1_024;
 
 #[test]
+#[ignore = "system"]
 fn idle_connections_are_bounded_and_do_not_block_new_clients() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let connections: Vec<TcpStream> = (0..IDLE_CONNECTIONS)
@@ -263,6 +272,7 @@ fn idle_connections_are_bounded_and_do_not_block_new_clients() {
 
 /// Riak CS stored the parts in the manifest, so concurrent part uploads created a thousand siblings of it.
 #[test]
+#[ignore = "system"]
 fn concurrent_part_uploads_leave_one_manifest_version() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("parts.py");
@@ -307,12 +317,13 @@ fn back_up(fill: &str, speed: u32) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn restic_backup_survives_node_crashes_and_restores_exactly() {
     back_up("cp -r /usr/include/linux tree/", 5_000);
 }
 
 #[test]
-#[ignore = "takes minutes and 3 GB: make soak-s3"]
+#[ignore = "soak-s3"]
 fn restic_backup_of_a_large_tree_restores_exactly() {
     // Copy only about 500 MiB of system files. Some machines have ten times as much and no disk space for a copy.
     let copy_files = "find /usr/share /usr/lib -xdev -type f -printf '%s %p\\n' | \
@@ -322,7 +333,7 @@ fn restic_backup_of_a_large_tree_restores_exactly() {
 
 /// Kills each node in turn, so that one of the kills hits the coordinator of the table's log.
 #[test]
-#[ignore = "needs deltalake: make soak-s3"]
+#[ignore = "soak-s3"]
 fn concurrent_delta_lake_appends_survive_node_crashes() {
     /// The number of commits before and after each kill.
     const COMMITS: usize = 12;
@@ -354,7 +365,7 @@ fn concurrent_delta_lake_appends_survive_node_crashes() {
 
 /// Runs the s3s end-to-end suites, except the one for STS.
 #[test]
-#[ignore = "needs s3s-e2e: make soak-s3"]
+#[ignore = "soak-s3"]
 fn s3s_conformance_suites_pass() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let suites = [
@@ -375,7 +386,7 @@ fn s3s_conformance_suites_pass() {
 
 /// Prints each skipped test with the reason. `moto_suite.py` lists the tests that are expected to fail.
 #[test]
-#[ignore = "fetches moto and its tests: make soak-s3"]
+#[ignore = "soak-s3"]
 fn moto_conformance_tests_pass() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let script = format!("{}/tests/it/s3/moto_suite.py", env!("CARGO_MANIFEST_DIR"));
@@ -385,6 +396,7 @@ fn moto_conformance_tests_pass() {
 }
 
 #[test]
+#[ignore = "system"]
 fn rclone_sync_round_trips_a_directory_tree() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run("mkdir tree && cp -rL /etc/ssl tree/ && head -c 9000000 /dev/urandom > tree/large").expect_code(0);

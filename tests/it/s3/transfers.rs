@@ -98,6 +98,7 @@ fn expect_status(stream: &mut BufReader<TcpStream>, status: u16) {
 }
 
 #[test]
+#[ignore = "system"]
 fn slow_downloads_with_one_key_keep_a_quarter_of_the_budget_and_complete() {
     let fixture = Fixture::start();
     let link = fixture.client.presign("GET", OBJECT, None);
@@ -115,6 +116,7 @@ fn slow_downloads_with_one_key_keep_a_quarter_of_the_budget_and_complete() {
 }
 
 #[test]
+#[ignore = "system"]
 fn slow_uploads_hold_one_chunk_each_and_leave_memory_for_downloads() {
     let fixture = Fixture::start();
     let mut uploads: Vec<_> = (0..11).map(|_| fixture.start_upload()).collect();
@@ -132,6 +134,7 @@ fn slow_uploads_hold_one_chunk_each_and_leave_memory_for_downloads() {
 }
 
 #[test]
+#[ignore = "system"]
 fn anonymous_floods_do_not_interrupt_or_keep_out_signed_transfers() {
     let fixture = Fixture::start();
     fixture.s3.cluster.access("grant app admin bucket:media").expect_code(0);

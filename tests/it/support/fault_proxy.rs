@@ -366,6 +366,7 @@ impl ProxyState {
 }
 
 #[test]
+#[ignore = "system"]
 fn proxy_identifies_senders_and_applies_faults_per_direction() {
     let ports = quorate_bench::cluster::PortBlock::reserve().expect("failed to reserve ports");
     let real = [0, 1].map(|node| UdpSocket::bind(ports.control(node)).expect("the port is reserved"));

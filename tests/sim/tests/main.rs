@@ -106,7 +106,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
 const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
     &[(34, 30_000, "the checker reported pruned history on a stale disk as a false sibling")];
-/// The seeds of `make soak-system`. `make test` runs the first hundred.
+/// The seeds of `make soak`. `make test` runs the first hundred.
 const FIXED_SEEDS: std::ops::Range<u64> = 100..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
@@ -141,7 +141,7 @@ fn parallel_map<Job: Sync, Output: Send>(jobs: &[Job], work: impl Fn(&Job) -> Ou
     done.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Asserts that all seeds pass, and prints their range. `.config/nextest.toml` shows that output even on success.
+/// Asserts that all seeds pass, and prints their range.
 fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
     println!("{description} seeds {}..{} on commit {COMMIT}", seeds.start, seeds.end);
     let start_time = Instant::now();
@@ -161,13 +161,15 @@ fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
 }
 
 #[test]
+#[ignore = "soak"]
 fn fixed_seeds_find_no_violation() {
     assert_all_pass("fixed", FIXED_SEEDS);
 }
 
 /// Derives the seeds from the source code, so that every change runs new seeds and a failure stays reproducible. With
-/// time-based seeds, a failure would vanish on the next run and be dismissed as flaky. `make soak` runs other seeds.
+/// time-based seeds, a failure would vanish on the next run and be dismissed as flaky.
 #[test]
+#[ignore = "check"]
 fn fresh_seeds_find_no_violation() {
     let first = (source_hash() >> 24) * 1_000;
     assert_all_pass("fresh", first..first + FRESH_SEED_COUNT);
@@ -196,6 +198,7 @@ fn source_hash() -> u64 {
 /// of a network partition, crashes in each stage of joining, backups restored during a move, a cluster-wide power loss
 /// under a joint quorum, and live nodes that leave or are declared dead.
 #[test]
+#[ignore = "soak"]
 fn layout_changes_with_one_fault_kind_cause_no_violation() {
     for other in [Fault::Partition, Fault::Crash, Fault::RestoreBackup, Fault::ClusterPowerLoss, Fault::LoseDisk] {
         let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::ChangeLayout, other])), ..Overrides::default() };
@@ -211,6 +214,7 @@ fn layout_changes_with_one_fault_kind_cause_no_violation() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i37_recurring_pauses_delay_no_request_through_another_node() {
     let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::RecurringPause])), ..Overrides::default() };
     for report in parallel_map(&[0, 1, 2, 18], |seed| run(*seed, &overrides)) {
@@ -220,6 +224,7 @@ fn i37_recurring_pauses_delay_no_request_through_another_node() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i35_chunk_files_survive_crashes_damage_and_moves() {
     let faults = "Crash,PowerLoss,CorruptValue,ReadErrors,DiskFull,ChangeLayout".parse().ok();
     let overrides = Overrides { nodes: Some(4), faults, chunk_files: true, ..Overrides::default() };
@@ -232,6 +237,7 @@ fn i35_chunk_files_survive_crashes_damage_and_moves() {
 }
 
 #[test]
+#[ignore = "check"]
 fn members_find_each_other_after_address_changes() {
     let faults = Some(FaultSet::of(&[Fault::ChangeAddress, Fault::Partition, Fault::LoseDisk]));
     let overrides = Overrides { nodes: Some(5), faults, ..Overrides::default() };
@@ -243,6 +249,7 @@ fn members_find_each_other_after_address_changes() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i22_upgrades_and_rollbacks_cause_no_violation() {
     let faults = Some(FaultSet::of(&[Fault::RollBack, Fault::Crash, Fault::Partition, Fault::ChangeLayout]));
     let overrides = Overrides { nodes: Some(4), faults, ..Overrides::default() };
@@ -268,6 +275,7 @@ fn assert_sites_pass(scenario: SiteScenario, seeds: std::ops::Range<u64>) -> Sim
 
 /// The seeds combine links of 100 and 20 Mbit/s with long and short distances.
 #[test]
+#[ignore = "check"]
 fn i36_uploads_fail_no_request_and_cross_each_link_once() {
     let stats = assert_sites_pass(SiteScenario::Uploads, 0..4).sites;
     assert!(stats.payload_bytes == 160 << 20 && stats.requests > 1_000, "{stats:?}");
@@ -275,33 +283,39 @@ fn i36_uploads_fail_no_request_and_cross_each_link_once() {
 
 /// The seeds write values of 48 kB over 20 Mbit/s, and of 6 kB over 5 Mbit/s.
 #[test]
+#[ignore = "check"]
 fn i36_small_writes_fail_only_where_they_exceed_their_link() {
     assert!(assert_sites_pass(SiteScenario::SmallWrites, 0..2).sites.payload_bytes > 20 << 20);
     assert!(assert_sites_pass(SiteScenario::Overload, 0..2).sites.excess_bytes > 0);
 }
 
 #[test]
+#[ignore = "check"]
 fn requests_between_sites_take_the_documented_round_trips() {
     assert!(assert_sites_pass(SiteScenario::RoundTrips, 0..2).sites.shared_write_ms > 0);
 }
 
 #[test]
+#[ignore = "check"]
 fn outage_of_any_site_fails_no_request_in_the_others() {
     let stats = assert_sites_pass(SiteScenario::Outage, 0..3);
     assert!(stats.sites.requests > 1_000 && stats.unreachable_verdicts > 0, "{stats:?}");
 }
 
 #[test]
+#[ignore = "check"]
 fn new_node_is_filled_from_its_own_site() {
     assert!(assert_sites_pass(SiteScenario::NewNode, 0..2).sites.payload_bytes > 2 << 20);
 }
 
 #[test]
+#[ignore = "check"]
 fn lost_disk_is_rebuilt_quickly_over_a_long_link() {
     assert!(assert_sites_pass(SiteScenario::Rebuild, 0..1).sites.payload_bytes > 32 << 20);
 }
 
 #[test]
+#[ignore = "check"]
 fn regression_seeds_find_no_violation() {
     for (seed, description) in REGRESSION_SEEDS {
         println!("seed {seed}: {description}");
@@ -312,6 +326,7 @@ fn regression_seeds_find_no_violation() {
 /// A retry missed its first attempt and overwrote later writes. Another retry then left a receipt for the first
 /// attempt, which dropped the only value that was left of them all.
 #[test]
+#[ignore = "check"]
 fn receipt_for_a_replaced_attempt_loses_no_write() {
     let faults = FaultSet::of(&[Fault::CloneNode, Fault::Replay, Fault::LosePurgeGossip, Fault::RestoreLoop]);
     let report = run(112, &Overrides { nodes: Some(6), faults: Some(faults), ..Overrides::default() });
@@ -320,6 +335,7 @@ fn receipt_for_a_replaced_attempt_loses_no_write() {
 
 /// The only surviving owner was in a pending set that was not the newest, and no node could continue the move.
 #[test]
+#[ignore = "check"]
 fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
     let faults = "AcceptLoss,ChangeLayout,LoseDisk,RestoreBackup,CorruptValue,Partition".parse().ok();
     for seed in [240, 384] {
@@ -329,6 +345,7 @@ fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
 }
 
 #[test]
+#[ignore = "check"]
 fn register_regression_seeds_find_no_violation() {
     let seeds = [
         (117, "the acceptance of a majority loss was not fsynced, so a power loss undid it"),
@@ -346,6 +363,7 @@ fn register_regression_seeds_find_no_violation() {
 
 /// The effects of a pruned version vector entry can appear long after the pruning.
 #[test]
+#[ignore = "check"]
 fn long_regression_seeds_find_no_violation() {
     for (seed, operations, description) in LONG_REGRESSION_SEEDS {
         println!("seed {seed} with {operations} operations: {description}");
@@ -356,6 +374,7 @@ fn long_regression_seeds_find_no_violation() {
 }
 
 #[test]
+#[ignore = "check"]
 fn same_seed_produces_the_same_event_hash() {
     for seed in DETERMINISM_SEEDS {
         let (first, second) = (assert_passes(seed), assert_passes(seed));
@@ -449,6 +468,7 @@ fn assert_registers_pass(seeds: std::ops::Range<u64>, faults: Option<FaultSet>) 
 }
 
 #[test]
+#[ignore = "check"]
 fn register_histories_are_linearizable_and_cover_each_feature() {
     let stats = assert_registers_pass(0..100, None);
     assert!(stats.register_histories > 300 && stats.register_replies > 15_000, "{stats:?}");
@@ -463,12 +483,14 @@ fn register_histories_are_linearizable_and_cover_each_feature() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i17_majority_loss_is_served_only_after_it_is_accepted() {
     let stats = assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::LoseMajority, Fault::Crash])));
     assert!(stats.majority_losses > 5 && stats.accepted_losses > 5, "{stats:?}");
 }
 
 #[test]
+#[ignore = "check"]
 fn i17_short_rollbacks_keep_registers_linearizable() {
     let stats = assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::ShortRollback])));
     assert!(stats.short_rollbacks > 20, "{stats:?}");
@@ -476,12 +498,14 @@ fn i17_short_rollbacks_keep_registers_linearizable() {
 
 /// The repair of a corrupt register and the verification of an owner that had lost power waited for each other.
 #[test]
+#[ignore = "check"]
 fn corrupt_register_is_repaired_from_owners_that_lost_power() {
     assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::CorruptValue, Fault::PowerLoss])));
 }
 
 /// A corrupt register blocked the move of its partition although the loss of the other owners had been accepted.
 #[test]
+#[ignore = "check"]
 fn corrupt_register_does_not_block_a_move_after_an_accepted_loss() {
     let faults = "ChangeLayout,PowerLoss,CloneNode,AcceptLoss,CorruptValue".parse().ok();
     for seed in 1_798_412_497_230..1_798_412_497_265 {
@@ -491,6 +515,7 @@ fn corrupt_register_does_not_block_a_move_after_an_accepted_loss() {
 }
 
 #[test]
+#[ignore = "soak"]
 fn layout_changes_with_one_fault_kind_keep_registers_linearizable() {
     for other in [Fault::Partition, Fault::RestoreBackup, Fault::CorruptValue, Fault::LoseDisk] {
         let stats = assert_registers_pass(0..60, Some(FaultSet::of(&[Fault::ChangeLayout, other])));
@@ -499,6 +524,7 @@ fn layout_changes_with_one_fault_kind_keep_registers_linearizable() {
 }
 
 #[test]
+#[ignore = "check"]
 fn data_models_keep_their_guarantees_and_cover_each_feature() {
     let overrides = Overrides { models: true, ..Overrides::default() };
     let mut stats = SimStats::default();
@@ -530,6 +556,7 @@ fn assert_dynamodb_passes(scenario: DynamoDbScenario, seeds: u64) -> DynamoDbSta
 }
 
 #[test]
+#[ignore = "check"]
 fn i27_i28_i29_dynamodb_transactions_keep_their_guarantees_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Transactions, 12);
     assert!(stats.transactions > 100 && stats.canceled_transactions > 20 && stats.writes > 50, "{stats:?}");
@@ -538,6 +565,7 @@ fn i27_i28_i29_dynamodb_transactions_keep_their_guarantees_under_faults() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i30_dynamodb_indexes_equal_their_tables_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Indexes, 10);
     assert!(stats.writes > 200 && stats.unknown_writes > 10 && stats.table_changes > 2, "{stats:?}");
@@ -545,6 +573,7 @@ fn i30_dynamodb_indexes_equal_their_tables_under_faults() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i31_i32_dynamodb_streams_and_ttl_keep_their_guarantees_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Streams, 10);
     assert!(stats.writes > 200 && stats.unknown_writes > 10 && stats.table_changes > 2, "{stats:?}");
@@ -552,6 +581,7 @@ fn i31_i32_dynamodb_streams_and_ttl_keep_their_guarantees_under_faults() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Items, 15);
     assert!(stats.writes > 1_000 && stats.refused_writes > 100 && stats.unknown_writes > 20, "{stats:?}");
@@ -559,6 +589,7 @@ fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i33_watchers_skip_nothing_under_faults() {
     let overrides = Overrides { watchers: Some(3), nodes: Some(5), ..Overrides::default() };
     let mut stats = SimStats::default();
@@ -575,6 +606,7 @@ fn i33_watchers_skip_nothing_under_faults() {
 }
 
 #[test]
+#[ignore = "check"]
 fn i3_late_attempts_of_http_clients_undo_no_write() {
     let mut stats = SimStats::default();
     for models in [false, true] {
@@ -590,6 +622,7 @@ fn i3_late_attempts_of_http_clients_undo_no_write() {
 
 /// An excuse is granted only to a history that would otherwise fail.
 #[test]
+#[ignore = "check"]
 fn excused_seed_fails_without_excuses() {
     let overrides = Overrides { retries: true, ..Overrides::default() };
     let is_excused = |seed: &u64| run(*seed, &overrides).stats.excuses.iter().any(|count| *count > 0);
@@ -599,6 +632,7 @@ fn excused_seed_fails_without_excuses() {
 
 /// Concurrent writers of a column all chose the microsecond after its newest cell.
 #[test]
+#[ignore = "check"]
 fn concurrent_cells_are_all_kept() {
     for seed in [38, 150, 189] {
         let report = run(seed, &Overrides { models: true, ..Overrides::default() });
@@ -609,6 +643,7 @@ fn concurrent_cells_are_all_kept() {
 
 /// Few seeds have object clients, because those runs are long. This test runs the first 20 that do.
 #[test]
+#[ignore = "check"]
 fn object_gc_deletes_only_unreferenced_chunks() {
     let has_objects = |seed: &u64| SimOptions::generate(*seed, &Overrides::default()).load.object_clients > 0;
     let collected: Vec<u64> =
@@ -903,11 +938,13 @@ fn every_injected_bug_is_pinned_or_listed_as_undetected() {
 }
 
 #[test]
+#[ignore = "check"]
 fn every_pinned_bug_is_detected_by_its_checker() {
     assert_detected(INJECTED_BUGS, Overrides::default());
 }
 
 #[test]
+#[ignore = "check"]
 fn register_checkers_detect_bugs_in_shared_mechanisms() {
     assert_detected(BUGS_UNDER_REGISTERS, Overrides { registers: true, ..Overrides::default() });
 }
@@ -938,7 +975,7 @@ fn assert_detected(bugs: &[(SimBug, &[Checker], u64, u64)], overrides: Overrides
 
 /// Also prints the table in the module comment of `tests/sim/scale.rs`.
 #[test]
-#[ignore = "takes minutes; produces the table in tests/sim/scale.rs"]
+#[ignore = "soak"]
 fn large_clusters_grow_at_constant_cost_per_node() {
     println!("nodes       copies metadata   configs  frames/s  gossip/s    time  CPU per node");
     let [small, large, doubled] = [(10, 11), (100, 101), (100, 200)].map(|(from, to)| {

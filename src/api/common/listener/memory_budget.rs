@@ -140,7 +140,7 @@ impl MemoryCharge {
 
     /// Adds another memory reservation to this one. Both must belong to the same budget and client.
     pub fn merge(&mut self, mut other: Self) {
-        debug_assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "charges must have the same client");
+        assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "charges must have the same client");
         self.bytes += std::mem::take(&mut other.bytes);
     }
 

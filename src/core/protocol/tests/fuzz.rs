@@ -5,7 +5,7 @@
 //! the seed and the input. Set `QUORATE_FUZZ_SEED` and `QUORATE_FUZZ_ROUNDS` to repeat or extend a run:
 //!
 //! ```text
-//!   QUORATE_FUZZ_ROUNDS=50000000 cargo nextest run --release -p quorate-protocol --test fuzz
+//!   QUORATE_FUZZ_ROUNDS=50000000 cargo test --release -p quorate-protocol --test fuzz
 //! ```
 //!
 //! The valid messages are also golden tests: `encodings.txt` pins their bytes.

@@ -261,7 +261,7 @@ fn range_from_a_cursor_does_not_visit_earlier_tombstones() {
 
 /// Measures a page of 10 items of a wide key, with a memtable full of other keys.
 #[test]
-#[ignore = "benchmark; run it manually"]
+#[ignore = "manual: a benchmark"]
 fn cost_of_a_range() {
     for thousands in [5, 1000] {
         let temp_dir = tempfile::tempdir().unwrap();

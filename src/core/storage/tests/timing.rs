@@ -1,6 +1,6 @@
 //! Microbenchmarks of reads and commits. They assert nothing, so run them manually on an idle machine:
 //!
-//! `cargo nextest run --release -p quorate-storage --run-ignored only --no-capture timing::`
+//! `cargo test --release -p quorate-storage -- --ignored --nocapture --test-threads 1 timing::`
 //!
 //! Results on two virtual cores shared with other builds, with 64 partitions and many overwrites per memtable:
 //!
@@ -29,7 +29,7 @@ fn measure(name: &str, count: u64, mut call: impl FnMut(u64)) {
 }
 
 #[test]
-#[ignore = "benchmark; run it manually"]
+#[ignore = "manual: a benchmark"]
 fn cost_of_reads_and_commits() {
     let temp_dir = tempfile::tempdir().unwrap();
     let partitions: Vec<_> = (0..64).map(PartitionId::new).collect();
@@ -93,7 +93,7 @@ fn cost_of_reads_and_commits() {
 
 /// Measures commits of several shards that contend for RocksDB's write queue or the lock in `Database::commit`.
 #[test]
-#[ignore = "benchmark; run it manually"]
+#[ignore = "manual: a benchmark"]
 fn cost_of_contended_commits() {
     for shards in [1, 2, 4] {
         for puts in [1, 64] {

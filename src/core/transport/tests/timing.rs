@@ -1,6 +1,6 @@
 //! A microbenchmark of the round trip of a 100-byte frame.
 //!
-//! `cargo nextest run --release -p quorate-transport --run-ignored only --no-capture timing::`
+//! `cargo test --release -p quorate-transport -- --ignored --nocapture --test-threads 1 timing::`
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -36,7 +36,7 @@ fn cpu_time() -> Duration {
 }
 
 #[test]
-#[ignore = "benchmark"]
+#[ignore = "manual: a benchmark"]
 fn cost_of_a_round_trip() {
     let fixture = Arc::new(Fixture::new());
     let (address_tx, address) = mpsc::channel();

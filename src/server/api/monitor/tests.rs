@@ -117,7 +117,7 @@ fn scrape_does_not_wait_for_shards_or_disk() {
     }
 }
 
-/// `cargo nextest run --release -p quorate-server --no-capture scrape_of_64_partitions` prints how long it takes.
+/// `cargo test --release -p quorate-server -- --nocapture scrape_of_64_partitions` prints how long it takes.
 #[test]
 fn scrape_of_64_partitions_renders_published_reports() {
     let monitor = monitor(2);

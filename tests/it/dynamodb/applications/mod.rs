@@ -1,6 +1,6 @@
 //! Programs and libraries that are given only an endpoint and an access key.
 //!
-//! `make soak-dynamodb` installs them into the directory `DYNAMODB_CLIENTS`.
+//! `make soak SUITE=dynamodb` installs them into the directory `DYNAMODB_CLIENTS`.
 
 mod vault;
 
@@ -15,13 +15,13 @@ fn run_javascript(script: &str) {
 }
 
 #[test]
-#[ignore = "needs version 2 of the AWS CLI: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn aws_cli_manages_a_table_and_pages_through_its_items() {
     run_in_new_cluster("sh -ex \"$TESTS/applications/aws_cli.sh\"");
 }
 
 #[test]
-#[ignore = "needs OpenTofu: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn competing_opentofu_applies_run_one_after_the_other() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let s3 = cluster.s3_address(0);
@@ -34,61 +34,61 @@ fn competing_opentofu_applies_run_one_after_the_other() {
 }
 
 #[test]
-#[ignore = "needs OpenTofu and its AWS provider: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn opentofu_manages_a_table_with_indexes_ttl_and_a_stream() {
     run_in_new_cluster("sh -ex \"$TESTS/applications/opentofu_table.sh\"");
 }
 
 #[test]
-#[ignore = "needs PynamoDB: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn pynamodb_uses_indexes_transactions_and_ttl() {
     run_in_new_cluster("python-data \"$TESTS/applications/pynamodb_models.py\"");
 }
 
 #[test]
-#[ignore = "needs Celery: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn celery_stores_results_until_they_expire() {
     run_in_new_cluster("python-data -B \"$TESTS/applications/celery_results.py\"");
 }
 
 #[test]
-#[ignore = "needs Dynamoose: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn dynamoose_uses_indexes_transactions_and_ttl() {
     run_javascript("dynamoose.mjs");
 }
 
 #[test]
-#[ignore = "needs rate-limiter-flexible: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn rate_limiter_admits_exactly_its_points() {
     run_javascript("rate_limiter.mjs");
 }
 
 #[test]
-#[ignore = "needs dynamodb-stream: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn stream_consumer_replicates_a_table() {
     run_javascript("stream_consumer.mjs");
 }
 
 #[test]
-#[ignore = "needs Powertools: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn powertools_runs_an_idempotent_function_once() {
     run_in_new_cluster("python-data \"$TESTS/applications/powertools.py\"");
 }
 
 #[test]
-#[ignore = "needs LangGraph: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn langgraph_resumes_from_its_checkpoints() {
     run_in_new_cluster("python-data \"$TESTS/applications/langgraph_checkpoints.py\"");
 }
 
 #[test]
-#[ignore = "needs ElectroDB: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn electrodb_updates_and_queries_two_entities_in_one_table() {
     run_javascript("electrodb.mjs");
 }
 
 #[test]
-#[ignore = "needs the JavaScript SDK: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn javascript_example_of_the_manual_works() {
     run_in_new_cluster(&format!("{LINK_PACKAGES} && python-aws \"$TESTS/clients/manual.py\" sh js"));
 }

@@ -83,7 +83,7 @@ impl Vault {
 }
 
 #[test]
-#[ignore = "needs Vault: make soak-dynamodb"]
+#[ignore = "soak-dynamodb"]
 fn vault_fails_over_when_a_node_dies_and_starts_from_a_restored_backup() {
     let (mut cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::DURABLE);
     let first = Vault::start(&cluster, &clients, 0, None);

@@ -229,6 +229,7 @@ fn check(events: &[Event]) {
 }
 
 #[test]
+#[ignore = "system"]
 fn slot_checker_finds_an_item_that_returns_after_its_delete() {
     let call = |began: u64, kind: &str, put: Option<i64>, val: Option<i64>, reply: &str| -> Event {
         let event = json!({
@@ -300,6 +301,7 @@ fn backup(cluster: &ProxiedCluster, repository: &Repository, line: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     let mut cluster = ProxiedCluster::prepare();
     cluster.enable_dynamodb();

@@ -37,16 +37,19 @@ pub(super) fn run_in_new_cluster(line: &str) {
 }
 
 #[test]
+#[ignore = "system"]
 fn moto_tests_that_were_verified_at_aws_pass_or_are_refused() {
     run_in_new_cluster("python-moto \"$TESTS/clients/moto_suite.py\"");
 }
 
 #[test]
+#[ignore = "system"]
 fn every_parameter_of_the_model_is_honored_or_refused() {
     run_in_new_cluster("python-aws \"$TESTS/clients/audit.py\"");
 }
 
 #[test]
+#[ignore = "system"]
 fn shell_and_python_examples_of_the_manual_work() {
     run_in_new_cluster("python-aws \"$TESTS/clients/manual.py\" sh python");
 }
