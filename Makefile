@@ -55,22 +55,22 @@ help:
 # The nodes run from a copy, because plain Cargo commands replace the original with a slower binary.
 run: ## start three local nodes; ARGS go to `quorate dev`
 	@.ci/preflight ports $(ARGS)
-	.ci/preflight disk 3
+	.ci/preflight disk 2
 	.ci/deps run
 	cargo build $(SHARED) --bin quorate
 	install -D "$(TARGET)/debug/quorate" target/quorate
 	exec target/quorate dev $(ARGS)
 
 test: ## unit tests, quick process tests and 100 simulated clusters
-	@.ci/preflight disk 10
+	@.ci/preflight disk 6
 	.ci/stages $@ deps-run build-shared process seeds build-unit unit
 
 check: ## lints, documentation, injected bugs, models and fresh seeds
-	@.ci/preflight disk 12
+	@.ci/preflight disk 8
 	.ci/stages $@ deps-run fmt deny clippy doc doctest models sim-checks
 
 test-system: ## chaos, third-party clients and containers; needs root
-	@.ci/preflight disk 12
+	@.ci/preflight disk 8
 	.ci/stages $@ deps-system build-shared process-system
 
 sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 30'

@@ -186,7 +186,7 @@ fn commands_write_to_the_standard_streams_only_through_output() {
     let allowed = ["src/tools/cli/output.rs", "src/tools/cli/log.rs", "src/tools/cli/top/terminal.rs"];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
-        let text = text.replace("io::stdout().is_terminal()", "").replace("io::stderr().is_terminal()", "");
+        let text = text.replace("is_terminal(&io::stdout())", "").replace("is_terminal(&io::stderr())", "");
         let writes = ["io::stdout", "io::stderr", "print!(", "println!("].iter().any(|call| text.contains(call));
         if writes
             && path.starts_with("src/tools/cli/")

@@ -54,7 +54,7 @@ fn port_in_use_gets_one_line_with_the_remedy() {
 
 #[test]
 fn only_a_build_for_production_is_shipped() {
-    if !cfg!(debug_assertions) && option_env!("QUORATE_ROCKSDB").is_none_or(|kind| kind == "vendored") {
+    if !cfg!(debug_assertions) && option_env!("ROCKSDB_KIND").is_none_or(|kind| kind == "vendored") {
         shell(&format!("deploy/check-binary '{PROGRAM}'"), Path::new(ROOT)).expect_code(0);
         return;
     }

@@ -17,7 +17,7 @@ pub(super) const USE_RELEASE_BUILD: &str = "for load tests, run `make build` and
 /// Returns a warning if this binary must not be deployed. `deploy/check-binary` looks for it.
 pub(super) fn deployment_warning() -> Option<String> {
     // `.ci/rocksdb` sets this variable.
-    let reason = development_reason(BUILD.version, option_env!("QUORATE_ROCKSDB"))?;
+    let reason = development_reason(BUILD.version, option_env!("ROCKSDB_KIND"))?;
     Some(format!("this build is for development only, because {reason}; `make build` builds one for production"))
 }
 

@@ -1,6 +1,6 @@
 //! Confirmation prompts for irreversible actions.
 
-use std::io::{self, BufRead as _, IsTerminal as _};
+use std::io::{self, BufRead as _};
 
 use anyhow::bail;
 
@@ -12,7 +12,7 @@ pub(super) fn confirm(prompt: &str, yes: bool) -> anyhow::Result<bool> {
     if yes {
         return Ok(true);
     }
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+    if !super::output::is_terminal(&io::stdin()) || !super::output::is_terminal(&io::stderr()) {
         bail!(
             "{prompt}; cannot prompt for confirmation without a terminal, so nothing was changed; pass --yes to \
              proceed"

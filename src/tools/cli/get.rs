@@ -1,6 +1,6 @@
 //! `quorate get`: reads an item.
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 
 use clap::Args;
 use quorate_client::{Value, Versions};
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
     if args.request.json {
         output::print_json(&output::versions_json(&read))?;
     } else {
-        output::print_data(&format_values(&read.values, io::stdout().is_terminal()))?;
+        output::print_data(&format_values(&read.values, output::is_terminal(&io::stdout())))?;
         for line in diagnostics(args, &read, &label) {
             output::print_stderr(&line);
         }

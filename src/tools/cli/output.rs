@@ -8,7 +8,7 @@
 //! text.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -40,6 +40,28 @@ pub(super) fn render(text: &[u8]) -> String {
     escape::escape_output(text).replace(ESCAPE_TOKEN.as_str(), "\x1b")
 }
 
+/// Returns whether a standard stream is a terminal. Unit tests must not depend on the terminal that runs them.
+pub(super) fn is_terminal(stream: &impl IsTerminal) -> bool {
+    !cfg!(test) && stream.is_terminal()
+}
+
+/// A standard stream. In unit tests it writes through a macro instead, because the test runner captures only those.
+struct StandardStream<W>(W);
+
+impl<W: Write> Write for StandardStream<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if cfg!(test) {
+            eprint!("{}", String::from_utf8_lossy(bytes));
+            return Ok(bytes.len());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// Standard output for stored data. A file or pipe receives the exact bytes, and a terminal escaped text.
 pub(super) struct DataWriter {
     is_terminal: bool,
@@ -47,15 +69,15 @@ pub(super) struct DataWriter {
 
 impl DataWriter {
     pub(super) fn new() -> Self {
-        Self { is_terminal: io::stdout().is_terminal() }
+        Self { is_terminal: is_terminal(&io::stdout()) }
     }
 }
 
 impl Write for DataWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self.is_terminal {
-            true => io::stdout().write_all(render(bytes).as_bytes()).map(|()| bytes.len()),
-            false => io::stdout().write(bytes),
+            true => StandardStream(io::stdout()).write_all(render(bytes).as_bytes()).map(|()| bytes.len()),
+            false => StandardStream(io::stdout()).write(bytes),
         }
     }
 
@@ -79,7 +101,7 @@ impl Colors {
     /// Enables colors if standard output is a terminal and `NO_COLOR` is unset or empty.
     pub(super) fn for_stdout() -> Self {
         let enabled = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Self(enabled && io::stdout().is_terminal())
+        Self(enabled && is_terminal(&io::stdout()))
     }
 
     pub(super) fn paint(self, style: TextStyle, text: &str) -> String {
@@ -104,7 +126,7 @@ pub(super) fn paint(style: TextStyle, text: &str) -> String {
 
 /// Returns the terminal width in columns, or `None` if standard output is not a terminal.
 pub(super) fn terminal_width() -> Option<usize> {
-    if !io::stdout().is_terminal() {
+    if !is_terminal(&io::stdout()) {
         return None;
     }
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok()?;
@@ -135,7 +157,7 @@ pub(super) fn print_data(bytes: &[u8]) -> anyhow::Result<()> {
 
 /// Writes text to standard output and flushes it. It is escaped even for a file or pipe, which may be shown later.
 pub(super) fn print(text: &[u8]) -> anyhow::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = StandardStream(io::stdout().lock());
     out.write_all(render(text).as_bytes())?;
     Ok(out.flush()?)
 }
@@ -153,7 +175,7 @@ pub(super) fn print_stderr(text: &str) {
 
 /// Writes text to standard error without ending the line.
 pub(super) fn write_stderr(text: &str) -> io::Result<()> {
-    io::stderr().write_all(render(text.as_bytes()).as_bytes())
+    StandardStream(io::stderr()).write_all(render(text.as_bytes()).as_bytes())
 }
 
 /// Makes the flushed output durable, if standard output is a file.

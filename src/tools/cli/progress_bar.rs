@@ -1,6 +1,6 @@
 //! Progress reporting on standard error: a bar on a terminal, otherwise a plain line every few seconds.
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -55,7 +55,7 @@ impl ProgressReporter {
 
     fn with_template(template: &str, verb: &'static str, unit: &'static str, total: u64, initial: u64) -> Self {
         let now = Instant::now();
-        let bar = io::stderr().is_terminal().then(|| {
+        let bar = output::is_terminal(&io::stderr()).then(|| {
             let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
             bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
             // The bar is first drawn by an update, when the total is known.

@@ -4,7 +4,7 @@
 //! so it adds no work to the request path. `rates` computes rates and quantiles from two consecutive snapshots, and
 //! `frame` draws them with sparklines of the recent samples.
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::time::Duration;
 
 use clap::Args;
@@ -61,7 +61,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 
 /// Runs `quorate top`.
 pub(crate) fn run(args: &TopArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let live = !args.once && io::stdout().is_terminal();
+    let live = !args.once && output::is_terminal(&io::stdout());
     connector.with_client(None, async |client| match live {
         true => watch_live(client, args.interval).await,
         false => watch_once(client, args).await,

@@ -1,6 +1,6 @@
 //! Benchmark progress on standard error: a bar per phase on a terminal, and otherwise a line every five seconds.
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 use std::time::Instant;
 
 use quorate_bench::observer::{RunObserver, RunPhase, RunProgress};
@@ -52,7 +52,7 @@ impl RunObserver for ProgressDisplay {
 
 /// Prints `text` if standard error is not a terminal and therefore shows no progress bar.
 fn log_unless_terminal(text: &str) {
-    if !io::stderr().is_terminal() {
+    if !output::is_terminal(&io::stderr()) {
         output::print_stderr(text);
     }
 }
