@@ -49,6 +49,9 @@ pub(super) fn decode(body: BodyStream, length: u64, verifier: Option<ChunkVerifi
         match decoder.next().await? {
             Some(data) => {
                 let total = total + data.len() as u64;
+                if total > length {
+                    return Err(s3_error!(IncompleteBody, "the request body exceeds its declared length of {length}"));
+                }
                 Ok(Some((data, (decoder, total))))
             }
             // The length is signed, so it also protects a body whose final chunk is missing.
@@ -216,6 +219,12 @@ mod tests {
             assert!(pieces.concat() == b"hello world!!" && pieces.iter().all(|piece| piece.len() <= size));
             assert_eq!(trailers.get().unwrap()["x-amz-checksum-crc32"], "ffff");
         }
+    }
+
+    #[tokio::test]
+    async fn no_data_beyond_the_signed_length_is_passed_on() {
+        let (mut data, _) = decode(stream::iter([Ok(Bytes::from("ffff\r\nhello"))]).boxed(), 4, None);
+        assert_eq!(body_error(data.try_next().await.unwrap_err()).code.as_str(), "IncompleteBody");
     }
 
     #[tokio::test]
