@@ -39,11 +39,13 @@ SHARED := $(LOCKED) --config .cargo/run.toml --package quorate --package quorate
 UNIT := $(LOCKED) --workspace --lib --test fuzz
 RELEASE := $(LOCKED) --release --package quorate
 
-# Many tests wait for timers or the disk, so two share a core.
-export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
+# The standard runner has no time limit. `--foreground` keeps the tests within reach of Ctrl-C.
+TEST := cargo test --config "target.'cfg(unix)'.runner = 'timeout --foreground --verbose 40m'"
 
 # The names of the tests that are marked `#[ignore = "TIER"]`: $(call tier,TIER)
 tier = $$(grep -rhA1 --include='*.rs' '\[ignore = "$(1)"\]$$' src tests | sed -n 's/.*fn \(\w*\)(.*/\1/p')
+# Those of them that contain FILTER. Without any name, the runner would select all tests.
+filtered = $$(grep -F -e '$(FILTER)' <<<"$(call tier,$(1))" || echo no-test)
 # Runs those of the process tests whose names contain FILTER: $(call nextest,BUILD,TIER)
 nextest = cargo nextest run $(1) --test it --run-ignored only -E "test(/.*$(FILTER)/)$${except:-}" $(ARGS) $(call tier,$(2))
 
@@ -128,16 +130,16 @@ build-shared:
 	cargo test $(SHARED) --test it --test tidy --test sim --no-run
 
 process:
-	cargo test $(SHARED) --test it --test tidy $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
+	$(TEST) $(SHARED) --test it --test tidy $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
 
 seeds:
-	cargo test $(SHARED) --test sim --quiet -- $(FILTER) $(ARGS)
+	$(TEST) $(SHARED) --test sim --quiet -- $(FILTER) $(ARGS)
 
 build-unit:
 	cargo test $(UNIT) --no-run
 
 unit:
-	cargo test $(UNIT) $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
+	$(TEST) $(UNIT) $(KEEP_GOING) --quiet -- $(FILTER) $(ARGS)
 
 fmt:
 	cargo fmt --all --check
@@ -154,10 +156,10 @@ doctest:
 	cargo test $(LOCKED) --workspace --doc --quiet
 
 models:
-	@cargo test $(UNIT) $(KEEP_GOING) --quiet -- --ignored $(or $(FILTER),$(call tier,check)) $(ARGS)
+	@$(TEST) $(UNIT) $(KEEP_GOING) --quiet -- --ignored $(call filtered,check) $(ARGS)
 
 sim-checks:
-	@cargo test $(SHARED) --test sim -- --ignored $(or $(FILTER),$(call tier,check)) $(ARGS)
+	@$(TEST) $(SHARED) --test sim -- --ignored $(call filtered,check) $(ARGS)
 
 # The advisory database is a git repository. Without network access that check is skipped, with a message.
 deny: deps-deny
@@ -194,9 +196,9 @@ process-system: deps-system
 
 soak-system: deps deps-system deps-go deps-previous
 	@export OLD_QUORATE="$$(.ci/deps previous-path)"
-	[[ -n "$(FILTER)" ]] || cargo test $(SHARED) --test sim -- --ignored $(call tier,soak)
+	$(TEST) $(SHARED) --test sim -- --ignored $(call filtered,soak)
 	cargo test $(RELEASE) --test it --quiet -- $(FILTER)
-	$(call nextest,$(RELEASE),\(system\|soak\))
+	$(call nextest,$(RELEASE) --no-tests warn,\(system\|soak\))
 
 soak-s3: deps-s3
 	@export S3_CLIENTS="$$(.ci/deps s3-path)"

@@ -258,7 +258,7 @@ fn every_ignored_test_belongs_to_one_tier() {
 /// The layers are those of `src/README.md`.
 #[test]
 fn no_crate_depends_on_a_higher_layer() {
-    let layers = ["src/core/", "src/data/", "src/client", "src/api/", "src/server", "src/tools/", "tests/"];
+    let layers = ["src/core/", "src/data/", "src/api/", "src/client", "src/server", "src/tools/", "tests/"];
     let layer = |path: &str| layers.iter().position(|layer| path.starts_with(layer));
     let workspace = read("Cargo.toml");
     let crates: Vec<_> = workspace.lines().filter_map(|line| line.split_once(" = { path = \"")).collect();

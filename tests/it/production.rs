@@ -153,6 +153,12 @@ fn package(directory: &Path) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package");
     let mut command = Command::new(script);
     command.arg(PROGRAM).arg(directory).arg("--fast").env("ALLOW_DEVELOPMENT_BUILD", "1");
+    if option_env!("ROCKSDB_KIND") == Some("prebuilt") {
+        // That library has an absolute name, and belongs to no Debian package.
+        let wrap = r#"printf '#!/bin/sh\nexec %s -l/. --ignore-missing-info "$@"' $(command -v $f) >$f; chmod +x $f"#;
+        shell_with_timeout(&format!("f=dpkg-shlibdeps; {wrap}"), directory, TIMEOUT).expect_code(0);
+        command.env("PATH", format!("{}:{}", directory.display(), std::env::var("PATH").expect("PATH is set")));
+    }
     let output = command.output().expect("bash");
     let result = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{script}: {result}\n`.ci/deps package` installs what it needs");
