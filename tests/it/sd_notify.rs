@@ -97,8 +97,11 @@ fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
     assert!(positions.iter().all(Option::is_some) && positions.is_sorted(), "{positions:?} of {:#?}", systemd.messages);
     (0..3).for_each(|_| drop(systemd.recv_until("WATCHDOG=1")));
 
-    cluster.create().expect_code(0);
-    systemd.recv_until("STATUS=member, serving 64 partitions");
+    // The socket queues only ten datagrams, so it must be read while the command runs.
+    std::thread::scope(|scope| {
+        scope.spawn(|| systemd.recv_until("STATUS=member, serving 64 partitions"));
+        cluster.create().expect_code(0);
+    });
     cluster.wait_all_ready();
     // The health check now includes the shards.
     (0..3).for_each(|_| drop(systemd.recv_until("WATCHDOG=1")));
