@@ -251,7 +251,8 @@ mod tests {
     }
 
     fn verify(query: &str, found: &[(&'static str, &'static str)]) -> Result<(), String> {
-        let (query, mut headers) = (Query::parse(query).unwrap(), headers(found));
+        let query = Query::parse(query).unwrap();
+        let mut headers = headers(found);
         copy_query_headers(&query, &mut headers)
             .and_then(|()| check_signed_headers(&parse_signature(&query, &headers)?, &query, &headers))
             .map_err(|error| error.message)

@@ -12,7 +12,8 @@ use crate::request::S3Request;
 use crate::xml_writer::XmlWriter;
 
 pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
-    let (id, size) = (requested_id(request), PageSize::parse(&request.query, "max-parts")?);
+    let id = requested_id(request);
+    let size = PageSize::parse(&request.query, "max-parts")?;
     let marker = parse_count("part-number-marker", request.query.get("part-number-marker"))?.unwrap_or(0);
     let upload = require_upload(request).await?;
     let parts = request.objects().parts(request.bucket(), request.key(), upload.id).await;
@@ -35,7 +36,8 @@ pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
 
 pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
-    let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-uploads")?);
+    let encoding = KeyEncoding::parse(query)?;
+    let size = PageSize::parse(query, "max-uploads")?;
     let [prefix, delimiter, after_name] = ["prefix", "delimiter", "key-marker"].map(|it| query.get(it).unwrap_or(""));
     // AWS defines that the upload ID has no effect without a key.
     let id_marker = query.get("upload-id-marker").filter(|_| !after_name.is_empty());
@@ -44,7 +46,8 @@ pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
     let options = UploadListOptions { prefix, delimiter, after_name, after_upload, limit: size.limit };
     let page = request.objects().list_uploads(request.bucket(), options).await.map_err(to_s3_error)?;
     let (last_name, last_upload) = page.entries.last().cloned().unwrap_or_default();
-    let (mut uploads, mut groups) = (Vec::new(), Vec::new());
+    let mut uploads = Vec::new();
+    let mut groups = Vec::new();
     for (name, upload) in page.entries {
         match upload {
             Some(upload) => uploads.push((name, upload)),

@@ -21,7 +21,8 @@ const NAMES: [&str; 5] = ["ETag", "Checksum", "ObjectParts", "ObjectSize", "Stor
 pub(crate) async fn attributes(request: &S3Request) -> S3Result<Response> {
     let names = request.header(ATTRIBUTES).ok_or_else(|| s3_error!(InvalidRequest, "{ATTRIBUTES} is missing"))?;
     let count = |name| parse_count(name, request.header(name));
-    let (size, marker) = (PageSize::new(count("x-amz-max-parts")?), count("x-amz-part-number-marker")?.unwrap_or(0));
+    let size = PageSize::new(count("x-amz-max-parts")?);
+    let marker = count("x-amz-part-number-marker")?.unwrap_or(0);
     let object = open(request).await?;
     let info = object.info();
     let names: Vec<_> = names.split(',').map(str::trim).collect();
