@@ -856,6 +856,7 @@ impl Storage for ShardDisk<'_> {
         Ok(PartitionImage {
             log: rows_of_kind(map, KeyKind::LogEntry).map(entry).collect::<Result<_, ReadError>>()?,
             tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.stored_tree(record, map)),
+            lost_items: rows_of_kind(map, KeyKind::LostItem).map(|(key, _)| key.clone()).collect(),
             vote_state: map.get([KeyKind::VoteState as u8].as_slice()).cloned(),
             scrub_progress: map.get([KeyKind::ScrubProgress as u8].as_slice()).cloned(),
             transfer_progress: map.get([KeyKind::TransferProgress as u8].as_slice()).cloned(),

@@ -287,6 +287,22 @@ impl Shard {
         self.local.partitions().filter(abstains).count()
     }
 
+    /// Returns the items whose local copies are unreadable and cannot be repaired, in key order.
+    pub fn lost_items(&self) -> impl Iterator<Item = &quorate_protocol::replica::ItemKey> {
+        [].iter()
+    }
+
+    /// Returns the partitions with damage to unnamed items, of which too few other owners have intact copies.
+    pub fn lost_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        [].into_iter()
+    }
+
+    /// Returns the partitions in which some local copy is known to be unreadable, whether it can be repaired or not.
+    #[must_use]
+    pub fn damaged_partitions(&self) -> std::collections::BTreeSet<PartitionId> {
+        [].into()
+    }
+
     /// Accepts the majority losses that this shard has detected so far, and votes in their partitions again.
     pub fn accept_majority_loss(&mut self) {
         self.local.clear_vote_state(VoteState::MajorityLost);

@@ -406,7 +406,16 @@ impl Storage for ShardStorage<'_> {
         let scrub_progress = scrub_progress.map_or(Some(Bytes::new()), |record| record.map(Bytes::from));
         let vote_state = database.db().get_cf(&writer.handle, [KeyKind::VoteState as u8]);
         let vote_state = vote_state.map_or(Some(Bytes::new()), |record| record.map(Bytes::from));
-        Ok(PartitionImage { log: log?, tree, transfer_progress: transfer_cursor, scrub_progress, vote_state })
+        let lost_items = rows_of_kind(database, name, &writer.handle, KeyKind::LostItem).unwrap_or_default();
+        let lost_items = lost_items.into_iter().map(|(key, _)| key).collect();
+        Ok(PartitionImage {
+            log: log?,
+            tree,
+            transfer_progress: transfer_cursor,
+            scrub_progress,
+            vote_state,
+            lost_items,
+        })
     }
 }
 

@@ -214,7 +214,7 @@ impl ReplicaCopy {
         Ok(match &reply.result {
             ReadResult::Found(record) => Self::Found(Siblings::decode(record).map_err(|error| error.to_string())?),
             ReadResult::Absent => Self::Absent,
-            ReadResult::Unreadable | ReadResult::Corrupt => Self::Unreadable,
+            ReadResult::Unreadable | ReadResult::Corrupt | ReadResult::Lost(_) => Self::Unreadable,
             ReadResult::Header(_) | ReadResult::Partial(_) => return Err("expected a complete item".to_owned()),
         })
     }

@@ -17,6 +17,7 @@
 //!   key hint           0f | target node u128 | partition u16 | item key
 //!   vote state         10
 //!   feed row           11 | shard u16 | sequence u64   (in the column family `feed`)
+//!   lost item          12 | item key
 //! ```
 //!
 //! Kinds 07 to 09 and 0f are in the column family `hints`, which exists even if this node does not store the partition.
@@ -68,6 +69,8 @@ pub enum KeyKind {
     VoteState = 16,
     /// A row of a feed log.
     FeedRow = 17,
+    /// An empty row that names an item that no repair could restore.
+    LostItem = 18,
 }
 
 /// The form in which a node remembers a write that an owner has missed.

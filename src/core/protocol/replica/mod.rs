@@ -3,6 +3,7 @@
 
 mod actors;
 mod copy;
+mod damage;
 mod digest_index;
 mod feed_row;
 mod file_job;
@@ -16,6 +17,7 @@ mod storage;
 
 pub use actors::DotIssuer;
 pub use copy::{UnreadableCopy, decode_verified, decode_verified_row, verified_header};
+pub use damage::{Damage, Placeholder};
 pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor, ScrubPage, ScrubRange};
 pub use feed_row::{
     FeedEntry, FeedRange, FeedRow, FeedRowHeader, FeedRowId, FeedSeek, FeedState, FeedWrites, StoredFeedRow,

@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 
-use super::{DigestRange, FeedRange, FeedSeek, FeedWrites, FileJob, HintKind, ItemKey, ScrubRange, StoredFeedRow};
+use super::{
+    Damage, DigestRange, FeedRange, FeedSeek, FeedWrites, FileJob, HintKind, ItemKey, ScrubRange, StoredFeedRow,
+};
 use crate::merkle::{ListedItem, item_hash};
 use crate::types::{Grouping, NodeId, PartitionId, WallTime};
 
@@ -182,6 +184,8 @@ pub struct PartitionImage {
     pub scrub_progress: Option<Bytes>,
     /// The encoded reason why this node does not vote, if one was stored. It is empty if it cannot be read.
     pub vote_state: Option<Bytes>,
+    /// The keys of the readable [`KeyKind::LostItem`](super::KeyKind) rows.
+    pub lost_items: Vec<Bytes>,
 }
 
 /// A put or delete of one storage key.
@@ -224,6 +228,9 @@ impl Batch {
 pub trait Storage {
     /// Looks up an item or a hint without blocking. On a cache miss, returns [`Lookup::Pending`] and reads in the
     /// background. An item is returned as it is stored: as a record or as a [`FileRow`](super::FileRow).
+    ///
+    /// If the record is damaged, and not just unreadable for a while, the result is a
+    /// [`Placeholder`](super::Placeholder) with the hash from the digest index. A write replaces such a record.
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup;
 
     /// Returns the version metadata, hash and size of an item as last committed, if they are cached. `None` does not
@@ -240,6 +247,24 @@ pub trait Storage {
     /// Drops cached data after disk corruption was detected, so that reads hit the corrupt records and trigger their
     /// repair.
     fn invalidate_cache(&mut self) {}
+
+    /// Returns the known damage of a partition. The shard that writes the partition calls this about once a second.
+    ///
+    /// The storage keeps damaged data until the shard has overwritten every unreadable item, and the rows
+    /// [`KeyKind::VoteState`](super::KeyKind) and `TransferProgress`. It then removes the damage by itself. That
+    /// changes no item, but may remove the recent-writes log, the tree checkpoint and other derived rows.
+    fn damage(&mut self, _partition: PartitionId) -> Option<Damage> {
+        None
+    }
+
+    /// Gives up the unreadable items of a partition with [`Damage::Unnamed`]. Returns `false` while the storage is
+    /// preparing that, and the partition is unchanged.
+    ///
+    /// The call that returns `true` has atomically and durably replaced the partition with its readable items, their
+    /// index rows, and `rows`.
+    fn discard_damage(&mut self, _partition: PartitionId, _rows: &[Mutation]) -> bool {
+        false
+    }
 
     /// Starts listing item keys. The page is passed to `Shard::handle_scan` with `id`.
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange);

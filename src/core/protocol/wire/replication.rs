@@ -52,6 +52,9 @@ pub enum ReadResult {
     /// The replica's copy of the item does not match its checksums, so it is permanently unreadable. This must never be
     /// treated as "not found".
     Corrupt,
+    /// Like `Corrupt`, and too few copies remain for a repair. It has the hash of the lost record, if that is known,
+    /// and needs format level 3.
+    Lost(Option<u64>),
     /// The item's causal metadata without its values. The replica has checked the omitted values against their
     /// checksums.
     Header(Bytes),
@@ -146,12 +149,14 @@ impl Body for ReadReply {
             ReadResult::Header(_) => 3,
             ReadResult::Partial(_) => 4,
             ReadResult::Corrupt => 5,
+            ReadResult::Lost(_) => 6,
         });
         out.put_u8(u8::from(self.unverified) * FLAG_UNVERIFIED);
         match &self.result {
             ReadResult::Found(record) | ReadResult::Header(record) | ReadResult::Partial(record) => {
                 out.put_slice(record);
             }
+            ReadResult::Lost(hash) => out.put_u64(hash.unwrap_or(0)),
             ReadResult::Absent | ReadResult::Unreadable | ReadResult::Corrupt => {}
         }
     }
@@ -170,6 +175,7 @@ impl ReadReply {
             3 => return Ok(Self { result: ReadResult::Header(reader.rest()), unverified }),
             4 => return Ok(Self { result: ReadResult::Partial(reader.rest()), unverified }),
             5 => ReadResult::Corrupt,
+            6 => ReadResult::Lost(Some(reader.u64("hash")?).filter(|hash| *hash != 0)),
             other => return Err(WireError::Field { what: "result", found: u64::from(other) }),
         };
         reader.finish()?;

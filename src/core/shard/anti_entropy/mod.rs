@@ -668,7 +668,9 @@ impl AntiEntropy {
                         Err(_) => return self.fail_exchange(cx, exchange),
                     },
                     Some(ReadResult::Unreadable) => return self.skip_unavailable(cx, exchange, &key),
-                    Some(ReadResult::Corrupt) => return self.skip_corrupt(cx, exchange, &key, &address),
+                    Some(ReadResult::Corrupt | ReadResult::Lost(_)) => {
+                        return self.skip_corrupt(cx, exchange, &key, &address);
+                    }
                     // The request was for the complete item.
                     Some(ReadResult::Header(_) | ReadResult::Partial(_)) | None => {
                         return self.fail_exchange(cx, exchange);

@@ -297,7 +297,8 @@ impl ReadCoordinator {
                     _ => ReplicaRead::Unknown,
                 }
             }
-            Ok(ReadReply { result: ReadResult::Unreadable | ReadResult::Corrupt, .. }) | Err(_) => ReplicaRead::Unknown,
+            Ok(ReadReply { result: ReadResult::Unreadable | ReadResult::Corrupt | ReadResult::Lost(_), .. })
+            | Err(_) => ReplicaRead::Unknown,
         };
         match (slot, reply) {
             (Some(slot), reply) => self.on_replica_read(replicator, cx, id, slot, reply),
