@@ -17,6 +17,9 @@ use crate::node::{SimNode, owners_of};
 fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
     let node = &sim.nodes[usize::from(node_idx)];
     let limit = usize::from(sim.options.data_loss_owners_max());
+    if crate::bad_blocks::has_damage(sim) {
+        return false;
+    }
     if node.is_degraded() {
         return true;
     }
@@ -105,6 +108,7 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
     // A node that was declared dead may still be running, but its copies are about to be lost.
     let will_lose_more = will_lose_more || sim.declared_dead.map(usize::from) == Some(at);
     !node.is_unverified()
+        && node.disk.bad_blocks.is_empty()
         && node.has_all_votes()
         && node.purge_epoch == sim.purge.epoch
         && !will_lose_more

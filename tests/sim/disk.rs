@@ -20,15 +20,16 @@ use std::ops::{Bound, RangeBounds};
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
-    Batch, DigestRange, DueIndex, FeedRange, FeedRowId, FeedSeek, FileJob, FileRow, FileTask, HintPage, HintRange,
-    ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, MapCursor, Mutation, PartitionImage, RangePage, ReadError,
-    ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix,
-    is_in_hints_family, log_entry_sequence, replica_config_key, verified_header,
+    Batch, Damage, DigestCodec, DigestRange, DueIndex, FeedRange, FeedRowId, FeedSeek, FileJob, FileRow, FileTask,
+    HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, MapCursor, Mutation, PartitionImage,
+    RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow,
+    hint_prefix, is_in_hints_family, log_entry_sequence, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
 use quorate_protocol::version::{Siblings, Version, checksum};
 
+use crate::bad_blocks::BadBlocks;
 use crate::boot_record::BootRecord;
 use crate::bugs::SimBug;
 use crate::chunk_files::SimFiles;
@@ -69,6 +70,7 @@ pub(crate) struct SimDisk {
     committed: PartitionData,
     durable: PartitionData,
     pub(crate) files: SimFiles,
+    pub(crate) bad_blocks: BadBlocks,
     /// The partitions for which storage exists. Creating or dropping one is immediately durable.
     created_partitions: BTreeSet<PartitionId>,
     /// The partitions in which a fault has ever changed or removed an item without a write.
@@ -99,6 +101,8 @@ pub(crate) struct SimDisk {
     pub(crate) fail_sync: bool,
     /// The probability that a lookup fails, in parts per million.
     pub(crate) read_errors: u32,
+    /// The same for the jobs on chunk files only.
+    pub(crate) file_errors: u32,
     /// The probability that a lookup of a key hint fails, which drops the key hint, in parts per million.
     pub(crate) key_hint_errors: u32,
     /// The factor by which lookups and fsyncs are slowed down.
@@ -165,14 +169,30 @@ impl DiskRead {
             Self::Read(id, partition, key) => {
                 ShardInput::Read { id: *id, result: disk.lookup(rng, bug, *partition, key) }
             }
-            Self::Scan(id, partition, range) => ShardInput::Scan { id: *id, page: disk.scan(*partition, range) },
+            Self::Scan(id, partition, range) => ShardInput::Scan {
+                id: *id,
+                page: disk.bad_blocks.check(*partition, |_| false).map(|()| disk.scan(*partition, range)),
+            },
             Self::Hints(id, range) => ShardInput::Hints { id: *id, page: disk.hints(range) },
-            Self::Items(id, range) => ShardInput::Items { id: *id, page: disk.items(range) },
-            Self::Digests(id, range) => ShardInput::Items { id: *id, page: disk.digests(bug, range) },
-            Self::Scrub(id, range) => ShardInput::Scrub { id: *id, page: disk.scrub(range) },
-            Self::Range(id, range) => ShardInput::Range { id: *id, page: disk.range(range) },
+            Self::Items(id, range) => ShardInput::Items {
+                id: *id,
+                page: disk.bad_blocks.check(range.partition, |key| *key >= range.from).map(|()| disk.items(range)),
+            },
+            Self::Digests(id, range) => ShardInput::Items {
+                id: *id,
+                page: disk.bad_blocks.check(range.partition, |_| false).map(|()| disk.digests(bug, range)),
+            },
+            Self::Scrub(id, range) => ShardInput::Scrub {
+                id: *id,
+                page: disk.bad_blocks.check(range.partition, |key| *key > range.after).map(|()| disk.scrub(range)),
+            },
+            Self::Range(id, range) => {
+                let checked = disk.bad_blocks.check(range.partition, |key| (&range.from..&range.until).contains(&key));
+                ShardInput::Range { id: *id, page: checked.map(|()| disk.range(range)) }
+            }
             Self::File(id, job) => {
-                let is_failing = rng.chance(disk.read_errors) || disk.full && matches!(job.task, FileTask::Write(..));
+                let is_failing = rng.chance(disk.read_errors.max(disk.file_errors))
+                    || disk.full && matches!(job.task, FileTask::Write(..));
                 let outcome = disk.files.run(job.clone(), is_failing, bug);
                 if matches!(job.task, FileTask::Remove(_)) {
                     disk.check_files(job.partition);
@@ -352,6 +372,7 @@ impl SimDisk {
     pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
         self.created_partitions.remove(&partition);
         self.files.drop_partition(partition);
+        self.bad_blocks.remove_partition(partition);
         self.cached.clear();
         self.retain(partition, |key| is_in_hints_family(key));
     }
@@ -411,7 +432,7 @@ impl SimDisk {
                 _ => Err(ReadError("simulated read error".to_owned())),
             };
         }
-        Ok(self.row(partition, key.as_bytes()).cloned())
+        Ok(self.row(partition, key.as_bytes()).map(|stored| self.bad_blocks.lookup(key.as_bytes(), stored)))
     }
 
     /// Reads one page of a partition's item keys from the simulated disk.
@@ -779,6 +800,22 @@ impl Storage for ShardDisk<'_> {
         self.rng.chance(HEADER_CACHED_CHANCE).then_some(())?;
         let record = self.disk.cached.get(key).or_else(|| self.disk.row(partition, key))?;
         Some((verified_header(key, record)?, RecordDigest::of(key, record)))
+    }
+
+    fn damage(&mut self, partition: PartitionId) -> Option<Damage> {
+        self.disk.bad_blocks.damage(partition)
+    }
+
+    fn discard_damage(&mut self, partition: PartitionId, rows: &[Mutation]) -> bool {
+        let Some(mut lost) = self.disk.bad_blocks.discard(partition) else { return false };
+        let index_row = |key| DigestCodec::default().encode(partition, &ListedItem::absent(key)).key;
+        lost.extend(lost.clone().into_iter().map(index_row));
+        lost.insert(Bytes::from_static(&[KeyKind::Tree as u8]));
+        lost.extend(rows.iter().map(|row| row.key.clone()));
+        self.disk.retain(partition, |key| !lost.contains(key));
+        apply(&mut self.disk.committed, rows);
+        apply(&mut self.disk.durable, rows);
+        true
     }
 
     fn invalidate_cache(&mut self) {

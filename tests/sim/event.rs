@@ -84,6 +84,7 @@ pub(crate) enum FaultRevert {
     Delay(u16, u16),
     Slow(u16),
     ReadErrors(u16),
+    BadBlocks,
     DiskFull(u16),
     SlowDisk(u16),
     FeedLogOff(u16),

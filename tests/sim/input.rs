@@ -46,7 +46,7 @@ pub(crate) enum ShardInput {
     },
     Scan {
         id: ReadId,
-        page: ScanPage,
+        page: Result<ScanPage, ReadError>,
     },
     Hints {
         id: ReadId,
@@ -54,15 +54,15 @@ pub(crate) enum ShardInput {
     },
     Items {
         id: ReadId,
-        page: ItemPage,
+        page: Result<ItemPage, ReadError>,
     },
     Scrub {
         id: ReadId,
-        page: ScrubPage,
+        page: Result<ScrubPage, ReadError>,
     },
     Range {
         id: ReadId,
-        page: RangePage,
+        page: Result<RangePage, ReadError>,
     },
     FeedRows {
         id: ReadId,

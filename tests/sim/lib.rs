@@ -52,6 +52,7 @@
 //! | [`scale`] | Measurement of the cost of a layout change in a large cluster |
 
 mod addresses;
+mod bad_blocks;
 mod boot_record;
 mod bugs;
 pub mod checkers;

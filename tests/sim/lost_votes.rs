@@ -76,7 +76,8 @@ pub(crate) fn start_short_rollback(sim: &mut SimCluster, duration_ns: u64) {
 /// Cuts off a majority of the owners of a random item from all other nodes, and returns them. Returns `None` if the run
 /// is unsuitable or has another loss of data.
 fn isolate_majority(sim: &mut SimCluster, duration_ns: u64) -> Option<Vec<u16>> {
-    if !is_suitable(&sim.options) || sim.oracle.items.is_empty() || sim.nodes.iter().any(SimNode::is_degraded) {
+    let has_loss = sim.nodes.iter().any(SimNode::is_degraded) || crate::bad_blocks::has_damage(sim);
+    if !is_suitable(&sim.options) || sim.oracle.items.is_empty() || has_loss {
         return None;
     }
     let mut voters = sim.oracle.items[sim.nemesis_rng.index(sim.oracle.items.len())].owners.clone();
@@ -122,16 +123,26 @@ pub(crate) fn lose_majority(sim: &mut SimCluster, victims: &[u16]) {
     }
 }
 
-/// Accepts the majority losses that nodes report, and checks that more than one node has lost data.
+/// Checks that more than one node has lost data, since a node reports the majority loss of `what`.
+pub(crate) fn check_reported_loss(sim: &mut SimCluster, node_idx: u16, what: &str) {
+    let losses = sim.stats.repaired_nodes + sim.nodes.iter().filter(|node| node.is_degraded()).count() as u64;
+    if losses < 2 {
+        let message = format!("n{} reports a majority loss that has not happened: {what}", node_idx + 1);
+        sim.report_violation(Checker::Convergence, message);
+    }
+}
+
+/// Accepts the losses that nodes report, as an operator who follows `quorate status` would.
 pub(crate) fn accept_majority_losses(sim: &mut SimCluster) {
     for node_idx in 0..sim.options.nodes {
-        let shards = sim.nodes[usize::from(node_idx)].shards.iter().flat_map(|it| &it.shard);
-        let lost = shards.filter_map(|shard| shard.partitions_in(VoteState::MajorityLost).next()).min();
-        let Some(partition) = lost else { continue };
-        if sim.stats.repaired_nodes + (sim.nodes.iter().filter(|node| node.is_degraded()).count() as u64) < 2 {
-            let message = format!("n{} reports a majority loss in {partition} that has not happened", node_idx + 1);
-            return sim.report_violation(Checker::Convergence, message);
-        }
+        let mut shards = sim.nodes[usize::from(node_idx)].shards.iter().flat_map(|it| &it.shard);
+        let Some(loss) = shards.find_map(|shard| {
+            let partition = shard.partitions_in(VoteState::MajorityLost).chain(shard.lost_partitions()).next();
+            partition.map(|it| it.to_string()).or_else(|| Some(format!("{:?}", shard.lost_items().next()?.parts())))
+        }) else {
+            continue;
+        };
+        check_reported_loss(sim, node_idx, &loss);
         sim.log(|| format!("the operator accepts the majority loss on n{}", node_idx + 1));
         // A node that learns late of an old rollback can cause a report too. No write is lost then.
         sim.stats.accepted_losses += sim.stats.majority_losses;

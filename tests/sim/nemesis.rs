@@ -18,7 +18,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
-    addresses, cloned_node, degraded, links, lost_votes, pauses, process, purge, recheck_script, sites, upgrades,
+    addresses, bad_blocks, cloned_node, degraded, links, lost_votes, pauses, process, purge, recheck_script, sites,
+    upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -51,6 +52,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
             kind,
             Fault::Crash
                 | Fault::ChangeAddress
+                | Fault::BadBlocks
                 | Fault::RollBack
                 | Fault::PowerLoss
                 | Fault::ClusterPowerLoss
@@ -157,6 +159,7 @@ pub(crate) fn inject_fault(
         Fault::ChangeSiteLink => sites::change_link(sim, node_idx, other),
         Fault::CloneNode => cloned_node::start(sim, node_idx, duration_ns),
         Fault::CorruptHeader | Fault::CorruptState | Fault::CorruptValue => corrupt_disk(sim, kind, node_idx),
+        Fault::BadBlocks => bad_blocks::inject(sim, node_idx, duration_ns),
         Fault::ReadErrors => {
             sim.nodes[at].disk.read_errors = sim.nemesis_rng.pick(&[10_000, 200_000, 1_000_000]);
             schedule_revert(sim, duration_ns, FaultRevert::ReadErrors(node_idx));
@@ -261,6 +264,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
         FaultRevert::Delay(from, to) => sim.network.set_extra_delay(from, to, 0),
         FaultRevert::Slow(node_idx) => sim.nodes[usize::from(node_idx)].slowdown = 1,
         FaultRevert::ReadErrors(node_idx) => sim.nodes[usize::from(node_idx)].disk.read_errors = 0,
+        FaultRevert::BadBlocks => bad_blocks::revert(sim),
         FaultRevert::DiskFull(node_idx) => {
             sim.nodes[usize::from(node_idx)].disk.full = false;
             set_disk_level(sim, node_idx, DiskLevel::Normal);
@@ -333,6 +337,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     sim.required_horizon = clocks.min().unwrap_or_default();
     sim.network.disable_faults();
     sites::heal(sim);
+    bad_blocks::revert(sim);
     cloned_node::stop(sim, false);
     upgrades::heal(sim);
     // Without an administrator's changes, the nodes must learn each other's addresses by themselves.

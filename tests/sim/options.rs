@@ -386,11 +386,13 @@ pub enum Fault {
     LoseSite,
     /// The link between two sites gets another rate and distance, until the next such change.
     ChangeSiteLink,
+    /// Records become unreadable on several nodes, for a while or for good. See `bad_blocks`.
+    BadBlocks,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 43] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -433,6 +435,7 @@ impl Fault {
         Self::RecurringPause,
         Self::LoseSite,
         Self::ChangeSiteLink,
+        Self::BadBlocks,
     ];
 }
 
@@ -592,6 +595,7 @@ impl SimOptions {
         }
         crate::sites::options::adjust_options(&mut options, overrides);
         crate::pauses::adjust_options(&mut options, overrides);
+        crate::bad_blocks::adjust_options(&mut options, overrides);
         chunk_files::adjust_options(&mut options, overrides);
         options
     }
@@ -851,7 +855,8 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::DisableFeedLog
         | Fault::ChangeShards
         | Fault::LoseSite
-        | Fault::ChangeSiteLink => false,
+        | Fault::ChangeSiteLink
+        | Fault::BadBlocks => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::purge::{PurgeBug, PurgeEpoch};
-use quorate_protocol::replica::{Batch, KeyKind};
+use quorate_protocol::replica::{Batch, KeyKind, Placeholder};
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{Durability, Instant};
 use quorate_protocol::view::PeerIndex;
@@ -267,11 +267,11 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 shard.handle_response(now, PeerIndex::new(peer), frame, &mut shard_disk);
             }
             ShardInput::Read { id, result } => shard.handle_read(now, id, result, &mut shard_disk),
-            ShardInput::Scan { id, page } => shard.handle_scan(now, id, Ok(page), &mut shard_disk),
+            ShardInput::Scan { id, page } => shard.handle_scan(now, id, page, &mut shard_disk),
             ShardInput::Hints { id, page } => shard.handle_hints(now, id, Ok(page), &mut shard_disk),
-            ShardInput::Items { id, page } => shard.handle_items(now, id, Ok(page), &mut shard_disk),
-            ShardInput::Scrub { id, page } => shard.handle_scrub(now, id, Ok(page), &mut shard_disk),
-            ShardInput::Range { id, page } => shard.handle_range(now, id, Ok(page), &mut shard_disk),
+            ShardInput::Items { id, page } => shard.handle_items(now, id, page, &mut shard_disk),
+            ShardInput::Scrub { id, page } => shard.handle_scrub(now, id, page, &mut shard_disk),
+            ShardInput::Range { id, page } => shard.handle_range(now, id, page, &mut shard_disk),
             ShardInput::FeedRows { id, rows } => shard.handle_feed_rows(now, id, rows, &mut shard_disk),
             ShardInput::File { id, outcome } => shard.handle_file_job(now, id, outcome, &mut shard_disk),
             ShardInput::Durable(sequence) => shard.handle_durable(now, sequence, &mut shard_disk),
@@ -348,6 +348,16 @@ fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
     disk.commit(batch)?;
     chunk_files::report_missing_file(sim, node_idx);
     for mut mutation in item_writes {
+        if sim.nodes[usize::from(node_idx)].disk.bad_blocks.overwrite(&mutation.key)
+            && let Some(unreadable) = before.remove(&mutation.key).flatten()
+        {
+            crate::bad_blocks::check_replacement(sim, node_idx, &mutation.key, &unreadable);
+        }
+        if mutation.value.as_ref().is_some_and(|stored| Placeholder::decode(&mutation.key, stored).is_some()) {
+            crate::lost_votes::check_reported_loss(sim, node_idx, "a placeholder");
+            before.remove(&mutation.key);
+            continue;
+        }
         let files = &sim.nodes[usize::from(node_idx)].disk.files;
         mutation.value = mutation.value.map(|stored| files.original(&stored).clone());
         let known_dots = sim.oracle.newest.len();

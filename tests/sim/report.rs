@@ -130,6 +130,8 @@ pub struct SimStats {
     pub accepted_losses: u64,
     /// The number of times that a majority of a partition's owners lost data.
     pub majority_losses: u64,
+    /// The number of times that records became unreadable.
+    pub bad_blocks: u64,
     /// The number of rollbacks of a disk that were too short for the disk epochs to reveal.
     pub short_rollbacks: u64,
     /// The number of expired values that became tombstones.
@@ -306,6 +308,7 @@ impl SimStats {
         self.fenced_disks += run.fenced_disks;
         self.repaired_nodes += run.repaired_nodes;
         self.accepted_losses += run.accepted_losses;
+        self.bad_blocks += run.bad_blocks;
         self.majority_losses += run.majority_losses;
         self.short_rollbacks += run.short_rollbacks;
         self.expired += run.expired;

@@ -540,7 +540,15 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.registers.active_items, options.load.think_us_max) = (6, 300_000);
         }
         InjectedBug::VoteAfterUncleanStart => with_registers(options, &[Fault::ShortRollback]),
-        InjectedBug::IgnoreMajorityLoss | InjectedBug::TrustIncompleteRepair => {
+        InjectedBug::TrustIncompleteRepair
+        | InjectedBug::DiscardWithoutSources
+        | InjectedBug::DistrustUnreadableDisk => {
+            with_faults(options, &[Fault::BadBlocks], Durability::Sync);
+            options.nemesis.interval_ms = 300;
+            options.nemesis.duration_ms_max = 2_000;
+            options.load.think_us_max = 300_000;
+        }
+        InjectedBug::IgnoreMajorityLoss => {
             with_registers(options, &[Fault::LoseMajority]);
             options.nemesis.duration_ms_max = 1_000;
         }

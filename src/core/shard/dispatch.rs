@@ -29,7 +29,6 @@ use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
 use crate::recheck::Recheck;
 use crate::registers::{Acceptor, RegisterCoordinator};
-use crate::repair;
 use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans, accept_usage};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
 use crate::transfer::PartitionTransfer;
@@ -128,6 +127,9 @@ impl Dispatcher {
             ShardEvent::RegisterExpired { partition, key, overdue } => {
                 self.registers.handle_expired(cx, &mut self.requests.replicator.monitor, partition, key, overdue);
             }
+            ShardEvent::RegisterCorrupt(partition) => {
+                self.registers.restart(cx, &mut self.requests.replicator.monitor, |other| other == partition);
+            }
             ShardEvent::Purged => self.anti_entropy.wake_by(cx.now().instant),
         }
     }
@@ -160,8 +162,8 @@ impl Dispatcher {
             let cuts = &mut cx.env_mut().recent_cuts;
             cuts.push_back(state.cut);
             cuts.drain(..cuts.len().saturating_sub(RECENT_CUTS));
-            // A repair in progress holds copies from the previous epoch. It starts again when the item is next read.
-            cx.local_mut().corrupt_mut().abandon_all();
+            // A repair in progress holds copies from the previous epoch.
+            cx.local_mut().repairs_mut().abandon_rounds(|_| true);
             self.anti_entropy.handle_new_epoch(cx);
             self.confirmation.handle_new_epoch(now);
             self.registers.restart(cx, &mut self.requests.replicator.monitor, |_| true);
@@ -268,7 +270,7 @@ impl Dispatcher {
             Correlation::Round(id) => {
                 self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), Some(frame));
             }
-            Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, Some(&frame)),
+            Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, rpc_id, Some(&frame)),
             Correlation::Handoff(delivery_id) => self.handoff.handle_response(cx, peer, delivery_id, &frame),
         }
     }
@@ -282,22 +284,22 @@ impl Dispatcher {
             Correlation::Round(id) => {
                 self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), None);
             }
-            Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, None),
+            Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, rpc_id, None),
             Correlation::Feed(id) => self.feed_polls.handle_response(cx.env_mut(), peer, id, None),
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
     }
 
     /// Routes the response to a background request. `frame` is `None` if the request failed.
-    fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
+    fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         // A peer in a later epoch may have purged tombstones that this node's purge horizon does not stand for yet. A
         // replica that recovered from it could repeat a revision or a write: I19 (revisions never repeat).
         let mut comparable = frame.filter(|frame| frame.header.purge_epoch <= cx.env().purge.epoch);
         if cx.env().has_bug(InjectedBug::RecoverFromLaterEpoch) {
             comparable = frame;
         }
-        if cx.local().corrupt().has_rpc(rpc_id) {
-            repair::handle_response(cx, peer, rpc_id, comparable);
+        if cx.local().repairs().has_rpc(rpc_id) {
+            cx.handle_repair_response(rpc_id, comparable);
         } else if self.recheck.has_rpc(rpc_id) {
             self.recheck.handle_response(cx, rpc_id, frame);
         } else if self.key_hints.has_rpc(rpc_id) {
@@ -342,6 +344,7 @@ impl Dispatcher {
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
         let purger = if self.registers.accepts_expiries() { self.purger.next_wake() } else { None };
         let background = background.chain(purger).chain(local.scrubs().next_wake()).chain(local.files().next_wake());
+        let background = background.chain(local.repairs().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
         let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());
         requests.chain(hints).chain(background).chain(moves).min()
@@ -369,12 +372,11 @@ impl Dispatcher {
         self.anti_entropy_server.handle_tick(cx);
         self.process_events(cx);
         if self.anti_entropy.is_due(now) {
-            cx.local_mut().corrupt_mut().expire(now);
             self.anti_entropy.handle_tick(cx);
             self.process_events(cx);
         }
         cx.poll_scrubs();
-        cx.poll_corrupt_files();
+        cx.poll_repairs();
         self.poll_stagings(cx);
         if self.registers.accepts_expiries() {
             self.purger.handle_tick(cx);
@@ -437,7 +439,7 @@ impl Dispatcher {
     /// Passes an item that was read from disk to the state machine that requested it, which is identified by `ticket`.
     fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, item: ItemRef<'_>, ticket: Ticket, copy: LocalCopy) {
         match ticket {
-            Ticket::Operation(_) | Ticket::Rebalance(_) | Ticket::PurgeEpoch(_) => {}
+            Ticket::Operation(_) | Ticket::Rebalance(_) | Ticket::PurgeEpoch(_) | Ticket::Damage => {}
             Ticket::Request(id) => self.requests.handle_local_read(cx, item, id, copy),
             Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, item.key, copy),
             Ticket::ReplicaRead(id) => self.replica_reads.handle_local_read(cx, item, id, copy),
@@ -450,8 +452,7 @@ impl Dispatcher {
             Ticket::KeyHint(peer) => self.key_hints.handle_local_read(cx, item, peer, copy),
             Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.monitor, id, copy),
             Ticket::Acceptor(id) => self.acceptor.handle_local_read(cx, item, id, copy),
-            Ticket::Repair => repair::handle_local_read(cx, item.key, &copy),
-            Ticket::CorruptFile => cx.handle_corrupt_file_read(item.key, &copy),
+            Ticket::Repair => cx.finish_repair(item, &copy),
         }
     }
 

@@ -40,12 +40,11 @@
 //! | `key_hints` | Storage and delivery of the keys whose writes another owner has missed |
 //! | `orphan_hints` | Recovery of hints that are corrupt or whose target does not own the partition |
 //! | `anti_entropy` | Exchanges with other replicas (Dynamo 4.7) |
-//! | `repair` | Repair of corrupt items from the other owners |
 //! | `purge` | Confirmation of purge epochs, and removal of tombstones and expired values |
 //! | `rebalance` | Changes of partition ownership |
 //! | `recheck` | Recheck of exchange partners before a move or a verification relies on them |
 //! | `transfer` | Bulk copy of a partition to a node that has none of its data |
-//! | `local` | Local state: items, chunk files, indexes, Merkle trees, hints and the feed log |
+//! | `local` | Local state: items and their repair, chunk files, indexes, Merkle trees, hints and the feed log |
 //! | `env` | The environment: ownership, peer state, outbox, bulk queues, throttling, counters and injected bugs |
 
 mod anti_entropy;
@@ -61,7 +60,6 @@ mod quorum;
 mod rebalance;
 mod recheck;
 mod registers;
-mod repair;
 mod replica;
 mod requests;
 mod transfer;
@@ -77,7 +75,7 @@ pub use registers::RegisterStats;
 pub use requests::{PEERS_MAX, PeerTiming, RequestStats, SlowRequest, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 
 use core::time::Duration;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -87,7 +85,8 @@ use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
 use quorate_protocol::replica::{
-    Batch, FileOutcome, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, Storage, StoredFeedRow,
+    Batch, FileOutcome, HintPage, ItemKey, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, Storage,
+    StoredFeedRow,
 };
 use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{Instant, PartitionId};
@@ -288,23 +287,25 @@ impl Shard {
     }
 
     /// Returns the items whose local copies are unreadable and cannot be repaired, in key order.
-    pub fn lost_items(&self) -> impl Iterator<Item = &quorate_protocol::replica::ItemKey> {
-        [].iter()
+    pub fn lost_items(&self) -> impl Iterator<Item = &ItemKey> {
+        self.local.repairs().lost_items()
     }
 
     /// Returns the partitions with damage to unnamed items, of which too few other owners have intact copies.
     pub fn lost_partitions(&self) -> impl Iterator<Item = PartitionId> {
-        [].into_iter()
+        self.local.repairs().lost_partitions()
     }
 
     /// Returns the partitions in which some local copy is known to be unreadable, whether it can be repaired or not.
     #[must_use]
-    pub fn damaged_partitions(&self) -> std::collections::BTreeSet<PartitionId> {
-        [].into()
+    pub fn unreadable_partitions(&self) -> BTreeSet<PartitionId> {
+        self.local.repairs().unreadable_partitions()
     }
 
-    /// Accepts the majority losses that this shard has detected so far, and votes in their partitions again.
+    /// Accepts the majority losses that this shard has detected so far, and votes in their partitions again. The
+    /// lost items and partitions are replaced with what remains of them.
     pub fn accept_majority_loss(&mut self) {
+        self.local.repairs_mut().accept_losses();
         self.local.clear_vote_state(VoteState::MajorityLost);
     }
 

@@ -41,6 +41,7 @@ pub(crate) fn find_divergence(sim: &SimCluster) -> Option<String> {
         .or_else(|| outdated_node(sim))
         .or_else(|| undelivered_hints(sim))
         .or_else(|| unverified_node(sim))
+        .or_else(|| crate::bad_blocks::has_damage(sim).then(|| "a node still has unreadable records".to_owned()))
         .or_else(|| unexpired_value(sim))
         .or_else(|| unpurged_item(sim))
         .or_else(|| differing_item(sim))

@@ -111,6 +111,8 @@ pub enum Checker {
     /// Checker 34: a row that a crash could leave has all of its chunk files.
     /// Scope: every commit, unlink and start. Checker 3 finds the files that outlive a scrub without a row.
     Files,
+    /// Checker 35: no repair destroys the last copy of a write, even if no owner can read it for a while.
+    Repairs,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -159,6 +161,7 @@ impl Checker {
             Self::Rows => "a column shows its newest cells once each and in order, and no deleted one",
             Self::Updates => "an update is applied exactly once to the latest value, or as its error says",
             Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
+            Self::Repairs => "no repair destroys the last copy of a write",
             Self::Files => "a row that a crash could leave has all of its chunk files",
             Self::PauseLatency => "no request waits for a paused node, unless its client sent it there",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",

@@ -484,6 +484,13 @@ fn register_histories_are_linearizable_and_cover_each_feature() {
 
 #[test]
 #[ignore = "check"]
+fn i38_bad_blocks_on_all_nodes_lose_no_vote() {
+    let stats = assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::BadBlocks, Fault::Crash, Fault::Partition])));
+    assert!(stats.bad_blocks > 10, "{stats:?}");
+}
+
+#[test]
+#[ignore = "check"]
 fn i17_majority_loss_is_served_only_after_it_is_accepted() {
     let stats = assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::LoseMajority, Fault::Crash])));
     assert!(stats.majority_losses > 5 && stats.accepted_losses > 5, "{stats:?}");
@@ -812,7 +819,9 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 33, 300),
     (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 35, 60),
     (SimBug::Shard(InjectedBug::IgnoreMajorityLoss), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Consensus, Checker::Linearizability], 1, 60),
+    (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Repairs], 1, 60),
+    (SimBug::Shard(InjectedBug::DiscardWithoutSources), &[Checker::Repairs], 1, 60),
+    (SimBug::Shard(InjectedBug::DistrustUnreadableDisk), &[Checker::Liveness], 1, 60),
     (SimBug::Shard(InjectedBug::VoteAfterUncleanStart), &[Checker::Consensus, Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::OmitCallerReceipts), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 1, 60),
@@ -903,9 +912,9 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
          as for `ReadIgnoresPromise`",
     ),
     (
-        SimBug::Shard(InjectedBug::SkipCorruptRegister),
-        "`i17_corrupt_majority_waits_until_the_loss_is_accepted`: \
-         it has no scenario, because `IgnoreMajorityLoss` breaks the same guarantee",
+        SimBug::Shard(InjectedBug::SkipLostItem),
+        "`i39_lost_item_stops_no_move_or_purge_and_is_never_absent`: \
+         the simulator moves no partition after a majority has lost data",
     ),
     (
         SimBug::Shard(InjectedBug::TrustUnconfirmedOwner),

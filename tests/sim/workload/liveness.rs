@@ -24,8 +24,9 @@ use crate::cluster::SimCluster;
 use crate::event::{MS, SimEvent};
 use crate::network::parse_frame;
 use crate::node::owners_of;
+use crate::options::Fault;
 use crate::rng::SimRng;
-use crate::{links, nemesis, process};
+use crate::{bad_blocks, links, nemesis, process};
 
 /// The lowest operation ID of a probe, which is above those of the load.
 pub(crate) const FIRST_ID: u64 = 1 << 40;
@@ -85,6 +86,10 @@ impl LivenessProbes {
         }
         let members: Vec<u16> = (0..options.nodes).filter(|at| !sim.nodes[usize::from(*at)].removed).collect();
         let healthy = impair_minority(sim, &members);
+        // I39 (damage stays local): the probes use other items.
+        if sim.options.nemesis.kinds.contains(&Fault::BadBlocks) {
+            bad_blocks::damage_different_items(sim, &healthy);
+        }
         for &node in &members {
             for table in ["probes", "probes.cas"].repeat(ITEMS_PER_TABLE) {
                 let id = FIRST_ID + sim.oracle.items.len() as u64;

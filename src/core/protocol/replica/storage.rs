@@ -229,7 +229,7 @@ pub trait Storage {
     /// Looks up an item or a hint without blocking. On a cache miss, returns [`Lookup::Pending`] and reads in the
     /// background. An item is returned as it is stored: as a record or as a [`FileRow`](super::FileRow).
     ///
-    /// If the record is damaged, and not just unreadable for a while, the result is a
+    /// If the record is unreadable, and not just unreadable for a while, the result is a
     /// [`Placeholder`](super::Placeholder) with the hash from the digest index. A write replaces such a record.
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup;
 
@@ -250,7 +250,7 @@ pub trait Storage {
 
     /// Returns the known damage of a partition. The shard that writes the partition calls this about once a second.
     ///
-    /// The storage keeps damaged data until the shard has overwritten every unreadable item, and the rows
+    /// The storage keeps unreadable data until the shard has overwritten every unreadable item, and the rows
     /// [`KeyKind::VoteState`](super::KeyKind) and `TransferProgress`. It then removes the damage by itself. That
     /// changes no item, but may remove the recent-writes log, the tree checkpoint and other derived rows.
     fn damage(&mut self, _partition: PartitionId) -> Option<Damage> {

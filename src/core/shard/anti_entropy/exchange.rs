@@ -54,7 +54,7 @@ pub(crate) enum SyncResult {
     Identical,
     /// The records differed, and both replicas now have their merge.
     Synced,
-    /// The item could not be synced, because one replica has a corrupt copy or too little disk space. Anti-entropy
+    /// The item could not be synced, because one replica cannot read it or has too little disk space. Anti-entropy
     /// continues with other items.
     Unreadable,
     /// The item was not sent or not acknowledged.

@@ -48,10 +48,10 @@ use rand_core::Rng;
 
 use self::exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
 use self::schedule::{ExchangeSchedule, RUNNING_MAX};
-use crate::env::{ANNOUNCE_INTERVAL, Correlation, Now, ShardEnv, Ticket, TicketTable, Window};
+use crate::env::{ANNOUNCE_INTERVAL, Correlation, InjectedBug, Now, ShardEnv, Ticket, TicketTable, Window};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoreCause, StoredItem, TreePageResult,
-    VoteState, pairs_of,
+    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, PeerCopy, ShardContext, StoreCause, StoredItem,
+    TreePageResult, VoteState, pairs_of,
 };
 
 /// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
@@ -75,9 +75,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Base pause between anti-entropy steps that read or transfer items. It applies only while background work is
 /// throttled, and grows with the throttling.
 const STEP_INTERVAL: Duration = Duration::from_millis(1);
-/// Time for which a verification or a move waits for the repair of a corrupt or lost item.
+/// Time for which a verification or a move waits for a scrub to explain a Merkle leaf that differs without a reason.
 ///
-/// After that, the item counts as compared, so that two nodes with corruption do not wait for each other forever.
+/// After that, the leaf counts as compared, because all of its records are equal.
 const UNREADABLE_GRACE: Duration = Duration::from_secs(15);
 /// Delay before anti-entropy is repeated with a replica that may lack acknowledged writes. The delay applies when a
 /// partition move is waiting for that replica to catch up. Polling is necessary because replicas do not announce that
@@ -114,6 +114,8 @@ struct RunningExchange {
     is_one_way: bool,
     /// Whether a disk failed to read one of the differing items.
     has_read_error: bool,
+    /// Whether a lost item was skipped without a placeholder, so that the exchange cannot count as catching up.
+    has_skipped_loss: bool,
     /// Whether the exchange was ended in order to wait for a bulk repair or for more urgent exchanges.
     is_deferred: bool,
     /// The time before which the exchange lists no items, unless it is awaited. See [`RECONNECT_DELAY`].
@@ -174,7 +176,7 @@ impl ExchangeRpc {
 struct PendingMerge {
     exchange: u64,
     address: Address,
-    theirs: Option<StoredItem>,
+    theirs: PeerCopy,
 }
 
 /// The state machine that keeps a shard's partitions in sync with their other replicas, by scheduling Merkle tree
@@ -422,6 +424,7 @@ impl AntiEntropy {
             peer_votes: ReplicaVotes::Kept,
             is_one_way: false,
             has_read_error: false,
+            has_skipped_loss: false,
             is_deferred: false,
             list_after: self.up_since.get(&pair.peer).map_or(cx.now().instant, |since| since.after(delay)),
             differences: 0,
@@ -513,12 +516,14 @@ impl AntiEntropy {
         partition: PartitionId,
         key: &ItemKey,
         address: &Address,
-        theirs: Option<StoredItem>,
+        theirs: PeerCopy,
     ) {
         let ticket = Ticket::Exchange(self.pending_merges.next_id());
         let read = match &theirs {
-            Some(theirs) => cx.read_for_merge(ItemRef::new(partition, key), address, ticket, &theirs.item),
-            None => cx.read_local(ItemRef::new(partition, key), address, ticket),
+            PeerCopy::Readable(Some(theirs)) => {
+                cx.read_for_merge(ItemRef::new(partition, key), address, ticket, &theirs.item)
+            }
+            _ => cx.read_local(ItemRef::new(partition, key), address, ticket),
         };
         match read {
             LocalRead::Ready(copy) => self.merge_and_push(cx, exchange_id, address, partition, key, theirs, copy),
@@ -550,14 +555,17 @@ impl AntiEntropy {
         address: &Address,
         partition: PartitionId,
         key: &ItemKey,
-        theirs: Option<StoredItem>,
+        theirs: PeerCopy,
         copy: LocalCopy,
     ) {
-        if matches!(copy, Err(UnreadableCopy::Unavailable(_))) {
-            return self.skip_unavailable(cx, exchange_id, key);
-        }
-        // The `repair` module handles corrupt copies. This exchange cannot report that the replicas match.
-        let Ok(ours) = copy else { return self.skip_corrupt(cx, exchange_id, key, address) };
+        let (ours, theirs) = match (copy, theirs) {
+            (Ok(ours), PeerCopy::Readable(theirs)) => (ours, theirs),
+            (Err(UnreadableCopy::Unavailable(_)), _) => return self.skip_unavailable(cx, exchange_id, key),
+            (Err(_), _) if !cx.is_irreparable(key) => return self.skip_unavailable(cx, exchange_id, key),
+            (ours, theirs) => {
+                return self.sync_lost_item(cx, exchange_id, ItemRef::new(partition, key), address, &ours, theirs);
+            }
+        };
         // The exchange may have been canceled by a new purge epoch while the copy was being read.
         let Some(running) = self.running.get_mut(&exchange_id) else { return };
         let pair = running.pair;
@@ -662,21 +670,22 @@ impl AntiEntropy {
                 let partition = self.running.get(&exchange).map(|running| running.pair.partition);
                 let (Some(address), Some(partition)) = (parts, partition) else { return };
                 let theirs = match reply.map(|reply| reply.result) {
-                    Some(ReadResult::Absent) => None,
+                    Some(ReadResult::Absent) => PeerCopy::Readable(None),
                     Some(ReadResult::Found(record)) => match decode_verified(&address, &record) {
-                        Ok(item) => Some(StoredItem::new(item, record)),
+                        Ok(item) => PeerCopy::Readable(Some(StoredItem::new(item, record))),
                         Err(_) => return self.fail_exchange(cx, exchange),
                     },
-                    Some(ReadResult::Unreadable) => return self.skip_unavailable(cx, exchange, &key),
-                    Some(ReadResult::Corrupt | ReadResult::Lost(_)) => {
-                        return self.skip_corrupt(cx, exchange, &key, &address);
+                    Some(ReadResult::Lost(hash)) => PeerCopy::Lost(hash),
+                    Some(ReadResult::Unreadable | ReadResult::Corrupt) => {
+                        return self.skip_unavailable(cx, exchange, &key);
                     }
                     // The request was for the complete item.
                     Some(ReadResult::Header(_) | ReadResult::Partial(_)) | None => {
                         return self.fail_exchange(cx, exchange);
                     }
                 };
-                cx.env_mut().counters.exchange_items_fetched += u64::from(theirs.is_some());
+                cx.env_mut().counters.exchange_items_fetched +=
+                    u64::from(matches!(theirs, PeerCopy::Readable(Some(_))));
                 self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
             }
             ExchangeRpc::Push { exchange, key, on_success } => {
@@ -726,14 +735,31 @@ impl AntiEntropy {
         self.finish_item(cx, exchange_id, key, SyncResult::Unreadable);
     }
 
-    /// Skips a corrupt item. A linearizable one never counts as compared: I17 (votes are durable).
-    fn skip_corrupt(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, key: &ItemKey, address: &Address) {
-        let is_accepted =
-            self.running.get(&exchange_id).is_some_and(|it| cx.env().accepts_lost_votes(it.pair.partition));
-        match address.table().is_linearizable() && !is_accepted {
-            true => self.skip_unavailable(cx, exchange_id, key),
-            false => self.finish_item(cx, exchange_id, key, SyncResult::Unreadable),
+    /// Finishes an item that is lost on one of the replicas, so that it delays no move, verification or purge.
+    fn sync_lost_item(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        exchange_id: u64,
+        at: ItemRef<'_>,
+        address: &Address,
+        ours: &LocalCopy,
+        theirs: PeerCopy,
+    ) {
+        let Some(running) = self.running.get_mut(&exchange_id) else { return };
+        if cx.env().has_bug(InjectedBug::SkipLostItem) {
+            return self.finish_item(cx, exchange_id, at.key, SyncResult::Synced);
         }
+        // The peers usually confirm a resumed disk, whose readable copy must then stay readable.
+        let is_recovering = cx.is_unverified(at.partition) && cx.env().config.verification != Verification::Resumed;
+        if is_leaving(cx, at.partition) {
+            // The peer cannot take what may be the last readable copy: I38 (repair does no harm).
+            running.has_skipped_loss |= ours.as_ref().map_or_else(|_| cx.has_survivors(at.key), Option::is_some);
+        } else if is_recovering || cx.local().readiness().move_awaits(running.pair) {
+            running.has_skipped_loss |= cx.merge_lost(at, address, ours, theirs).is_err();
+        } else {
+            running.has_skipped_loss = true;
+        }
+        self.finish_item(cx, exchange_id, at.key, SyncResult::Synced);
     }
 
     fn fail_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
@@ -761,8 +787,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns whether anti-entropy with a peer must be repeated because some items were corrupt or lost, and may
-    /// yet be repaired.
+    /// Returns whether anti-entropy with a peer must be repeated because some records have vanished without an
+    /// error, and a scrub may yet find them.
     ///
     /// An unreadable item may be the only copy of an acknowledged write. A replica that lost data therefore must not be
     /// declared caught up until the items are read or `UNREADABLE_GRACE` has passed.
@@ -788,7 +814,8 @@ impl AntiEntropy {
             cx.local_mut().scrubs_mut().request(pair.partition);
         }
         self.rpcs.retain(|_, rpc| rpc.exchange() != exchange_id);
-        if running.has_read_error || running.incarnation != cx.local().incarnation(pair.partition) {
+        let is_incomplete = running.has_read_error || running.has_skipped_loss && cx.awaits_exchange(pair);
+        if is_incomplete || running.incarnation != cx.local().incarnation(pair.partition) {
             outcome = ExchangeOutcome::Failed;
         }
         if cx.vote_check_awaits(pair) {

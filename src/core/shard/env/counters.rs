@@ -154,7 +154,7 @@ counters! {
     vector_entries_pruned: u64 => "quorate_vector_entries_pruned_total",
     /// Number of frames from other members rejected because they were from an old purge epoch.
     frames_fenced: u64 => "quorate_frames_fenced_total",
-    /// Number of items repaired although W or more copies were corrupt, so that an acknowledged write may be lost.
+    /// Number of lost items that were replaced with their remaining copies, after an administrator accepted the loss.
     lossy_repairs: u64 => "quorate_lossy_repairs_total",
     /// Number of writes recognized as retries by their write ID.
     retries_recognized: u64 => "quorate_retries_recognized_total",

@@ -173,14 +173,18 @@ pub enum InjectedBug {
     JoinDropsPromise,
     /// Violates I17 (votes are durable): a recent promise is purged along with an old tombstone.
     PurgeRecentPromise,
-    /// Violates I17 (votes are durable): a corrupt linearizable item counts as compared or as empty.
-    SkipCorruptRegister,
+    /// Violates I4 (unknown is not absent): a replica that is catching up skips a lost item without a placeholder.
+    SkipLostItem,
     /// Violates I17 (votes are durable): owners that have lost votes recover from the others, however many they are.
     IgnoreMajorityLoss,
     /// Violates I17 (votes are durable): an owner whose disk may yet turn out to be rolled back counts as intact.
     TrustUnconfirmedOwner,
-    /// Violates I17 (votes are durable): a replica votes at once on a record that it repaired from incomplete copies.
+    /// Violates I38 (repair does no harm): an unreadable copy is replaced although too few other copies are intact.
     TrustIncompleteRepair,
+    /// Violates I38 (repair does no harm): a replica gives up unreadable key ranges without asking the other owners.
+    DiscardWithoutSources,
+    /// Violates I39 (damage stays local): one unreadable block makes all partitions unverified.
+    DistrustUnreadableDisk,
     /// Violates I17 (votes are durable): a replica votes after an unclean start without any exchange.
     VoteAfterUncleanStart,
     /// Violates I18 (conditional writes are exactly-once): a proposer ignores the receipts of earlier rounds.
@@ -230,7 +234,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 95] = [
+    pub const ALL: [Self; 97] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -300,10 +304,12 @@ impl InjectedBug {
         Self::RecoverFromOneOwner,
         Self::JoinDropsPromise,
         Self::PurgeRecentPromise,
-        Self::SkipCorruptRegister,
+        Self::SkipLostItem,
         Self::IgnoreMajorityLoss,
         Self::TrustUnconfirmedOwner,
         Self::TrustIncompleteRepair,
+        Self::DiscardWithoutSources,
+        Self::DistrustUnreadableDisk,
         Self::VoteAfterUncleanStart,
         Self::OmitCallerReceipts,
         Self::OmitFailureReceipts,

@@ -612,9 +612,6 @@ impl ShardEnv {
     /// Returns whether a recovery of `partition` may proceed although no owner may have some of the votes.
     /// An operator allows that with `--accept-loss`, either on this node or when removing one of the owners.
     pub(crate) fn accepts_lost_votes(&self, partition: PartitionId) -> bool {
-        if self.has_bug(InjectedBug::SkipCorruptRegister) {
-            return true;
-        }
         let is_accepted = |node| self.view.registry.removal(node).is_some_and(|removal| removal.accept_loss);
         self.config.accept_loss || self.owner_nodes(partition).any(is_accepted)
     }

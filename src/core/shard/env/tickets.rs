@@ -34,8 +34,8 @@ pub(crate) enum Ticket {
     KeyHint(u16),
     /// The reread of a corrupt item that is being repaired.
     Repair,
-    /// A read of an item with a corrupt chunk file, which starts its repair.
-    CorruptFile,
+    /// A background read of an unreadable item, which ends the damage or starts a repair.
+    Damage,
     /// A read of one of an item's hints, on behalf of a peer or an operator.
     ReplicaHint(u64),
     /// A read of one of an item's hints, for a request that this node coordinates.

@@ -35,6 +35,9 @@ pub(crate) enum ShardEvent {
     PeerConfigUpdated(PartitionId),
     /// The value of a linearizable item has expired, and has needed a round to delete it for the time `overdue`.
     RegisterExpired { partition: PartitionId, key: ItemKey, overdue: Duration },
+    /// A linearizable item of the partition is corrupt here. The other owners' repairs cannot learn the votes that this
+    /// node has collected for it, so its round must not use them.
+    RegisterCorrupt(PartitionId),
     /// A partition's old tombstones have been removed, so anti-entropy can resume for it.
     Purged,
 }

@@ -14,7 +14,6 @@
 //! [`ShardEvent`]s are also queued here until the dispatcher processes them at the end of the input.
 
 mod context;
-mod corrupt;
 mod disk_space;
 mod due_rows;
 mod durability;
@@ -31,6 +30,7 @@ mod orphans;
 mod pending;
 mod readiness;
 mod reads;
+mod repair;
 mod scrub;
 mod state;
 mod vote_check;
@@ -55,6 +55,7 @@ pub(super) use pending::{
     ItemRef, LocalCopy, LocalRead, ReadNeed, ResumedRead, StoredItem, latch_full_error, latch_full_failure,
 };
 pub(super) use reads::CompletedRead;
+pub(super) use repair::PeerCopy;
 pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutation};
 pub use vote_states::VoteState;
 
@@ -127,13 +128,10 @@ impl ShardContext<'_> {
         self.env.counters.version_vector_warnings += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
         self.log_change(key, before.map(|before| &before.item), &stored.item, cause);
         let is_register = stored.item.register().is_some();
-        if is_register {
-            // The copies that a repair has fetched may predate this write, and could not restore it as a vote.
-            self.local.corrupt.end_repair(key);
-            if before.is_none() {
-                self.check_proposer(partition, &stored.item);
-            }
+        if is_register && before.is_none() {
+            self.check_proposer(partition, &stored.item);
         }
+        self.forget_damage(ItemRef::new(partition, key));
         self.assign_files(ItemRef::new(partition, key), before, &mut stored);
         let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");
         for version in stored.item.versions().iter().filter(|version| !is_register && is_unknown(version.dot)) {

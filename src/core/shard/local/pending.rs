@@ -22,6 +22,10 @@ pub(super) const LATCH_QUEUE_MAX: usize = 1_024;
 /// proportional to its capacity.
 const WRITTEN_CAPACITY: usize = 100;
 
+/// The error for a placeholder.
+pub(super) const LOST_RECORD: &str =
+    "the record is unreadable or lost, and has not been repaired; see `quorate status`";
+
 /// The location of an item or a hint in this node's storage.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ItemRef<'a> {
@@ -175,6 +179,8 @@ pub(crate) struct PendingItems {
     pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this event-loop turn: reads of the turn do not see them.
     pub(super) removed: BTreeSet<ItemKey>,
+    /// Those of the removed items that have been replaced by a placeholder.
+    placeholders: BTreeSet<ItemKey>,
     /// The partitions whose recent-writes log has new entries to include in the next commit.
     pub(super) dirty_partitions: BTreeSet<PartitionId>,
     /// The operations waiting for each item's outstanding disk read, in arrival order.
@@ -244,6 +250,19 @@ impl PendingItems {
         self.removed.insert(key.clone());
     }
 
+    pub(super) fn record_placeholder(&mut self, key: &ItemKey) {
+        self.record_removal(key);
+        self.placeholders.insert(key.clone());
+    }
+
+    /// Returns the result of reading an item that this turn has removed.
+    pub(super) fn removed_copy(&self, key: &ItemKey) -> LocalCopy {
+        match self.placeholders.contains(key) {
+            true => Err(UnreadableCopy::Unavailable(LOST_RECORD.to_owned())),
+            false => Ok(None),
+        }
+    }
+
     /// Returns the keys of the hints that this event-loop turn writes or removes, which the storage does not reflect
     /// yet.
     pub(crate) fn uncommitted_hints(&self) -> BTreeSet<ItemKey> {
@@ -254,6 +273,7 @@ impl PendingItems {
     /// selects, in arbitrary order.
     pub(super) fn finish_commit(&mut self, needs_fsync: impl Fn(&Siblings) -> bool) -> Vec<ItemKey> {
         self.removed.clear();
+        self.placeholders.clear();
         let written =
             self.written.drain().filter(|(_, stored)| needs_fsync(&stored.item)).map(|(key, _)| key).collect();
         self.written.shrink_to(WRITTEN_CAPACITY);

@@ -242,6 +242,14 @@ impl PartitionReadiness {
     /// says whether the partition may still lack acknowledged writes.
     pub(crate) fn finish_transfer(&mut self, partition: PartitionId) -> Bytes {
         self.transfer_cursors.remove(&partition);
+        self.transfer_progress(partition)
+    }
+
+    /// Returns a key from which the transfer of `partition` may resume, or the marker of a finished one.
+    pub(super) fn transfer_progress(&self, partition: PartitionId) -> Bytes {
+        if let Some(after) = self.transfer_cursors.get(&partition) {
+            return after.clone();
+        }
         let is_lost = self.lost.contains(&partition) || self.pending_lost.contains(&partition);
         Bytes::from_static(if is_lost { TRANSFER_UNVERIFIED } else { TRANSFER_COMPLETE })
     }

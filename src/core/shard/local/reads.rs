@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{FileTask, Lookup, ReadError, ReadId, UnreadableCopy, decode_verified};
+use quorate_protocol::replica::{FileTask, Lookup, Placeholder, ReadError, ReadId, UnreadableCopy, decode_verified};
 use quorate_protocol::types::Address;
 use quorate_protocol::version::Siblings;
 
 use super::files::StoredRow;
-use super::pending::{ItemRead, LATCH_QUEUE_MAX, ReadWaiter};
+use super::pending::{ItemRead, LATCH_QUEUE_MAX, LOST_RECORD, ReadWaiter};
 use super::{ItemRef, LocalCopy, LocalRead, ReadNeed, ResumedRead, ShardContext, StoredItem};
 use crate::env::{InjectedBug, Ticket};
 
@@ -58,7 +58,7 @@ impl ShardContext<'_> {
             return Some(Ok(Some(stored.clone())));
         }
         if self.local.items.removed.contains(at.key) {
-            return Some(Ok(None));
+            return Some(self.local.items.removed_copy(at.key));
         }
         let id = self.next_read_id();
         let Lookup::Ready(result) = self.storage.read(id, at.partition, at.key) else {
@@ -95,6 +95,9 @@ impl ShardContext<'_> {
         if key.is_hint() || items.is_latched(key) || items.written.contains_key(key) || items.removed.contains(key) {
             return None;
         }
+        if self.local.repairs.is_unreadable(key) {
+            return None;
+        }
         let stored = self
             .storage
             .cached_header(partition, key)
@@ -124,10 +127,13 @@ impl ShardContext<'_> {
                 // A corrupt file row fails here too, because it is no record.
                 None => match decode_verified(address, &stored) {
                     Ok(item) => Ok(Some(StoredItem::new(item, stored))),
-                    Err(unreadable) => {
+                    Err(mut unreadable) => {
+                        if Placeholder::decode(at.key.as_bytes(), &stored).is_some() {
+                            unreadable = UnreadableCopy::Corrupt(LOST_RECORD.to_owned());
+                        }
                         match at.key.is_hint() {
                             true => self.quarantine_hint(at.key, &stored),
-                            false => self.local.corrupt.start_repair(self.now, self.env, at, address, stored),
+                            false => self.handle_failed_read(at, stored, unreadable.clone()),
                         }
                         Err(unreadable)
                     }
@@ -135,6 +141,9 @@ impl ShardContext<'_> {
             },
         };
         self.env.counters.unreadable += u64::from(copy.is_err());
+        if copy.as_ref().is_ok_and(|copy| !copy.as_ref().is_some_and(StoredItem::is_header_only)) {
+            self.forget_damage(at);
+        }
         copy
     }
 
@@ -158,10 +167,10 @@ impl ShardContext<'_> {
     ) -> Option<CompletedRead> {
         let read = self.local.items.reads.remove(&id)?;
         let waiters = self.local.items.latches.remove(&read.key)?;
-        if let (Err(UnreadableCopy::Corrupt(_)), Some(row)) = (&result, &read.row) {
-            let at = ItemRef::new(read.partition, &read.key);
-            self.local.corrupt.start_repair(self.now, self.env, at, &read.address, row.bytes.clone());
-            self.record_failed_read(at);
+        let at = ItemRef::new(read.partition, &read.key);
+        match (&result, &read.row) {
+            (Err(error), Some(row)) => self.handle_failed_read(at, row.bytes.clone(), error.clone()),
+            _ => self.forget_damage(at),
         }
         self.env.counters.unreadable += u64::from(result.is_err());
         let copy = result.map(|(item, record)| Some(StoredItem::with_row(item, record, read.row.clone())));
@@ -183,7 +192,7 @@ impl ShardContext<'_> {
                 // wrote now, that read could return the older disk state and undo the write.
                 _ if is_latched => None,
                 Some(stored) => Some(Ok(Some(stored.clone()))),
-                None if items.removed.contains(key) => Some(Ok(None)),
+                None if items.removed.contains(key) => Some(items.removed_copy(key)),
                 // A delete needs only the row, so it must not share the failure of a read of the files.
                 None if waiter.need == ReadNeed::Header
                     && completed.copy.is_err()

@@ -128,6 +128,13 @@ impl Scrubs {
         self.reading.take_if(|page| page.partition == partition);
     }
 
+    /// Records a write of the item at `key`, which the page that is being read may not see.
+    pub(super) fn record_write(&mut self, partition: PartitionId, key: &Bytes) {
+        if let Some(page) = self.reading.as_mut().filter(|page| page.partition == partition) {
+            page.written.insert(key.clone());
+        }
+    }
+
     /// Scrubs a partition now, unless an earlier request is still being served.
     pub(crate) fn request(&mut self, partition: PartitionId) {
         let Some(progress) = self.partitions.get_mut(&partition).filter(|it| !it.is_requested) else { return };
@@ -187,9 +194,7 @@ impl ShardContext<'_> {
     /// Writes or deletes an item's row in the digest index, in the batch of the current turn.
     pub(super) fn write_digest(&mut self, partition: PartitionId, item: &ListedItem) {
         self.local.batch.mutations.push(self.local.digest_codec.encode(partition, item));
-        if let Some(page) = self.local.scrubs.reading.as_mut().filter(|page| page.partition == partition) {
-            page.written.insert(item.key.clone());
-        }
+        self.local.scrubs.record_write(partition, &item.key);
     }
 
     /// Records the scrubs that have finished, and starts reading the next page if it is due.
@@ -265,7 +270,7 @@ impl ShardContext<'_> {
         let is_done = self.apply_findings(pending.partition, findings, &pending.spared);
         let page = match pending.checking.take() {
             Some(page) if is_done => Ok(page),
-            _ => Err(ReadError("too many chunk files are corrupt".to_owned())),
+            _ => Err(ReadError("the chunk files must be checked again".to_owned())),
         };
         self.local.scrubs.reading = Some(pending);
         self.finish_scrub_page(id, page);

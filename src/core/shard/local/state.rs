@@ -14,7 +14,6 @@ use quorate_protocol::types::{ActorId, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use rand_core::Rng;
 
-use super::corrupt::CorruptItems;
 use super::disk_space::{DiskLevel, DiskSpace};
 use super::due_rows::DueRows;
 use super::durability::{DurabilityQueue, Waiter};
@@ -27,6 +26,7 @@ use super::incarnations::Incarnations;
 use super::merkle::{MerkleTrees, checkpoint_mutation};
 use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
+use super::repair::Repairs;
 use super::scrub::Scrubs;
 use super::vote_check::VoteCheck;
 use super::vote_states::{VoteState, VoteStates};
@@ -60,8 +60,7 @@ pub(crate) struct LocalState {
     pub(super) repaired_in_epoch: BTreeSet<ExchangePair>,
     pub(super) due_rows: DueRows,
     pub(super) hints: Hints,
-    /// The corrupt items that are being repaired.
-    pub(super) corrupt: CorruptItems,
+    pub(super) repairs: Repairs,
     pub(super) durability: DurabilityQueue,
     pub(super) feed: FeedLog,
     /// The writes of the current event-loop turn.
@@ -83,6 +82,7 @@ impl LocalState {
         let (mut readiness, mut lost) = (PartitionReadiness::default(), BTreeSet::new());
         let mut scrubs = Scrubs::default();
         let mut due_rows = DueRows::default();
+        let mut repairs = Repairs::default();
         let mut votes = VoteStates::default();
         // This includes partitions that the node is about to own or still has to hand over.
         for partition in env.partitions() {
@@ -93,6 +93,7 @@ impl LocalState {
                 let (log, cursor) =
                     (RecentWrites::load(&image.log, env.config.log_bytes_max)?, image.transfer_progress);
                 scrubs.add_partition(partition, image.scrub_progress);
+                repairs.load(partition, &image.lost_items);
                 votes.load(partition, image.vote_state.as_deref());
                 let is_lost = env.config.verification != Verification::Verified && log.last() == 0;
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
@@ -134,7 +135,7 @@ impl LocalState {
             repaired_in_epoch: BTreeSet::new(),
             due_rows,
             hints: Hints::default(),
-            corrupt: CorruptItems::default(),
+            repairs,
             durability: DurabilityQueue::new(env.config.durability),
             feed: FeedLog::load(env, boot, storage),
             batch: Batch::default(),
@@ -226,12 +227,12 @@ impl LocalState {
         &mut self.due_rows
     }
 
-    pub(crate) fn corrupt(&self) -> &CorruptItems {
-        &self.corrupt
+    pub(crate) fn repairs(&self) -> &Repairs {
+        &self.repairs
     }
 
-    pub(crate) fn corrupt_mut(&mut self) -> &mut CorruptItems {
-        &mut self.corrupt
+    pub(crate) fn repairs_mut(&mut self) -> &mut Repairs {
+        &mut self.repairs
     }
 
     pub(crate) fn incarnation(&self, partition: PartitionId) -> u64 {
@@ -288,7 +289,7 @@ impl LocalState {
         }
         self.trees.remove(partition);
         self.scrubs.remove_partition(partition);
-        self.files.remove_partition(partition);
+        self.repairs.remove_partition(partition);
         self.due_rows.remove_partition(partition);
         self.rotate_actors(partition);
         self.readiness.drop_partition(partition);
@@ -304,7 +305,7 @@ impl LocalState {
         self.reclassify_hints(now, env, partition);
         self.rotate_actors_after_move(env, partition);
         // A corrupt or unverified copy must be compared with all of the new owners.
-        self.corrupt.abandon_partition(partition);
+        self.repairs.abandon_rounds(|other| other == partition);
         self.readiness.change_owners(partition, env.remaining_owners(partition));
     }
 

@@ -63,10 +63,14 @@ impl ShardContext<'_> {
         }
     }
 
+    /// Returns whether this node owns `partition` together with others. A sole owner would stay unverified for good.
+    pub(super) fn can_restore(&self, partition: PartitionId) -> bool {
+        self.env.owns(partition) && self.env.remaining_owners(partition).next().is_some()
+    }
+
     /// Makes `partition` unverified, also after a restart, because the record of a linearizable item is lost.
     pub(crate) fn handle_lost_votes(&mut self, partition: PartitionId) {
-        // A sole owner has no source for the record, so it would only stay unavailable.
-        if self.env.owns(partition) && self.env.remaining_owners(partition).next().is_some() {
+        if self.can_restore(partition) {
             self.local.durability.cancel_exchanges(partition);
             self.write_metadata(transfer_cursor_mutation(partition, TRANSFER_UNVERIFIED.into()));
             self.mark_votes_lost(partition);

@@ -67,11 +67,11 @@ pub(crate) struct ReplicaReader {
 
 impl ReplicaReader {
     /// Converts the local copy into the result of a peer's read. Checksums were verified when the copy was decoded.
-    fn read_result(cx: &mut ShardContext<'_>, copy: LocalCopy, detail: &ReadDetail) -> ReadResult {
+    fn read_result(cx: &mut ShardContext<'_>, key: &ItemKey, copy: LocalCopy, detail: &ReadDetail) -> ReadResult {
         let stored = match copy {
             Ok(Some(stored)) => stored,
             Ok(None) => return ReadResult::Absent,
-            Err(UnreadableCopy::Corrupt(_)) => return ReadResult::Corrupt,
+            Err(UnreadableCopy::Corrupt(_)) => return cx.corrupt_result(key),
             Err(UnreadableCopy::Unavailable(_)) => return ReadResult::Unreadable,
         };
         match detail {
@@ -307,7 +307,7 @@ impl ReplicaReader {
         let item_header =
             if detail.allows_header() { cx.read_cached_header(ItemRef::new(partition, &key), |_| true) } else { None };
         // A header implies intact values, except in a pre-read: a delete must succeed even if they are lost.
-        let is_corrupt = detail == ReadDetail::HeaderIfLarge && cx.local().files().is_corrupt(&key);
+        let is_corrupt = detail == ReadDetail::HeaderIfLarge && cx.local().repairs().is_unreadable(&key);
         let need = if detail.allows_header() && !is_corrupt { ReadNeed::Header } else { ReadNeed::Record };
         let ticket = Ticket::ReplicaRead(self.pending.next_id());
         let local_read = match item_header {
@@ -364,7 +364,7 @@ impl ReplicaReader {
         {
             uses.clear();
         }
-        let result = Self::read_result(cx, copy, detail);
+        let result = Self::read_result(cx, key, copy, detail);
         let reply = ReadReply { result, unverified: cx.is_key_unverified(partition, key.as_bytes()) };
         let header = |kind| cx.env().response_header(kind, correlation);
         let bytes = match uses {

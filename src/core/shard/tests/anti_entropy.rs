@@ -225,7 +225,7 @@ fn i5_repair_waits_while_an_owner_is_down_or_unverified() {
     assert_converged(&cluster, &[k]);
 }
 
-/// The repair is reported as lossy if the corrupt copies may have been the only ones of an acknowledged write. That
+/// The loss must be accepted if the corrupt copies may have been the only ones of an acknowledged write. That
 /// includes writes to a majority if the default W is higher.
 #[test]
 fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
@@ -242,6 +242,8 @@ fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
         corrupt_record(&mut cluster, 1, &k);
         cluster.send_get(0, &k, 2);
         run_exchanges(&mut cluster);
+        assert_eq!(shard(&cluster, 0).lost_items().count(), usize::from(nodes == 3));
+        super::repair::accept_losses(&mut cluster);
         let counters = [0, 1].map(|at| shard(&cluster, at).counters());
         assert_eq!(counters.map(|it| it.corrupt_items_repaired), [1, 1]);
         assert_eq!(counters.iter().any(|it| it.lossy_repairs > 0), nodes == 3);

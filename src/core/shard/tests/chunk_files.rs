@@ -256,6 +256,8 @@ fn repair_counts_as_a_loss_of_records_only_if_it_changes_the_item() {
         flip_bits(&mut cluster, 1);
         let before = shard(&cluster, 1).counters().purge_disturbances;
         scrub(&mut cluster, 1);
+        assert_eq!(file_counts(&cluster), [1, 1, 1]);
+        super::repair::accept_losses(&mut cluster);
         let counters = shard(&cluster, 1).counters();
         assert_eq!(counters.corrupt_items_repaired, 1);
         assert_eq!((counters.purge_disturbances - before).min(1), losses);

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
-    Batch, DigestRange, FeedRange, FeedRowId, FeedSeek, FileJob, HintPage, HintRange, ItemKey, ItemPage, ItemRange,
-    KeyRange, Lookup, MapCursor, MemoryChunkDir, PartitionImage, RangePage, ReadError, ReadId, RecordDigest, ScanPage,
-    ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family, replica_config_key,
-    verified_header,
+    Batch, Damage, DigestRange, FeedRange, FeedRowId, FeedSeek, FileJob, HintPage, HintRange, ItemKey, ItemPage,
+    ItemRange, KeyRange, Lookup, MapCursor, MemoryChunkDir, PartitionImage, Placeholder, RangePage, ReadError, ReadId,
+    RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family,
+    replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
@@ -46,6 +46,8 @@ pub(super) struct TestDisk {
     pub(super) rejects_key_hints: bool,
     /// Keys whose reads fail.
     pub(super) failing_keys: Vec<Bytes>,
+    /// The items whose records the storage reports as unreadable.
+    pub(super) bad_blocks: BTreeSet<(PartitionId, Bytes)>,
     /// The number of calls to `invalidate_cache`.
     pub(super) cache_invalidations: u64,
     pub(super) caches_headers: bool,
@@ -70,6 +72,7 @@ impl TestDisk {
         self.feed.extend(batch.feed.rows.iter().cloned());
         for mutation in &batch.mutations {
             let key = (mutation.partition, mutation.key.clone());
+            self.bad_blocks.remove(&key);
             match &mutation.value {
                 Some(value) => drop(self.items.insert(key, value.clone())),
                 None => drop(self.items.remove(&key)),
@@ -102,7 +105,16 @@ impl TestDisk {
         if self.failing_keys.contains(key.as_bytes()) {
             return Err(ReadError("injected".to_owned()));
         }
-        Ok(self.items.get(&(partition, key.as_bytes().clone())).cloned())
+        Ok(self.value(&(partition, key.as_bytes().clone())))
+    }
+
+    fn value(&self, location: &(PartitionId, Bytes)) -> Option<Bytes> {
+        let stored = self.items.get(location)?;
+        if !self.bad_blocks.contains(location) {
+            return Some(stored.clone());
+        }
+        let hash = Some(ListedItem::of(location.1.clone(), stored).hash);
+        Some(Placeholder { hash, survivors: None }.encode(&location.1))
     }
 
     /// Returns the keys and records of all stored hints.
@@ -127,7 +139,7 @@ impl TestDisk {
         };
         let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));
         let mut items: Vec<ListedItem> = rows.map(|((_, key), record)| ListedItem::of(key.clone(), record)).collect();
-        let record = |listed: &ListedItem| self.items[&(range.partition, listed.key.clone())].clone();
+        let record = |listed: &ListedItem| self.value(&(range.partition, listed.key.clone())).unwrap();
         let mut bytes = 0;
         let fits = |listed: &&ListedItem| {
             bytes += listed.bytes as usize;
@@ -184,6 +196,12 @@ impl Storage for TestDisk {
 
     fn start_file_job(&mut self, id: ReadId, job: FileJob) {
         self.file_jobs.push_back((id, job));
+    }
+
+    fn damage(&mut self, partition: PartitionId) -> Option<Damage> {
+        let keys = self.bad_blocks.iter().filter(|(at, _)| *at == partition);
+        let keys: Vec<_> = keys.filter_map(|(_, key)| ItemKey::from_bytes(key.clone())).collect();
+        (!keys.is_empty()).then_some(Damage::Items(keys))
     }
 
     fn invalidate_cache(&mut self) {
@@ -253,6 +271,7 @@ impl Storage for TestDisk {
                 (true, Some(2)) => image.scrub_progress = Some(value.clone()),
                 (true, Some(10)) => image.transfer_progress = Some(value.clone()),
                 (true, Some(16)) => image.vote_state = Some(value.clone()),
+                (true, Some(18)) => image.lost_items.push(key.clone()),
                 (true, Some(3)) => {
                     let sequence = u64::from_be_bytes(key[1..].try_into().unwrap());
                     image.log.push((sequence, value.clone()));

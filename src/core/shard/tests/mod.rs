@@ -33,6 +33,7 @@ mod range;
 mod rebalance;
 mod recheck;
 mod registers;
+mod repair;
 mod replica;
 mod retries;
 mod scan;

@@ -41,29 +41,6 @@ fn time_to_rebalance(cluster: &mut TestCluster) -> Duration {
     cluster.now.instant.since(started)
 }
 
-/// Regression test for seed 9310086076. Two copies stay unreadable, and the learner, joining and leaving stages each
-/// wait 15 s for them. Each stage used to notice the end of that wait only after its retry backoff, which had grown
-/// equally long by then.
-#[test]
-fn unreadable_copies_delay_each_move_stage_by_about_15_seconds() {
-    let (mut cluster, k) = (three_owners_of(4), address("k"));
-    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
-    for at in 0..2 {
-        let (partition, key) = locate(&cluster, &k);
-        cluster.crash(at);
-        cluster.nodes[at].disk.items.insert((partition, key), Bytes::from_static(b"no record"));
-        cluster.boot(at, false);
-        cluster.nodes[at].shard.as_mut().unwrap().scrub(cluster.now);
-    }
-    // The repair of either copy waits for a reply from the other node.
-    cluster.drop_filter =
-        Box::new(|packet| packet.from < 2 && packet.to < 2 && packet.frame.kind() == Some(Kind::Read));
-    (0..20).for_each(|_| cluster.advance(Duration::from_millis(100)));
-    change_layout(&mut cluster, &[0, 1, 3]);
-    let elapsed = time_to_rebalance(&mut cluster);
-    assert!((3 * 15..3 * 18).contains(&elapsed.as_secs()), "{elapsed:?}");
-}
-
 /// Regression test for seed 9310022851. An exchange with an unverified owner does not count, and the next exchange used
 /// to start up to 30 s later.
 #[test]

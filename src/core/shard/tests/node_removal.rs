@@ -9,7 +9,7 @@ use quorate_protocol::ring::{ClusterMetadata, LayoutId, LayoutNode, MemberRegist
 use quorate_protocol::types::{Address, Consistency, Durability, NodeId};
 use quorate_protocol::wire::{Kind, PutRequest};
 
-use super::anti_entropy::{corrupt_record, locate, shard};
+use super::anti_entropy::{locate, shard};
 use super::cluster::{TestCluster, TestDisk, address, put_request, values};
 use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
 use super::node_join::delete_without_learner;
@@ -224,7 +224,8 @@ fn corrupt_copy_is_repaired_despite_removed_owner() {
     run_handoff(&mut cluster);
     cluster.crash(2);
     remove_nodes(&mut cluster, &[2], &RemovedBy::Admin("ann".to_owned()));
-    corrupt_record(&mut cluster, 1, &k);
+    let location = locate(&cluster, &k);
+    cluster.nodes[1].disk.bad_blocks.insert(location);
     drop(cluster.get(1, &k, 2));
     cluster.deliver_all();
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["v"]);

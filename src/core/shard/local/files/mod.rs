@@ -70,7 +70,7 @@ impl StoredRow {
     }
 }
 
-/// A shard's state of the chunk files that are being written or repaired.
+/// A shard's state of the chunk files that are being written.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkFiles {
     writer: u64,
@@ -88,9 +88,6 @@ pub(crate) struct ChunkFiles {
     waiting_bytes: usize,
     /// The unused files of the operation that is being resumed.
     offered: Vec<StagedFile>,
-    /// The items with a missing or corrupt file, and the time of the next attempt to repair each.
-    corrupt: BTreeMap<ItemKey, (PartitionId, Instant)>,
-    repair_at: Instant,
     pub(super) level: DiskLevel,
     pub(super) space: DiskSpace,
 }
@@ -99,10 +96,6 @@ impl ChunkFiles {
     /// Creates the state of a new process. `writer` must be random, because a restored disk repeats any stored number.
     pub(super) fn new(writer: u64) -> Self {
         Self { writer, ..Self::default() }
-    }
-
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.next_repair().into_iter().chain(self.next_stall()).min()
     }
 
     pub(super) fn finish_commit(&mut self) {
@@ -159,11 +152,6 @@ impl ShardContext<'_> {
         };
         let row = FileRow::encode(at.key.as_bytes(), &stored.item, &stored.record, file_of);
         stored.row = row.map(|row| StoredRow::decode(at.key, &row).expect("the row was just encoded"));
-        if old_row.is_some() {
-            // A delete needs only the row, so it can overtake a repair. The copies of that repair predate it.
-            self.local.corrupt.end_repair(at.key);
-            self.local.files.corrupt.remove(at.key);
-        }
         self.unlink_after_fsync(at.partition, old.into_iter().map(|(_, file)| file.name).collect());
     }
 

@@ -122,7 +122,7 @@ impl ChunkFiles {
     }
 
     /// Returns the time at which the operations that wait for the disk fail.
-    pub(super) fn next_stall(&self) -> Option<Instant> {
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
         let has_waiters = self.writing.values().chain(&self.waiting).any(|staging| !staging.has_failed);
         has_waiters.then(|| self.progress_at.after(STALL_TIMEOUT))
     }
@@ -225,7 +225,7 @@ impl ShardContext<'_> {
         };
         values.retain(|(id, _)| id.bytes >= self.env.config.chunk_files.value_bytes_min);
         // A repair replaces all files of the item, and needs no more space than they did.
-        if values.is_empty() || self.local.corrupt.is_repairing(at.key) {
+        if values.is_empty() || self.local.repairs.is_repairing(at.key) {
             return values;
         }
         // The caller's check for space will refuse the item.

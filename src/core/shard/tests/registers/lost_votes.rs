@@ -95,6 +95,7 @@ impl Scenario {
     fn reports_loss(&self, at: usize) -> bool {
         let partition = locate(&self.cluster, &self.k).0;
         shard(&self.cluster, at).partitions_in(VoteState::MajorityLost).any(|lost| lost == partition)
+            || shard(&self.cluster, at).lost_items().next().is_some()
     }
 
     /// Returns whether a range read and a scan of the counter's table succeed.
@@ -115,7 +116,7 @@ fn i17_majority_loss_of_any_kind_blocks_items_until_accepted() {
     let kinds = [Loss::Wiped, Loss::Restored, Loss::Corrupt];
     for losses in kinds.into_iter().flat_map(|first| kinds.map(|second| [first, second])) {
         let bugs = [InjectedBug::IgnoreMajorityLoss, InjectedBug::TrustIncompleteRepair];
-        let bugs = if losses.contains(&Loss::Corrupt) { &bugs[..] } else { &bugs[..1] };
+        let bugs = if losses.contains(&Loss::Corrupt) { &bugs[1..] } else { &bugs[..1] };
         check_on(three_owners, bugs, (losses, [true, true, false], None, Some(1)), |s| {
             s.lose_votes(&losses);
             (0..3).for_each(|at| s.start(at, Verification::Verified));
@@ -123,6 +124,7 @@ fn i17_majority_loss_of_any_kind_blocks_items_until_accepted() {
             let reports = [0, 1, 2].map(|at| s.reports_loss(at));
             let before = number(s.read(2, &ALL));
             s.accept_loss();
+            s.recover();
             (0..3).for_each(|at| s.start(at, Verification::Verified));
             (losses, reports, before, number(s.read(2, &ALL)))
         });

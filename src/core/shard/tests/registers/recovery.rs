@@ -84,7 +84,7 @@ fn i17_promise_comes_back_after_corruption() {
 
 #[test]
 fn i17_corrupt_majority_waits_until_the_loss_is_accepted() {
-    check(&[InjectedBug::SkipCorruptRegister], [None, Some(1)], |s| {
+    check(&[InjectedBug::TrustIncompleteRepair], [None, Some(1)], |s| {
         s.add(0, &[0, 1]);
         s.cluster.network.clear();
         corrupt_record(&mut s.cluster, 0, &s.k);
