@@ -420,7 +420,7 @@ fn exchanges() {
     let partition = PartitionId::new(3);
     let compare = CompareRequest { partition, root: 9, inner: vec![1, 63] };
     let compared = CompareReply {
-        is_unreadable: true,
+        has_damage: true,
         ready: true,
         unverified: true,
         in_bulk_repair: true,

@@ -49,7 +49,7 @@ pub struct CompareReply {
     /// Whether the replica is known to store no linearizable item.
     pub has_no_registers: bool,
     /// Whether the replica knows of unreadable key ranges in its copy. Release 0.3 neither sets nor reads this flag.
-    pub is_unreadable: bool,
+    pub has_damage: bool,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,
     /// The requested Merkle tree hashes, or empty if both replicas have the same root hash.
@@ -169,7 +169,7 @@ impl Body for CompareReply {
     fn encode(&self, out: &mut impl Sink) {
         let flags = 1 + 2 * u8::from(self.unverified) + 4 * u8::from(self.in_bulk_repair) + 8 * self.votes as u8;
         out.put_u8(
-            u8::from(self.ready) * (flags + 32 * u8::from(self.has_no_registers) + 64 * u8::from(self.is_unreadable)),
+            u8::from(self.ready) * (flags + 32 * u8::from(self.has_no_registers) + 64 * u8::from(self.has_damage)),
         );
         out.put_u64(self.incarnation);
         out.put_u16(u16::try_from(self.sums.len()).expect("a tree has 4,096 leaves"));
@@ -202,7 +202,7 @@ impl CompareReply {
             in_bulk_repair: ready & 4 != 0,
             votes,
             has_no_registers: ready & 32 != 0,
-            is_unreadable: ready & 64 != 0,
+            has_damage: ready & 64 != 0,
             incarnation,
             sums,
         })

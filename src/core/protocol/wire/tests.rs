@@ -192,7 +192,7 @@ proptest! {
         let votes = votes[usize::from(more) * sums.len() % 3];
         let has_no_registers = more && hash % 2 == 0;
         let compared = CompareReply {
-is_unreadable: false,
+has_damage: false,
             ready: more, unverified: false, in_bulk_repair: more, votes, has_no_registers, incarnation, sums,
         };
         prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);

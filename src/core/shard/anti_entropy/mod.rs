@@ -755,11 +755,14 @@ impl AntiEntropy {
             // The peer cannot take what may be the last readable copy: I38 (repair does no harm).
             running.has_skipped_loss |= ours.as_ref().map_or_else(|_| cx.has_survivors(at.key), Option::is_some);
         } else if is_recovering || cx.local().readiness().move_awaits(running.pair) {
-            running.has_skipped_loss |= cx.merge_lost(at, address, ours, theirs).is_err();
+            running.has_skipped_loss |= !cx.merge_lost(at, address, ours, theirs);
         } else {
             running.has_skipped_loss = true;
         }
-        self.finish_item(cx, exchange_id, at.key, SyncResult::Synced);
+        // I8 (deletes are permanent): the lost copy may return with the value that a local tombstone has replaced.
+        let has_tombstone = ours.iter().flatten().flat_map(|it| it.item.versions()).any(|version| version.tombstone);
+        let result = if has_tombstone { SyncResult::Unreadable } else { SyncResult::Synced };
+        self.finish_item(cx, exchange_id, at.key, result);
     }
 
     fn fail_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {

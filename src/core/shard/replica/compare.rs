@@ -95,7 +95,7 @@ impl AntiEntropyServer {
             ready: sums.is_some(),
             unverified,
             in_bulk_repair,
-            is_unreadable: cx.local().repairs().has_unreadable_storage(request.partition),
+            has_damage: cx.local().repairs().has_damage(request.partition),
             votes: cx.replica_votes(request.partition),
             incarnation,
             sums: sums.unwrap_or_default(),

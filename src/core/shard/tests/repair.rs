@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::{Address, CHUNKS_TABLE, Durability};
 
@@ -99,6 +100,21 @@ fn i39_lost_item_stops_no_move_or_purge_and_is_never_absent() {
         assert_eq!(matches!(cluster.get(3, &k, 2), Response::Get(_)), bug.is_some());
         assert_eq!(lost_counts(&cluster) == [0, 0, 0, 1, 1, 1], bug.is_none());
     }
+}
+
+#[test]
+fn i39_stale_unreadable_copy_is_repaired_after_all_owners_lose_power() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    put(&mut cluster, 0, &k, 1, "v");
+    drop_merges_to(&mut cluster, 2);
+    put(&mut cluster, 0, &k, 2, "w");
+    damage(&mut cluster, &[2], &k);
+    (0..3).for_each(|at| cluster.set_verification(at, Verification::Unsynced));
+    heal_network(&mut cluster);
+    run_exchanges(&mut cluster);
+    assert_eq!(lost_counts(&cluster), [0; 3]);
+    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()).len(), 2);
 }
 
 /// The write of "w" is only on the wiped disk and in the unreadable record.

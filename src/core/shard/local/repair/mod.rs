@@ -91,6 +91,8 @@ struct UnreadableItem {
     /// Whether that has lasted long enough for exchanges to stop waiting.
     is_irreparable: bool,
     is_accepted: bool,
+    /// The time of the first round after the loss was accepted.
+    accepted_at: Option<Instant>,
 }
 
 impl UnreadableItem {
@@ -105,6 +107,7 @@ impl UnreadableItem {
             irreparable_since: None,
             is_irreparable: false,
             is_accepted: false,
+            accepted_at: None,
         }
     }
 

@@ -12,10 +12,10 @@ use core::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::replica::{Damage, KeyKind, Mutation, TRANSFER_UNVERIFIED};
 use quorate_protocol::types::{Instant, PartitionId};
-use quorate_protocol::wire::{CompareReply, CompareRequest, Frame, Kind, ReplicaVotes};
+use quorate_protocol::wire::{CompareRequest, Frame, Kind};
 
 use super::Repairs;
-use super::sources::{SourceState, Sources, Verdict};
+use super::sources::{SourceState, Sources, Verdict, compare_reply};
 use crate::anti_entropy::ExchangePair;
 use crate::env::InjectedBug;
 use crate::local::{ItemRef, ShardContext, ShardEvent, VoteState, transfer_cursor_mutation};
@@ -45,9 +45,9 @@ impl UnreadablePartition {
 }
 
 impl Repairs {
-    /// Returns whether the storage reports damage in `partition`.
-    pub(crate) fn has_unreadable_storage(&self, partition: PartitionId) -> bool {
-        self.partitions.contains_key(&partition)
+    /// Returns whether any part of `partition` is known to be unreadable.
+    pub(crate) fn has_damage(&self, partition: PartitionId) -> bool {
+        self.partitions.contains_key(&partition) || self.items.values().any(|item| item.partition == partition)
     }
 
     pub(crate) fn lost_partitions(&self) -> impl Iterator<Item = PartitionId> {
@@ -55,11 +55,9 @@ impl Repairs {
     }
 
     pub(super) fn handle_partition_response(&mut self, rpc_id: u64, frame: Option<&Frame>) {
-        let reply = frame.filter(|frame| frame.kind() == Some(Kind::CompareReply));
-        let state = reply.and_then(|frame| CompareReply::decode(frame.body.clone()).ok()).map(|reply| {
-            let is_intact =
-                reply.ready && !reply.unverified && !reply.is_unreadable && reply.votes == ReplicaVotes::Kept;
-            if is_intact { SourceState::Intact } else { SourceState::Missing }
+        let state = compare_reply(frame).map(|reply| match reply.has_damage {
+            true => SourceState::Missing,
+            false => SourceState::of_replica(&reply),
         });
         for sources in self.partitions.values_mut().filter_map(|partition| partition.sources.as_mut()) {
             sources.record(rpc_id, state);
@@ -111,8 +109,9 @@ impl ShardContext<'_> {
         if self.env.has_bug(InjectedBug::DiscardWithoutSources) {
             verdict = Some(Verdict::Sufficient);
         }
+        // An owner with the same damage has no Merkle tree after a restart, so it only appears unavailable.
         if let Some(verdict) = verdict {
-            state.irreparable_since = (verdict == Verdict::Irreparable).then(|| state.irreparable_since.unwrap_or(now));
+            state.irreparable_since = (verdict != Verdict::Sufficient).then(|| state.irreparable_since.unwrap_or(now));
             state.is_lost = state.irreparable_since.is_some_and(|since| now.since(since) >= IRREPARABLE_TIME);
         }
         let is_accepted = state.is_accepted || state.is_lost && self.env.config.accept_loss;

@@ -10,7 +10,7 @@ use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{ItemKey, Mutation, Placeholder, decode_verified};
 use quorate_protocol::types::Address;
 use quorate_protocol::version::{DueTimes, Siblings};
-use quorate_protocol::wire::{Failure, ReadResult};
+use quorate_protocol::wire::ReadResult;
 
 use super::FailedRead;
 use crate::local::{ItemRef, LocalCopy, ShardContext, StoredItem};
@@ -56,22 +56,27 @@ impl ShardContext<'_> {
 
     /// Merges two copies of which at least one is lost into a placeholder. A corrupt local record stays as it is.
     ///
-    /// # Errors
-    /// Fails if the disk is too full.
+    /// Returns `false` if the local copy does not stand for `theirs` afterward.
     pub(crate) fn merge_lost(
         &mut self,
         at: ItemRef<'_>,
         address: &Address,
         ours: &LocalCopy,
         theirs: PeerCopy,
-    ) -> Result<(), Failure> {
+    ) -> bool {
         let key = at.key.as_bytes();
         let mut hashes = Vec::new();
         let (before, mut survivors) = if let Ok(ours) = ours {
             (ours.as_ref().map(|it| it.summary(at.key)), ours.as_ref().map(|it| it.item.clone()).unwrap_or_default())
         } else {
-            let Some(read) = self.irreparable_read(at.key) else { return Ok(()) };
-            let Some(survivors) = read.survivors(at.key) else { return Ok(()) };
+            let Some(read) = self.irreparable_read(at.key) else { return false };
+            let Some(survivors) = read.survivors(at.key) else {
+                // A record with a known hash may become readable again, and would then count without `theirs`.
+                return read.hash(at.key).is_none_or(|ours| match theirs {
+                    PeerCopy::Lost(hash) => hash.is_none_or(|theirs| theirs == ours),
+                    PeerCopy::Readable(theirs) => theirs.is_none() || !self.is_unverified(at.partition),
+                });
+            };
             hashes.push(read.hash(at.key));
             let before = ListedItem::of(key.clone(), &read.stored).summary();
             (Some(before), decode_verified(address, &survivors).unwrap_or_default())
@@ -88,9 +93,11 @@ impl ShardContext<'_> {
         let value = Placeholder { hash, survivors }.encode(key);
         let listed = ListedItem::of(key.clone(), &value);
         if before == Some(listed.summary()) {
-            return Ok(());
+            return true;
         }
-        self.check_space_for_merge(0, value.len())?;
+        if self.check_space_for_merge(0, value.len()).is_err() {
+            return false;
+        }
         if let Ok(Some(ours)) = ours {
             self.assign_files(at, Some(ours), &mut StoredItem::encode(Siblings::default()));
             self.update_indexes(at.partition, at.key, ours.item.due_times(), DueTimes::default());
@@ -102,6 +109,6 @@ impl ShardContext<'_> {
         self.local.repairs.rounds.remove(at.key);
         self.suspect_damage(at);
         self.report_loss(at);
-        Ok(())
+        true
     }
 }

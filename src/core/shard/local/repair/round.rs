@@ -11,7 +11,7 @@ use quorate_protocol::types::Address;
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Frame, Kind, ReadReply, ReadRequest, ReadResult};
 
-use super::sources::{SourceState, Sources, Verdict};
+use super::sources::{SourceState, Sources, Verdict, compare_reply};
 use super::{POLL_INTERVAL, Repairs};
 use crate::env::{InjectedBug, Ticket};
 use crate::local::files::StoredRow;
@@ -24,6 +24,8 @@ const IRREPARABLE_TIME: Duration = Duration::from_secs(10);
 /// The same if the copies only fail with I/O errors. An administrator must not be asked to give up intact data while a
 /// storage array fails over.
 const UNDECIDED_TIME: Duration = Duration::from_mins(15);
+/// Time for which an accepted loss still waits for an unavailable copy, which may be the only one left.
+const SURVIVOR_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The reason why the copies of a round may replace the local one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,8 +102,9 @@ impl ShardContext<'_> {
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::ReadReply));
         let reply = reply.and_then(|frame| ReadReply::decode(frame.body.clone()).ok());
         let mut is_verified = false;
-        let state = reply.and_then(|ReadReply { result, unverified }| {
-            match result {
+        let is_source_unverified = reply.as_ref().is_some_and(|reply| reply.unverified);
+        let state = reply.and_then(|reply| {
+            match reply.result {
                 ReadResult::Absent => {}
                 ReadResult::Found(record) => {
                     let item = decode_verified(&round.address, &record).ok()?;
@@ -117,12 +120,21 @@ impl ShardContext<'_> {
                 ReadResult::Corrupt | ReadResult::Lost(_) => return Some(SourceState::Missing),
                 ReadResult::Header(_) | ReadResult::Partial(_) => return None,
             }
-            Some(if unverified { SourceState::Missing } else { SourceState::Intact })
+            Some(SourceState::Intact)
         });
-        round.sources.record(rpc_id, state);
         if is_verified {
-            self.reread(&key, Replacement::Verified);
-        } else if round.sources.is_finished() {
+            return self.reread(&key, Replacement::Verified);
+        }
+        if state == Some(SourceState::Intact) && is_source_unverified {
+            return round.sources.query_replica(self.now, self.env, rpc_id);
+        }
+        // A replica that is verified by now says nothing about its earlier reply.
+        let replica_state = compare_reply(frame).map(|reply| match reply.unverified {
+            true => SourceState::of_replica(&reply),
+            false => SourceState::Unavailable,
+        });
+        round.sources.record(rpc_id, state.or(replica_state));
+        if round.sources.is_finished() {
             self.decide(&key);
         }
     }
@@ -151,7 +163,10 @@ impl ShardContext<'_> {
             return self.reread(key, Replacement::Sufficient);
         }
         if item.is_accepted || item.is_irreparable && self.env.config.accept_loss {
-            return self.reread(key, Replacement::Accepted);
+            let waited = now.since(*item.accepted_at.get_or_insert(now));
+            if !round.sources.has_unavailable() || waited >= SURVIVOR_TIMEOUT {
+                return self.reread(key, Replacement::Accepted);
+            }
         }
         repairs.rounds.remove(key);
         if item.is_irreparable || verdict == Verdict::Undecided && now.since(item.found_at) >= UNDECIDED_TIME {

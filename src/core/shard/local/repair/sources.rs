@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use quorate_protocol::ring::RemovedBy;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Body, Kind};
+use quorate_protocol::wire::{Body, CompareReply, CompareRequest, Frame, Kind, ReplicaVotes};
 
 use crate::anti_entropy::ExchangePair;
-use crate::env::ShardEnv;
+use crate::env::{Now, ShardEnv};
 use crate::local::ShardContext;
 
 /// Time after which the owners that have not replied are asked again.
@@ -22,12 +22,28 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The value of one owner's copy for a repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SourceState {
-    /// The copy has every write that its owner has acknowledged.
+    /// The copy has every write that its owner has fsynced.
     Intact,
     /// The copy cannot be read now, but may be intact.
     Unavailable,
-    /// The copy is corrupt or unverified, or its owner is dead.
+    /// The copy is corrupt, or its owner has lost fsynced data or is dead.
     Missing,
+}
+
+impl SourceState {
+    /// Returns the state of a replica's readable copies. One that is unverified after a mere power loss is intact. It
+    /// could not be verified before the repair, and has lost only what its durability setting allows.
+    pub(super) const fn of_replica(reply: &CompareReply) -> Self {
+        match reply.votes {
+            ReplicaVotes::Lost => Self::Missing,
+            ReplicaVotes::Kept if reply.ready => Self::Intact,
+            ReplicaVotes::Kept | ReplicaVotes::Unconfirmed => Self::Unavailable,
+        }
+    }
+}
+
+pub(super) fn compare_reply(frame: Option<&Frame>) -> Option<CompareReply> {
+    CompareReply::decode(frame.filter(|frame| frame.kind() == Some(Kind::CompareReply))?.body.clone()).ok()
 }
 
 /// The conclusion from the states of all owners' copies.
@@ -88,6 +104,14 @@ impl Sources {
     /// Records a reply. `state` is `None` if the request failed.
     pub(super) fn record(&mut self, rpc_id: u64, state: Option<SourceState>) {
         self.states.extend(self.waiting.remove(&rpc_id).zip(state));
+    }
+
+    /// Asks the sender of a reply for the state of its replica, in place of recording that reply.
+    pub(super) fn query_replica(&mut self, now: Now, env: &mut ShardEnv, rpc_id: u64) {
+        let Some(peer) = self.waiting.remove(&rpc_id) else { return };
+        let partition = self.partition;
+        let request = CompareRequest { partition, root: 0, inner: Vec::new() };
+        self.waiting.insert(env.send_rpc(now, ExchangePair { partition, peer }, Kind::Compare, &request), peer);
     }
 
     pub(super) fn has_unavailable(&self) -> bool {
