@@ -9,6 +9,7 @@ use quorate_protocol::types::NodeId;
 use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 
 use crate::findings::{CORRUPT_DATABASE, wait_for_agreement};
+use crate::rebalance::{change, progress};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
@@ -49,7 +50,7 @@ pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
 
 #[test]
 #[ignore = "system"]
-fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
+fn corrupt_sst_files_are_never_served_and_are_salvaged_without_a_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     for key in 0..ITEMS {
         cluster
@@ -81,28 +82,16 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     cluster.start_node(1);
     cluster.wait_all_ready();
     assert_intact(&cluster);
-    let corrupt = cluster.http(1).metric("quorate_corrupt_column_families");
-    assert!(corrupt >= 1.0, "no corrupt column family was detected in {CORRUPT_FILES} corrupt files: {corrupt}");
     for http in [cluster.http(0), cluster.http(2)] {
         assert_eq!(http.metric("quorate_corrupt_column_families").to_bits(), 0.0_f64.to_bits(), "corruption spread");
     }
-    let status = wait_for_agreement(&cluster, "client.toml", &[0], CORRUPT_DATABASE);
-    assert!(status.contains("the database of n2 has corrupt files"), "{status}");
     // The node keeps running and accepts writes.
     for key in 0..20 {
         cluster.http(1).put(&item_path("sst", &format!("after {key}")), None, b"after").expect(200);
     }
     cluster.assert_running(&[0, 1, 2]);
 
-    stop(&mut cluster, 1);
-    cluster.start_node(1);
-    cluster.wait_connected(&[0, 1, 2]);
-    let log = cluster.nodes[1].log();
-    assert!(log.contains("rebuilt a corrupt column family"), "{log}");
-    // The node is unverified until anti-entropy has restored the missing items. That can be brief, so check the log.
-    assert!(log.contains("this node may have lost acknowledged writes"), "{log}");
-    assert!(cluster.path("n2/quarantine").is_dir(), "the corrupt files must be quarantined");
-    assert_eq!(cluster.http(1).metric("quorate_corrupt_column_families").to_bits(), 0.0_f64.to_bits());
+    wait_until_salvaged(&cluster, 1);
     assert_intact(&cluster);
 
     // After the repair, n2 has all items again, so the cluster tolerates the loss of another node.
@@ -115,6 +104,131 @@ fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
     for http in [cluster.http(1), cluster.http(2)] {
         assert_intact_via(&http);
     }
+}
+
+/// Waits until a node has salvaged all partitions that it knows to be corrupt.
+fn wait_until_salvaged(cluster: &TestCluster, node: usize) {
+    wait_for_slowly("the corrupt partitions are salvaged", || {
+        let corrupt = cluster.http(node).metric("quorate_corrupt_column_families");
+        let log = cluster.nodes[node].log();
+        if corrupt == 0.0 && log.contains("salvaged a corrupt partition") { Ok(()) } else { Err(log) }
+    });
+    assert!(cluster.path(&format!("n{}/quarantine", node + 1)).is_dir(), "the corrupt files must be quarantined");
+}
+
+/// The number of items under one key, which fill the largest SST file with about 50 blocks.
+const ROWS: usize = 100;
+
+fn row_path(row: usize) -> String {
+    format!("{}/{row:03}", item_path("log", "one"))
+}
+
+fn row_value(row: usize) -> Vec<u8> {
+    value(row)[..2000].to_vec()
+}
+
+/// Starts three of four nodes, and writes the rows to all of them.
+fn cluster_with_rows() -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 8, ..ClusterOptions::SMALL });
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.create_with_nodes(3, &[]).expect_code(0);
+    cluster.wait_ready(&[0, 1, 2]);
+    for row in 0..ROWS {
+        cluster.http(0).put(&format!("{}?w=3", row_path(row)), None, &row_value(row)).expect(200);
+    }
+    cluster
+}
+
+/// Flips a bit at `percent` of the largest SST file of a stopped node.
+fn flip_bit(cluster: &TestCluster, node: &str, percent: usize) {
+    let files = tables(cluster, node).into_iter().map(|path| (fs::read(&path).expect("failed to read a file"), path));
+    let (mut content, path) = files.max_by_key(|(content, _)| content.len()).expect("the node has no SST file");
+    let at = content.len() * percent / 100;
+    content[at] ^= 1;
+    fs::write(path, content).expect("failed to write the file");
+}
+
+/// Waits until `replicas` owners can read every row.
+fn wait_for_rows(http: &HttpClient, replicas: usize) {
+    for row in 0..ROWS {
+        wait_for("the row is readable", || {
+            let response = http.get(&format!("{}?quorum=strict&r={replicas}", row_path(row)));
+            if response.status == 200 && response.body == row_value(row) { Ok(()) } else { Err(response.to_string()) }
+        });
+    }
+}
+
+/// Regression test: after the restart, the node distrusted all of its partitions.
+#[test]
+#[ignore = "system"]
+fn flipped_bit_and_a_restart_cost_no_quorum_while_another_node_is_down() {
+    let mut cluster = cluster_with_rows();
+    cluster.nodes[2].kill();
+    stop(&mut cluster, 0);
+    flip_bit(&cluster, "n1", 40);
+    cluster.start_node(0);
+    wait_for_rows(&cluster.http(0), 2);
+    stop(&mut cluster, 0);
+    cluster.start_node(0);
+    wait_for_rows(&cluster.http(1), 2);
+    for key in 0..32 {
+        wait_for("an unrelated linearizable item is readable", || {
+            let response = cluster.http(1).get(&item_path("names.cas", &key.to_string()));
+            if response.status == 404 { Ok(()) } else { Err(response.to_string()) }
+        });
+    }
+}
+
+#[test]
+#[ignore = "system"]
+fn flipped_bit_does_not_block_the_replacement_of_its_node() {
+    let mut cluster = cluster_with_rows();
+    stop(&mut cluster, 0);
+    flip_bit(&cluster, "n1", 40);
+    cluster.start_node(0);
+    cluster.wait_ready(&[0, 1, 2]);
+    // The node now differs from the others in the items that it cannot read.
+    for row in 0..ROWS {
+        cluster.http(1).put(&row_path(row), None, &row_value(row)).expect(200);
+    }
+    cluster.start_node(3);
+    change(&cluster, &["--add", &format!("n4={}", cluster.address(3)), "--remove", "n1"]);
+    wait_for_slowly("all replicas are in place", || {
+        let now = progress(&cluster);
+        if now["done"] == true { Ok(()) } else { Err(now.to_string()) }
+    });
+    wait_for_rows(&cluster.http(3), 3);
+}
+
+#[test]
+#[ignore = "system"]
+fn different_flipped_bits_on_two_nodes_are_both_repaired() {
+    let mut cluster = cluster_with_rows();
+    (0..2).for_each(|node| stop(&mut cluster, node));
+    flip_bit(&cluster, "n1", 20);
+    flip_bit(&cluster, "n2", 50);
+    (0..2).for_each(|node| cluster.start_node(node));
+    wait_for_rows(&cluster.http(2), 3);
+    (0..2).for_each(|node| wait_until_salvaged(&cluster, node));
+    cluster.nodes[2].kill();
+    wait_for_rows(&cluster.http(0), 2);
+}
+
+#[test]
+#[ignore = "system"]
+fn corrupt_database_is_reported_until_it_is_salvaged() {
+    let mut cluster = cluster_with_rows();
+    stop(&mut cluster, 1);
+    flip_bit(&cluster, "n2", 40);
+    // A file in place of the quarantine directory makes every copy of the partition fail.
+    let obstacle = cluster.path("n2/quarantine");
+    fs::write(&obstacle, "").expect("failed to write the file");
+    cluster.start_node(1);
+    wait_for_rows(&cluster.http(1), 3);
+    let status = wait_for_agreement(&cluster, "client.toml", &[0], CORRUPT_DATABASE);
+    assert!(status.contains("the database of n2 has corrupt files"), "{status}");
+    fs::remove_file(obstacle).expect("failed to remove the file");
+    wait_until_salvaged(&cluster, 1);
 }
 
 /// Returns the paths of a stopped node's SST files.
@@ -158,7 +272,7 @@ fn node_with_a_corrupt_recent_writes_log_starts_on_the_first_attempt() {
     // A write ID occurs in its item record and again in the recent-writes log, which sorts after all items.
     let mut corrupted = 0;
     for path in tables(&cluster, "n2") {
-        // Limit the count: each file is rebuilt before the node serves, which can take seconds on a busy disk.
+        // Limit the count: each salvage can take seconds on a busy disk.
         if corrupted == 12 {
             break;
         }
@@ -178,12 +292,7 @@ fn node_with_a_corrupt_recent_writes_log_starts_on_the_first_attempt() {
     cluster.start_node(1);
     cluster.wait_all_ready();
     cluster.assert_running(&[0, 1, 2]);
-    let log = cluster.nodes[1].log();
-    println!(
-        "{corrupted} recent-writes logs corrupted, {} rebuilt",
-        log.matches("rebuilt a corrupt column family").count()
-    );
-    assert!(log.contains("rebuilt a corrupt column family"), "{log}");
+    wait_until_salvaged(&cluster, 1);
     for http in cluster.http_clients() {
         for key in items.clone() {
             let response = http.get(&item_path("sst", &key.to_string())).expect(200);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use quorate_protocol::types::PartitionId;
 
 use crate::digest_index::WrittenBuckets;
+use crate::salvage::SalvageState;
 use crate::space::SpaceTracker;
 
 /// The name of a RocksDB column family: `meta`, `hints`, `feed` or a partition.
@@ -60,6 +61,7 @@ pub(crate) struct ColumnFamily {
     sorted_entries: AtomicU64,
     written_buckets: WrittenBuckets,
     space: SpaceTracker,
+    salvage: SalvageState,
 }
 
 impl ColumnFamily {
@@ -71,6 +73,7 @@ impl ColumnFamily {
             sorted_entries: AtomicU64::new(0),
             written_buckets: WrittenBuckets::default(),
             space: SpaceTracker::default(),
+            salvage: SalvageState::default(),
         }
     }
 
@@ -80,6 +83,10 @@ impl ColumnFamily {
 
     pub(crate) fn written_buckets(&self) -> &WrittenBuckets {
         &self.written_buckets
+    }
+
+    pub(crate) fn salvage(&self) -> &SalvageState {
+        &self.salvage
     }
 
     pub(crate) fn space(&self) -> &SpaceTracker {

@@ -130,7 +130,7 @@ fn has_tiny_blob_files(usage: &SpaceUsage) -> bool {
 /// The reason why a column family was not fully compacted. No data is lost, and a retry is safe.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CompactError {
-    #[error("the column family is corrupt; restart the node to rebuild it")]
+    #[error("the column family is corrupt, and cannot be compacted until it is repaired; see `quorate status`")]
     Corrupt,
     #[error("compaction needs {needed} bytes of free disk space, but only {free} are available")]
     NoSpace { needed: u64, free: u64 },
@@ -160,6 +160,10 @@ impl CompactionControl {
     /// Sets the free space in bytes below which the node rejects new values.
     pub fn set_disk_reserve(&self, bytes: u64) {
         self.disk_reserve.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn disk_reserve(&self) -> u64 {
+        self.disk_reserve.load(Ordering::Relaxed)
     }
 
     /// Requests a compaction of all column families. One that is in progress starts over, so that it covers all earlier
@@ -261,7 +265,7 @@ impl<F: Fn() -> u64> Compactor<F> {
     }
 
     fn disk_reserve(&self) -> u64 {
-        self.control.disk_reserve.load(Ordering::Relaxed)
+        self.control.disk_reserve()
     }
 
     /// Returns the trigger that applies to all column families if the disk is nearly full.
@@ -374,7 +378,7 @@ impl<F: Fn() -> u64> Compactor<F> {
         last_level: BottommostLevelCompaction,
     ) -> Result<(), CompactError> {
         let (database, name) = (&*self.database, family.name());
-        if database.corrupt_families().contains(&name) {
+        if database.is_corrupt(name) {
             return Err(CompactError::Corrupt);
         }
         let Some(handle) = database.cf_handle(name) else { return Ok(()) };

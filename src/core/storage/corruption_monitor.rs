@@ -15,12 +15,14 @@ use crate::column_family::CfName;
 use crate::database::Database;
 use crate::meta;
 use crate::meta::MetaStore;
-use crate::rebuild::encode_names;
+use crate::rebuild::{encode_names, parse_names};
 
-/// A background task that locates corrupt column families and records them for a rebuild at the next start.
+/// A background task that locates corrupt column families and records them for the next start.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptionMonitor {
     recorded: BTreeSet<CfName>,
+    /// Whether the list that the previous process stored has been read.
+    has_started: bool,
     /// The number of RocksDB background errors that have already triggered a scan for corrupt column families.
     errors: u64,
     /// The column families that remain to be scanned, each with the key at which to resume.
@@ -96,25 +98,30 @@ impl CorruptionMonitor {
         }
     }
 
-    /// Persists the set of corrupt column families if it changed, and disables compaction for each newly corrupt column
-    /// family.
+    /// Persists the set of corrupt column families if it changed, and disables the compactions of exactly those.
     fn record_corrupt_families(&mut self, database: &Database) {
         let corrupt = database.corrupt_families();
+        if !std::mem::replace(&mut self.has_started, true) {
+            // The salvage thread may already have cleared a mark that was restored from the list.
+            let stored = MetaStore::new(database).record(meta::CORRUPT_FAMILIES).ok().flatten().unwrap_or_default();
+            self.recorded = &parse_names(&stored) - &corrupt;
+        }
         if corrupt == self.recorded {
             return;
         }
         if let Err(error) = MetaStore::new(database).apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt)))]) {
-            tracing::error!(%error, "failed to record corrupt column families; the next start will not rebuild them");
+            tracing::error!(%error, "failed to record corrupt column families; the next start must find them again");
             return;
         }
         if corrupt.contains(&CfName::Feed) {
             database.discard_feed();
         }
-        for name in corrupt.difference(&self.recorded) {
+        for name in corrupt.symmetric_difference(&self.recorded) {
             let Some(handle) = database.cf_handle(*name) else { continue };
-            if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", "true")]) {
+            let disabled = corrupt.contains(name).to_string();
+            if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", &disabled)]) {
                 let error = error.into_string();
-                tracing::warn!(family = %name, error, "failed to disable compactions of a corrupt column family");
+                tracing::warn!(family = %name, error, disabled, "failed to switch automatic compactions");
             }
         }
         self.recorded = corrupt;

@@ -16,6 +16,7 @@
 //! write of about a microsecond. Fsyncs do not take the lock, and are still shared.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
@@ -23,12 +24,14 @@ use quorate_protocol::replica::ReadError;
 use quorate_protocol::types::PartitionId;
 use rocksdb::properties::PropName;
 use rocksdb::{
-    AsColumnFamilyRef, BoundColumnFamily, DB, DBRawIterator, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions,
+    AsColumnFamilyRef, BoundColumnFamily, DB, DBRawIterator, ErrorKind, IngestExternalFileOptions, Options,
+    ReadOptions, WriteBatch, WriteOptions,
 };
 
 use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY};
 use crate::directory::mark_unsynced;
 use crate::range::SeekPoints;
+use crate::salvage::bad_sectors::BadSectors;
 use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
@@ -55,6 +58,7 @@ pub(crate) struct Database {
     tick: AtomicU32,
     /// The column families in which a read has found a corrupt block.
     corrupt_families: Mutex<BTreeSet<CfName>>,
+    bad_sectors: BadSectors,
     /// Whether the next open is certain to discard the `feed` column family.
     is_feed_discarded: AtomicBool,
     seek_points: SeekPoints,
@@ -88,6 +92,7 @@ impl Database {
             sync_queue: SyncQueue::default(),
             tick: AtomicU32::new(1),
             corrupt_families: Mutex::default(),
+            bad_sectors: BadSectors::default(),
             is_feed_discarded: AtomicBool::new(false),
             seek_points: SeekPoints::new(),
             stats,
@@ -122,8 +127,9 @@ impl Database {
     /// Looks up a column family handle by name, which costs a lock, a string search and a reference count update. Meant
     /// for threads that access the disk anyway; shards cache their handles.
     pub(crate) fn cf_handle(&self, name: CfName) -> Option<Arc<BoundColumnFamily<'_>>> {
-        let family = self.family(name)?;
-        self.db.cf_handle(family.as_str())
+        // The lock prevents a swap in between, which would yield a column family that is not filled yet.
+        let families = self.families.read().unwrap_or_else(PoisonError::into_inner);
+        self.db.cf_handle(families.get(&name)?.as_str())
     }
 
     /// Returns a RocksDB prefix iterator, limited to the rows with the same row type and key hash as the seek key. Use
@@ -168,16 +174,23 @@ impl Database {
         if self.family(name).is_some() {
             return Ok(());
         }
-        self.add_family(name).map_err(|error| DiskFailure(error.into_string()))?;
+        self.add_family(name, Vec::new()).map_err(|error| DiskFailure(error.into_string()))?;
         self.write_formats(&[name])?;
         self.sync().map(|_| ())
     }
 
-    /// Creates an empty column family without a format record.
-    pub(crate) fn add_family(&self, name: CfName) -> Result<(), rocksdb::Error> {
-        self.db.create_cf(name.to_string(), self.family_options.get(name))?;
-        self.families.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::new(ColumnFamily::new(name)));
-        Ok(())
+    /// Creates a column family and moves the table `files` into it, before any reader can find it. Later files win.
+    pub(crate) fn add_family(&self, name: CfName, files: Vec<PathBuf>) -> Result<Arc<ColumnFamily>, rocksdb::Error> {
+        let family = Arc::new(ColumnFamily::new(name));
+        self.db.create_cf(family.as_str(), self.family_options.get(name))?;
+        if !files.is_empty() {
+            let handle = self.db.cf_handle(family.as_str()).expect("the column family was just created");
+            let mut options = IngestExternalFileOptions::default();
+            options.set_move_files(true);
+            self.db.ingest_external_file_cf_opts(&handle, &options, files)?;
+        }
+        self.families.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::clone(&family));
+        Ok(family)
     }
 
     /// Drops a column family and all of its data. RocksDB deletes the files when the last handle is released.
@@ -185,11 +198,7 @@ impl Database {
         if self.families.write().unwrap_or_else(PoisonError::into_inner).remove(&name).is_none() {
             return Ok(());
         }
-        // A dropped column family needs no rebuild.
-        let mut corrupt = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
-        corrupt.remove(&name);
-        self.stats.set_corrupt_families(corrupt.len());
-        drop(corrupt);
+        self.forget_corruption(name);
         // RocksDB may forget the sequence numbers of a dropped family. If those were the latest, the next open would be
         // below the sync watermark.
         self.write_formats(&[CfName::Meta])?;
@@ -272,27 +281,47 @@ impl Database {
 
     /// Converts a RocksDB error into a `ReadError`, and marks the column family as corrupt if that was the cause.
     pub(crate) fn read_error(&self, name: CfName, error: rocksdb::Error) -> ReadError {
-        let is_corrupt = is_corruption(&error);
-        let message = error.into_string();
-        if is_corrupt {
-            self.record_corruption(name, &message);
+        self.detect_damage(name, &error);
+        ReadError(error.into_string())
+    }
+
+    /// Returns whether `error` shows corruption or a bad sector, and if so marks the column family as corrupt.
+    pub(crate) fn detect_damage(&self, name: CfName, error: &rocksdb::Error) -> bool {
+        let is_damage = is_corruption(error) || self.bad_sectors.record(name, error.as_ref());
+        if is_damage {
+            self.record_corruption(name, error.as_ref());
         }
-        ReadError(message)
+        is_damage
+    }
+
+    pub(crate) fn bad_sectors(&self) -> &BadSectors {
+        &self.bad_sectors
+    }
+
+    pub(crate) fn is_corrupt(&self, name: CfName) -> bool {
+        self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner).contains(&name)
+    }
+
+    pub(crate) fn forget_corruption(&self, name: CfName) {
+        let mut names = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
+        names.remove(&name);
+        self.stats.set_corrupt_families(names.len());
     }
 
     /// Marks a column family as corrupt, and logs an error the first time. The flusher thread persists the mark.
     pub(crate) fn record_corruption(&self, name: CfName, message: &str) {
         let mut names = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = names.insert(name);
+        // A read can outlast the drop of its column family.
+        let first = self.family(name).is_some() && names.insert(name);
         self.stats.set_corrupt_families(names.len());
         drop(names);
         if first {
-            tracing::error!(
-                family = %name,
-                message,
-                "a table or blob file is corrupt; reads of the affected records will fail; restart this node to \
-                 rebuild the column family from its readable data"
-            );
+            let outlook = match name {
+                CfName::Partition(_) => "this node restores the affected items from the other owners",
+                CfName::Hints | CfName::Feed => "the next start of this node rebuilds the column family",
+                CfName::Meta => "this node may need an empty data directory to start again",
+            };
+            tracing::error!(family = %name, error = message, "a table or blob file is corrupt; {outlook}");
         }
     }
 

@@ -1,11 +1,50 @@
 //! Reads of the `hints` column family, which stores the hints for all targets and partitions in key order.
+//!
+//! It also holds the replica configurations, mostly in one block. A node that lost them could trust none of its
+//! partitions, so each is written to `meta` too, under the same key. Only a rebuild of `hints` reads that backup.
 
 use bytes::Bytes;
-use quorate_protocol::replica::{HintKind, HintPage, HintRange, ItemKey, ReadError, hint_prefix};
-use rocksdb::{AsColumnFamilyRef, PrefixRange, ReadOptions};
+use quorate_protocol::replica::{HintKind, HintPage, HintRange, ItemKey, KeyKind, Mutation, ReadError, hint_prefix};
+use quorate_protocol::types::PartitionId;
+use rocksdb::{AsColumnFamilyRef, PrefixRange, ReadOptions, WriteBatch, WriteOptions};
 
+use crate::cf_writer::CfWriter;
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::rebuild::RebuildError;
+use crate::salvage::reader::{RowLookup, SalvageReader};
+
+/// Backs up the replica configurations that were stored without a backup, as version 0.3 does.
+pub(crate) fn refresh_config_backup(database: &Database) -> Result<(), RebuildError> {
+    let backup = SalvageReader::new(database, CfName::Meta)?;
+    let meta = CfWriter::resolve(database, CfName::Meta).ok_or(RebuildError::Canceled)?;
+    let mut batch = WriteBatch::default();
+    for (key, config) in SalvageReader::new(database, CfName::Hints)?.rows(KeyKind::ReplicaConfig)?.0 {
+        if backup.get(&key)? != RowLookup::Found(config.to_vec()) {
+            batch.put_cf(&meta.handle, key, config);
+        }
+    }
+    if !batch.is_empty() {
+        database.write(batch, &WriteOptions::default())?;
+        meta.family.mark_dirty(database.tick());
+    }
+    Ok(())
+}
+
+/// Returns the replica configurations that have a backup, from `hints` if they are readable there.
+pub(crate) fn backed_up_configs(database: &Database, hints: &SalvageReader<'_>) -> Result<Vec<Mutation>, RebuildError> {
+    let mut configs = Vec::new();
+    for (key, backup) in SalvageReader::new(database, CfName::Meta)?.rows(KeyKind::ReplicaConfig)?.0 {
+        let Some(partition) = key.last_chunk().map(|id| PartitionId::new(u16::from_be_bytes(*id))) else { continue };
+        let value = match hints.get(&key)? {
+            RowLookup::Found(config) => Some(config.into()),
+            RowLookup::Absent => None,
+            RowLookup::Corrupt => Some(backup),
+        };
+        configs.push(Mutation { partition, key, value });
+    }
+    Ok(configs)
+}
 
 /// Calls `visit` with the key and the record size in bytes of every hint and key hint.
 pub(crate) fn visit_hints(

@@ -191,6 +191,13 @@ impl ItemCache {
         }
     }
 
+    /// Evicts one item.
+    pub(crate) fn remove(&mut self, partition: PartitionId, key: &[u8]) {
+        let Some(cache_key) = CacheKey::new(partition, key) else { return };
+        self.front.remove(cache_key);
+        self.large.remove(cache_key);
+    }
+
     /// Evicts all items of `partition`.
     pub(crate) fn remove_partition(&mut self, partition: PartitionId) {
         for table in [&mut self.front, &mut self.large] {

@@ -16,8 +16,8 @@
 //!       feed                   the feed logs of the shards
 //!       p0000 p0001 ..         one column family per local partition
 //!     chunks/                  the chunk directory, unless it is configured elsewhere (see `chunks`)
-//!     rebuild/                 staging area for rebuilds of corrupt column families; empty while the node runs
-//!     quarantine/p0007/        corrupt files that a rebuild set aside; the operator may inspect or remove them
+//!     rebuild/                 staging area for the copies of corrupt column families
+//!     quarantine/p0007/        corrupt files that a salvage set aside; the operator may inspect or remove them
 //! ```
 //!
 //! In every column family, key `00` holds the format version as a `u16`. The key kinds from `01` are defined by
@@ -47,7 +47,8 @@
 //! - An unreadable value is reported as an error, never as absent: I4 (unknown is not absent).
 //! - When the syncer reports `s` as durable, all commits of all shards up to `s` are on disk.
 //! - After a failed fsync or commit, nothing more is committed or becomes durable: I6 (fsync errors are fatal).
-//! - A corrupt table or blob file fails only the reads of its own contents. The next open rebuilds its column family.
+//! - A corrupt table or blob file fails only the reads of its own contents. A partition keeps it until the shard
+//!   has overwritten those items or given them up.
 //! - The clean-shutdown marker exists only between a clean close and the next open.
 //!
 //! # Limitations
@@ -75,7 +76,8 @@
 //! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
 //! | `flusher` | Background flushes, and creation and removal of column families |
 //! | `space`, `compactor` | Estimates of obsolete bytes, and the compactions that free them |
-//! | `corruption_monitor`, `rebuild` | Detection and containment of corruption, and rebuilds of column families |
+//! | `corruption_monitor` | Detection and containment of corruption |
+//! | `salvage`, `rebuild` | Copying of a corrupt column family, and its replacement with the copy |
 //! | `blob_file` | Listing and verification of the files that hold large records |
 //! | `sampling`, `stats` | Background sampling of RocksDB and disk stats |
 
@@ -103,6 +105,7 @@ mod options;
 mod range;
 mod read_pool;
 mod rebuild;
+mod salvage;
 mod sampling;
 mod scan;
 mod shard;

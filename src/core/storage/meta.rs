@@ -8,9 +8,10 @@
 //!   dir-identity    the directory's file system identity
 //!   chunk-dir       the ID, stamp, inodes and configured path of the chunk directory
 //!   clean           empty; present from a clean close until the next open
-//!   corrupt         the column families that need a rebuild, one per line
+//!   corrupt         the column families with corrupt files, one per line
 //!   rebuilt         rebuilds that the server has not handled yet: name, items kept, gaps
 //!   cluster-spec    opaque: the cluster spec
+//!   09 | partition  the backup of a replica configuration (see `hints`)
 //! ```
 //!
 //! The server stores further opaque records here: the cluster metadata, the verification state, the disk epochs of this

@@ -1,10 +1,9 @@
-//! Opens the database: replays the write-ahead log, rebuilds corrupt column families and checks format versions.
+//! Opens the database: replays the write-ahead log, finds corrupt column families and checks format versions.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::replica::KeyKind;
 use quorate_protocol::types::{PartitionId, plural};
 use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
 
@@ -17,6 +16,8 @@ use crate::format_file::{self, FORMAT_MAX};
 use crate::meta::{self, MetaError, MetaStore};
 use crate::options::StoreOptions;
 use crate::rebuild::{RebuildError, Rebuilder};
+use crate::salvage::bad_sectors::read_at_startup;
+use crate::salvage::reader::SalvageReader;
 use crate::space::load_replaced;
 use crate::stats::SharedStats;
 use crate::sync_watermark::{SyncWatermark, WATERMARK_FILE};
@@ -86,9 +87,9 @@ pub enum OpenError {
     /// read or written.
     #[error("cannot access the startup records in {}: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
-    /// A corrupt column family could not be rebuilt. No readable data is lost, and the next open resumes the rebuild.
+    /// A column family could not be read or rebuilt. No readable data is lost, and the next open resumes the rebuild.
     #[error(
-        "cannot rebuild a corrupt column family in {}: {source}; check the disk and restart this node", 
+        "cannot read or rebuild a column family in {}: {source}; check the disk and restart this node", 
         path.display()
     )]
     Rebuild { path: PathBuf, source: RebuildError },
@@ -137,7 +138,7 @@ pub fn peek_meta_record(store: &StoreOptions, name: &str) -> Result<Option<Vec<u
     db.get_cf(&handle, name).map_err(failed)
 }
 
-/// Opens the database, creating `meta`, `hints` and `partitions` if they are missing. Rebuilds corrupt column families
+/// Opens the database, creating `meta`, `hints` and `partitions` if they are missing. Handles corrupt column families
 /// and checks all format versions.
 pub(crate) fn open_database(
     path: &Path,
@@ -166,7 +167,7 @@ pub(crate) fn open_database(
         SyncWatermark::open(path).map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
     let database = Database::new(db, names, family_options, sync, watermark, stats);
     check_watermark(&database, synced)?;
-    rebuild_corrupt_families(&database)?;
+    handle_corrupt_families(&database)?;
     check_formats(&database)?;
     // Only the cluster's level may keep an earlier release out, and that level is not known here.
     format_file::raise(path, FormatLevel::V1)?;
@@ -197,61 +198,21 @@ fn check_watermark(database: &Database, synced: Option<u64>) -> Result<(), OpenE
     reset.map_err(|DiskFailure(message)| OpenError::RocksDb { path: path.to_owned(), message })
 }
 
-/// Rebuilds all corrupt column families. This must run before any shard uses the database.
-fn rebuild_corrupt_families(database: &Database) -> Result<(), OpenError> {
-    let path = database.db().path();
+/// Marks the column families with obvious damage, and runs the rebuilds that must precede the start of the shards.
+fn handle_corrupt_families(database: &Database) -> Result<(), OpenError> {
     // Another format has different keys, so never rebuild a database that this version does not understand.
-    let format = format_record(database, CfName::Meta).ok().and_then(|(record, _)| parse_format(&record?));
-    if format != Some(FORMAT) {
+    if !check_format(database, CfName::Meta)? {
         return Ok(());
     }
-    let names: Vec<CfName> = database.families().iter().map(|family| family.name()).collect();
-    let unreadable = |name: &CfName| {
-        format_record(database, *name).is_err()
-            || !is_startup_state_readable(database, *name)
-            || has_incomplete_blob_file(database, *name)
-    };
-    let unreadable: Vec<CfName> = names.into_iter().filter(unreadable).collect();
-    let data_dir = path.parent().unwrap_or(path);
-    let rebuild = Rebuilder::new(database, data_dir);
-    rebuild.run(&unreadable).map_err(|source| OpenError::Rebuild { path: data_dir.to_owned(), source })
-}
-
-/// Returns whether one of a column family's blob files is missing or has the wrong size.
-fn has_incomplete_blob_file(database: &Database, name: CfName) -> bool {
-    let found = BlobFile::list(database, name).into_iter().find(|file| file.is_incomplete(database));
-    if let Some(file) = &found {
-        let path = file.path.display();
-        tracing::error!(family = %name, %path, "a blob file is missing or truncated; rebuilding the column family");
+    let path = database.db().path();
+    let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
+    for name in database.families().iter().map(|family| family.name()) {
+        read_at_startup(database, || SalvageReader::new(database, name)?.get(FORMAT_KEY)).map_err(failed)?;
+        if let Some(file) = BlobFile::list(database, name).iter().find(|file| file.is_incomplete(database)) {
+            database.record_corruption(name, &format!("{} is missing or truncated", file.path.display()));
+        }
     }
-    found.is_some()
-}
-
-/// Checks that the rows that a shard loads at startup are free of corruption: a partition's recent-writes log, or all
-/// hints.
-///
-/// Checking in advance allows a corrupt column family to be rebuilt, whereas a shard that found the corruption could
-/// only stop the node. The shard's later read of the same rows is served from memory.
-fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
-    let (from, until) = match name {
-        CfName::Meta | CfName::Feed => return true,
-        CfName::Hints => (KeyKind::Hint as u8, KeyKind::KeyHint as u8 + 1),
-        CfName::Partition(_) => (KeyKind::LogEntry as u8, KeyKind::LogEntry as u8 + 1),
-    };
-    let Some(handle) = database.cf_handle(name) else { return true };
-    let mut options = ReadOptions::default();
-    options.fill_cache(false);
-    options.set_iterate_upper_bound([until]);
-    let mut iter = database.iter_total_order(&handle, options);
-    iter.seek([from]);
-    while iter.valid() {
-        iter.next();
-    }
-    let corruption = iter.status().err().filter(is_corruption);
-    if let Some(error) = &corruption {
-        tracing::error!(family = %name, %error, "data needed at startup is corrupt; rebuilding the column family");
-    }
-    corruption.is_none()
+    Rebuilder::new(database).run().map_err(failed)
 }
 
 fn check_formats(database: &Database) -> Result<(), OpenError> {
@@ -276,7 +237,11 @@ fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
     let (path, family) = (database.db().path().to_owned(), name.to_string());
     let (record, empty) = match format_record(database, name) {
         Ok(found) => found,
-        Err(message) => return Err(OpenError::FormatUnreadable { path, family, message }),
+        // The error may pass, so it must not come with the advice to replace the directory.
+        Err(error) if !database.detect_damage(name, &error) => return Err(OpenError::from_rocksdb(&path, error)),
+        // All column families have the format of `meta`.
+        Err(_) if name != CfName::Meta => return Ok(true),
+        Err(error) => return Err(OpenError::FormatUnreadable { path, family, message: error.into_string() }),
     };
     match record.as_deref().map(parse_format) {
         Some(Some(FORMAT)) => Ok(true),
@@ -288,23 +253,23 @@ fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
 }
 
 /// Returns a column family's stored format version record, and whether the column family is completely empty.
-fn format_record(database: &Database, name: CfName) -> Result<(Option<Vec<u8>>, bool), String> {
-    let handle = database.cf_handle(name).ok_or("the column family is missing")?;
-    let record = database.db().get_cf(&handle, FORMAT_KEY).map_err(rocksdb::Error::into_string)?;
+fn format_record(database: &Database, name: CfName) -> Result<(Option<Vec<u8>>, bool), rocksdb::Error> {
+    let handle = database.cf_handle(name).expect("no column family is dropped during the checks");
+    let record = database.db().get_cf(&handle, FORMAT_KEY)?;
     if record.is_some() {
         return Ok((record, false));
     }
     let mut iter = database.iter_total_order(&handle, ReadOptions::default());
     iter.seek_to_first();
-    iter.status().map_err(rocksdb::Error::into_string)?;
+    iter.status()?;
     Ok((None, !iter.valid()))
 }
 
 /// Lists the column families on disk. The list is empty if no database exists yet.
 fn existing_families(options: &Options, path: &Path) -> Result<Vec<CfName>, OpenError> {
-    if !path.join("CURRENT").exists() {
+    if !path.join("CURRENT").try_exists().map_err(|source| OpenError::File { path: path.to_owned(), source })? {
         // Without `CURRENT`, RocksDB would treat the directory as new and delete the table and blob files.
-        return match has_files(path, "sst") || has_files(path, "blob") {
+        return match has_files(path, "sst")? || has_files(path, "blob")? {
             true => {
                 Err(OpenError::Corrupt { path: path.to_owned(), message: "the CURRENT file is missing".to_owned() })
             }
@@ -327,7 +292,7 @@ fn existing_families(options: &Options, path: &Path) -> Result<Vec<CfName>, Open
 /// recover a write without an earlier one that it depends on. This function therefore opens the database once with
 /// `paranoid_checks`, which leaves no log for the regular open.
 fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result<(), OpenError> {
-    if !has_files(path, "log") {
+    if !has_files(path, "log")? {
         return Ok(());
     }
     let mut options = tuning.db_options();
@@ -344,7 +309,7 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
             Ok(())
         }
         // A table file with a corrupt footer fails the strict open. The regular open tolerates it, and its column
-        // family is then rebuilt.
+        // family is then salvaged.
         Err(error) if error.kind() == ErrorKind::Corruption && error.to_string().contains(".sst") => {
             tracing::error!(error = error.into_string(), "cannot open a corrupt table file");
             Ok(())
@@ -354,8 +319,11 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
 }
 
 /// Returns whether `path` contains a non-empty file with the given extension.
-fn has_files(path: &Path, extension: &str) -> bool {
-    let entries = std::fs::read_dir(path).into_iter().flatten().filter_map(Result::ok);
-    let mut files = entries.filter(|entry| entry.path().extension().is_some_and(|found| found == extension));
-    files.any(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0))
+fn has_files(path: &Path, extension: &str) -> Result<bool, OpenError> {
+    let entries: Vec<_> = match std::fs::read_dir(path).and_then(Iterator::collect) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        entries => entries.map_err(|source| OpenError::File { path: path.to_owned(), source })?,
+    };
+    let mut files = entries.iter().filter(|entry| entry.path().extension().is_some_and(|found| found == extension));
+    Ok(files.any(|file| !file.metadata().is_ok_and(|metadata| metadata.len() == 0)))
 }

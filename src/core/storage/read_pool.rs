@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
-    DigestRange, FeedRange, HintRange, ItemKey, ItemRange, KeyRange, ReadError, ReadId, ScanRange, ScrubRange,
-    is_in_hints_family,
+    DigestCodec, DigestKey, DigestRange, FeedRange, HintRange, ItemKey, ItemRange, KeyRange, Placeholder, ReadError,
+    ReadId, ScanRange, ScrubRange, is_in_hints_family,
 };
 use quorate_protocol::types::PartitionId;
 
@@ -101,13 +102,25 @@ impl Job for ReadJob {
     }
 }
 
-/// Reads the record of an item or hint. May block on the disk.
+/// Reads the record of an item or hint. A corrupt item reads as a [`Placeholder`]. May block on the disk.
 pub(crate) fn lookup(database: &Database, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
     let name = if is_in_hints_family(key.as_bytes()) { CfName::Hints } else { CfName::Partition(partition) };
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(partition))?;
-    let found = database.db().get_pinned_cf(&handle, key.as_bytes());
-    let found = found.map_err(|error| database.read_error(name, error))?;
-    Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+    match database.db().get_pinned_cf(&handle, key.as_bytes()) {
+        Ok(found) => return Ok(found.map(|value| Bytes::copy_from_slice(&value))),
+        Err(error) if database.detect_damage(name, &error) && key.parts().is_some() => {}
+        Err(error) => return Err(ReadError(error.into_string())),
+    }
+    let mut codec = DigestCodec::default();
+    let row_key = codec.encode(partition, &ListedItem::absent(key.as_bytes().clone())).key;
+    let hash = match database.db().get_pinned_cf(&handle, &row_key) {
+        // The index has a row for every record (I14).
+        Ok(None) => return Ok(None),
+        Ok(Some(row)) => DigestKey::parse(&row_key).map(|row_key| codec.decode(row_key, &row).hash),
+        Err(error) if database.detect_damage(name, &error) => None,
+        Err(error) => return Err(ReadError(error.into_string())),
+    };
+    Ok(Some(Placeholder { hash, survivors: None }.encode(key.as_bytes())))
 }
 
 /// Maximum number of queued reads. It exceeds what the fair queues of several nodes let one client start. With four

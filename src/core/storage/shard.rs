@@ -26,7 +26,7 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    Batch, DigestRange, FeedRange, FeedSeek, FileJob, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup,
+    Batch, Damage, DigestRange, FeedRange, FeedSeek, FileJob, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup,
     Mutation, PartitionImage, ReadError, ReadId, RecordDigest, ScanRange, ScrubRange, Storage, StoredFeedRow,
     is_in_hints_family, log_entry_sequence,
 };
@@ -45,6 +45,10 @@ use crate::hints::visit_hints;
 use crate::item_cache::ItemCache;
 use crate::job_pool::JobQueue;
 use crate::read_pool::{ReadJob, ReadTask};
+use crate::rebuild::RebuildError;
+use crate::salvage::bad_sectors::read_at_startup;
+use crate::salvage::reader::{SalvageReader, kind_span};
+use crate::salvage::stage::CopyMode;
 use crate::scan::{missing_partition, rows_of_kind};
 use crate::space::write_with_replaced;
 
@@ -122,7 +126,8 @@ impl ShardHandle {
         Self { database, queues, callbacks, item_cache_bytes, _token: token }
     }
 
-    /// Creates the shard's storage interface, with the column family handles of all partitions resolved.
+    /// Creates the shard's storage interface. It resolves a partition's handle on first use, because a handle to
+    /// another shard's partition would keep its files on disk after a drop or a salvage.
     #[must_use]
     pub fn storage(&self) -> ShardStorage<'_> {
         let mut cache_only = ReadOptions::default();
@@ -139,9 +144,6 @@ impl ShardHandle {
             cache_only,
             write_options: WriteOptions::default(),
         };
-        for partition in self.database.partitions() {
-            storage.resolve(partition);
-        }
         storage.hints = CfWriter::resolve(&self.database, CfName::Hints);
         storage
     }
@@ -161,7 +163,13 @@ impl<'db> ShardStorage<'db> {
         // Group the mutations by column family, so that each memtable stays in the CPU cache.
         let mut mutations: Vec<&Mutation> = batch.mutations.iter().collect();
         mutations.sort_by_key(|mutation| mutation.partition);
+        let mut config_backup = None;
         for mutation in mutations {
+            if mutation.key.first() == Some(&(KeyKind::ReplicaConfig as u8))
+                && let Some(meta) = CfWriter::resolve(self.database, CfName::Meta)
+            {
+                config_backup.insert(meta).write(mutation, &mut write_batch);
+            }
             let writer = self.writer_for(mutation).ok_or(CommitError::PartitionMissing(mutation.partition))?;
             writer.write(mutation, &mut write_batch);
         }
@@ -179,9 +187,13 @@ impl<'db> ShardStorage<'db> {
         if let Some(writer) = self.feed.as_ref().filter(|_| has_feed) {
             writer.family.mark_dirty(tick);
         }
+        if let Some(writer) = config_backup {
+            writer.family.mark_dirty(tick);
+        }
         for (at, mutation) in batch.mutations.iter().enumerate() {
             if let Some(writer) = self.writer_for(mutation) {
                 writer.family.mark_dirty(tick);
+                writer.family.salvage().record_write(&mutation.key);
             }
             self.item_cache.apply(mutation, batch.coordinated.binary_search(&at).is_ok());
         }
@@ -281,6 +293,18 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
+    /// Replaces a corrupt partition with its staged copy, if one of this `mode` is ready. Returns whether it did.
+    fn try_swap(&mut self, partition: PartitionId, mode: CopyMode, rows: &[Mutation]) -> bool {
+        let database = self.database;
+        let Some(CfWriter { family, .. }) = self.writer(partition) else { return false };
+        let is_swapped = family.salvage().try_swap(database, family.name(), mode, rows);
+        if is_swapped {
+            self.resolve(partition);
+            self.item_cache.remove_partition(partition);
+        }
+        is_swapped
+    }
+
     fn read_job(&self, id: ReadId, task: ReadTask) -> ReadJob {
         ReadJob { id, task, callbacks: Arc::clone(self.callbacks) }
     }
@@ -312,7 +336,8 @@ impl Storage for ShardStorage<'_> {
                 }
                 Lookup::Ready(Ok(record))
             }
-            Err(error) if is_cache_miss(&error) => {
+            // The placeholder of a corrupt item needs another read.
+            Err(error) if is_cache_miss(&error) || !is_in_hints_family(key.as_bytes()) => {
                 match self.queues.reads.push(self.read_job(id, ReadTask::Read { partition, key: key.clone() })) {
                     Ok(()) => Lookup::Pending,
                     Err(error) => Lookup::Ready(Err(error)),
@@ -332,6 +357,24 @@ impl Storage for ShardStorage<'_> {
 
     fn invalidate_cache(&mut self) {
         self.item_cache.clear();
+    }
+
+    fn damage(&mut self, partition: PartitionId) -> Option<Damage> {
+        if !self.database.is_corrupt(CfName::Partition(partition)) || self.try_swap(partition, CopyMode::Lossless, &[])
+        {
+            return None;
+        }
+        let damage = self.writer(partition)?.family.salvage().report();
+        if let Damage::Items(keys) = &damage {
+            for key in keys {
+                self.item_cache.remove(partition, key.as_bytes());
+            }
+        }
+        Some(damage)
+    }
+
+    fn discard_damage(&mut self, partition: PartitionId, rows: &[Mutation]) -> bool {
+        self.try_swap(partition, CopyMode::Discard, rows)
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
@@ -388,35 +431,34 @@ impl Storage for ShardStorage<'_> {
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError> {
         let database = self.database;
         let writer = self.writer(partition).ok_or_else(|| missing_partition(partition))?;
-        let name = CfName::Partition(partition);
-        let tree = database.db().get_pinned_cf(&writer.handle, [KeyKind::Tree as u8]);
-        // An unreadable Merkle tree is not an error, because it can be rebuilt from the items.
-        let tree = tree.transpose().map(|read| read.map(|record| Bytes::copy_from_slice(&record)).unwrap_or_default());
-        let rows = rows_of_kind(database, name, &writer.handle, KeyKind::LogEntry)?;
-        let sequence = |key: &[u8]| {
-            log_entry_sequence(key)
-                .ok_or_else(|| ReadError(format!("invalid recent-writes log key length {}; expected 9", key.len())))
-        };
-        let log: Result<_, ReadError> = rows.into_iter().map(|(key, entry)| Ok((sequence(&key)?, entry))).collect();
-        let transfer_cursor = database.db().get_pinned_cf(&writer.handle, [KeyKind::TransferProgress as u8]);
-        // Without a cursor, the partition transfer restarts from the beginning.
-        let transfer_cursor = transfer_cursor.ok().flatten().map(|key| Bytes::copy_from_slice(&key));
-        // Unreadable progress is reported as an empty record, which is invalid and makes the shard scrub at once.
-        let scrub_progress = database.db().get_cf(&writer.handle, [KeyKind::ScrubProgress as u8]);
-        let scrub_progress = scrub_progress.map_or(Some(Bytes::new()), |record| record.map(Bytes::from));
-        let vote_state = database.db().get_cf(&writer.handle, [KeyKind::VoteState as u8]);
-        let vote_state = vote_state.map_or(Some(Bytes::new()), |record| record.map(Bytes::from));
-        let lost_items = rows_of_kind(database, name, &writer.handle, KeyKind::LostItem).unwrap_or_default();
-        let lost_items = lost_items.into_iter().map(|(key, _)| key).collect();
-        Ok(PartitionImage {
-            log: log?,
-            tree,
-            transfer_progress: transfer_cursor,
-            scrub_progress,
-            vote_state,
-            lost_items,
-        })
+        read_at_startup(database, || load_image(database, writer)).map_err(|error| ReadError(error.to_string()))
     }
+}
+
+/// Reads the state of a partition despite any damage. Deletes a recent-writes log that has a gap.
+fn load_image(database: &Database, writer: &CfWriter<'_>) -> Result<PartitionImage, RebuildError> {
+    let reader = SalvageReader::new(database, writer.family.name())?;
+    let (log, gaps) = reader.rows(KeyKind::LogEntry)?;
+    let log: Option<_> = log.into_iter().map(|(key, entry)| Some((log_entry_sequence(&key)?, entry))).collect();
+    let image = PartitionImage {
+        log: log.ok_or_else(|| RebuildError::RocksDb("invalid key in the recent-writes log".to_owned()))?,
+        tree: reader.state_row(KeyKind::Tree)?,
+        transfer_progress: reader.state_row(KeyKind::TransferProgress)?,
+        scrub_progress: reader.state_row(KeyKind::ScrubProgress)?,
+        vote_state: reader.state_row(KeyKind::VoteState)?,
+        lost_items: reader.rows(KeyKind::LostItem)?.0.into_iter().map(|(key, _)| key).collect(),
+    };
+    if gaps.spans().is_empty() {
+        return Ok(image);
+    }
+    // The shard starts a new log, which must not mix with the old one if that becomes readable again.
+    let span = kind_span(KeyKind::LogEntry as u8);
+    let mut batch = WriteBatch::default();
+    batch.delete_range_cf(&writer.handle, span.start, span.end);
+    batch.delete_cf(&writer.handle, [KeyKind::Tree as u8]);
+    database.write(batch, &WriteOptions::default())?;
+    writer.family.mark_dirty(database.tick());
+    Ok(PartitionImage { log: Vec::new(), tree: None, ..image })
 }
 
 impl fmt::Debug for ShardStorage<'_> {

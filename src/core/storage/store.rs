@@ -17,6 +17,7 @@ use rocksdb::{WriteBatch, WriteOptions};
 
 use crate::boot::{BootError, BootInfo, BootParams, BootState};
 use crate::callbacks::ShardCallbacks;
+use crate::cf_writer::CfWriter;
 use crate::chunks::{ChunkStore, ChunkThreads};
 use crate::column_family::CfName;
 use crate::compactor::{CompactionControl, CompactorThread};
@@ -30,6 +31,7 @@ use crate::open::{OpenError, open_database};
 use crate::options::StoreOptions;
 use crate::read_pool::{self, ReadJob};
 use crate::rebuild::{RebuildReport, parse_reports};
+use crate::salvage::SalvageThread;
 use crate::shard::{ShardHandle, ThreadQueues};
 use crate::stats::SharedStats;
 use crate::syncer::Syncer;
@@ -52,6 +54,7 @@ pub enum CloseError {
 #[derive(Debug)]
 pub struct Store {
     // Fields drop in order: the threads must be joined before the database closes and the lock is released.
+    salvage: SalvageThread,
     pool: JobPool<ReadJob>,
     chunk_threads: ChunkThreads,
     syncer: Syncer,
@@ -110,6 +113,7 @@ impl Store {
             .map_err(spawn_error)?;
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
+            salvage: SalvageThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?,
             pool,
             chunk_threads,
             syncer,
@@ -151,6 +155,7 @@ impl Store {
         }
         let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
         let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
+        drop(self.salvage);
         // This joins the threads and drops the last reference to the database, which closes it.
         drop((pool, self.chunk_threads, syncer, flusher, self.compactor, self.chunks, database));
         let reopened = Self::start(directory, options, partitions, sync, stats, self.compaction)?;
@@ -173,15 +178,21 @@ impl Store {
     ) -> Result<(), MetaError> {
         let failed =
             |DiskFailure(message): DiskFailure| MetaError::Failed { record: "replica configurations", message };
-        let missing_cf = || failed(DiskFailure("the hints column family is missing".to_owned()));
-        let handle = self.database.cf_handle(CfName::Hints).ok_or_else(missing_cf)?;
+        let resolve = |name| {
+            let missing_cf = || failed(DiskFailure(format!("column family {name} is missing")));
+            CfWriter::resolve(&self.database, name).ok_or_else(missing_cf)
+        };
+        // `meta` has the backup; see `hints`.
+        let writers = [resolve(CfName::Hints)?, resolve(CfName::Meta)?];
         let mut batch = WriteBatch::default();
         for (partition, record) in configs {
-            batch.put_cf(&handle, replica_config_key(partition), record);
+            for writer in &writers {
+                batch.put_cf(&writer.handle, replica_config_key(partition), &record);
+            }
         }
         self.database.write(batch, &WriteOptions::default()).map_err(failed)?;
-        if let Some(family) = self.database.family(CfName::Hints) {
-            family.mark_dirty(self.database.tick());
+        for writer in writers {
+            writer.family.mark_dirty(self.database.tick());
         }
         self.database.sync().map(|_| ()).map_err(failed)
     }
@@ -189,8 +200,8 @@ impl Store {
     /// Returns the reports of all rebuilds of corrupt column families since the last [`Store::clear_rebuild_reports`],
     /// including those of earlier processes.
     ///
-    /// A partition that lost key ranges lacks acknowledged writes. It must not count toward the read quorum until
-    /// anti-entropy has restored them, or lost items would be reported as absent (invariant I4).
+    /// Only version 0.3 leaves a partition with gaps. That must not count toward the read quorum until
+    /// anti-entropy has filled them, or lost items would be reported as absent (invariant I4).
     pub fn rebuild_reports(&self) -> Result<Vec<RebuildReport>, MetaError> {
         Ok(self.meta().record(meta::REBUILT)?.map(|record| parse_reports(&record)).unwrap_or_default())
     }
@@ -211,7 +222,7 @@ impl Store {
         dropped.map_err(|DiskFailure(message)| MetaError::Failed { record: "feed logs", message })
     }
 
-    /// Returns the number of column families in which reads have found a corrupt block. The next open rebuilds them.
+    /// Returns the number of column families with a corrupt block that has not been removed yet.
     #[must_use]
     pub fn corrupt_family_count(&self) -> usize {
         self.database.corrupt_families().len()

@@ -581,7 +581,7 @@ const METRICS: &[Metric] = &[
     gauge("quorate_wal_bytes", "Total size of the write-ahead log.", |n| n.storage.log_bytes as f64),
     gauge(
         "quorate_corrupt_column_families",
-        "Number of column families with a corrupt block. A restart rebuilds them.",
+        "Number of column families with a corrupt block that has not been removed yet.",
         |n| n.storage.corrupt as f64,
     ),
     gauge("quorate_live_bytes", "Uncompressed size of the current item records.", |n| n.status.live_bytes as f64),

@@ -505,6 +505,7 @@ fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
             "{what}: a data file was corrupt; recovered the readable records and moved the file to quarantine/"
         );
     }
+    // Only version 0.3 leaves a partition with gaps, and it does not mark that partition itself.
     if rebuilt.iter().any(|rebuilt| rebuilt.partition.is_some() && rebuilt.gaps > 0) {
         store
             .meta()

@@ -34,7 +34,7 @@
 //! - **12** NATS 2.12 (Jepsen 2025): writes were acknowledged before the fsync, and one flipped bit caused other
 //!   replicas to drop data. Tests: `i7_acks_wait_for_fsync`, `acknowledged_writes_survive_a_crash_of_all_nodes`,
 //!   `i5_corrupt_copy_is_neither_returned_nor_replicated`,
-//!   `corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart`.
+//!   `corrupt_sst_files_are_never_served_and_are_salvaged_without_a_restart`.
 //! - **13** Garage before 0.10: read-after-write consistency did not hold during a layout change. Tests:
 //!   `replica_with_different_config_does_not_count_toward_quorum`,
 //!   `strict_read_during_move_waits_for_write_back_to_pending_set`.
@@ -47,7 +47,7 @@
 //! - **17** chitchat#161, quickwit#6653: dead incarnations accumulated until the gossip digest exceeded its size limit.
 //!   Tests: `ten_thousand_restarts_do_not_grow_the_table`.
 //! - **18** Turso #4899: after a crash between writing the log and the database, recovery discarded the log. Tests:
-//!   `torn_log_loses_only_its_tail`, `interrupted_rebuild_resumes_at_the_next_open`.
+//!   `torn_log_loses_only_its_tail`, `crash_at_any_step_of_a_swap_loses_nothing`.
 //! - **19** CORDS (FAST 2017), eight systems: repair spread one corrupt block to other replicas. Tests:
 //!   `i5_corrupt_copy_is_neither_returned_nor_replicated`, `exchange_with_many_corrupt_items_does_not_overflow_stack`,
 //!   `i5_repair_waits_while_an_owner_is_down_or_unverified`, `store_survives_corruption_in_any_part_of_a_table_file`.

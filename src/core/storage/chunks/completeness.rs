@@ -9,9 +9,11 @@ use quorate_protocol::types::{CHUNKS_TABLE, PartitionId};
 
 use super::files::{file_path, partition_path};
 use super::identity::{MissingFiles, Origin};
+use crate::column_family::CfName;
 use crate::database::Database;
 use crate::digest_index::read_scan_page;
 use crate::read_pool::lookup;
+use crate::salvage::bad_sectors::read_at_startup;
 
 /// The number of index rows that are read at a time.
 const PAGE_ROWS: usize = 4096;
@@ -36,8 +38,8 @@ pub(super) fn find_missing(database: &Database, root: &Path, origin: Origin) -> 
     Ok(missing)
 }
 
-/// Unreadable rows are skipped. The database has recorded them as corrupt, and its rebuild discards them. The files of
-/// the rows that follow an unreadable page are left to the scrub.
+/// Corrupt rows are skipped, because their repair writes new files. The files of the rows that follow a corrupt page of
+/// the index are left to the scrub. An error that may pass fails the check.
 fn check_partition(
     database: &Database,
     root: &Path,
@@ -45,12 +47,16 @@ fn check_partition(
     missing: &mut MissingFiles,
 ) -> io::Result<()> {
     let mut range = ScanRange { table: CHUNKS_TABLE.into(), after: None, limit: PAGE_ROWS };
-    let warn = |ReadError(error): &ReadError| {
-        tracing::warn!(%partition, error, "cannot check all chunk files; the next scrub checks the rest");
+    let read_page = |range: &ScanRange| match read_scan_page(database, partition, range) {
+        Err(ReadError(error)) if database.is_corrupt(CfName::Partition(partition)) => {
+            tracing::warn!(%partition, error, "cannot check all chunk files; the next scrub checks the rest");
+            Ok(None)
+        }
+        page => page.map(Some),
     };
-    while let Ok(page) = read_scan_page(database, partition, &range).inspect_err(warn) {
+    while let Some(page) = read_at_startup(database, || read_page(&range)).map_err(io::Error::other)? {
         for key in page.items.into_iter().filter_map(|item| ItemKey::from_bytes(item.key)) {
-            let stored = lookup(database, partition, &key).ok().flatten();
+            let stored = read_at_startup(database, || lookup(database, partition, &key)).map_err(io::Error::other)?;
             let row = stored.and_then(|stored| FileRow::decode(key.as_bytes(), &stored));
             for file in row.iter().flat_map(FileRow::files) {
                 let path = file_path(root, partition, file.name);

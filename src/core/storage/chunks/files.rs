@@ -13,7 +13,6 @@ use std::time::Instant;
 use quorate_protocol::replica::{ChunkDir, ChunkFile, FileName, ReadError, UnreadableCopy};
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
 
 use super::identity::{ChunkDirError, ChunkDirectory, is_full, random};
 use super::{codec, completeness};
@@ -369,14 +368,13 @@ impl ChunkDir for &ChunkStore {
         let read = read_file(&path, file, out);
         lock(&self.health).reads.finish();
         let Err(error) = read else { return Ok(()) };
+        // An I/O error says nothing about the contents, and may pass.
         let is_corrupt = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData);
         if !is_corrupt {
             self.report(&path, &error);
         }
-        // A bad sector, and a checksum error of the file system, last as long as the file.
-        let is_lasting = matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN));
         let message = format!("cannot read the chunk file {} of partition {partition}: {error}", file.name);
-        Err(match self.check_present().is_ok() && (is_corrupt || is_lasting) {
+        Err(match self.check_present().is_ok() && is_corrupt {
             true => UnreadableCopy::Corrupt(message),
             false => UnreadableCopy::Unavailable(message),
         })

@@ -1,29 +1,36 @@
-//! Tests with corrupt table and blob files: RocksDB's behavior, detection and rebuilds.
+//! Tests with corrupt table and blob files: RocksDB's behavior, detection and salvage.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
-    ChunkFile, DueIndex, FileName, FileRow, HintId, ItemRange, Lookup, PartitionImage, ReadId, ScrubRange, Storage,
+    ChunkFile, Damage, DueIndex, FileName, FileRow, HintId, ItemRange, KeyKind, Lookup, Placeholder, ReadId,
+    ScrubRange, Storage, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, replica_config_key,
 };
 use quorate_protocol::types::{Expiry, Hlc};
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
 
 use super::*;
-use crate::MetaStore;
 use crate::blob_file::BlobFile;
 use crate::column_family::CfName;
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::sync_wal;
 use crate::meta::CORRUPT_FAMILIES;
 use crate::open::open_database;
-use crate::rebuild::{RebuildReport, Rebuilder};
+use crate::read_pool::lookup;
+use crate::rebuild::{RebuildError, RebuildReport, Rebuilder};
+use crate::salvage::bad_sectors::CONFIRM_AFTER;
+use crate::salvage::reader::{Gaps, SalvageReader};
+use crate::salvage::stage::{CopyMode, StagedCopy};
 use crate::tuning::{BLOB_BYTES_MIN, Tuning};
+use crate::{MetaStore, ShardStorage};
 
 const ZERO: PartitionId = PartitionId::new(0);
+const FAMILY: CfName = CfName::Partition(ZERO);
 const ITEMS: u64 = 3000;
 /// The sequence number of the last entry trimmed from the recent-writes log.
 const TRIMMED: u64 = 0x0102_0304_0506_0700;
@@ -40,15 +47,11 @@ fn value(n: u64, generation: u64) -> Vec<u8> {
     [&generation.to_be_bytes()[..], &random_bytes(n * 1000 + generation, 500)].concat()
 }
 
-fn generation_of(value: &[u8]) -> u64 {
-    u64::from_be_bytes(value.get(..8).unwrap().try_into().unwrap())
-}
-
 /// Writes items and flushes them into a new table file.
 fn write(store: &Store, partition: u16, items: impl Iterator<Item = u64>, generation: u64) {
     let shard_handle = store.shard_handle(callbacks().0);
     let puts = items.map(|n| put(partition, &key(n), &value(n, generation))).collect();
-    shard_handle.storage().commit(&batch(puts)).unwrap();
+    shard_handle.storage().commit(&indexed_batch(puts)).unwrap();
     flush(store, partition);
 }
 
@@ -98,59 +101,98 @@ fn two_generations(temp_dir: &Path) -> PathBuf {
     file
 }
 
-/// Reads every item of partition 0, and returns its generation or its read error.
-fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, String>> {
-    let (callbacks, events) = callbacks();
-    let shard_handle = store.shard_handle(callbacks);
-    let mut storage = shard_handle.storage();
-    let mut read = |n| match storage.read(ReadId::new(n), ZERO, &key(n)) {
-        Lookup::Ready(result) => result,
-        Lookup::Pending => match next_event(&events) {
-            Event::Completed(ReadCompletion::Read { result, .. }) => result,
-            other => unreachable!("expected a read completion, got {other:?}"),
-        },
+fn flip_bit(file: &Path, at: u64) {
+    let file = fs::File::options().read(true).write(true).open(file).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+}
+
+/// The rows that partition 0 must have.
+type Rows = BTreeMap<Bytes, Bytes>;
+
+fn rows_of(store: &Store, kind: KeyKind) -> Rows {
+    let handle = store.database.cf_handle(FAMILY).unwrap();
+    crate::scan::rows_of_kind(&store.database, FAMILY, &handle, kind).unwrap().into_iter().collect()
+}
+
+fn stored_items(temp_dir: &Path) -> Rows {
+    rows_of(&open(temp_dir, Durability::Os), KeyKind::Item)
+}
+
+fn row(key: &[u8], value: &[u8]) -> Mutation {
+    Mutation { partition: ZERO, key: Bytes::copy_from_slice(key), value: Some(Bytes::copy_from_slice(value)) }
+}
+
+/// Returns the items that read as placeholders, and asserts that all others are current.
+fn unreadable_items(store: &Store, items: &Rows) -> Vec<Bytes> {
+    let is_unreadable = |(key, record): &(&Bytes, &Bytes)| {
+        let found = lookup(&store.database, ZERO, &ItemKey::from_bytes((*key).clone()).unwrap()).unwrap().unwrap();
+        let Some(Placeholder { hash, .. }) = Placeholder::decode(key, &found) else {
+            assert!(found == *record, "{key:?} is outdated");
+            return false;
+        };
+        assert!(hash.is_none_or(|hash| hash == ListedItem::of((*key).clone(), record).hash));
+        true
     };
-    let generation = |found: Option<Bytes>| found.map(|value| generation_of(&value));
-    (0..ITEMS).map(|n| (n, read(n).map(generation).map_err(|error| error.to_string()))).collect()
+    items.iter().filter(is_unreadable).map(|(key, _)| key.clone()).collect()
 }
 
-fn newest_generation(n: u64) -> u64 {
-    if n.is_multiple_of(2) { 2 } else { 1 }
+fn assert_complete(store: &Store, items: &Rows) {
+    let found = rows_of(store, KeyKind::Item);
+    assert!(found == *items, "found {} items, expected {}", found.len(), items.len());
+    let all = ScrubRange { partition: ZERO, after: Bytes::new(), bytes: u64::MAX };
+    assert_eq!(crate::digest_index::read_scrub_page(&store.database, &all).unwrap().mismatches, []);
 }
 
-/// Opens the store, reads all items so that the corruption is recorded, and closes it. Returns the number of unreadable
-/// items.
-fn detect_corruption(temp_dir: &Path) -> usize {
-    let store = open(temp_dir, Durability::Os);
-    let found = read_all(&store);
-    let mut unreadable = 0;
-    for (n, found) in &found {
-        match found {
-            Ok(found) => assert_eq!(*found, Some(newest_generation(*n)), "item {n}"),
-            Err(_) => unreadable += 1,
-        }
+/// Commits writes and deletes of items, and applies them to `items`.
+fn apply(storage: &mut ShardStorage<'_>, items: &mut Rows, mutations: Vec<Mutation>) {
+    for Mutation { key, value, .. } in mutations.clone() {
+        match value {
+            Some(value) => items.insert(key, value),
+            None => items.remove(&key),
+        };
     }
-    assert!(unreadable > 0, "no read hit the corruption");
-    assert_eq!(store.corrupt_family_count(), 1);
-    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
-    // Both the corrupt partition and the others still accept writes.
-    write(&store, 0, ITEMS..ITEMS + 10, 1);
-    write(&store, 1, 0..10, 2);
-    store.close().unwrap();
-    unreadable
+    storage.commit(&indexed_batch(mutations)).unwrap();
 }
 
-/// Asserts that each item is either current or absent after a rebuild, and returns the number of absent items.
-fn count_lost_items(store: &Store) -> usize {
-    let mut lost = 0;
-    for (n, found) in read_all(store) {
-        match found {
-            Ok(None) => lost += 1,
-            Ok(Some(generation)) => assert_eq!(generation, newest_generation(n), "item {n} is outdated"),
-            Err(error) => unreachable!("item {n} is unreadable after a rebuild: {error}"),
+/// Acts as a busy shard until the damage is gone, and asserts that exactly the unreadable items were discarded, if any.
+/// Returns their number, or `None` if the salvage was lossless.
+fn salvage(store: &Store, items: &mut Rows) -> Option<usize> {
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    let mut sequence = storage.load(ZERO).unwrap().log.last().map_or(0, |(sequence, _)| *sequence);
+    let mut unreadable = unreadable_items(store, items);
+    // This finds what a scrub would.
+    SalvageReader::new(&store.database, FAMILY).unwrap().find_gaps().unwrap();
+    let deadline = Instant::now() + DEADLINE;
+    let mut discarded = None;
+    while let Some(damage) = storage.damage(ZERO) {
+        assert!(Instant::now() < deadline, "the damage remains: {damage:?}");
+        if let Damage::Items(keys) = damage {
+            assert!(keys.len() <= 1024);
+            let repairs = keys.iter().filter_map(|key| Some(put(0, key, items.get(key.as_bytes())?))).collect();
+            apply(&mut storage, items, repairs);
+        } else if storage.discard_damage(ZERO, &[row(&[KeyKind::VoteState as u8], b"lost")]) {
+            let image = storage.load(ZERO).unwrap();
+            assert_eq!((image.log, image.tree, image.vote_state), (vec![], None, Some("lost".into())));
+            discarded = Some(unreadable.iter().filter_map(|key| items.remove(key)).count());
         }
+        sequence += 1;
+        let deleted = Mutation { value: None, ..put(0, &key((sequence + 7) % 20), b"") };
+        let writes = vec![put(0, &key(sequence % 20), &sequence.to_be_bytes()), deleted];
+        unreadable.retain(|key| writes.iter().all(|write| write.key != key));
+        apply(&mut storage, items, writes);
+        let log = vec![log_mutation(sequence, Some(vec![1])), log_mutation(sequence.saturating_sub(5), None)];
+        storage.commit(&batch(log)).unwrap();
+        std::thread::sleep(Duration::from_millis(3));
     }
-    lost
+    let files = store.database.db().live_files().unwrap();
+    assert!(files.iter().filter(|file| file.level == 0 && file.column_family_name == "p0000").count() < 16);
+    assert!(storage.load(ZERO).unwrap().log.is_sorted_by(|a, b| a.0 + 1 == b.0));
+    assert_complete(store, items);
+    assert_eq!((store.stats().snapshot().corrupt, store.rebuild_reports().unwrap()), (0, vec![]));
+    discarded
 }
 
 #[test]
@@ -180,50 +222,129 @@ fn paranoid_checks_stop_writes_after_a_compaction_hits_corruption() {
 }
 
 #[test]
-fn rebuild_skips_a_corrupt_block_without_exposing_older_records() {
+fn corrupt_block_stays_across_restarts_until_its_items_are_overwritten() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = two_generations(temp_dir.path());
+    let mut items = stored_items(temp_dir.path());
     corrupt_file(&file, 300_000);
-    let unreadable = detect_corruption(temp_dir.path());
-
     let store = open(temp_dir.path(), Durability::Os);
-    let rebuilt = store.rebuild_reports().unwrap();
-    let [RebuildReport { partition: Some(ZERO), kept, gaps }] = rebuilt.as_slice() else { unreachable!("{rebuilt:?}") };
-    let lost = count_lost_items(&store);
-    println!("{unreadable} of {ITEMS} items unreadable; {kept} kept, {gaps} gaps, {lost} lost in the rebuild");
-    assert_eq!(u64::try_from(lost).unwrap() + kept, ITEMS + 10);
-    // The corrupt block hides its own items, and the items of lower levels within its key range.
-    assert!(lost >= unreadable && lost <= 4 * unreadable + 4, "{lost} lost, {unreadable} unreadable");
-    assert!(*gaps >= 1);
-    // The recent-writes log is discarded, because it lists writes whose items are lost.
-    let shard_handle = store.shard_handle(callbacks().0);
-    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default());
-    drop(shard_handle);
-    let quarantined = temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap());
-    assert!(quarantined.exists(), "{} must be quarantined", quarantined.display());
-    assert!(temp_dir.path().join("quarantine/p0000/reasons.txt").exists());
-    assert_eq!(store.corrupt_family_count(), 0);
-    store.close().unwrap();
-
-    // The report stays until it is cleared, and the rebuild is not repeated.
-    let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.rebuild_reports().unwrap(), rebuilt);
-    store.clear_rebuild_reports().unwrap();
+    let unreadable = unreadable_items(&store, &items);
+    assert!((1..20).contains(&unreadable.len()));
+    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
     drop(store);
+
     let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.rebuild_reports().unwrap(), []);
-    assert_eq!(count_lost_items(&store), lost);
-    // Items that anti-entropy restores survive the next open.
-    write(&store, 0, 0..ITEMS, 3);
-    store.close().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    assert!(read_all(&store).values().all(|found| *found == Ok(Some(3))));
+    let named = Some(Damage::Items(unreadable.into_iter().filter_map(ItemKey::from_bytes).collect()));
+    wait_for("the items are named", || store.shard_handle(callbacks().0).storage().damage(ZERO) == named);
+    let other_shard = store.shard_handle(callbacks().0);
+    let _other_storage = other_shard.storage();
+    assert_eq!(salvage(&store, &mut items), None);
+    assert!(!rows_of(&store, KeyKind::LogEntry).is_empty());
+    assert!(temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap()).exists());
+    wait_for("the space is freed", || !file.exists() && !temp_dir.path().join("rebuild/p0000.part").exists());
+}
+
+/// Flips one bit at each of `offsets` places of a small table file, a large one and a blob file.
+fn check_flipped_bits(offsets: u64) {
+    for (new_items, padding) in [(2, 0), (100, 0), (20, BLOB_BYTES_MIN)] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut store = open(temp_dir.path(), Durability::Os);
+        for step in 0..offsets {
+            // From the second step on, some items are only in the files of the previous salvage.
+            write(&store, 0, if step == 0 { 0..300 } else { 0..200 }, step);
+            let new = (50..50 + new_items).map(|n| put(0, &key(n), &[value(n, step + 1), vec![0; padding]].concat()));
+            store.shard_handle(callbacks().0).storage().commit(&indexed_batch(new.collect())).unwrap();
+            flush(&store, 0);
+            let mut items = rows_of(&store, KeyKind::Item);
+            store.database.db().cancel_all_background_work(true);
+            let blob = BlobFile::list(&store.database, FAMILY).pop();
+            let file = blob.map_or_else(|| newest_table(&store, "p0000"), |blob| blob.path);
+            drop(store);
+            let at = 40 + (fs::metadata(&file).unwrap().len() - 41) * step / (offsets - 1);
+            flip_bit(&file, at);
+            store = open(temp_dir.path(), Durability::Os);
+            let discarded = salvage(&store, &mut items);
+            println!("{new_items} items, offset {at}: {discarded:?} discarded");
+            assert!(step > 0 || discarded.unwrap_or(0) < 20, "a data block must cost only its own items");
+            drop(store);
+            store = open(temp_dir.path(), Durability::Os);
+            assert_complete(&store, &items);
+        }
+    }
 }
 
 #[test]
-fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
+fn flipped_bit_never_costs_a_readable_item_or_a_concurrent_write() {
+    check_flipped_bits(3);
+}
+
+#[test]
+#[ignore = "check"]
+fn flipped_bits_at_many_offsets_never_cost_a_readable_item() {
+    check_flipped_bits(16);
+}
+
+#[test]
+fn damage_that_passes_is_forgotten_without_a_copy() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = two_generations(temp_dir.path());
+    let items = stored_items(temp_dir.path());
+    flip_bit(&file, 300_000);
+    let store = open(temp_dir.path(), Durability::Os);
+    assert!(!unreadable_items(&store, &items).is_empty());
+    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
+    flip_bit(&file, 300_000);
+    wait_for("the damage is forgotten", || store.corrupt_family_count() == 0);
+    assert_complete(&store, &items);
+    (0..8).for_each(|generation| write(&store, 0, 0..10, generation));
+    wait_for("compactions have resumed", || !file.exists());
+    assert!(!temp_dir.path().join("quarantine").exists());
+}
+
+#[test]
+fn io_error_is_damage_only_if_it_lasts_while_other_files_are_readable() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = two_generations(temp_dir.path());
+    let path = temp_dir.path().join("rocksdb");
+    let tuning = Tuning::new(&options(temp_dir.path(), Durability::Os));
+    let database = open_database(&path, &tuning, &[], Arc::new(sync_wal), Arc::default()).unwrap();
+    let message = format!("IO error: While pread offset 0 len 9: {}: {}", file.display(), rustix::io::Errno::IO);
+    let is_damage_after = |time| {
+        database.bad_sectors().record(FAMILY, &message);
+        database.bad_sectors().poll(&database, Instant::now() + time);
+        database.bad_sectors().record(FAMILY, &message)
+    };
+    let make_unreadable = |file: &Path| fs::remove_file(file).and_then(|()| std::os::unix::fs::symlink(file, file));
+    assert!(!is_damage_after(CONFIRM_AFTER), "the error has passed");
+    make_unreadable(&file).unwrap();
+    assert!(!is_damage_after(Duration::ZERO) && !database.is_corrupt(FAMILY));
+    assert!(is_damage_after(CONFIRM_AFTER) && database.is_corrupt(FAMILY));
+    for table in database.db().live_files().unwrap() {
+        make_unreadable(&path.join(table.name.trim_start_matches('/'))).unwrap();
+    }
+    assert!(!is_damage_after(CONFIRM_AFTER), "the whole disk fails");
+}
+
+/// Regression test: such an error made the start discard the rows of the file.
+#[test]
+fn passing_io_error_fails_the_start_and_changes_nothing() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    write(&store, 0, 0..100, 1);
+    let file = newest_table(&store, "p0000");
+    store.close().unwrap();
+    let items = stored_items(temp_dir.path());
+    let moved = temp_dir.path().join("moved");
+    fs::rename(&file, &moved).unwrap();
+    std::os::unix::fs::symlink(&file, &file).unwrap();
+    Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
+    fs::rename(&moved, &file).unwrap();
+    assert_complete(&open(temp_dir.path(), Durability::Os), &items);
+}
+
+#[test]
+fn rows_that_a_corrupt_block_hides_are_derived_or_looked_up() {
+    let temp_dir = tempfile::tempdir().unwrap();
     let [key, with_file] = ["t", "u"].map(|table| item_key(table, 0, b""));
     let version = |write| Siblings::decode(&record_of(&key, write, 0)).unwrap().versions()[0].clone();
     let expiring = Version { expires_at: Expiry::from_millis(7).unwrap(), ..version(1) };
@@ -231,18 +352,29 @@ fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
     let item = Siblings::from_parts(VersionVector::new(), vec![expiring, tombstone]).unwrap();
     let record = item.to_record();
     let chunk = ChunkFile { name: FileName { position: 0, writer: 0, counter: 0 }, codec: 0, length: 0 };
-    let row = FileRow::encode(with_file.as_bytes(), &item, &record, |it| (!it.tombstone).then_some(chunk)).unwrap();
+    let file_row =
+        FileRow::encode(with_file.as_bytes(), &item, &record, |it| (!it.tombstone).then_some(chunk)).unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    store
-        .shard_handle(callbacks().0)
-        .storage()
-        .commit(&batch(vec![put(0, &key, &record), put(0, &with_file, &row)]))
-        .unwrap();
+    let commit = |batch| store.shard_handle(callbacks().0).storage().commit(&batch).unwrap();
+    commit(indexed_batch(vec![put(0, &key, &record), put(0, &with_file, &file_row)]));
+    let lost = [&[KeyKind::LostItem as u8][..], key.as_bytes()].concat();
+    commit(batch(vec![row(&key.quarantine_key(), b"kept"), row(&lost, b"")]));
+    flush(&store, 0);
+    // The log fills the first blocks, so that the last one hides no items.
+    let mut rows: Vec<_> = (1..50).map(|at| log_mutation(at, Some(random_bytes(at, 200)))).collect();
+    rows.extend([row(&[KeyKind::TransferProgress as u8], TRANSFER_COMPLETE), row(&[KeyKind::LostItem as u8, 2], b"")]);
+    commit(batch(rows));
+    flush(&store, 0);
+    let file = newest_table(&store, "p0000");
+    let mut items = rows_of(&store, KeyKind::Item);
     store.close().unwrap();
-    corrupt_file(&file, 300_000);
-    detect_corruption(temp_dir.path());
+    flip_bit(&file, 10_000);
 
     let store = open(temp_dir.path(), Durability::Os);
+    let image = store.shard_handle(callbacks().0).storage().load(ZERO).unwrap();
+    assert_eq!((image.log, image.transfer_progress), (vec![], Some(TRANSFER_UNVERIFIED.into())));
+    assert_eq!(salvage(&store, &mut items), None);
+    assert_eq!([KeyKind::Quarantine, KeyKind::LostItem].map(|kind| rows_of(&store, kind).len()), [1, 1]);
     for index in DueIndex::ALL {
         let (from, until) = (index.row_key(0, &[]), Some(index.row_key(u64::MAX, &[])));
         let range = ItemRange { partition: ZERO, from, after: Bytes::new(), until, limit: 10, record_bytes: 0 };
@@ -250,37 +382,29 @@ fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
         let rows: Vec<_> = page.items.iter().map(|row| DueIndex::parse_row(&row.key)).collect();
         assert_eq!(rows, [Some((7, key.clone())), Some((7, with_file.clone()))], "{index:?}");
     }
-    let all = ScrubRange { partition: ZERO, after: Bytes::new(), bytes: u64::MAX };
-    let page = crate::digest_index::read_scrub_page(&store.database, &all).unwrap();
-    assert!(page.bytes > 0 && page.mismatches.is_empty(), "{page:?}");
 }
 
-/// Regression test: a shard that hit corruption while loading its recent-writes log stopped the node, and only the
-/// following start rebuilt the partition.
 #[test]
-fn corrupt_recent_writes_log_triggers_a_rebuild_at_the_first_open() {
+fn replica_configs_and_older_hints_survive_a_corrupt_block_of_hints() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    write(&store, 0, 0..ITEMS, 1);
-    let entry = |n: u64| {
-        let (key, value) = ([&[3][..], &n.to_be_bytes()].concat(), random_bytes(n, 200));
-        Mutation { partition: ZERO, key: key.into(), value: Some(value.into()) }
-    };
-    store.shard_handle(callbacks().0).storage().commit(&batch((1..500).map(entry).collect())).unwrap();
-    flush(&store, 0);
-    let file = newest_table(&store, "p0000");
+    let commit = |row| store.shard_handle(callbacks().0).storage().commit(&batch(vec![row])).unwrap();
+    let hint = key(0).hint_key(HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST });
+    commit(put(0, &hint, b"hint"));
+    flush_family(&store, CfName::Hints);
+    store.put_replica_configs([0, 1].map(|id| (PartitionId::new(id), b"first".to_vec()))).unwrap();
+    commit(row(&replica_config_key(ZERO), b"second"));
+    flush_family(&store, CfName::Hints);
+    let file = newest_table(&store, "hints");
     store.close().unwrap();
-    corrupt_file(&file, 50_000);
+    flip_bit(&file, 10);
 
     let store = open(temp_dir.path(), Durability::Os);
-    let rebuilt = store.rebuild_reports().unwrap();
-    assert!(
-        matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 1.. }]),
-        "{rebuilt:?}"
-    );
-    assert!(read_all(&store).values().all(|found| *found == Ok(Some(1))), "the items are in another file");
+    let mut configs = Vec::new();
     let shard_handle = store.shard_handle(callbacks().0);
-    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
+    shard_handle.storage().load_replica_configs(&mut |_, config| configs.push(config.clone())).unwrap();
+    assert_eq!(configs, ["second", "first"]);
+    assert_eq!(lookup(&store.database, ZERO, &hint), Ok(Some("hint".into())));
 }
 
 /// Regression test: a shard counts all hints at startup, so corrupt hints made every start fail.
@@ -332,144 +456,59 @@ fn store_survives_corruption_in_any_part_of_a_table_file() {
     for (what, offset) in offsets {
         let temp_dir = tempfile::tempdir().unwrap();
         let file = two_generations(temp_dir.path());
+        let mut items = stored_items(temp_dir.path());
         match offset(&fs::read(&file).unwrap()) {
             Some(at) => corrupt_file(&file, at),
             None => fs::remove_file(&file).unwrap(),
         }
-        // The store opens, and each read either fails or returns the newest record.
-        let store = open(temp_dir.path(), Durability::Os);
-        let early = store.rebuild_reports().unwrap();
-        if early.is_empty() {
-            for (n, found) in read_all(&store) {
-                assert!(matches!(found, Err(_) | Ok(Some(_))), "{what}: item {n}: {found:?}");
-                assert!(found.is_err() || found == Ok(Some(newest_generation(n))), "{what}: item {n}: {found:?}");
-            }
-            if store.corrupt_family_count() > 0 {
-                wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
-            }
-        }
-        store.close().unwrap();
-        let store = open(temp_dir.path(), Durability::Os);
-        let lost = count_lost_items(&store);
-        println!(
-            "{what}: {early:?} at the first open, then {:?}; {lost} of {ITEMS} lost",
-            store.rebuild_reports().unwrap()
-        );
-        write(&store, 0, 0..ITEMS, 3);
-        assert!(read_all(&store).values().all(|found| *found == Ok(Some(3))), "{what}");
+        println!("{what}: {:?} discarded", salvage(&open(temp_dir.path(), Durability::Os), &mut items));
     }
 }
 
-/// Deletes the list of corrupt column families and opens the store, so that nothing is rebuilt.
-fn open_without_rebuild(temp_dir: &Path) -> Store {
-    let database = temp_dir.join("rocksdb");
-    let tuning = Tuning::new(&options(temp_dir, Durability::Os));
-    let names = DB::list_cf(&tuning.db_options(), &database).unwrap();
-    let all = tuning.cf_options();
-    let of = |name: &String| CfName::parse(name).unwrap_or(CfName::Meta);
-    let families = names.iter().map(|name| rocksdb::ColumnFamilyDescriptor::new(name, all.get(of(name)).clone()));
-    let db = DB::open_cf_descriptors(&tuning.db_options(), &database, families).unwrap();
-    let meta = db.cf_handle("meta").unwrap();
-    db.delete_cf(&meta, CORRUPT_FAMILIES).unwrap();
-    drop(meta);
-    drop(db);
-    open(temp_dir, Durability::Os)
-}
-
 #[test]
-fn block_corrupted_during_staging_loses_only_its_own_range() {
+fn new_damage_or_a_full_disk_aborts_the_copy() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let file = two_generations(temp_dir.path());
+    corrupt_file(&two_generations(temp_dir.path()), 300_000);
     let store = open(temp_dir.path(), Durability::Os);
-    let rebuild = Rebuilder::new(&store.database, temp_dir.path());
-    let name = CfName::Partition(ZERO);
-    let found = rebuild.find_readable(name).unwrap();
-    corrupt_file(&file, 300_000);
-    let staged = rebuild.stage_probed(name, found).unwrap();
-    assert!(staged.gaps > 0 && staged.kept < ITEMS, "staging must hit the corruption: {staged:?}");
-    rebuild.swap(name).unwrap();
-    drop(store);
-    let store = open(temp_dir.path(), Durability::Os);
-    let lost = count_lost_items(&store);
-    println!("{staged:?}; {lost} of {ITEMS} lost");
-    // Only the key range of one block is lost, not the half of the partition that follows it.
-    assert!(lost > 0 && lost < 200, "{lost} lost");
-    let shard_handle = store.shard_handle(callbacks().0);
-    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
+    let reader = SalvageReader::new(&store.database, FAMILY).unwrap();
+    for mode in [CopyMode::Lossless, CopyMode::Discard] {
+        let stage = |reserve| StagedCopy::create(&reader, &Gaps::default(), mode, reserve);
+        assert!(matches!(stage(0), Err(RebuildError::NewDamage)));
+        assert!(matches!(stage(u64::MAX), Err(RebuildError::NoSpace { .. })));
+    }
 }
 
 #[test]
-fn interrupted_rebuild_resumes_at_the_next_open() {
-    for steps in [1, 2] {
+fn crash_at_any_step_of_a_swap_loses_nothing() {
+    for steps in 0..=4 {
         let temp_dir = tempfile::tempdir().unwrap();
-        let file = two_generations(temp_dir.path());
-        corrupt_file(&file, 300_000);
-        detect_corruption(temp_dir.path());
-        // Run the first steps of a rebuild, and then crash.
-        let store = open_without_rebuild(temp_dir.path());
-        let rebuild = Rebuilder::new(&store.database, temp_dir.path());
-        let name = CfName::Partition(ZERO);
-        let staged = rebuild.stage(name).unwrap();
-        if steps > 1 {
-            rebuild.swap(name).unwrap();
+        let store = open(temp_dir.path(), Durability::Os);
+        write(&store, 0, 0..100, 1);
+        let mut items = rows_of(&store, KeyKind::Item);
+        let reader = SalvageReader::new(&store.database, FAMILY).unwrap();
+        StagedCopy::create(&reader, &Gaps::default(), CopyMode::Lossless, 0).unwrap();
+        drop(reader);
+        let rebuilder = Rebuilder::new(&store.database);
+        // Only version 0.3 reports gaps.
+        rebuilder.write_report(FAMILY, 100, steps % 2).unwrap();
+        for step in 0..steps {
+            match step {
+                0 => rebuilder.commit(FAMILY).unwrap(),
+                1 => store.database.drop_family(FAMILY).unwrap(),
+                2 => rebuilder.swap(FAMILY).unwrap(),
+                _ => rebuilder.retire_staged(FAMILY).unwrap(),
+            }
+        }
+        if matches!(steps, 0 | 4) {
+            apply(&mut store.shard_handle(callbacks().0).storage(), &mut items, vec![put(0, &key(0), b"later")]);
         }
         drop(store);
-        let store = open(temp_dir.path(), Durability::Os);
-        assert_eq!(store.rebuild_reports().unwrap(), [staged], "after {steps} steps");
-        let lost = count_lost_items(&store);
-        assert_eq!(u64::try_from(lost).unwrap() + staged.kept, ITEMS + 10);
-        assert!(!temp_dir.path().join("rebuild/p0000").exists());
+        // Avoid the `open` helper, which creates missing partitions.
+        let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
+        assert_complete(&store, &items);
+        assert_eq!(store.rebuild_reports().unwrap().iter().filter(|report| report.gaps > 0).count(), steps % 2);
+        assert_eq!(fs::read_dir(temp_dir.path().join("rebuild")).unwrap().count(), 0, "after {steps} steps");
     }
-}
-
-/// Regression test: a node that was killed while removing the staged copy either failed to start or mistook the
-/// remaining files for the complete partition.
-#[test]
-fn crash_while_removing_the_staged_copy_loses_nothing() {
-    // Files can be removed in any order. `None` means a crash before the rename.
-    let cuts: [Option<&[&str]>; 5] =
-        [None, Some(&[]), Some(&["report"]), Some(&["000000.sst"]), Some(&["report", "000000.sst"])];
-    for lost in cuts {
-        let temp_dir = tempfile::tempdir().unwrap();
-        two_generations(temp_dir.path());
-        let store = open(temp_dir.path(), Durability::Os);
-        let rebuild = Rebuilder::new(&store.database, temp_dir.path());
-        let name = CfName::Partition(ZERO);
-        let report = rebuild.stage(name).unwrap();
-        rebuild.swap(name).unwrap();
-        rebuild.record_report(name, report).unwrap();
-        if let Some(lost) = lost {
-            let part = rebuild.retire_staged(name).unwrap();
-            for file in lost {
-                fs::remove_file(part.join(file)).unwrap();
-            }
-            // Writes after the rename must survive.
-            write(&store, 0, ITEMS..ITEMS + 10, 1);
-        }
-        drop(store);
-        let store = open(temp_dir.path(), Durability::Os);
-        assert_eq!(store.rebuild_reports().unwrap(), [report], "without {lost:?}");
-        assert_eq!(count_lost_items(&store), 0, "without {lost:?}");
-        let handle = store.database.cf_handle(name).unwrap();
-        let late = store.database.db().get_cf(&handle, key(ITEMS).as_bytes()).unwrap();
-        assert_eq!(late.is_some(), lost.is_some(), "without {lost:?}");
-        assert_eq!(fs::read_dir(temp_dir.path().join("rebuild")).unwrap().count(), 0, "without {lost:?}");
-    }
-}
-
-/// Regression test: the rebuilt partition was on disk, but the store did not list it.
-#[test]
-fn family_dropped_before_a_crash_is_restored_from_staging() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    two_generations(temp_dir.path());
-    let store = open(temp_dir.path(), Durability::Os);
-    Rebuilder::new(&store.database, temp_dir.path()).stage(CfName::Partition(ZERO)).unwrap();
-    store.database.db().drop_cf("p0000").unwrap();
-    drop(store);
-    // Avoid the `open` helper, which creates missing partitions.
-    let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
-    assert!(store.partitions().contains(&ZERO));
-    assert_eq!(count_lost_items(&store), 0);
 }
 
 #[test]
@@ -485,10 +524,6 @@ fn corruption_hit_by_a_compaction_is_found_without_stopping_writes() {
     wait_for("the corruption is detected", || store.corrupt_family_count() == 1);
     wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
     assert_eq!(store.database.check_failure(), Ok(()), "corruption is not a disk failure");
-    drop(store);
-    let store = open(temp_dir.path(), Durability::Os);
-    let rebuilt = store.rebuild_reports().unwrap();
-    assert!(matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), gaps: 1.., .. }]), "{rebuilt:?}");
 }
 
 /// Undetected, this corruption would fail every compaction until RocksDB stopped writes because of too many files.
@@ -521,10 +556,8 @@ fn corruption_under_a_range_tombstone_is_found_and_loses_nothing() {
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);
     wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
-    drop(store);
-    let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: 10, gaps: 0 }]);
-    assert_eq!(log(&store), 1);
+    assert_eq!(salvage(&store, &mut rows_of(&store, KeyKind::Item)), None);
+    wait_for("the file is removed", || !file.exists());
 }
 
 /// Regression test: the stored list still named a dropped partition instead of the corrupt one, which the next start
@@ -546,21 +579,6 @@ fn corruption_is_recorded_after_another_corrupt_family_is_dropped() {
     database.record_corruption(one, "bad checksum");
     monitor.tick(&database, 2);
     assert_eq!(recorded().as_deref(), Some(&b"p0001\n"[..]));
-}
-
-#[test]
-fn rebuild_of_an_intact_family_keeps_everything() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    two_generations(temp_dir.path());
-    let store = open(temp_dir.path(), Durability::Os);
-    store.meta().put_record(CORRUPT_FAMILIES, b"p0000\n").unwrap();
-    store.close().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 0 }]);
-    assert_eq!(count_lost_items(&store), 0);
-    let shard_handle = store.shard_handle(callbacks().0);
-    let image = shard_handle.storage().load(ZERO).unwrap();
-    assert_eq!(image.log.len(), 1, "nothing is missing, so the log is kept: {image:?}");
 }
 
 #[test]
@@ -589,7 +607,11 @@ fn newest_generation_in_a_blob_file(temp_dir: &Path) -> PathBuf {
     let store = open(temp_dir, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
     let large = |n| put(0, &key(n), &[value(n, 2), vec![0; BLOB_BYTES_MIN]].concat());
-    store.shard_handle(callbacks().0).storage().commit(&batch((0..ITEMS).step_by(2).map(large).collect())).unwrap();
+    store
+        .shard_handle(callbacks().0)
+        .storage()
+        .commit(&indexed_batch((0..ITEMS).step_by(2).map(large).collect()))
+        .unwrap();
     flush(&store, 0);
     let [file] = BlobFile::list(&store.database, CfName::Partition(ZERO)).try_into().unwrap();
     assert!(!file.is_corrupt(&store.database));
@@ -599,30 +621,26 @@ fn newest_generation_in_a_blob_file(temp_dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn corrupt_blob_loses_only_its_item_and_is_quarantined() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let file = newest_generation_in_a_blob_file(temp_dir.path());
-    corrupt_file(&file, 300_000);
-    let unreadable = detect_corruption(temp_dir.path());
-    assert_eq!(count_lost_items(&open(temp_dir.path(), Durability::Os)), unreadable);
-    let quarantine = temp_dir.path().join("quarantine/p0000");
-    assert!(quarantine.join(file.file_name().unwrap()).exists());
-    assert_eq!(fs::read_dir(quarantine).unwrap().count(), 2, "only the blob file and the reasons");
-}
-
-#[test]
-fn missing_or_truncated_blob_file_is_rebuilt_at_the_first_open() {
+fn missing_or_truncated_blob_file_is_found_at_open_and_its_items_are_named() {
     for length in [None, Some(300_000)] {
         let temp_dir = tempfile::tempdir().unwrap();
         let file = newest_generation_in_a_blob_file(temp_dir.path());
+        let mut items = stored_items(temp_dir.path());
         match length {
-            Some(length) => fs::File::options().write(true).open(file).unwrap().set_len(length).unwrap(),
-            None => fs::remove_file(file).unwrap(),
+            Some(length) => fs::File::options().write(true).open(&file).unwrap().set_len(length).unwrap(),
+            None => fs::remove_file(&file).unwrap(),
         }
         let store = open(temp_dir.path(), Durability::Os);
-        assert!(matches!(store.rebuild_reports().unwrap()[..], [RebuildReport { gaps: 1.., .. }]));
-        let lost = count_lost_items(&store) as u64;
-        assert!((ITEMS / 2..ITEMS / 2 + ITEMS / 100).contains(&lost), "{lost} lost with length {length:?}");
+        assert_eq!(store.corrupt_family_count(), 1);
+        let named = std::cell::RefCell::new(std::collections::BTreeSet::new());
+        wait_for("the reports have rotated through all items", || {
+            if let Some(Damage::Items(keys)) = store.shard_handle(callbacks().0).storage().damage(ZERO) {
+                named.borrow_mut().extend(keys);
+            }
+            named.borrow().len() == items.len() / 2
+        });
+        assert_eq!(salvage(&store, &mut items), None);
+        assert_eq!(temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap()).exists(), length.is_some());
     }
 }
 
@@ -652,27 +670,5 @@ fn corrupt_blob_of_an_overwritten_record_is_found_after_a_failed_compaction() {
     db.compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop((snapshot, handle));
     wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
-    drop(store);
-    let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 0 }]);
-}
-
-#[test]
-fn lost_blob_file_spares_the_other_items_of_wide_keys() {
-    const KEYS: u64 = 60;
-    let temp_dir = tempfile::tempdir().unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    // Each key has ten items. Two of them are blobs, including its first or its last item.
-    let row = |n: u64| {
-        let (number, sort) = (n / 10, n % 10);
-        let hash = xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes());
-        let bytes = if sort == 5 || sort == number % 2 * 9 { BLOB_BYTES_MIN } else { 1 };
-        put(0, &item_key("t", hash, format!("a long common prefix/{sort}").as_bytes()), &vec![0; bytes])
-    };
-    store.shard_handle(callbacks().0).storage().commit(&batch((0..10 * KEYS).map(row).collect())).unwrap();
-    flush(&store, 0);
-    let [file] = BlobFile::list(&store.database, CfName::Partition(ZERO)).try_into().unwrap();
-    store.close().unwrap();
-    fs::remove_file(file.path).unwrap();
-    assert_eq!(open(temp_dir.path(), Durability::Os).rebuild_reports().unwrap()[0].kept, 8 * KEYS);
+    assert_eq!(salvage(&store, &mut rows_of(&store, KeyKind::Item)), None);
 }

@@ -210,6 +210,7 @@ fn failed_commit_is_final_for_every_shard() {
     let (other_callbacks, other_events) = super::callbacks();
     let (shard_handle, other) = (store.shard_handle(callbacks), store.shard_handle(other_callbacks));
     let (mut storage, mut other) = (shard_handle.storage(), other.storage());
+    storage.commit(&single_put(0)).unwrap();
     // Simulate a disk failure: RocksDB rejects writes to a dropped column family.
     store.database.db().drop_cf("p0000").unwrap();
     let Err(CommitError::Failed { message }) = storage.commit(&single_put(1)) else {

@@ -4,14 +4,16 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use quorate_protocol::replica::{Lookup, PartitionImage, ReadError, ReadId, ScanPage, ScanRange, ScrubRange, Storage};
+use quorate_protocol::replica::{
+    Lookup, PartitionImage, Placeholder, ReadError, ReadId, ScanPage, ScanRange, ScrubRange, Storage,
+};
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
 use crate::column_family::CfName;
 use crate::read_pool::JOBS_MAX;
 use crate::scan::{SCAN_MEMTABLE_ENTRIES_MAX, SORTED_ENTRIES_MAX};
-use crate::{RebuildReport, ShardStorage, flusher};
+use crate::{ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
 
@@ -107,12 +109,10 @@ fn corrupt_table_file_is_an_error_and_never_absent() {
     for _ in 0..2 {
         let mut unreadable = 0;
         for (n, key) in (0..).zip(&keys) {
-            match read(&mut storage, &events, key) {
-                Ok(found) => assert_eq!(found, Some(random_bytes(n, 1024).into()), "item {n}"),
-                Err(error) => {
-                    assert!(error.0.contains("Corruption"), "{error}");
-                    unreadable += 1;
-                }
+            let found = read(&mut storage, &events, key).unwrap().unwrap();
+            match Placeholder::decode(key.as_bytes(), &found) {
+                None => assert_eq!(found, random_bytes(n, 1024), "item {n}"),
+                Some(_) => unreadable += 1,
             }
         }
         assert!((1..=16).contains(&unreadable), "{unreadable} unreadable; expected one or two blocks");
@@ -128,17 +128,13 @@ fn corrupt_table_file_is_an_error_and_never_absent() {
 }
 
 #[test]
-fn corrupt_format_record_of_a_partition_triggers_a_rebuild() {
+fn corrupt_format_record_of_a_partition_does_not_prevent_opening() {
     let temp_dir = tempfile::tempdir().unwrap();
     close_with_200_items(temp_dir.path());
     // The format record is in the first block.
     corrupt_largest_table(temp_dir.path(), 1000);
     let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
-    let rebuilt = store.rebuild_reports().unwrap();
-    assert!(
-        matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), kept: 180..200, gaps: 1.. }]),
-        "{rebuilt:?}"
-    );
+    assert_eq!((store.corrupt_family_count(), store.rebuild_reports().unwrap()), (1, vec![]));
     drop(store);
     Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
 }

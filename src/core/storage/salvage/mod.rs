@@ -1,0 +1,348 @@
+//! Salvage: the removal of corrupt table and blob files from a partition while the node runs.
+//!
+//! A corrupt file stays in place, also across restarts, because lookups then fail for exactly the keys that it may
+//! hold: I4 (unknown is not absent). `corruption_monitor` only disables the partition's compactions.
+//!
+//! ```text
+//!   1 survey   the salvage thread finds the gaps (`reader`), and names their unreadable items through the digest index
+//!   2 repair   the shard polls those names (`Storage::damage`), and overwrites the items with its peers' copies
+//!   3 stage    once all items are readable, the thread copies the partition (`stage`); the shard records its writes
+//!   4 swap     in its next poll, the shard completes the copy and replaces the column family with it (`rebuild`)
+//! ```
+//!
+//! If the items cannot be named, step 3 waits until the shard gives them up (`Storage::discard_damage`). Any error
+//! before the swap leaves the partition unchanged, and leads back to step 1. Damage that has passed is forgotten there.
+//!
+//! # Limitations
+//!
+//! One thread serves all partitions, so a long survey or copy delays the others. A swap blocks the shard for a few
+//! fsyncs, and reads of the partition fail meanwhile. A table file that cannot be opened at all has no usable filter,
+//! so it makes all older rows in its key range unreadable.
+
+pub(crate) mod bad_sectors;
+pub(crate) mod reader;
+pub(crate) mod stage;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_protocol::replica::{Damage, DigestCodec, ItemKey, KeyKind, Mutation, log_entry_sequence};
+
+use self::reader::{Gaps, RowLookup, SalvageReader, indexed_item, kind_span};
+use self::stage::{CopyMode, StagedCopy};
+use crate::column_family::CfName;
+use crate::compactor::CompactionControl;
+use crate::database::Database;
+use crate::rebuild::{RebuildError, Rebuilder, remove_dir};
+
+/// The pause between two rounds of the salvage thread. Shards poll at the same rate.
+const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1_000 });
+/// Minimum pause before a survey is repeated, or a failed step is tried again.
+const RETRY_DELAY: Duration = POLL_INTERVAL.saturating_mul(5);
+/// The pause between two surveys as a multiple of their duration, which limits their share of the disk's time.
+const SURVEY_PAUSE_FACTOR: u32 = 20;
+/// The time after which the shard's request to discard damage lapses, unless it is repeated.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of items in a report, which the shard can repair before the next one.
+const REPORT_ITEMS_MAX: usize = 1024;
+/// Maximum size of the keys that one survey collects. The next survey continues after them.
+const NAME_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of copies that await their swap, because a shard runs all of those swaps in one turn.
+const STAGED_MAX: usize = 4;
+
+/// The state of one column family that the salvage thread shares with the shard.
+#[derive(Debug, Default)]
+pub(crate) struct SalvageState {
+    /// Whether the shard has seen damage. Only the shard sets this, so all of its later commits check `written`.
+    is_reported: AtomicBool,
+    /// The keys that the shard has written and the current copy lacks, or `None` if there is no copy.
+    written: Mutex<Option<BTreeSet<Bytes>>>,
+    /// The shard holds this lock throughout a swap.
+    progress: Mutex<Progress>,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    damage: Option<Damage>,
+    discard_requested_at: Option<Instant>,
+    staged: Option<StagedCopy>,
+}
+
+impl Progress {
+    fn wants_discard(&self) -> bool {
+        self.discard_requested_at.is_some_and(|at| at.elapsed() < DISCARD_TIMEOUT)
+    }
+}
+
+impl SalvageState {
+    /// Records a write for the copy in progress. Call this *after* the commit, or the copy could take the old value.
+    pub(crate) fn record_write(&self, key: &[u8]) {
+        if self.is_reported.load(Ordering::Relaxed)
+            && log_entry_sequence(key).is_none()
+            && let Some(written) = &mut *lock(&self.written)
+        {
+            written.insert(Bytes::copy_from_slice(key));
+        }
+    }
+
+    fn take_written(&self) -> BTreeSet<Bytes> {
+        lock(&self.written).as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Returns the damage of a corrupt partition to its shard.
+    pub(crate) fn report(&self) -> Damage {
+        self.is_reported.store(true, Ordering::Release);
+        lock(&self.progress).damage.clone().unwrap_or(Damage::Items(Vec::new()))
+    }
+
+    /// Replaces the column family if a copy of this `mode` is ready, and adds `rows`. Returns whether it did. Only the
+    /// shard that writes the partition may call this, and it must then discard its handle.
+    pub(crate) fn try_swap(&self, database: &Database, name: CfName, mode: CopyMode, rows: &[Mutation]) -> bool {
+        let mut progress = lock(&self.progress);
+        if mode == CopyMode::Discard {
+            progress.discard_requested_at = Some(Instant::now());
+        }
+        let Some(mut copy) = progress.staged.take_if(|copy| copy.mode == mode) else { return false };
+        let swapped = SalvageReader::new(database, name)
+            .and_then(|reader| copy.complete(&reader, rows))
+            .and_then(|()| Rebuilder::new(database).replace(name, copy.kept));
+        *lock(&self.written) = None;
+        match &swapped {
+            Ok(()) => tracing::warn!(family = %name, ?mode, items = copy.kept, "salvaged a corrupt partition"),
+            Err(error) => tracing::warn!(family = %name, %error, "failed to salvage a corrupt partition"),
+        }
+        swapped.is_ok()
+    }
+}
+
+/// A handle to the salvage thread. Dropping it aborts the work in progress.
+#[derive(Debug)]
+pub(crate) struct SalvageThread {
+    stopping: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl SalvageThread {
+    pub(crate) fn spawn(database: Arc<Database>, control: Arc<CompactionControl>) -> std::io::Result<Self> {
+        let stopping = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&stopping);
+        let thread =
+            thread::Builder::new().name("salvage".to_owned()).spawn(move || run(&database, &control, &flag))?;
+        Ok(Self { stopping, thread: Some(thread) })
+    }
+}
+
+impl Drop for SalvageThread {
+    fn drop(&mut self) {
+        self.stopping.store(true, Ordering::SeqCst);
+        if let Some(thread) = self.thread.take() {
+            thread.thread().unpark();
+            thread.join().expect("salvage thread panicked");
+        }
+    }
+}
+
+fn run(database: &Database, control: &CompactionControl, stopping: &AtomicBool) {
+    let mut jobs: BTreeMap<CfName, SalvageJob<'_>> = BTreeMap::new();
+    while !stopping.load(Ordering::SeqCst) {
+        let corrupt = database.corrupt_families();
+        // A job has the last handle of a replaced column family, so this thread deletes its files.
+        jobs.retain(|name, job| corrupt.contains(name) && job.reader.check_current().is_ok());
+        database.bad_sectors().poll(database, Instant::now());
+        for name in corrupt.into_iter().filter(|name| matches!(name, CfName::Partition(_))) {
+            let Ok(mut reader) = SalvageReader::new(database, name) else { continue };
+            reader.stopping = Some(stopping);
+            let has_room = jobs.values().filter(|job| job.is_staged).count() < STAGED_MAX;
+            let job = jobs.entry(name).or_insert_with(|| SalvageJob::new(reader));
+            let started = Instant::now();
+            let result = job.poll().and_then(|mode| match mode {
+                // Like a compaction, the copy may use a part of the reserve.
+                Some(mode) if has_room => job.stage(mode, control.disk_reserve() / 2),
+                _ => Ok(()),
+            });
+            if let Err(error) = result {
+                job.handle_error(&error, started.elapsed());
+            }
+        }
+        thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+/// The salvage thread's state for one corrupt partition.
+struct SalvageJob<'db> {
+    reader: SalvageReader<'db>,
+    gaps: Gaps,
+    /// The items that were unreadable when they were last looked up.
+    unreadable: BTreeSet<ItemKey>,
+    /// The item at which the next report starts.
+    report_from: Option<ItemKey>,
+    /// The index row at which the next survey continues, if the last one could not hold all names.
+    survey_from: Option<Vec<u8>>,
+    /// Whether the last survey covered the whole digest index.
+    has_all_names: bool,
+    next_survey: Instant,
+    paused_until: Instant,
+    is_staged: bool,
+}
+
+impl<'db> SalvageJob<'db> {
+    fn new(reader: SalvageReader<'db>) -> Self {
+        Self {
+            reader,
+            gaps: Gaps::default(),
+            unreadable: BTreeSet::new(),
+            report_from: None,
+            survey_from: None,
+            has_all_names: false,
+            next_survey: Instant::now(),
+            paused_until: Instant::now(),
+            is_staged: false,
+        }
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.reader.family.salvage().progress)
+    }
+
+    /// Updates the report for the shard. Returns the mode in which the partition can now be copied, if any.
+    fn poll(&mut self) -> Result<Option<CopyMode>, RebuildError> {
+        if self.is_staged {
+            let progress = self.progress();
+            let is_wanted = |copy: &StagedCopy| copy.mode == CopyMode::Lossless || progress.wants_discard();
+            return if progress.staged.as_ref().is_some_and(is_wanted) {
+                Ok(None)
+            } else {
+                Err(RebuildError::Canceled)
+            };
+        }
+        let started = Instant::now();
+        if started < self.paused_until {
+            return Ok(None);
+        }
+        if started >= self.next_survey || self.has_unnamed_gap_closed()? {
+            self.gaps = self.reader.find_gaps()?;
+            if self.gaps.spans().is_empty() && self.reader.is_intact()? {
+                tracing::info!(family = self.reader.family.as_str(), "the column family is readable again");
+                self.progress().damage = None;
+                self.reader.database.forget_corruption(self.reader.family.name());
+                return Ok(None);
+            }
+            self.find_names()?;
+            self.next_survey = Instant::now() + RETRY_DELAY.max(started.elapsed() * SURVEY_PAUSE_FACTOR);
+        } else if self.unreadable.is_empty() && !self.has_all_names {
+            self.find_names()?;
+        }
+        if self.gaps.may_hide_names() {
+            self.progress().damage = Some(Damage::Unnamed);
+            return Ok(self.progress().wants_discard().then_some(CopyMode::Discard));
+        }
+        let items = self.next_report()?;
+        self.progress().damage = Some(Damage::Items(items));
+        Ok((self.unreadable.is_empty() && self.has_all_names).then_some(CopyMode::Lossless))
+    }
+
+    /// Returns whether the items have become nameable since the survey, without reading the whole partition.
+    fn has_unnamed_gap_closed(&self) -> Result<bool, RebuildError> {
+        match self.gaps.of_kind(KeyKind::Digest).next() {
+            Some(gap) if self.gaps.may_hide_names() => Ok(self.reader.scan(gap, |_, _| Ok(()))?.spans().is_empty()),
+            _ => Ok(false),
+        }
+    }
+
+    /// Looks up the items that the digest index lists in the gaps.
+    fn find_names(&mut self) -> Result<(), RebuildError> {
+        self.unreadable.clear();
+        self.has_all_names = true;
+        if self.gaps.of_kind(KeyKind::Item).next().is_none() || self.gaps.may_hide_names() {
+            return Ok(());
+        }
+        let mut span = kind_span(KeyKind::Digest as u8);
+        if let Some(from) = self.survey_from.take() {
+            span.start = from;
+            self.has_all_names = false;
+        }
+        let mut codec = DigestCodec::default();
+        let mut bytes = 0;
+        self.reader.scan(&span, |row, _| {
+            if bytes >= NAME_BYTES_MAX {
+                self.survey_from.get_or_insert_with(|| row.to_vec());
+                self.has_all_names = false;
+            } else if let Some(key) = indexed_item(&mut codec, row)
+                && self.gaps.contains(&key)
+                && self.reader.get(&key)? == RowLookup::Corrupt
+            {
+                bytes += key.len();
+                self.unreadable.extend(ItemKey::from_bytes(Bytes::copy_from_slice(&key)));
+            }
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    /// Returns the next items that are still unreadable. Reports rotate, so that irreparable items block no others.
+    fn next_report(&mut self) -> Result<Vec<ItemKey>, RebuildError> {
+        let from = self.report_from.take();
+        let mut keys: Vec<_> = self.unreadable.iter().cloned().collect();
+        let reported = keys.partition_point(|key| Some(key) < from.as_ref());
+        keys.rotate_left(reported);
+        let mut report = Vec::new();
+        for key in keys {
+            if report.len() == REPORT_ITEMS_MAX {
+                self.report_from = Some(key);
+                break;
+            }
+            if self.reader.get(key.as_bytes())? == RowLookup::Corrupt {
+                report.push(key);
+            } else {
+                self.unreadable.remove(&key);
+            }
+        }
+        Ok(report)
+    }
+
+    fn stage(&mut self, mode: CopyMode, reserve: u64) -> Result<(), RebuildError> {
+        let state = self.reader.family.salvage();
+        if state.is_reported.load(Ordering::Acquire) {
+            *lock(&state.written) = Some(BTreeSet::new());
+            let copy = StagedCopy::create(&self.reader, &self.gaps, mode, reserve)?;
+            self.progress().staged = Some(copy);
+            self.is_staged = true;
+        }
+        Ok(())
+    }
+
+    fn handle_error(&mut self, error: &RebuildError, spent: Duration) {
+        self.remove_copy();
+        self.paused_until = Instant::now() + RETRY_DELAY.max(spent);
+        if !matches!(error, RebuildError::NoSpace { .. }) {
+            self.next_survey = self.paused_until;
+        }
+        if !matches!(error, RebuildError::Canceled) {
+            tracing::warn!(family = self.reader.family.as_str(), %error, "cannot salvage a corrupt partition yet");
+        }
+    }
+
+    fn remove_copy(&mut self) {
+        // This waits for a swap in progress, and prevents a later one.
+        self.progress().staged = None;
+        self.is_staged = false;
+        *lock(&self.reader.family.salvage().written) = None;
+        if let Err(error) = remove_dir(&Rebuilder::new(self.reader.database).partial_dir(self.reader.family.name())) {
+            tracing::warn!(%error, "failed to remove a staging directory; the next start removes it");
+        }
+    }
+}
+
+impl Drop for SalvageJob<'_> {
+    fn drop(&mut self) {
+        self.remove_copy();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
