@@ -465,6 +465,10 @@ fn corruption_of_another_item_does_not_let_a_late_frame_undo_a_delete() {
             corrupt_record(&mut cluster, at, &other);
         }
         cluster.get(2, &other, 2);
+        if corrupt.len() > 1 {
+            run_exchanges(&mut cluster);
+            super::repair::accept_losses(&mut cluster);
+        }
         for to in corrupt {
             assert_eq!(counters(&cluster, to).corrupt_items_repaired, 1);
             cluster.deliver(Packet { to, ..late.clone() });
