@@ -59,8 +59,7 @@ impl PolicySession {
     pub async fn open(first: AdminClient) -> Result<Self, ClientError> {
         let metadata = first.metadata().await?;
         let clock = ClusterClock::new(ClockReading::fetch(&first).await?.cluster_time());
-        let roster = metadata.roster();
-        let others = roster.members().iter().filter(|member| Some(member.id) != first.node());
+        let others = metadata.registry().members().filter(|member| Some(member.id) != first.node());
         let replies = join_all(others.map(|member| async {
             let fetch = async {
                 let admin = first.connect_other(member).await?;

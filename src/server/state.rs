@@ -668,6 +668,9 @@ impl NodeShared {
             let connected = control_up && self.reachability.is_fully_connected(member.id, self.inboxes.len());
             let error = match control_up {
                 true => Some(self.describe_shard_links(member.id)),
+                false if !view.registry.is_member(member.id) => {
+                    Some("it was removed, but the layout still lists it; run `quorate cluster change`".to_owned())
+                }
                 false => link.and_then(|link| link.last_error),
             };
             PeerStatus {

@@ -1,4 +1,5 @@
-//! Tests of members that start with an empty data directory and rejoin through their seeds.
+//! Tests of members that start with an empty data directory and rejoin through their seeds, and of removed nodes that
+//! try to return.
 
 use std::fs;
 
@@ -6,7 +7,7 @@ use quorate_client::AdminClient;
 use quorate_pki::Role;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::ring::{Member, RingParameters, Roster};
+use quorate_protocol::ring::{Member, Removal, RemovedBy, RingParameters, Roster};
 use quorate_protocol::wire::ClusterSpec;
 
 use crate::formats::admin;
@@ -14,6 +15,7 @@ use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::process::Signal;
+use crate::support::raw_frames::RawConnection;
 use crate::{DEADLINE, wait_for};
 
 /// Starts `nodes` empty nodes, of which the first `seeds` are the seeds of all.
@@ -25,6 +27,24 @@ fn start_with_seeds(nodes: usize, seeds: usize) -> TestCluster {
         cluster.start_node(node);
     }
     cluster
+}
+
+fn member(cluster: &TestCluster, node: usize) -> Member {
+    let name = format!("n{}", node + 1);
+    let Role::Node(id) = cluster.credentials(&name).identity().role else { panic!("{name} is not a node") };
+    Member { id, name, zone: String::new(), weight: 1, address: cluster.address(node).into() }
+}
+
+/// Sends only `node` the request to create a cluster, which has four partitions and a fixed hash seed.
+pub(crate) fn create_on(cluster: &TestCluster, node: usize, members: &[usize], replicas: u8) {
+    let admin = cluster.credentials("ops");
+    let roster = Roster::new(members.iter().map(|node| member(cluster, *node)).collect()).unwrap();
+    let parameters = RingParameters { partitions: 4, replicas, hash_seed: 1 };
+    let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).unwrap();
+    let request = async {
+        AdminClient::connect(&admin, cluster.address(node), DEADLINE).await?.create(&spec, FormatLevel::LATEST).await
+    };
+    runtime().block_on(request).unwrap();
 }
 
 pub(crate) fn restart_empty(cluster: &mut TestCluster, node: usize) {
@@ -128,20 +148,7 @@ fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
 #[ignore = "system"]
 fn seed_does_not_preempt_a_slow_cluster_create() {
     let cluster = start_with_seeds(2, 2);
-    let member = |node: usize| {
-        let name = format!("n{}", node + 1);
-        let Role::Node(id) = cluster.credentials(&name).identity().role else { panic!("{name} is not a node") };
-        Member { id, name, zone: String::new(), weight: 1, address: cluster.address(node).into() }
-    };
-    let (admin, roster) = (cluster.credentials("ops"), Roster::new(vec![member(0), member(1)]).unwrap());
-    let parameters = RingParameters { partitions: 4, replicas: 1, hash_seed: 1 };
-    let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).unwrap();
-    let create = |node| {
-        let request = async {
-            AdminClient::connect(&admin, member(node).address, DEADLINE).await?.create(&spec, FormatLevel::LATEST).await
-        };
-        runtime().block_on(request).unwrap();
-    };
+    let create = |node| create_on(&cluster, node, &[0, 1], 1);
     create(0);
     wait_for_readyz(&cluster.http(1), "no reachable member remembers an earlier disk");
     create(1);
@@ -193,4 +200,45 @@ fn rejoined_node_passes_on_nothing_from_a_removed_seed() {
     cluster.wait_connected(&[0, 1, 2]);
     let grants = cluster.access("list").expect_code(0).text();
     assert!(grants.contains("app") && !grants.contains("eve"), "{grants}");
+}
+
+/// n3 is removed while the layout lists it, which is the result of a merge with any concurrent layout that wins.
+#[test]
+#[ignore = "system"]
+fn concurrent_layout_does_not_readmit_a_removed_node() {
+    let mut cluster = TestCluster::start(ClusterOptions { partitions: 4, ..ClusterOptions::SMALL });
+    cluster.nodes[2].kill();
+    let runtime = runtime();
+    let removed = member(&cluster, 2);
+    for node in 0..2 {
+        runtime.block_on(async {
+            let admin =
+                AdminClient::connect(&cluster.credentials("ops"), cluster.address(node), DEADLINE).await.unwrap();
+            let metadata = admin.metadata().await.unwrap();
+            let removal = Removal { by: RemovedBy::Admin("ops".to_owned()), accept_loss: false };
+            let registry = metadata.registry().clone().with_removal(removed.id, removal);
+            let merged = metadata.next(registry, metadata.layout().clone()).unwrap();
+            admin.change_metadata(metadata.layout().id(), &merged).await.unwrap();
+        });
+    }
+    let control = cluster.address(0);
+    for port in [control, (control.ip(), control.port() + 1).into()] {
+        let refusal = runtime.block_on(RawConnection::connect(&cluster.credentials("n3"), port)).err();
+        assert!(refusal.as_ref().is_some_and(|it| it.contains("no longer a member")), "{refusal:?}");
+    }
+
+    cluster.start_node(2);
+    cluster.change_access(2, &AccessPolicy::full_access(&"eve".parse().unwrap()));
+    cluster.nodes[1].kill();
+    cluster.start_node(1);
+    cluster.wait_ready(&[0, 1]);
+    let status = cluster.status(1).to_string();
+    assert!(status.contains("it was removed, but the layout still lists it"), "{status}");
+    let grants = cluster.access(&format!("list --member {control}")).expect_code(0).text();
+    assert!(grants.contains("app") && !grants.contains("eve"), "{grants}");
+
+    cluster.nodes[2].kill();
+    cluster.quorate().args(["put", "--table", "t", "k", "v"]).run().expect_code(0);
+    change(&cluster, &["--timeout", "2s"]);
+    assert_eq!(cluster.status(0)["nodes"].as_array().unwrap().len(), 2);
 }

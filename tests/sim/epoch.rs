@@ -46,8 +46,8 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
     let now = Instant::from_nanos(sim.now);
     let (me, bug, durability) = (sim.identity(node_idx), sim.options.bug, sim.options.durability);
     let node = &mut sim.nodes[usize::from(node_idx)];
-    let members = node.metadata.roster();
-    let others = members.members().iter().map(|member| member.id).filter(|other| *other != node_id(me));
+    let members = node.metadata.registry().clone();
+    let others = members.members().map(|member| member.id).filter(|other| *other != node_id(me));
     let (kernel_boot, boot_record) = (node.kernel_boot, &mut node.disk.boot_record);
     let before = boot_record.boot_state;
     let wal_corrupt = std::mem::take(&mut boot_record.wal_corrupt) && bug != Some(SimBug::IgnoreWalCorruption);

@@ -73,7 +73,8 @@ pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
         gossip.membership.set_digests(roster, layout);
     }
     if let Some(epoch_tracker) = &mut node.epoch_tracker {
-        epoch_tracker.set_peers(now, members.ids().iter().copied().filter(|id| *id != node.view.me));
+        let ids = node.metadata.registry().members().map(|member| member.id);
+        epoch_tracker.set_peers(now, ids.filter(|id| *id != node.view.me));
     }
     let peers = purge::peers_of(node);
     if let Some(purge_tracker) = &mut node.purge_tracker {

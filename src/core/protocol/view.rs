@@ -243,7 +243,7 @@ impl View {
     pub fn to_reply(&self) -> ViewReply {
         ViewReply {
             cluster: self.cluster,
-            roster: self.roster.clone(),
+            roster: self.roster.clone().without_removed_addresses(&self.registry),
             parameters: self.layout.parameters(),
             layout: self.layout.id(),
             read_quorum: self.read_quorum,

@@ -1,5 +1,5 @@
-//! Connection authorization. Members must be on the roster, while clients and administrators only need a valid
-//! certificate. At most one process per member may be connected.
+//! Connection authorization. A node must be a member that was never removed, while clients and administrators only need
+//! a valid certificate. At most one process per member may be connected.
 //!
 //! Each process has a random ID. Two processes with the same node ID indicate a restart or a cloned disk. The newer one
 //! is rejected while the older one is connected, unless both use the same address and port, which proves that the older
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_frontend::spawn;
 use quorate_pki::{Identity, Role};
-use quorate_protocol::ring::{MemberRegistry, RemovedBy, Roster};
+use quorate_protocol::ring::{MemberRegistry, RemovedBy};
 use quorate_protocol::types::{BootGeneration, NodeId};
 use quorate_protocol::wire::{Hello, ProcessId};
 use quorate_transport::close_code::{CloseCode, close};
@@ -68,9 +68,8 @@ impl PeerProcess {
 /// The members that may connect to this node, and the currently connected process of each.
 #[derive(Debug, Default)]
 struct AuthorizerState {
-    roster: Option<Roster>,
-    /// All current and removed members.
-    registry: MemberRegistry,
+    /// All current and removed members, or `None` until this node has joined a cluster.
+    registry: Option<MemberRegistry>,
     processes: BTreeMap<NodeId, PeerProcess>,
     /// The incoming connections of each member, on all ports.
     connections: BTreeMap<NodeId, Vec<(ProcessId, quinn::Connection)>>,
@@ -86,7 +85,7 @@ impl AuthorizerState {
 
     /// Closes the connections of `node` if it was removed, because a member's requests need no grants.
     fn disconnect_if_removed(&mut self, node: NodeId) {
-        if self.roster.as_ref().is_some_and(|roster| roster.member(node).is_some()) {
+        if self.registry.as_ref().is_some_and(|registry| registry.is_member(node)) {
             return;
         }
         self.processes.remove(&node);
@@ -96,7 +95,8 @@ impl AuthorizerState {
                 close(&connection, CloseCode::Unauthorized, "this node is no longer a member");
             }
         };
-        if self.registry.removal(node).is_some_and(|removal| removal.by == RemovedBy::Itself) {
+        let removal = self.registry.as_ref().and_then(|registry| registry.removal(node));
+        if removal.is_some_and(|removal| removal.by == RemovedBy::Itself) {
             spawn(async move {
                 tokio::time::sleep(DEPARTURE_GRACE).await;
                 close_all();
@@ -120,9 +120,9 @@ impl RosterAuthorizer {
     }
 
     /// Replaces the list of members that may connect, and closes the connections of removed members.
-    pub(crate) fn set_roster(&self, roster: Roster, registry: MemberRegistry) {
+    pub(crate) fn set_members(&self, registry: MemberRegistry) {
         let mut state = self.lock();
-        (state.roster, state.registry) = (Some(roster), registry);
+        state.registry = Some(registry);
         for node in state.connections.keys().copied().collect::<Vec<_>>() {
             state.disconnect_if_removed(node);
         }
@@ -169,7 +169,7 @@ impl RosterAuthorizer {
 impl AuthPolicy for RosterAuthorizer {
     fn authorize(&self, identity: &Identity) -> Result<(), String> {
         let state = self.lock();
-        match (&identity.role, &state.roster) {
+        match (&identity.role, &state.registry) {
             (Role::Admin(_), _) | (Role::Client(_), Some(_)) => Ok(()),
             (_, None) => Err(String::from(
                 "this node has not joined a cluster and accepts only administrators; its /readyz says what it is \
@@ -178,8 +178,8 @@ impl AuthPolicy for RosterAuthorizer {
             (Role::Node(node), Some(_)) if *node == self.me => {
                 Err("another process is using this node's certificate; give each node its own certificate".to_owned())
             }
-            (Role::Node(node), Some(roster)) if roster.member(*node).is_none() => {
-                if let Some(removal) = state.registry.removal(*node) {
+            (Role::Node(node), Some(registry)) if !registry.is_member(*node) => {
+                if let Some(removal) = registry.removal(*node) {
                     return Err(format!("node {node} is no longer a member: {}", removal.by));
                 }
                 Err(format!("node {node} is not a cluster member; an administrator must add it first"))

@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_pki::{Identity, Issuance, Role};
 use quorate_protocol::access::IssueTime;
-use quorate_protocol::ring::{ClusterMetadata, MemberRegistry};
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
 use quorate_transport::Peer;
 
@@ -98,11 +98,6 @@ impl Quarantine {
     }
 }
 
-/// Returns whether `node` was added and has not been removed.
-pub(crate) fn is_member(registry: &MemberRegistry, node: NodeId) -> bool {
-    registry.member(node).is_some() && registry.removal(node).is_none()
-}
-
 /// Returns `sources`, or no sources if they are a majority of the members, which ends the quarantine.
 ///
 /// The node itself remembers nothing, so it does not count, except as one of two. A source can forge a short member
@@ -110,7 +105,7 @@ pub(crate) fn is_member(registry: &MemberRegistry, node: NodeId) -> bool {
 pub(crate) fn unless_majority(sources: Sources, metadata: &ClusterMetadata) -> Sources {
     let registry = metadata.registry();
     let members = registry.members().count().max(metadata.layout().parameters().replicas.into());
-    let confirmed = sources.keys().filter(|node| is_member(registry, **node)).count();
+    let confirmed = sources.keys().filter(|node| registry.is_member(**node)).count();
     if confirmed > members / 2 || confirmed + 1 >= members { Sources::new() } else { sources }
 }
 

@@ -479,9 +479,9 @@ fn bad_input(error: impl std::fmt::Display) -> Failure {
 /// Opens, updates and closes outgoing gossip connections so that there is one to the current address of every other
 /// member.
 pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
-    cx.shared.retain_links(|node| view.roster.member(node).is_some());
+    cx.shared.retain_links(|node| view.registry.is_member(node));
     let links = cx.shared.links();
-    for member in view.roster.members().iter().filter(|member| member.id != cx.shared.node) {
+    for member in view.registry.members().filter(|member| member.id != cx.shared.node) {
         if let Some(link) = links.get(&member.id) {
             if link.status().address != member.address {
                 link.set_address(member.address.clone());

@@ -12,7 +12,7 @@ use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::{EpochRecordKind, EpochTracker, Verification};
 use quorate_protocol::purge::{DiskOrigin, PurgeTracker};
 use quorate_protocol::replica::LOG_BYTES_MAX;
-use quorate_protocol::ring::{AddressAnnouncer, Roster};
+use quorate_protocol::ring::{AddressAnnouncer, MemberRegistry};
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::view::View;
@@ -247,9 +247,9 @@ impl ControlPlane {
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::without_cluster(&self.shared.config)),
             Some(spec) => {
-                self.join(&spec.roster, false).await?;
                 let store = self.store.as_ref().expect("the store is open before the shards start");
                 let mut bootstrap = Bootstrap::load(store, &spec)?;
+                self.join(bootstrap.metadata.registry(), false).await?;
                 if self.accept_loss && !bootstrap.sources.is_empty() {
                     bootstrap.sources.clear();
                     self.set_sources(bootstrap.sources.clone()).await?;
@@ -289,8 +289,8 @@ impl ControlPlane {
 
     /// Tells the disk rollback detector who the cluster's members are. `created` means that this data directory has
     /// just joined the cluster.
-    pub(super) async fn join(&mut self, roster: &Roster, created: bool) -> Result<(), NodeError> {
-        let others = roster.members().iter().map(|member| member.id).filter(|id| *id != self.shared.node);
+    pub(super) async fn join(&mut self, registry: &MemberRegistry, created: bool) -> Result<(), NodeError> {
+        let others = registry.members().map(|member| member.id).filter(|id| *id != self.shared.node);
         self.epochs.join(self.shared.clock.instant(), others, created);
         self.shared.set_verification(self.epochs.verification());
         self.flush_epoch_outputs().await
@@ -343,7 +343,7 @@ impl ControlPlane {
         self.shared.set_metadata(metadata.clone());
         self.shared.poll_disk_space();
         self.shared.poll_chunk_space();
-        self.cx.accept_policy.authorizer.set_roster(view.roster.clone(), view.registry.clone());
+        self.cx.accept_policy.authorizer.set_members(view.registry.clone());
         self.phase_reporter.enter(NodePhase::StartingShards);
         let started = self.start_shards(&store, &view).await;
         self.shared.set_slow_log_threshold(self.shared.config.log.slow_requests);

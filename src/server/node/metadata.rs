@@ -180,14 +180,14 @@ impl ControlPlane {
             gossip.update_metadata(&next);
         }
         let Some(view) = self.shared.view() else { return Ok(()) };
-        self.cx.accept_policy.authorizer.set_roster(view.roster.clone(), view.registry.clone());
+        self.cx.accept_policy.authorizer.set_members(view.registry.clone());
         sync_member_links(&self.cx, &view);
-        let others = view.roster.members().iter().map(|member| member.id).filter(|id| *id != view.me);
+        let others = || view.registry.members().map(|member| member.id).filter(|id| *id != view.me);
         if let Some(tracker) = &mut self.purge {
             // The next tick executes the outputs.
-            tracker.set_peers(self.shared.clock.instant(), others.clone());
+            tracker.set_peers(self.shared.clock.instant(), others());
         }
-        self.epochs.set_peers(self.shared.clock.instant(), others);
+        self.epochs.set_peers(self.shared.clock.instant(), others());
         Ok(())
     }
 

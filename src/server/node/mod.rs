@@ -348,7 +348,7 @@ impl ControlPlane {
         let disk_failed = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         // Persist the verification state before the membership. Otherwise, a crash in between could let a node with a
         // replaced disk count toward read quorums.
-        let joined = self.join(&spec.roster, true).await;
+        let joined = self.join(bootstrap.metadata.registry(), true).await;
         joined.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         let store =
             self.store.as_ref().ok_or_else(|| Failure::new(FailureCode::Stopping, "this node is shutting down"))?;

@@ -36,8 +36,7 @@ impl ControlPlane {
                  flag before the next start"
             );
         }
-        let roster = metadata.roster();
-        let peers = roster.members().iter().map(|member| member.id).filter(|id| *id != me);
+        let peers = metadata.registry().members().map(|member| member.id).filter(|id| *id != me);
         let tracker = PurgeTracker::new(self.shared.clock.instant(), config, (origin, stored.as_deref()), peers);
         self.purge = Some(tracker.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?);
         self.update_purge(|_, _| {}).await
@@ -93,7 +92,7 @@ fn summarize(tracker: &PurgeTracker, shared: &NodeShared) -> PurgeSummary {
 fn stale_directory_error(shared: &NodeShared, stale: &StaleDisk) -> NodeError {
     let view = shared.view().expect("only a member learns that its directory is stale");
     // The directory's layout is as old as its data, so any member may own one of its partitions by now.
-    let others = view.roster.members().iter().filter(|member| member.id != view.me);
+    let others = view.registry.members().filter(|member| member.id != view.me);
     let others: Vec<_> = others.map(|member| (member.id, member.name.as_str())).collect();
     NodeError::StaleDirectory {
         path: shared.config.data_dir.clone(),

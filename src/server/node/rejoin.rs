@@ -67,7 +67,7 @@ impl ControlPlane {
         let member = source.node;
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
         if self.shared.quarantine.check(Some(member)).is_ok()
-            || !quarantine::is_member(ours.registry(), member)
+            || !ours.registry().is_member(member)
             || theirs.layout().parameters() != ours.layout().parameters()
         {
             return Ok(());
@@ -78,7 +78,7 @@ impl ControlPlane {
             return Err(NodeError::RemovedSource { seed: seed.node, member: ours.roster().name_of(member) });
         }
         // The member may have missed the addition of a source, and can still learn of it from the others.
-        if !sources.keys().all(|source| quarantine::is_member(theirs.registry(), *source)) {
+        if !sources.keys().all(|source| theirs.registry().is_member(*source)) {
             return Ok(());
         }
         sources.insert(member, source.issued);
@@ -134,12 +134,8 @@ pub(super) async fn run(cx: ControlContext) {
 async fn request_confirmations(cx: &ControlContext) {
     let Some(view) = cx.shared.view() else { return };
     let sources = cx.shared.quarantine.sources();
-    let pending: Vec<_> = view
-        .roster
-        .members()
-        .iter()
-        .filter(|member| member.id != view.me && !sources.contains_key(&member.id))
-        .collect();
+    let pending: Vec<_> =
+        view.registry.members().filter(|member| member.id != view.me && !sources.contains_key(&member.id)).collect();
     if pending.is_empty() {
         return;
     }
@@ -180,7 +176,7 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     // A node certificate alone must not suffice to add grants or members. An answer that disowns the real members
     // achieves only that the node keeps waiting.
     let accepts = |metadata: &ClusterMetadata, source: Source| {
-        quarantine::is_member(metadata.registry(), source.node) && !source.is_rejected_by(metadata)
+        metadata.registry().is_member(source.node) && !source.is_rejected_by(metadata)
     };
     let is_member = |state: &&SeedState| states.iter().all(|other| accepts(&other.metadata, state.source));
     let (members, others): (Vec<_>, Vec<_>) = states.iter().partition(is_member);

@@ -63,7 +63,7 @@ impl ShardLinks {
     pub(crate) fn update_view(&mut self, view: &View) {
         for (index, id) in view.nodes().iter().enumerate() {
             match self.peers.get_mut(index) {
-                Some(peer) if view.roster.member(*id).is_none() => {
+                Some(peer) if !view.registry.is_member(*id) => {
                     peer.links.drain(..).for_each(|link| link.stop());
                     self.cx.reachability.set_links(*id, self.cx.shard, Vec::new());
                 }

@@ -308,6 +308,10 @@ fn remove_node(sim: &mut SimCluster, node_idx: u16, reason: &str) {
 pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
     let Some(node) = sim.nodes.get_mut(usize::from(node_idx)) else { return };
     let next = node.metadata.clone().join(ClusterMetadata::clone(metadata));
+    for member in next.registry().members() {
+        let removal = node.metadata.registry().removal(member.id).or(metadata.registry().removal(member.id));
+        assert!(removal.is_none(), "I11 (removal is permanent): a merge has readmitted {}", member.name);
+    }
     let declared_dead = sim
         .declared_dead
         .filter(|dead_node| next.registry().removal(node_id(*dead_node)).is_some() && *dead_node != node_idx);

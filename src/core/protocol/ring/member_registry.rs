@@ -146,6 +146,12 @@ impl MemberRegistry {
         self.members.get(&node).map(|(_, member)| member)
     }
 
+    /// Returns whether `node` was added and has not been removed.
+    #[must_use]
+    pub fn is_member(&self, node: NodeId) -> bool {
+        self.members.contains_key(&node) && !self.removed.contains_key(&node)
+    }
+
     /// Returns a hash of all removals, or 0 if there are none.
     #[must_use]
     pub fn removals_digest(&self) -> u64 {

@@ -5,6 +5,8 @@
 //! placement; a partition's actual owners are in its [`ReplicaConfig`](super::ReplicaConfig).
 
 mod record;
+#[cfg(test)]
+mod removal_tests;
 
 pub use record::MetadataError;
 
@@ -168,7 +170,8 @@ impl ClusterMetadata {
     }
 
     /// Returns the current members. A removed node is included as long as the newest layout assigns partitions to it,
-    /// which can happen after concurrent changes by two administrators.
+    /// which can happen after concurrent changes by two administrators. Only the [`MemberRegistry`] therefore says
+    /// which nodes may be trusted.
     #[must_use]
     pub fn roster(&self) -> Roster {
         let is_named = |node: NodeId| self.layout.nodes().binary_search(&node).is_ok();

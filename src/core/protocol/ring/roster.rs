@@ -5,9 +5,13 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::MemberRegistry;
 use super::layout_record::{WEIGHT_MAX, ZONE_BYTES_MAX};
 use crate::types::limits::NODES_MAX;
 use crate::types::{HostPort, NodeId};
+
+/// The address that clients get for a removed node. Its domain never resolves (RFC 6761).
+const REMOVED_ADDRESS: &str = "removed.invalid:7400";
 
 /// A cluster member's ID, name, zone, weight and network address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -96,6 +100,14 @@ impl Roster {
             }
         }
         Self { members }
+    }
+
+    /// Makes the removed nodes unreachable. They cannot be omitted, because clients reject a layout with unknown nodes.
+    pub(crate) fn without_removed_addresses(mut self, registry: &MemberRegistry) -> Self {
+        for member in self.members.iter_mut().filter(|member| registry.removal(member.id).is_some()) {
+            member.address = REMOVED_ADDRESS.parse().expect("the address is valid");
+        }
+        self
     }
 
     /// Returns the members in ID order.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode};
-use quorate_protocol::ring::Member;
+use quorate_protocol::ring::{LayoutId, Member, Roster};
 use quorate_protocol::types::{ClusterId, DiskId};
 use quorate_protocol::wire::PROTOCOL_VERSION;
 use quorate_transport::{
@@ -102,7 +102,8 @@ fn authorizer() -> RosterAuthorizer {
         address: ([127, 0, 0, 1], port).into(),
     };
     let authorizer = RosterAuthorizer::new(ME);
-    authorizer.set_roster(Roster::new([(ME, 1), (MEMBER, 2)].map(member).to_vec()).unwrap(), MemberRegistry::default());
+    let roster = Roster::new([(ME, 1), (MEMBER, 2)].map(member).to_vec()).unwrap();
+    authorizer.set_members(MemberRegistry::default().with_roster(LayoutId::default(), &roster));
     authorizer
 }
 

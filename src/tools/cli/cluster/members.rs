@@ -52,7 +52,7 @@ pub(super) async fn broadcast_metadata(
     timeout: Duration,
 ) -> BTreeMap<NodeId, Option<ClusterMetadata>> {
     let mut tasks = JoinSet::new();
-    for member in desired.roster().members() {
+    for member in desired.registry().members() {
         let (member, credentials, desired) = (member.clone(), credentials.clone(), desired.clone());
         tasks.spawn(async move {
             let request = async {

@@ -58,7 +58,7 @@ async fn fetch_progress(
 ) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
     let control = dial_any(nodes, credentials, timeout).await?;
     let metadata = control.metadata().await?;
-    let reports = query_all(&control, metadata.roster().members().iter(), credentials, timeout).await;
+    let reports = query_all(&control, metadata.registry().members(), credentials, timeout).await;
     control.close().await;
     anyhow::ensure!(
         reports.values().any(|report| report.status.is_some()),

@@ -92,10 +92,11 @@ async fn connect_all(
 ) -> anyhow::Result<Vec<MemberKeys>> {
     let first = AdminClient::connect(credentials, &member, timeout).await?;
     let spec = first.state().await?.spec;
-    first.close().await;
     let roster = spec.with_context(|| format!("the node at {member} has not joined a cluster"))?.roster;
+    let metadata = first.metadata().await?;
+    first.close().await;
     let (mut members, mut failures) = (Vec::new(), Vec::new());
-    for member in roster.members() {
+    for member in roster.members().iter().filter(|member| metadata.registry().removal(member.id).is_none()) {
         let request = async {
             let control = AdminClient::connect_member(credentials, member, timeout).await?;
             let state: NodeState = control.state().await?;
