@@ -104,6 +104,8 @@ impl Dialer {
             process: 0,
             shard_ports: Vec::new(),
             hash_seed: None,
+            parameters: None,
+            rejoin_sources: Vec::new(),
         }
     }
 

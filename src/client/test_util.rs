@@ -325,6 +325,8 @@ impl FakeCluster {
             process: 0,
             shard_ports: data.iter().map(|endpoint| endpoint.local_addr().unwrap().port()).collect(),
             hash_seed: None,
+            parameters: None,
+            rejoin_sources: Vec::new(),
         };
         *node.endpoints.lock().unwrap() = data.iter().chain([&control]).cloned().collect();
         self.serve(node, control, ConnectionPurpose::Control, 0, &hello);

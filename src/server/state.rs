@@ -393,6 +393,7 @@ impl NodeShared {
     /// Returns the `Hello` that this node sends at the start of every connection.
     pub(crate) fn hello(&self) -> Hello {
         let port = |shard| self.config.shard_advertise(shard).map_or(self.shard_address(shard).port(), |it| it.port());
+        let parameters = self.view().map(|view| view.layout.parameters());
         Hello {
             version_min: self.format_gate.prepared_level().protocol_version(),
             version_max: PROTOCOL_VERSION,
@@ -402,7 +403,9 @@ impl NodeShared {
             disk: self.disk,
             process: self.disk_epoch,
             shard_ports: (0..self.config.shard_count()).map(port).collect(),
-            hash_seed: self.view().map(|view| view.layout.parameters().hash_seed),
+            hash_seed: parameters.map(|parameters| parameters.hash_seed),
+            parameters,
+            rejoin_sources: self.quarantine.sources().into_keys().collect(),
         }
     }
 

@@ -18,6 +18,8 @@ use crate::support::process::Signal;
 use crate::support::raw_frames::RawConnection;
 use crate::{DEADLINE, wait_for};
 
+const QUARANTINE_ENDED: &str = "the quarantine after the rejoin has ended";
+
 /// Starts `nodes` empty nodes, of which the first `seeds` are the seeds of all.
 fn start_with_seeds(nodes: usize, seeds: usize) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL });
@@ -102,7 +104,6 @@ fn lost_disk_rejoins_while_another_node_is_down() {
 #[ignore = "system"]
 fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
     const ITEM: &str = "/v1/kv/t.cas/k?timeout_ms=500";
-    const QUARANTINE_ENDED: &str = "the quarantine after the rejoin has ended";
     let mut cluster = start_with_seeds(3, 3);
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
@@ -241,4 +242,55 @@ fn concurrent_layout_does_not_readmit_a_removed_node() {
     cluster.quorate().args(["put", "--table", "t", "k", "v"]).run().expect_code(0);
     change(&cluster, &["--timeout", "2s"]);
     assert_eq!(cluster.status(0)["nodes"].as_array().unwrap().len(), 2);
+}
+
+/// n1 cannot tell this cluster from one that a removed n2 has made up. n3 stands for a member of the real one.
+#[test]
+#[ignore = "system"]
+fn only_an_administrator_ends_a_quarantine_with_one_source() {
+    let mut cluster = start_with_seeds(3, 2);
+    (0..2).for_each(|node| create_on(&cluster, node, &[0, 1], 1));
+    cluster.grant_app(2);
+    cluster.wait_ready(&[0, 1]);
+    restart_empty(&mut cluster, 0);
+    cluster.nodes[0].wait_for_log("quarantined until");
+    create_on(&cluster, 2, &[0, 2], 1);
+    let refused = admin(&cluster, "cluster accept-loss").run();
+    assert!(!refused.stderr.contains("ends the quarantine"), "{refused}");
+    assert!(!cluster.nodes[0].log().contains(QUARANTINE_ENDED));
+
+    admin(&cluster, &format!("cluster accept-loss --yes --member {}", cluster.address(1))).run();
+    cluster.nodes[0].wait_for_log(QUARANTINE_ENDED);
+}
+
+#[test]
+#[ignore = "system"]
+fn two_members_survive_successive_lost_disks_with_accept_loss() {
+    let mut cluster = start_with_seeds(2, 2);
+    cluster.create_with(&["--partitions", "4", "--replicas", "2"]).expect_code(0);
+    cluster.wait_all_ready();
+    cluster.http(0).put("/v1/kv/t/k", None, b"kept").expect(200);
+    for node in 0..2 {
+        restart_empty(&mut cluster, node);
+        cluster.wait_all_ready();
+        admin(&cluster, "cluster accept-loss").run().expect_code(1).expect_stderr(&["ends the quarantine", "--yes"]);
+        admin(&cluster, "cluster accept-loss --yes").run().expect_code(0);
+        cluster.nodes[node].wait_for_log(QUARANTINE_ENDED);
+    }
+    assert_eq!(cluster.http(0).get("/v1/kv/t/k").expect(200).body, b"kept");
+}
+
+#[test]
+#[ignore = "system"]
+fn member_with_another_replication_factor_gets_no_session() {
+    let cluster = start_with_seeds(2, 1);
+    create_on(&cluster, 0, &[0, 1], 3);
+    create_on(&cluster, 1, &[0, 1], 1);
+    cluster.grant_app(2);
+    for node in 0..2 {
+        wait_for("the handshake to fail", || {
+            let status = cluster.status(node).to_string();
+            if status.contains("created separately") { Ok(()) } else { Err(status) }
+        });
+    }
 }

@@ -224,8 +224,10 @@ fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, Se
     {
         return Err(SessionError::ClusterMismatch { ours, theirs });
     }
-    if ours.hash_seed.zip(theirs.hash_seed).is_some_and(|(ours, theirs)| ours != theirs) {
-        return Err(SessionError::HashSeedMismatch);
+    if ours.hash_seed.zip(theirs.hash_seed).is_some_and(|(ours, theirs)| ours != theirs)
+        || ours.parameters.zip(theirs.parameters).is_some_and(|(ours, theirs)| ours != theirs)
+    {
+        return Err(SessionError::ParameterMismatch);
     }
     let certified = match identity.role {
         Role::Node(node) => Some(node),

@@ -55,12 +55,12 @@ pub enum SessionError {
     /// The cluster IDs differ, because an address or a data directory belongs to another cluster.
     #[error("the peer belongs to cluster {theirs}, this process to {ours}; check the address and the data directory")]
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
-    /// The nodes belong to different clusters under one CA, which assign keys to different partitions.
+    /// The nodes have different ring parameters, so each would reject the metadata of the other.
     #[error(
         "the two nodes belong to clusters that were created separately; check the address, or empty the data \
          directories of the unwanted cluster"
     )]
-    HashSeedMismatch,
+    ParameterMismatch,
     /// The node ID in the peer's handshake message differs from the node ID in the peer's certificate.
     #[error("the peer identifies as {}, but its certificate belongs to {certificate}", describe_node(*.hello))]
     IdentityMismatch { hello: Option<NodeId>, certificate: Role },
@@ -110,7 +110,7 @@ impl SessionError {
             Self::VersionMismatch { .. }
             | Self::Formats(_)
             | Self::ClusterMismatch { .. }
-            | Self::HashSeedMismatch
+            | Self::ParameterMismatch
             | Self::IdentityMismatch { .. }
             | Self::UnexpectedNode { .. } => Some(CloseCode::HelloMismatch),
             Self::Peer(_) | Self::Unauthorized(_) | Self::CertificateExpired(_) => Some(CloseCode::Unauthorized),

@@ -8,12 +8,12 @@
 //!
 //! A quarantined node confirms only the nodes that already have all of its sources, and no node rejoins through it.
 //! Otherwise the original sources would be forgotten. Its confirmation cannot end a quarantine either. If a majority
-//! has lost its disks, the administrator ends it by accepting the loss.
+//! has lost its disks, or one of two members, the administrator ends it by accepting the loss.
 //!
 //! # Limitations
 //!
-//! The sources supply the member list. Removed nodes that hold the keys of a majority of the replication factor, or one
-//! key if that is two, can therefore pose as the whole cluster.
+//! The sources supply the member list and the replication factor. The keys of two removed nodes can therefore pose as
+//! the whole cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,6 +23,9 @@ use quorate_protocol::access::IssueTime;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
 use quorate_transport::Peer;
+
+/// The least number of members of which a majority must confirm, so that one source never ends a quarantine.
+const MEMBERS_MIN: usize = 3;
 
 /// The nodes from which a quarantined node has learned anything, with the time at which their certificates were
 /// issued. There are none outside of a quarantine.
@@ -100,13 +103,13 @@ impl Quarantine {
 
 /// Returns `sources`, or no sources if they are a majority of the members, which ends the quarantine.
 ///
-/// The node itself remembers nothing, so it does not count, except as one of two. A source can forge a short member
-/// list, but not the replication factor: the members reject metadata with other ring parameters.
+/// The node itself remembers nothing, so it does not count. A source can forge `metadata`, which can therefore only
+/// raise the number of sources that [`MEMBERS_MIN`] requires.
 pub(crate) fn unless_majority(sources: Sources, metadata: &ClusterMetadata) -> Sources {
     let registry = metadata.registry();
-    let members = registry.members().count().max(metadata.layout().parameters().replicas.into());
+    let members = registry.members().count().max(metadata.layout().parameters().replicas.into()).max(MEMBERS_MIN);
     let confirmed = sources.keys().filter(|node| registry.is_member(**node)).count();
-    if confirmed > members / 2 || confirmed + 1 >= members { Sources::new() } else { sources }
+    if confirmed > members / 2 { Sources::new() } else { sources }
 }
 
 #[cfg(test)]

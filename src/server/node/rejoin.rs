@@ -122,7 +122,11 @@ pub(super) async fn run(cx: ControlContext) {
     }
     if cx.shared.quarantine.is_active() {
         let sources = cx.shared.quarantine.sources();
-        tracing::info!(?sources, "quarantined until a majority of the members has confirmed the sources of the rejoin");
+        tracing::info!(
+            ?sources,
+            "quarantined until a majority of the members has confirmed the sources of the rejoin; in a cluster of two \
+             members, run `quorate cluster accept-loss`"
+        );
     }
     while cx.shared.quarantine.is_active() {
         request_confirmations(&cx).await;

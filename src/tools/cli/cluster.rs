@@ -54,6 +54,7 @@ mod members;
 mod name_value;
 mod plan;
 mod progress;
+mod quarantine;
 mod reachability;
 mod retry;
 mod settings;

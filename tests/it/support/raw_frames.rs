@@ -46,6 +46,8 @@ pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
         process: 0,
         shard_ports: Vec::new(),
         hash_seed: None,
+        parameters: None,
+        rejoin_sources: Vec::new(),
     }
 }
 

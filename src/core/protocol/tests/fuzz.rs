@@ -491,6 +491,8 @@ fn control() {
         process: 0,
         shard_ports: vec![7001, 7002],
         hash_seed: Some(2),
+        parameters: Some(cluster_spec().parameters),
+        rejoin_sources: vec![NodeId::new(3)],
     };
     let spec = cluster_spec();
     let view = ViewReply {

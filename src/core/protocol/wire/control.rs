@@ -37,6 +37,10 @@ pub struct Hello {
     /// The random hash seed of the sender's cluster, if the sender is a member. It distinguishes clusters that were
     /// created under one CA, which have the same cluster ID.
     pub hash_seed: Option<u64>,
+    /// The ring parameters of the sender, if it is a member. Since protocol version 9.
+    pub parameters: Option<RingParameters>,
+    /// The sources of the sender's quarantine, if it is quarantined. Since protocol version 9.
+    pub rejoin_sources: Vec<NodeId>,
 }
 
 /// The identity of one server process, unique even among processes that run on copies of a data directory.
@@ -51,7 +55,8 @@ impl Hello {
     /// Decodes the message and ignores any bytes after it. A `Hello` is sent before a protocol version is negotiated,
     /// so a later version can extend it only by appending fields.
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
-        postcard::from_bytes(body).map_err(|_| WireError::Control("hello"))
+        // Version 8 lacks the last two fields, and postcard decodes a zero as `None` or as an empty list.
+        postcard::from_bytes(&[body, &[0, 0]].concat()).map_err(|_| WireError::Control("hello"))
     }
 
     /// Returns the highest format level that both the sender and this build support.

@@ -49,6 +49,8 @@ pub(super) fn hello(node: Option<NodeId>) -> Hello {
         process: 0,
         shard_ports: Vec::new(),
         hash_seed: None,
+        parameters: None,
+        rejoin_sources: Vec::new(),
     }
 }
 

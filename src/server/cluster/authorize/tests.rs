@@ -32,6 +32,8 @@ fn hello(node: NodeId, disk: u128) -> Hello {
         process: 0,
         shard_ports: Vec::new(),
         hash_seed: None,
+        parameters: None,
+        rejoin_sources: Vec::new(),
     }
 }
 

@@ -20,6 +20,8 @@ use crate::output;
 /// That may undo acknowledged writes, and cannot be reversed. Only the losses that `quorate status` reports are
 /// accepted, not later ones.
 ///
+/// It also ends the quarantine of a rejoined node that no further member could confirm, as in a cluster of two.
+///
 /// The exit code is 1 if a member is down or still unverified. Run the command again if it then reports a loss too.
 #[derive(Debug, Args)]
 pub(super) struct AcceptLossArgs {
@@ -40,6 +42,7 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
         control.close().await;
         Ok((metadata, reports))
     })?;
+    super::quarantine::end_unconfirmable(&nodes, metadata.registry(), &reports, &credentials, timeout, args.yes)?;
     let select = |is_selected: fn(Option<&NodeStatus>) -> bool| -> Vec<NodeId> {
         reports.iter().filter(|(_, report)| is_selected(report.status.as_ref())).map(|(node, _)| *node).collect()
     };
@@ -47,7 +50,7 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
     let unknown = select(|status| status.is_none_or(|status| status.unverified || status.cluster.is_none()));
     let registry = metadata.registry();
     if affected.is_empty() {
-        output::print(b"no member reports a majority loss; nothing was changed\n")?;
+        output::print(b"no member reports a majority loss\n")?;
     } else {
         let names = labels_of(registry, affected.iter().copied());
         if !confirm(&format!("this gives up the acknowledged writes that only {names} had"), args.yes)? {
