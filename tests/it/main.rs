@@ -114,6 +114,7 @@ mod chaos;
 mod chunk_files;
 mod client_failover;
 mod clock_skew;
+mod cluster_create;
 mod config;
 mod console;
 mod corruption;

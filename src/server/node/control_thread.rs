@@ -335,7 +335,11 @@ impl ControlPlane {
         let owned: Vec<_> = view.layout.owned_by(self.shared.node).collect();
         let Some(store) = self.store.take() else { return Err(bad_input("this node is shutting down".to_owned())) };
         self.phase_reporter.enter(NodePhase::CreatingPartitions);
-        let store = store.create_partitions(&owned).map_err(|error| {
+        // This can outlast the idle timeout of the connections that this thread serves.
+        let partitions = owned.clone();
+        let created = tokio::task::spawn_blocking(move || store.create_partitions(&partitions)).await;
+        let created = created.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked.into_panic()));
+        let store = created.map_err(|error| {
             Failure::new(FailureCode::Unreadable, format!("failed to create the partitions: {error}"))
         })?;
         revocation::enforce(metadata.access(), &self.cx.credentials);

@@ -4,10 +4,11 @@
 //! incomplete attempt, the other nodes receive that spec, so repeating the command completes the bootstrap. If the
 //! existing spec does not match the arguments, nothing is changed.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::str::FromStr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use accept_loss::AcceptLossArgs;
 use admin::AdminArgs;
@@ -16,37 +17,39 @@ use anyhow::{Context as _, bail, ensure};
 use change::{ChangeArgs, PauseArgs, ResumeArgs, UndoArgs};
 pub(super) use change::{change_unconfirmed, ensure_reachable};
 use clap::{Args, Subcommand};
+use deadline::{Deadline, Expired};
 pub(super) use desired::DesiredChange;
 use enable_formats::EnableFormatsArgs;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 pub(super) use name_value::NameValue;
 use name_value::last_value;
 use progress::ProgressArgs;
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
 use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::{ClusterMetadata, DEFAULT_WEIGHT, Layout, Member, RingParameters, Roster, partitions_for};
 use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, HostPort, TableName};
 use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{ClusterSpec, NodeState, TableRecord};
+use quorate_protocol::wire::{ClusterSpec, NodeState, NodeStatus, TableRecord};
 use quorate_report::findings::Observation;
 use quorate_report::member_status::MemberStatus;
 use quorate_report::{data_loss, label};
 pub(super) use settings::parse_value;
 use settings::{Assignment, InitialSettings, SetArgs, SettingsArgs};
 use tokens::RotateTokensArgs;
-use tokio::task::JoinSet;
 
 use super::connection::{Connector, block_on};
-use super::exit_code::{CommandOutcome, UsageError, is_unknown_outcome};
+use super::exit_code::{CommandOutcome, UnknownOutcome, UsageError, is_unknown_outcome};
 use super::output;
 use super::request::{parse_timeout, replica_count_parser};
 
 mod accept_loss;
 mod admin;
 mod change;
+mod deadline;
 mod desired;
 mod diff;
 mod enable_formats;
@@ -87,11 +90,10 @@ enum ClusterCommand {
 
 /// The lower bound of the default partition count. It is enough for twelve nodes with three replicas.
 const DEFAULT_PARTITIONS_MIN: u32 = 64;
-/// The time that new nodes have to confirm each other's disks, as a multiple of `--timeout`. It allows for a few failed
-/// connection attempts, because the nodes join one after another.
-const VERIFICATION_TIMEOUT_FACTOR: u32 = 6;
 /// The interval at which `create` checks whether the nodes are verified.
 const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause before `create` connects again to a node that it is checking. A node restarts in a few times as much.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Create a cluster from running, uninitialized nodes.
 ///
@@ -99,7 +101,7 @@ const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// The command is safe to repeat: existing members are unchanged, and the remaining nodes join. The exit code is 5 if a
 /// node has not answered, and may yet join. It is also 5 if the nodes of a new cluster have not confirmed each other's
-/// disks within six times the timeout. Until they have, the cluster does not survive the failure of a node.
+/// disks within the timeout. Until they have, the cluster does not survive the failure of a node.
 ///
 /// A member that lost its disk does not need this command, because it rejoins through its configured seeds. Listing
 /// only empty nodes always creates a new cluster.
@@ -139,9 +141,9 @@ struct CreateArgs {
     allow_stale_reads: bool,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Timeout for each node, such as 5s.
-    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
-    timeout: Duration,
+    /// Time limit for the whole command, in addition to --wait. Default: 60s.
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
     /// Check the nodes and print the findings of the layout, such as the failures that it survives, but change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -372,31 +374,22 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
     let plan = args.validate()?;
     let credentials = args.admin.credentials()?;
     let mut is_new = false;
-    block_on(retry::retry_for(args.wait, async || create(&plan, &credentials, args.timeout, &mut is_new).await))
+    let deadline = Deadline::start(args.wait, args.timeout);
+    block_on(retry::retry_for(args.wait, async || create(&plan, &credentials, deadline, &mut is_new).await))
 }
 
-/// Makes one attempt of `cluster create`. `is_new` records whether this or an earlier attempt has found no cluster.
+/// Makes one attempt of `cluster create`. `is_new` records whether this or an earlier attempt has found the creation
+/// unfinished.
 async fn create(
     plan: &CreatePlan,
     credentials: &Credentials,
-    timeout: Duration,
+    deadline: Deadline,
     is_new: &mut bool,
 ) -> anyhow::Result<CommandOutcome> {
-    let (controls, states) = connect_all(plan, credentials, timeout).await?;
+    let (controls, states) = connect_all(plan, credentials, deadline).await?;
     let spec = plan.cluster_spec(credentials.cluster(), &states).map_err(retry::PermanentError)?;
-    if states.iter().any(|state| state.spec.is_none()) {
-        let members = states
-            .iter()
-            .zip(&controls)
-            .filter_map(|(state, control)| Some((spec.roster.member(state.node)?, control)));
-        reachability::check(&members.collect::<Vec<_>>()).await?;
-    }
-    // A node that joins late receives the current metadata and copies its partitions from the existing members.
-    let member = controls.iter().zip(&states).find(|(_, state)| state.spec.is_some());
-    let metadata = match member {
-        Some((control, _)) => Some(control.metadata().await?),
-        None => None,
-    };
+    let subject = || "the nodes to test each other's ports and report their status; nothing was changed yet".to_owned();
+    let (metadata, statuses) = deadline.wait_for(subject, survey(&spec, &controls, &states)).await??;
     let mut report = format!("cluster {}, layout {}\n", spec.cluster, spec.layout);
     let level = controls.iter().map(|control| control.hello().supported_level()).min().unwrap_or_default();
     if metadata.is_none() && level < FormatLevel::LATEST {
@@ -408,16 +401,20 @@ async fn create(
         )?;
     }
     let settings = InitialSettings::for_create(plan, metadata.as_ref())?;
-    let findings = plan_findings(plan, &spec, metadata.as_ref(), &settings, &controls, credentials).await?;
+    let findings = plan_findings(plan, &spec, metadata.as_ref(), &settings, &controls, &statuses, credentials)?;
     if plan.dry_run {
         output::print(format!("{findings}nothing was changed; repeat the command without --dry-run\n").as_bytes())?;
         return Ok(CommandOutcome::Success);
     }
-    *is_new |= metadata.is_none();
-    let bootstrap = async |control: &AdminClient| bootstrap_node(control, &spec, level, metadata.as_ref()).await;
-    let (mut outcome, joined) = bootstrap_all(plan, &controls, &states, bootstrap, &mut report).await?;
+    let established = metadata.as_ref().filter(|metadata| !is_unfinished(metadata, &statuses));
+    *is_new |= established.is_none();
+    let level = metadata.as_ref().map_or(level, |metadata| metadata.formats().enabled());
+    let bootstrap = async |control: &AdminClient| bootstrap_node(control, &spec, level, established).await;
+    let (mut outcome, joined) =
+        bootstrap_all(plan, &controls, &states, bootstrap, deadline.with_reserve(), &mut report).await?;
     // The members serve requests already, so their settings cannot wait for the remaining nodes.
-    match settings.store(&joined).await {
+    let stored = deadline.wait_for(|| "the members to store the settings".to_owned(), settings.store(&joined)).await;
+    match stored.unwrap_or_else(|expired| Err(UnknownOutcome(expired.to_string()).into())) {
         Ok(line) => report.push_str(&line),
         Err(error) => {
             if outcome == CommandOutcome::Success {
@@ -427,17 +424,20 @@ async fn create(
         }
     }
     // In an older cluster, a node that has lost its disk can be unverified for hours.
-    let must_wait = *is_new && outcome == CommandOutcome::Success;
-    let unverified = if must_wait { wait_until_verified(plan, &controls, timeout).await } else { Vec::new() };
+    let mut unverified = Vec::new();
+    if *is_new && outcome == CommandOutcome::Success {
+        let waits = spec.roster.members().iter().map(|member| wait_until_verified(member, credentials, deadline));
+        unverified.extend(join_all(waits).await.into_iter().filter_map(Result::err).map(|it| it.to_string()));
+    }
     if !unverified.is_empty() {
         outcome = CommandOutcome::Unconfirmed;
     }
     report.push_str(&findings);
     let conclusion = match outcome {
         _ if !unverified.is_empty() => format!(
-            "the cluster exists, but these nodes are not verified yet: {}; make sure that all nodes are running, and \
-             check `quorate status`\n",
-            unverified.join(", ")
+            "{}\nthe cluster exists, but is not verified yet; make sure that all nodes are running, and check `quorate \
+             status`\n",
+            unverified.join("\n")
         ),
         CommandOutcome::Success if metadata.is_some() => "next: check the nodes with `quorate status`\n".to_owned(),
         CommandOutcome::Success => next_steps(plan),
@@ -445,19 +445,49 @@ async fn create(
     };
     report.push_str(&conclusion);
     output::print(report.as_bytes())?;
-    for control in controls {
-        control.close().await;
-    }
+    join_all(controls.into_iter().map(AdminClient::close)).await;
     Ok(outcome)
 }
 
+/// Checks that new nodes are reachable. Returns the cluster's metadata, if it exists, and the status of each node.
+async fn survey(
+    spec: &ClusterSpec,
+    controls: &[AdminClient],
+    states: &[NodeState],
+) -> anyhow::Result<(Option<ClusterMetadata>, Vec<NodeStatus>)> {
+    let mut nodes = states.iter().zip(controls);
+    if states.iter().any(|state| state.spec.is_none()) {
+        let members = nodes.clone().filter_map(|(state, control)| Some((spec.roster.member(state.node)?, control)));
+        reachability::check(&members.collect::<Vec<_>>()).await?;
+    }
+    let metadata = match nodes.find(|(state, _)| state.spec.is_some()) {
+        Some((_, control)) => Some(control.metadata().await?),
+        None => None,
+    };
+    Ok((metadata, try_join_all(controls.iter().map(AdminClient::status)).await?))
+}
+
+/// Returns whether some nodes are missing from a cluster that is still as it was created, without any grant.
+///
+/// Those nodes must get a `Create`. A `Join` would count as the loss of their disks, which can be a majority loss. If
+/// one did have a disk, the members that remember its disk epoch still make it unverified.
+fn is_unfinished(metadata: &ClusterMetadata, statuses: &[NodeStatus]) -> bool {
+    let mut purges = statuses.iter().filter_map(|status| status.purge.as_ref());
+    statuses.iter().any(|status| status.cluster.is_none())
+        && metadata.layout().id().number() == 1
+        && metadata.registry().removals().next().is_none()
+        && metadata.access().is_empty()
+        && purges.all(|purge| purge.status.state.epoch <= PurgeEpoch::FIRST)
+}
+
 /// Formats the findings of the layout of `spec` and of its nodes. `metadata` is that of the cluster, if it exists.
-async fn plan_findings(
+fn plan_findings(
     plan: &CreatePlan,
     spec: &ClusterSpec,
     metadata: Option<&ClusterMetadata>,
     settings: &InitialSettings,
     controls: &[AdminClient],
+    statuses: &[NodeStatus],
     credentials: &Credentials,
 ) -> anyhow::Result<String> {
     let layout = match metadata {
@@ -466,8 +496,8 @@ async fn plan_findings(
     };
     let planned = settings.placement(&layout);
     let mut members = Vec::new();
-    for control in controls {
-        members.push(MemberStatus::of_reporter(control.status().await?, control.address().clone()));
+    for (control, status) in controls.iter().zip(statuses) {
+        members.push(MemberStatus::of_reporter(status.clone(), control.address().clone()));
     }
     let stored = metadata.map(|cluster| cluster.settings().clone()).unwrap_or_default();
     settings::plan_joins(&mut members, &stored, plan.replicas, settings.effective).map_err(retry::PermanentError)?;
@@ -485,33 +515,32 @@ async fn bootstrap_all<'a>(
     controls: &'a [AdminClient],
     states: &[NodeState],
     bootstrap: impl AsyncFn(&AdminClient) -> Result<NodeState, ClientError>,
+    deadline: Deadline,
     report: &mut String,
 ) -> anyhow::Result<(CommandOutcome, Vec<&'a AdminClient>)> {
     let mut outcome = CommandOutcome::Success;
     let mut joined = Vec::new();
-    for ((control, state), planned) in controls.iter().zip(states).zip(&plan.members) {
-        let result = match &state.spec {
-            Some(_) => {
-                joined.push(control);
-                "already a member".to_owned()
-            }
-            None => match bootstrap(control).await {
-                Ok(_) => {
-                    joined.push(control);
-                    "joined".to_owned()
-                }
-                Err(error @ ClientError::Unconfirmed { .. }) => {
-                    if outcome == CommandOutcome::Success {
-                        outcome = CommandOutcome::Unconfirmed;
-                    }
-                    error.to_string()
-                }
-                Err(error) => {
-                    outcome = CommandOutcome::Failed;
-                    format!("failed: {error}")
-                }
-            },
+    let nodes = controls.iter().zip(states).zip(&plan.members);
+    let bootstrap = &bootstrap;
+    let requests = nodes.clone().map(|((control, state), planned)| async move {
+        if state.spec.is_some() {
+            return Ok(Ok("already a member"));
+        }
+        let subject = || format!("{} to store the cluster spec and create its partitions", planned.name);
+        deadline.wait_for(subject, async { bootstrap(control).await.map(|_| "joined") }).await
+    });
+    for (((control, state), planned), reply) in nodes.zip(join_all(requests).await) {
+        let (node_outcome, result) = match reply {
+            Ok(Ok(result)) => (CommandOutcome::Success, result.to_owned()),
+            Ok(Err(error @ ClientError::Unconfirmed { .. })) => (CommandOutcome::Unconfirmed, error.to_string()),
+            Ok(Err(error)) => (CommandOutcome::Failed, format!("failed: {error}")),
+            Err(expired) => (CommandOutcome::Unconfirmed, expired.to_string()),
         };
+        if node_outcome == CommandOutcome::Success {
+            joined.push(control);
+        } else if outcome != CommandOutcome::Failed {
+            outcome = node_outcome;
+        }
         let label =
             if state.name == planned.name { String::new() } else { format!(", configured name {}", state.name) };
         writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
@@ -519,25 +548,43 @@ async fn bootstrap_all<'a>(
     Ok((outcome, joined))
 }
 
-/// Waits until every node of a new cluster is verified. Returns the names of those that are not, or do not answer.
+/// Waits until a node of a new cluster is verified.
 ///
 /// A new node counts toward read quorums only once all others have confirmed its disk. Until then, the failure of one
 /// node would leave the whole cluster without a read quorum.
-async fn wait_until_verified<'a>(plan: &'a CreatePlan, controls: &[AdminClient], timeout: Duration) -> Vec<&'a str> {
-    let started = Instant::now();
-    loop {
-        let statuses = join_all(controls.iter().map(AdminClient::status)).await;
-        let mut unverified = Vec::new();
-        for (status, planned) in statuses.into_iter().zip(&plan.members) {
-            if !status.is_ok_and(|status| !status.unverified) {
-                unverified.push(planned.name.as_str());
-            }
+async fn wait_until_verified(member: &Member, credentials: &Credentials, deadline: Deadline) -> Result<(), Expired> {
+    let reason = RefCell::new("it has not answered".to_owned());
+    let poll = async || {
+        let control = AdminClient::connect_member(credentials, member, deadline.request_timeout()).await?;
+        while let Some(latest) = unverified_reason(&control.status().await?) {
+            reason.replace(latest);
+            tokio::time::sleep(VERIFICATION_POLL_INTERVAL).await;
         }
-        if unverified.is_empty() || started.elapsed() >= timeout.saturating_mul(VERIFICATION_TIMEOUT_FACTOR) {
-            return unverified;
+        Ok::<_, ClientError>(control)
+    };
+    // A connection does not survive a restart of the node, or a pause beyond the idle timeout.
+    let reconnecting = async {
+        loop {
+            match poll().await {
+                Ok(control) => return control,
+                Err(error) => reason.replace(error.to_string()),
+            };
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
-        tokio::time::sleep(VERIFICATION_POLL_INTERVAL).await;
+    };
+    let subject = || format!("{} to be verified: {}", member.name, reason.borrow());
+    deadline.wait_for(subject, reconnecting).await?.close().await;
+    Ok(())
+}
+
+fn unverified_reason(status: &NodeStatus) -> Option<String> {
+    if status.cluster.is_none() {
+        return Some("it has lost its data directory".to_owned());
     }
+    status.unverified.then(|| match status.peers.iter().find(|peer| !peer.connected) {
+        Some(peer) => format!("it cannot reach {}: {}", peer.name, peer.error.as_deref().unwrap_or("no answer yet")),
+        None => "it reaches all members, but not all have confirmed its disk".to_owned(),
+    })
 }
 
 async fn bootstrap_node(
@@ -557,24 +604,19 @@ async fn bootstrap_node(
 async fn connect_all(
     plan: &CreatePlan,
     credentials: &Credentials,
-    timeout: Duration,
+    deadline: Deadline,
 ) -> anyhow::Result<(Vec<AdminClient>, Vec<NodeState>)> {
-    let mut tasks = JoinSet::new();
-    for (at, planned) in plan.members.iter().enumerate() {
-        let (address, credentials) = (planned.address.clone(), credentials.clone());
-        tasks.spawn(async move {
-            let request = async {
-                let control = AdminClient::connect(&credentials, address, timeout).await?;
-                let state = control.state().await?;
-                Ok::<_, ClientError>((control, state))
-            };
-            (at, request.await)
-        });
-    }
-    let mut responses = tasks.join_all().await;
-    responses.sort_by_key(|(at, _)| *at);
+    let requests = plan.members.iter().map(|planned| async move {
+        let request = async {
+            let control = AdminClient::connect(credentials, &planned.address, deadline.request_timeout()).await?;
+            let state = control.state().await?;
+            anyhow::Ok((control, state))
+        };
+        deadline.wait_for(|| format!("{} to answer at {}", planned.name, planned.address), request).await?
+    });
+    let responses = join_all(requests).await;
     let (mut controls, mut states, mut failures) = (Vec::new(), Vec::new(), Vec::new());
-    for ((_, response), planned) in responses.into_iter().zip(&plan.members) {
+    for (response, planned) in responses.into_iter().zip(&plan.members) {
         match response {
             Ok((control, state)) => {
                 controls.push(control);

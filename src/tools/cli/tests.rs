@@ -449,7 +449,7 @@ fn cluster_create_succeeds_with_an_unverified_node_only_if_the_cluster_existed()
         (1..).zip(cluster.fake.addresses()).map(|(n, address)| format!("n{n}={address}")).collect();
     let create = format!("cluster create {} --admin-dir {dir} --partitions 8", nodes.join(" "));
     cluster.fake.nodes[1].is_unverified.store(true, Ordering::Relaxed);
-    assert_eq!(cluster.quorate(&format!("{create} --timeout 500ms")), CommandOutcome::Unconfirmed);
+    assert_eq!(cluster.quorate(&format!("{create} --timeout 3s")), CommandOutcome::Unconfirmed);
     assert!(cluster.fake.nodes.iter().all(|node| node.spec.lock().unwrap().is_some()));
     assert_eq!(cluster.quorate(&create), CommandOutcome::Success);
 }

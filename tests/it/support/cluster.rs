@@ -224,8 +224,8 @@ impl TestCluster {
     /// Runs only `quorate cluster create`, with the first `nodes` nodes as members.
     pub(crate) fn create_without_grants(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
         let nodes = (0..nodes).map(|node| format!("{}={}", ALL_NAMES[node], self.address(node)));
-        // Creating a column family per partition can exceed the default timeout of 5 s on a busy disk.
-        let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "30s"];
+        // Without `--timeout`, each request gets only 5 s, which a busy machine can exceed.
+        let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "60s"];
         let partitions =
             (!extra_args.contains(&"--partitions")).then(|| format!("--partitions={}", self.options.partitions));
         let command = CliCommand::new().current_dir(self.dir.path()).args(admin).args(partitions);

@@ -33,6 +33,6 @@ pub(super) async fn retry_for(
             }
             result => return result,
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL.min(wait.saturating_sub(started.elapsed()))).await;
     }
 }
