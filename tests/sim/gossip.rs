@@ -68,7 +68,7 @@ pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
     let members = member_ids(&node.metadata);
     if let Some(gossip) = &mut node.gossip {
         if gossip.membership.members().map(|(member, _)| member).ne(members.ids().iter().copied()) {
-            gossip.membership.set_roster(now, members.clone());
+            gossip.membership.set_roster(now, members);
         }
         gossip.membership.set_digests(roster, layout);
     }

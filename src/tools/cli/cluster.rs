@@ -141,7 +141,7 @@ struct CreateArgs {
     allow_stale_reads: bool,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Time limit for the whole command, in addition to --wait. Default: 60s.
+    /// Time limit for the whole command, in addition to --wait. Default and maximum: 60s.
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
     /// Check the nodes and print the findings of the layout, such as the failures that it survives, but change nothing.
