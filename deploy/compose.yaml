@@ -24,7 +24,8 @@ x-node: &node
   mem_limit: 1g
   healthcheck:
     test: [CMD, quorate, probe]
-    interval: 5s
+    interval: 2s
+    retries: 2
     start_period: 5m
 
 x-environment: &environment

@@ -50,7 +50,7 @@ groups:
       - alert: QuorateCriticalFinding
         expr: >-
           max by (cluster, kind) (quorate_findings{severity="critical",
-          kind!~"node_down|majority_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
+          kind!~"node_down|node_unhealthy|majority_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
         for: 1m
         labels: { severity: page }
         annotations: &finding
@@ -75,6 +75,14 @@ groups:
           summary: "{{ $labels.cluster }}: Prometheus cannot scrape {{ $labels.node }}"
           description: "The process or its host is down or unreachable. The other nodes serve requests as long as they can form quorums."
           runbook: "On {{ $labels.node }}, run `systemctl status quorate` and `journalctl -u quorate -n 100`. See deploy/README.md#node-down."
+      - alert: QuorateNodeUnhealthy
+        expr: max by (cluster, node, component) (quorate_component_failing{component=~"data_disk|descriptors|threads"}) == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} fails the health check of its {{ $labels.component }}"
+          description: "The node runs, but is unready until the fault ends."
+          runbook: "Run `quorate status`, which names the fault. See deploy/README.md#unhealthy-node."
       - alert: QuorateCannotReachPeer
         expr: max by (cluster, node) (quorate_members{state="unreachable"}) > 0
         for: 2m

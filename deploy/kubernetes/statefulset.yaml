@@ -88,6 +88,7 @@ spec:
             httpGet: { path: /healthz, port: http }
             periodSeconds: 2
             failureThreshold: 1800
+          # This fails only if a restart can help. A hung disk, which all pods may share, only makes a pod unready.
           livenessProbe:
             httpGet: { path: /healthz, port: http }
             periodSeconds: 10
@@ -97,6 +98,7 @@ spec:
             httpGet: { path: /readyz, port: http }
             periodSeconds: 2
             timeoutSeconds: 2
+            failureThreshold: 2
           # A node sizes its caches from the memory limit (src/docs/sizing.md). A CPU limit would add latency.
           resources:
             requests: { cpu: "1", memory: 4Gi }

@@ -514,6 +514,23 @@ tests:
   - eval_time: 30m
     alertname: QuorateCertificateExpiresIn7Days
     exp_alerts: []
+- name: a hung data disk fires after a minute
+  interval: 1m
+  input_series:
+  - series: quorate_component_failing{component="data_disk", cluster="c", node="n1"}
+    values: 0x5 1x5
+  alert_rule_test:
+  - eval_time: 6m
+    alertname: QuorateNodeUnhealthy
+    exp_alerts: []
+  - eval_time: 8m
+    alertname: QuorateNodeUnhealthy
+    exp_alerts:
+    - exp_labels: { cluster: c, node: n1, component: data_disk, severity: page }
+      exp_annotations:
+        summary: 'c: n1 fails the health check of its data_disk'
+        description: The node runs, but is unready until the fault ends.
+        runbook: Run `quorate status`, which names the fault. See deploy/README.md#unhealthy-node.
 - name: a lasting certificate reload failure fires
   interval: 1m
   input_series:

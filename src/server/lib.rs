@@ -22,7 +22,8 @@
 //! | `backups` | The last verified backup of each repository |
 //! | `findings` | The cluster's findings, for the metrics and the log |
 //! | [`metrics`] | Prometheus metrics |
-//! | `systemd` | `sd_notify` messages, health checks and the watchdog |
+//! | `health` | The health check of disks, threads and file descriptors |
+//! | `systemd` | `sd_notify` messages and the watchdog |
 //! | `state` | State that the threads of a node share |
 //! | `clock`, `entropy` | The monotonic and wall clocks, and operating system entropy |
 //! | `error` | Errors that prevent a node from starting or make it stop |
@@ -31,11 +32,13 @@ mod access;
 mod api;
 pub mod audit;
 mod backups;
+mod blocking;
 mod clock;
 mod cluster;
 mod entropy;
 mod error;
 mod findings;
+mod health;
 mod limits;
 pub mod metrics;
 pub mod node;

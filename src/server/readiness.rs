@@ -86,6 +86,9 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     if state.draining.load(Ordering::Relaxed) {
         return Err("it is shutting down".to_owned());
     }
+    if let Some(fault) = shared.health.state().essential_fault() {
+        return Err(fault.to_string());
+    }
     let view = shared.view().ok_or_else(|| state.waiting_reason(&shared.config))?;
     let since = state.connecting_since.get().ok_or("its shards are starting")?;
     check_data(shared, &view, peers)?;

@@ -38,6 +38,7 @@ use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
 use crate::cluster::quarantine::Quarantine;
 use crate::findings::FindingsCache;
+use crate::health::SharedHealth;
 use crate::limits::admission::{Admission, MEMBER_REPLY_BYTES_MAX, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::metrics::activity::{ActivityLog, file_system_id};
 use crate::metrics::process::ProcessSampler;
@@ -97,6 +98,8 @@ pub(crate) struct NodeShared {
     pub(crate) reachability: Arc<Reachability>,
     /// The progress of startup and shutdown, for `/readyz`.
     pub(crate) readiness: Readiness,
+    /// The result of the health check.
+    pub(crate) health: Arc<SharedHealth>,
     /// The node-wide limit on requests in flight.
     pub(crate) admission: Admission,
     /// The unanswered requests of each client on the control port.
@@ -122,7 +125,7 @@ pub(crate) struct NodeShared {
     /// The monitor of free space and inodes on the chunk directory's file system.
     pub(crate) chunk_space: DiskSpaceMonitor,
     /// The ID of the chunk directory's file system, if it is not that of the data directory.
-    chunk_file_system: Option<String>,
+    pub(crate) chunk_file_system: Option<String>,
     /// The trigger and the status of certificate reloads.
     pub(crate) cert_reload: Arc<CertReloadHandle>,
     /// The credentials in use, for the expiry times in the status. They are `None` only in tests.
@@ -193,6 +196,7 @@ impl NodeShared {
             inboxes,
             reachability: Arc::default(),
             readiness: Readiness::default(),
+            health: Arc::default(),
             admission: Admission::default(),
             control_requests: ClientUsage::default(),
             access: Arc::default(),
@@ -529,6 +533,7 @@ impl NodeShared {
                 || s3.iter().chain(&dynamodb).any(|it| it.is_reload_failing),
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
+            faults: self.health.state().faults,
             has_seeds: !self.config.seeds.is_empty(),
             failed_shard_links: failed.map(|(node, _)| *node).collect(),
             derived_shards: self.derived_shards,

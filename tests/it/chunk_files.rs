@@ -262,16 +262,16 @@ fn chunk_directory_is_moved_and_its_loss_is_a_lost_disk() {
 }
 
 /// An ext4 file system in a file, which is thawed and unmounted on drop.
-struct LoopDisk(TempDir);
+pub(crate) struct LoopDisk(pub(crate) TempDir);
 
 impl LoopDisk {
-    fn mount() -> Self {
+    pub(crate) fn mount() -> Self {
         let disk = Self(TempDir::new().expect("create a temporary directory"));
         disk.run("truncate -s 512M image && mkfs.ext4 -q image && mkdir mount && mount -o loop image mount");
         disk
     }
 
-    fn run(&self, line: &str) {
+    pub(crate) fn run(&self, line: &str) {
         shell(&format!("PATH=$PATH:/sbin; {line}"), self.0.path()).expect_code(0);
     }
 }
@@ -302,7 +302,7 @@ fn failing_chunk_disk_is_reported_and_fails_no_upload() {
     });
     let mut objects = Objects::new();
     for (seed, (fault, repair, summary)) in (0..).zip([
-        ("fsfreeze --freeze mount", "fsfreeze --unfreeze mount", "n1 has not responded for"),
+        ("fsfreeze --freeze mount", "fsfreeze --unfreeze mount", "has not responded for"),
         ("chattr -R +i mount/p*", "chattr -R -i mount/p*", "n1 had an I/O error"),
     ]) {
         disk.run(fault);

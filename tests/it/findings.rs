@@ -50,6 +50,8 @@ const BLOCKED_SHARD_PORTS: &[FindingKind] = &[NoQuorum, NodeIsolated, LinkDown];
 const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, NodeFailureNotSurvived];
 /// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. A unit test has this kind.
 const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
+/// `resource_faults.rs` provokes these kinds.
+const RESOURCE_FAULTS: &[FindingKind] = &[NodeUnhealthy, DatabaseReadErrors];
 /// `settings.rs` provokes this kind, which needs several cores.
 const FEWER_SHARDS: &[FindingKind] = &[ShardCountNotSet];
 /// `chunk_files.rs` provokes this kind, which needs a small file system.
@@ -149,6 +151,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         EMPTY_DISK,
         TWO_EMPTY_DISKS,
         BROKEN_LINK,
+        RESOURCE_FAULTS,
         BLOCKED_SHARD_PORTS,
         HALF_UPGRADED_NODE,
         FULL_CHUNK_DIR,

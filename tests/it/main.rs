@@ -45,6 +45,7 @@
 //! | `rejoin` | Members that return with an empty disk |
 //! | `revocation` | Expired access keys and revoked certificates |
 //! | `readiness` | `/readyz` and rolling restarts |
+//! | `resource_faults` | Disks, logs, certificate files, lookups and descriptors that fail, hang or vanish |
 //! | `formats` | Format levels and `quorate cluster enable-formats` |
 //! | `upgrade` | Upgrades from the binary of the previous release, and rollbacks to it |
 //! | `port_mapping` | Clients that reach only one port of a seed |
@@ -159,6 +160,7 @@ mod rejoin;
 mod release_artifacts;
 mod release_data;
 mod release_fixtures;
+mod resource_faults;
 mod revocation;
 mod s3;
 mod scans;

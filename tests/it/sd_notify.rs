@@ -3,12 +3,12 @@
 use std::fs;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::DEADLINE;
+use crate::resource_faults::{load_shim, set_rule};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::process::Signal;
 
@@ -158,40 +158,27 @@ fn reload_applies_the_log_level_and_rejects_an_invalid_file() {
     systemd.recv_until("WATCHDOG=1");
 }
 
-/// A FIFO simulates the hung disk: opening it for writing blocks until a reader opens it.
 #[test]
 #[ignore = "system"]
-fn hung_disk_suspends_watchdog_pings_until_it_recovers() {
-    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+fn stalled_shard_stops_the_watchdog_pings_and_fails_healthz() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::SMALL });
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
-    let (data, health_file) = (cluster.path("n1"), cluster.path("n1/disk-probe"));
-    // Start the node once so that it creates its data directory.
-    cluster.start_node(0);
-    systemd.recv_until("WATCHDOG=1");
-    cluster.nodes[0].signal(Signal::TERM);
-    assert!(cluster.nodes[0].wait().success());
-    assert!(data.is_dir());
-    fs::remove_file(&health_file).expect("the disk health probe created this file");
-    let mkfifo = Command::new("mkfifo").arg(&health_file).status().expect("failed to run mkfifo");
-    assert!(mkfifo.success());
+    load_shim(&mut cluster);
+    cluster.launch();
+    set_rule(&cluster, 0, Some("hang poll shard-0"));
+    // The node is unready at first, and asks for a restart only later.
+    let status = "STATUS=unhealthy: shard 0 has not responded";
+    assert!(systemd.recv_until(status).contains("WATCHDOG=1"));
+    cluster.http(0).get("/readyz").expect_error(503, "not_ready", &["shard 0"]);
+    crate::wait_for("the pings stop", || match systemd.recv_until(status) {
+        message if message.contains("WATCHDOG=1") => Err(message),
+        _ => Ok(()),
+    });
+    cluster.http(0).get("/healthz").expect_error(503, "not_ready", &["needs a restart", "shard 0"]);
 
-    systemd.clear();
-    cluster.start_node(0);
-    systemd.recv_until("READY=1");
-    // Five health check rounds take longer than the watchdog timeout.
-    for _ in 0..5 {
-        let status = systemd.recv_until("STATUS=no response from ");
-        assert!(status.contains("the disk for "), "{status}");
-    }
-    assert_eq!(systemd.position("WATCHDOG=1"), None, "pinged despite a hung disk: {:#?}", systemd.messages);
-    cluster.nodes[0].wait_for_log("skipping the watchdog ping");
-
-    let reader = fs::OpenOptions::new().read(true).open(&health_file).expect("the node waits for a reader");
-    let ping = systemd.recv_until("WATCHDOG=1");
-    assert_eq!(ping, "WATCHDOG=1\nSTATUS=waiting for `quorate cluster create` or `cluster change --add`");
-    // A FIFO cannot be fsynced. The error counts as a response from the disk and is logged.
-    cluster.nodes[0].wait_for_log("the disk health probe failed");
-    drop(reader);
+    set_rule(&cluster, 0, None);
+    assert_eq!(systemd.recv_until("WATCHDOG=1"), "WATCHDOG=1\nSTATUS=member, serving 4 partitions");
+    cluster.http(0).get("/healthz").expect(200);
 }
 
 #[test]

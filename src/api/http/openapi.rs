@@ -291,7 +291,10 @@ impl OperationSpec {
             },
             (Route::Status, _) => Self::info_operation("Get the cluster status", schemas.json_content::<StatusJson>()),
             (Route::OpenApi, _) => Self::info_operation("Get this document", vec![(JSON, json!({"type": "object"}))]),
-            (Route::Health, _) => Self::info_operation("Check that the process is alive", text_content()),
+            (Route::Health, _) => {
+                let base = Self::info_operation("Check that the process is alive", text_content());
+                Self { errors: [&base.errors[..], &[ErrorCode::NotReady]].concat(), ..base }
+            }
             (Route::Metrics, _) => Self::info_operation("Get the Prometheus metrics", text_content()),
             (Route::Readiness, _) => {
                 let base = Self::info_operation("Check that the node is ready for requests", text_content());

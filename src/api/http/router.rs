@@ -116,7 +116,12 @@ async fn dispatch(state: Arc<AppState>, route: Option<Route>, mut parts: Parts, 
             response::json(StatusCode::OK, &StatusJson::new(state.monitor.status(), state.backend.view().as_deref()))
         }
         Route::OpenApi => response::text(response::JSON, openapi::document()),
-        Route::Health => response::text(PLAIN_TEXT, "ok\n"),
+        Route::Health => match state.monitor.liveness() {
+            Ok(()) => response::text(PLAIN_TEXT, "ok\n"),
+            Err(reason) => {
+                ApiError::new(ErrorCode::NotReady, format!("this node needs a restart: {reason}")).into_response(None)
+            }
+        },
         Route::Readiness => match state.monitor.readiness() {
             Ok(()) => response::text(PLAIN_TEXT, "ready\n"),
             Err(reason) => {

@@ -56,6 +56,9 @@ pub trait Monitor: Debug + Send + Sync {
     /// Calls [`Session::start`] for the console. A direct call would compile every operation into this crate too.
     fn start_dynamodb<'a>(&self, session: &'a Session<'_, NodeItemStore>, request: DecodedRequest) -> Call<'a>;
 
+    /// Returns the reason why the process needs a restart, if it does.
+    fn liveness(&self) -> Result<(), String>;
+
     /// Checks whether the node is ready to serve requests.
     ///
     /// # Errors

@@ -217,6 +217,7 @@ impl Database {
     pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, DiskFailure> {
         let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_failure()?;
+        let _running = self.stats.io.writes.start();
         // After a full disk or an I/O error, only a restart brings the log back to a known state.
         write().map_err(|message| self.fail(message))?;
         Ok(self.committed.fetch_add(1, Ordering::AcqRel) + 1)
@@ -232,6 +233,7 @@ impl Database {
         self.check_failure()?;
         let covered = self.committed();
         let sequence = self.db.latest_sequence_number();
+        let _running = self.stats.io.fsyncs.start();
         let start_time = std::time::Instant::now();
         (self.sync)(&self.db).map_err(|message| {
             // Writes that were acknowledged without an fsync may be lost, which the next process must know.
@@ -281,7 +283,13 @@ impl Database {
 
     /// Converts a RocksDB error into a `ReadError`, and marks the column family as corrupt if that was the cause.
     pub(crate) fn read_error(&self, name: CfName, error: rocksdb::Error) -> ReadError {
-        self.detect_damage(name, &error);
+        let is_io_error = error.kind() == ErrorKind::IOError && !error.as_ref().contains("Too many open files");
+        if !self.detect_damage(name, &error) && is_io_error {
+            let errors = self.stats.io.read_errors.fetch_add(1, Ordering::Relaxed) + 1;
+            if errors.is_power_of_two() {
+                tracing::error!(family = %name, %error, errors, "a read of the database failed");
+            }
+        }
         ReadError(error.into_string())
     }
 

@@ -51,6 +51,7 @@ impl Job for ReadJob {
 
     fn run(self, database: &Database) {
         let Self { id, task, callbacks } = self;
+        let _running = database.stats().io.reads.start();
         match task {
             ReadTask::Read { partition, key } => {
                 let result = lookup(database, partition, &key);

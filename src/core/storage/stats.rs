@@ -10,10 +10,14 @@ use std::time::Duration;
 
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 
+use crate::io_progress::IoProgress;
+
 /// The latest storage stats, shared between the storage threads and the metrics endpoint. They survive a reopening of
 /// the database.
 #[derive(Debug, Default)]
 pub struct SharedStats {
+    /// The current progress of blocking operations.
+    pub io: IoProgress,
     sample: Mutex<StorageStats>,
     fsyncs: Mutex<Histogram<Seconds>>,
     corrupt_families: AtomicU64,

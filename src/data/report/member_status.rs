@@ -97,10 +97,15 @@ impl MemberStatus {
 
     /// Returns the most pessimistic verdict that the failure detector of any other node reports for this member, or
     /// `None` if no node reports one.
+    ///
+    /// Nodes that see fewer live peers than this member are ignored: an isolated node reports all as unreachable.
     #[must_use]
     pub fn liveness<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<MemberLiveness> {
         let node = self.node?;
-        let peers = all.into_iter().filter_map(|other| other.status.as_ref().ok()).flat_map(|status| &status.peers);
+        let live_peers = |status: &NodeStatus| status.peers.iter().filter(|peer| peer.liveness == "alive").count();
+        let own = self.status.as_ref().map_or(0, live_peers);
+        let others = all.into_iter().filter_map(|other| other.status.as_ref().ok());
+        let peers = others.filter(|status| live_peers(status) >= own).flat_map(|status| &status.peers);
         peers.filter(|peer| peer.node == node).filter_map(|peer| MemberLiveness::parse(&peer.liveness)).min()
     }
 
@@ -130,6 +135,9 @@ impl MemberStatus {
             text = format!("{text}, {suffix}");
             style = if style == TextStyle::Bad { style } else { severity };
         };
+        if status.health.is_unhealthy() {
+            append("unhealthy", TextStyle::Bad);
+        }
         if status.unverified {
             append("unverified", TextStyle::Warn);
         }
@@ -287,6 +295,16 @@ mod tests {
         assert_eq!(of(&["alive"], Ok(nearly)), ("alive, disk nearly full".to_owned(), TextStyle::Warn));
         let waiting = NodeStatus { cluster: None, ..plain.clone() };
         assert_eq!(of(&[], Ok(waiting)), ("waiting".to_owned(), TextStyle::Warn));
+    }
+
+    #[test]
+    fn isolated_node_does_not_make_the_others_unreachable() {
+        let all = [1, 2, 3].map(|node| {
+            let verdict = |other| peer(other, if node == 3 || other == 3 { "unreachable" } else { "alive" });
+            let peers = (1..=3).filter(|other| *other != node).map(verdict).collect();
+            member(node, Ok(NodeStatus { peers, ..status() }))
+        });
+        assert_eq!(all.each_ref().map(|member| member.state(&all).text), ["alive", "alive", "unreachable"]);
     }
 
     #[test]

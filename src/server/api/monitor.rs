@@ -208,6 +208,14 @@ impl Monitor for NodeMonitor {
         quorate_dynamodb_http::start_operation(session, request)
     }
 
+    fn liveness(&self) -> Result<(), String> {
+        let state = self.shared.health.state();
+        match state.essential_fault() {
+            Some(fault) if state.needs_restart => Err(fault.to_string()),
+            _ => Ok(()),
+        }
+    }
+
     fn readiness(&self) -> Result<(), String> {
         crate::readiness::check(&self.shared, &self.status().peers)
     }

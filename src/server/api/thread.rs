@@ -16,6 +16,7 @@ use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSourc
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
 use quorate_protocol::membership::MemberState;
+use quorate_protocol::wire::NodeComponent;
 use quorate_s3::S3Shared;
 use tokio::sync::{oneshot, watch};
 
@@ -68,7 +69,10 @@ impl HttpThread {
         if let Some(config) = &config.s3 {
             let tls = tls_source("S3", config.listen, &config.tls, &cx.credentials, shared.s3_certificate.clone())?;
             let socket = BoundSocket::tcp(config.listen, tls, "[s3] listen")?;
-            services.push(Service { socket, router: s3.router(is_ready()) });
+            let health = shared.health.clone();
+            let is_node_ready = is_ready();
+            let can_serve = Box::new(move || is_node_ready() && !health.state().has_fault(NodeComponent::ChunkDisk));
+            services.push(Service { socket, router: s3.router(can_serve) });
         }
         if let Some(config) = &config.dynamodb {
             let certificate = shared.dynamodb_certificate.clone();

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use quorate_pki::ExpectedNode;
@@ -27,6 +27,8 @@ use super::rpc::{ControlCommand, ControlContext};
 
 /// The pause between attempts while a link is missing or a name does not resolve.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between lookups otherwise, so that a broken resolver is reported before a link depends on it.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of former member addresses that are tried. One that answers is enough.
 const FORMER_ADDRESSES_MAX: usize = 16;
 
@@ -72,15 +74,16 @@ pub(crate) async fn dial_seed(
     Ok(client)
 }
 
-/// Looks up the configured names until they resolve, and contacts the seeds whenever a control link is down.
+/// Looks up the configured names periodically, and contacts the seeds whenever a control link is down.
 async fn search(cx: ControlContext, former: Vec<HostPort>) {
     let (config, mut all_resolved) = (&cx.shared.config, false);
+    let mut resolved_at = Instant::now();
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
         let links = cx.shared.links();
         let connected: Vec<_> = links.values().filter_map(Link::peer).map(|peer| peer.address()).collect();
         let is_complete = connected.len() == links.len();
-        if is_complete && all_resolved {
+        if is_complete && all_resolved && resolved_at.elapsed() < RECHECK_INTERVAL {
             continue;
         }
         let former = if connected.is_empty() { former.as_slice() } else { &[] };
@@ -90,6 +93,7 @@ async fn search(cx: ControlContext, former: Vec<HostPort>) {
         let configured = seeds.iter().take(config.seeds.len()).chain([&own]);
         let errors: BTreeSet<_> = configured.filter_map(|it| Some(it.as_ref().err()?.to_string())).collect();
         all_resolved = errors.is_empty();
+        resolved_at = Instant::now();
         cx.shared.set_resolve_errors(errors.into_iter().collect());
         if is_complete {
             continue;

@@ -13,6 +13,7 @@
 //! Names use base units (`_seconds`, `_bytes`), and ratios of counters are left to queries. Every label has a bounded
 //! set of values.
 
+use quorate_protocol::wire::NodeComponent;
 use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
 
@@ -881,6 +882,18 @@ const METRICS: &[Metric] = &[
     gauge("quorate_certificate_reload_failing", "1 if the certificate files on disk cannot be loaded.", |n| {
         f64::from(u8::from(n.certificate_reload_failing))
     }),
+    family(
+        "quorate_component_failing",
+        Gauge,
+        &["component"],
+        "1 if the component fails its health check.",
+        |n, out| {
+            for component in NodeComponent::ALL {
+                let is_failing = n.status.health.faults.iter().any(|fault| fault.component == component);
+                out.push(&[component.as_str()], f64::from(u8::from(is_failing)));
+            }
+        },
+    ),
     family(
         "quorate_findings",
         Gauge,

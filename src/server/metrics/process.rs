@@ -28,7 +28,8 @@ impl ProcessSampler {
         let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
         loop {
             ticker.tick().await;
-            let stats = sample().unwrap_or_default();
+            // Sampling needs a file descriptor. Without one, zeros would look like a restart.
+            let Ok(stats) = sample() else { continue };
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = stats;
         }
     }

@@ -32,6 +32,7 @@ const LABELS: &[(&str, &str)] = &[
     ("layout", "one at a time"),
     ("source", "memory, rocksdb, disk"),
     ("kind", "delay, stop; the kinds of findings"),
+    ("component", "five"),
     ("severity", "info, warning, critical"),
     ("route", "the HTTP routes and the S3 operations"),
     ("bucket", "32 per node"),

@@ -127,7 +127,7 @@ const METADATA_RECORD: &str = "cluster-metadata";
 /// The key under which a node stores the sources of its quarantine. It is part of the disk format.
 pub(super) const SOURCES_RECORD: &str = "rejoin-sources";
 /// The key under which a node stores the cluster's initial definition. It must match `MetaStore::cluster_spec`.
-const SPEC_RECORD: &str = "cluster-spec";
+pub(super) const SPEC_RECORD: &str = "cluster-spec";
 
 #[cfg(test)]
 mod tests {

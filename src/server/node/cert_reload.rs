@@ -21,6 +21,8 @@ use crate::state::NodeShared;
 
 /// The interval between polls of the certificate files.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The time after which a poll that hangs counts as a failed reload.
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of bytes hashed per file to detect a change, far more than any certificate needs.
 const COMPARED_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -89,11 +91,18 @@ impl CertReloader {
         loop {
             let forced = tokio::time::timeout(POLL_INTERVAL, handle.trigger.notified()).await.is_ok();
             // The files may be on a network file system, which must not block the control thread.
-            let task = tokio::task::spawn_blocking(move || {
+            let mut task = tokio::task::spawn_blocking(move || {
                 let result = self.poll(forced, CertTime::now());
                 (self, result)
             });
-            let Ok((reloader, result)) = task.await else { return };
+            let polled = if let Ok(polled) = tokio::time::timeout(READ_TIMEOUT, &mut task).await {
+                polled
+            } else {
+                handle.failing.store(true, Ordering::Relaxed);
+                tracing::error!("the certificate files do not respond; keeping the current credentials");
+                task.await
+            };
+            let Ok((reloader, result)) = polled else { return };
             self = reloader;
             let (reloads, was_failing) = (handle.reloads(), handle.is_failing());
             self.apply(result, forced, &current, handle);

@@ -7,6 +7,7 @@
 //! 4. Stop: reject new requests, finish those in flight, fsync and close the store.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -23,16 +24,17 @@ use quorate_protocol::wire::{
 use quorate_storage::MetaError;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::cluster::epoch::persist_records;
 use crate::cluster::reach::check_advertised;
 use crate::cluster::rpc::{COMMAND_QUEUE_MAX, ControlCommand};
-use crate::node::bootstrap::Bootstrap;
+use crate::health::HealthCheck;
+use crate::node::bootstrap::{Bootstrap, SPEC_RECORD};
 use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::map_disk_full;
 use crate::node::fd_limits::{FdLimits, map_fd_exhaustion};
 use crate::node::startup_phase::NodePhase;
 use crate::shard::thread::ShardThread;
 use crate::state::NodeShared;
-use crate::systemd::health_check::HealthCheck;
 
 pub use control_thread::NodeOptions;
 
@@ -158,11 +160,6 @@ impl Node {
         reply_rx.blocking_recv().ok()
     }
 
-    /// Creates a health check that probes the node's threads and disk.
-    pub(crate) fn health_check(&self) -> std::io::Result<HealthCheck> {
-        HealthCheck::new(self.shared.clone(), self.commands.clone())
-    }
-
     /// Makes the node fail `/readyz` and close each HTTP connection after its next response. It keeps serving.
     pub(crate) fn start_drain(&self) {
         self.shared.readiness.start_drain();
@@ -208,7 +205,7 @@ fn control_thread(
     // Without the setting, the shard count is known only once the store is open, which needs its limit first.
     let fd_limits = FdLimits::allocate(options.nodes, options.config.shards.unwrap_or(SHARDS_MAX))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    let result = runtime.block_on(async {
         let data_dir = options.config.data_dir.clone();
         let map_error = |error| map_disk_full(map_fd_exhaustion(error), &data_dir);
         let mut control = ControlPlane::open(options, fd_limits, commands).map_err(map_error)?;
@@ -225,7 +222,10 @@ fn control_thread(
         let result = control.run(command_rx, stopped).await;
         let closed = control.shutdown().await;
         result.and(closed).map_err(map_error)
-    })
+    });
+    // Dropping the runtime would wait for any thread that hangs in a certificate file.
+    runtime.shutdown_background();
+    result
 }
 
 impl ControlPlane {
@@ -236,7 +236,9 @@ impl ControlPlane {
         mut stopped: watch::Receiver<bool>,
     ) -> Result<(), NodeError> {
         let mut ticker = tokio::time::interval(Duration::from_millis(100));
+        let _health_check = HealthCheck::start(self.shared.clone())?;
         loop {
+            self.shared.health.control_turns.fetch_add(1, Ordering::Relaxed);
             tokio::select! {
                 command = command_rx.recv() => match command {
                     Some(command) => self.handle_command(command).await?,
@@ -281,7 +283,7 @@ impl ControlPlane {
             ControlCommand::Rejoin(member, reply_tx) => drop(reply_tx.send(self.rejoin_reply(member))),
             ControlCommand::ConfirmSources(confirmation) => self.confirm_sources(*confirmation).await?,
             ControlCommand::EndQuarantine => self.set_sources([].into()).await?,
-            ControlCommand::Rekey(rekey, reply_tx) => drop(reply_tx.send(self.rekey(&rekey))),
+            ControlCommand::Rekey(rekey, reply_tx) => drop(reply_tx.send(self.rekey(&rekey).await)),
             ControlCommand::EpochCheck(node, check, reply_tx) => {
                 let check_reply = self.epochs.handle_check(self.shared.clock.instant(), node, &check);
                 if !check_reply.unknown.is_empty() {
@@ -363,7 +365,7 @@ impl ControlPlane {
 
     /// Replaces the keys that authenticate context tokens. The keys are persisted before use, because clients may
     /// present a token after the node restarts.
-    fn rekey(&mut self, rekey: &RekeyRequest) -> Result<NodeState, Failure> {
+    async fn rekey(&mut self, rekey: &RekeyRequest) -> Result<NodeState, Failure> {
         let Some(spec) = &mut self.spec else {
             return Err(Failure::uninitialized());
         };
@@ -376,7 +378,7 @@ impl ControlPlane {
             let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "this node is shutting down"))?;
             let renewed = ClusterSpec { token_keys: rekey.keys, ..spec.clone() };
             let disk_failed = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
-            store.meta().put_cluster_spec(&encode_control(&renewed)).map_err(disk_failed)?;
+            persist_records(store, vec![(SPEC_RECORD, encode_control(&renewed))]).await.map_err(disk_failed)?;
             *spec = renewed;
             self.shared.update_view(|view| view.with_token_keys(rekey.keys));
             tracing::info!(key = rekey.keys.current.id(), "updated the context token keys");

@@ -5,15 +5,22 @@
 //! subscriber that fails keeps its old settings. Changed fields without a subscriber are reported as requiring a
 //! restart.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use quorate_config::{ConfigError, ServerConfig};
 
 use crate::audit::AuditOutcome;
+use crate::blocking::with_timeout;
+
+/// Maximum time for reading the file and resolving its names, during which the main thread handles no signal.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of reloading one component: a description of the change, `None` if nothing changed, or an error message.
 pub type ReloadResult = Result<Option<String>, String>;
 
 /// A function that reads and validates the server configuration.
-type ConfigLoader = Box<dyn FnMut() -> Result<ServerConfig, ConfigError>>;
+type ConfigLoader = Arc<dyn Fn() -> Result<ServerConfig, ConfigError> + Send + Sync>;
 /// A function that applies a reloaded configuration to one component.
 type ReloadCallback = Box<dyn FnMut(&ServerConfig) -> ReloadResult>;
 
@@ -40,8 +47,11 @@ impl std::fmt::Debug for ConfigReloader {
 
 impl ConfigReloader {
     /// Creates a reloader for a node that started with `initial`. Each reload calls `load` to read the configuration.
-    pub fn new(initial: ServerConfig, load: impl FnMut() -> Result<ServerConfig, ConfigError> + 'static) -> Self {
-        Self { initial, load: Box::new(load), subscribers: Vec::new() }
+    pub fn new(
+        initial: ServerConfig,
+        load: impl Fn() -> Result<ServerConfig, ConfigError> + Send + Sync + 'static,
+    ) -> Self {
+        Self { initial, load: Arc::new(load), subscribers: Vec::new() }
     }
 
     /// Registers a component that can apply changes to `fields`, such as `log.level`, without a restart. The callback
@@ -58,7 +68,9 @@ impl ConfigReloader {
     /// Reloads the configuration and returns a one-line summary of the result. Passes each attempted change to `audit`,
     /// without error messages, which can quote the file.
     pub(crate) fn reload(&mut self, audit: impl Fn(&str, AuditOutcome)) -> String {
-        let config = match (self.load)() {
+        let load = self.load.clone();
+        let loaded = with_timeout(LOAD_TIMEOUT, move || load().map_err(|error| error.to_string()));
+        let config = match loaded.unwrap_or_else(|error| Err(format!("cannot read the configuration: {error}"))) {
             Ok(config) => config,
             Err(error) => {
                 tracing::error!(%error, "reload failed; keeping the current configuration");

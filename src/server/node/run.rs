@@ -59,7 +59,7 @@ fn run_supervised(
         Ok(Some(wanted.map_or_else(|| "logging disabled".to_owned(), describe)))
     });
     ready(&node);
-    supervisor.ready(|| node.health_check())?;
+    supervisor.ready(node.shared.health.clone());
     loop {
         let reload = runtime.block_on(async {
             tokio::select! {

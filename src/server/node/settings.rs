@@ -8,6 +8,7 @@ use quorate_protocol::settings::{EffectiveSettings, SettingsChange};
 use quorate_protocol::types::HostPort;
 use quorate_protocol::wire::{Failure, FailureCode, decode_control, encode_control};
 use quorate_storage::Store;
+use quorate_transport::LOOKUP_TIMEOUT;
 
 use super::control_thread::ControlPlane;
 use crate::cluster::gossip::send_metadata;
@@ -97,10 +98,12 @@ fn shards_before_seeds(config: &ServerConfig, wanted: u16) -> u16 {
     shards_before(wanted, |offset| config.seeds.iter().any(|seed| is_taken(offset, seed)))
 }
 
-/// Returns whether `seed` has an IP address on which this node listens. May block for a DNS lookup.
+/// Returns whether `seed` has an IP address on which this node listens. May block for up to [`LOOKUP_TIMEOUT`].
 fn is_local(config: &ServerConfig, seed: &HostPort) -> bool {
     let own = config.listen.ip();
-    let mut addresses = seed.to_string().to_socket_addrs().into_iter().flatten();
+    let seed = seed.to_string();
+    let found = crate::blocking::with_timeout(LOOKUP_TIMEOUT, move || seed.to_socket_addrs());
+    let mut addresses = found.into_iter().flatten().flatten();
     addresses.any(|it| it.ip() == own || own.is_unspecified() && UdpSocket::bind((it.ip(), 0)).is_ok())
 }
 

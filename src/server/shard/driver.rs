@@ -13,6 +13,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -176,6 +177,7 @@ impl<'db> ShardDriver<'db> {
                     self.shard.handle_commit_failed();
                     return ShardExit::DiskFailed(error.to_string());
                 }
+                self.inbox.status_cache().turns.fetch_add(1, Ordering::Relaxed);
                 self.turns.inputs.record(handled);
                 self.turns.times.record_time(self.clock.instant().since(now.instant));
                 if rest.len() == 0 {

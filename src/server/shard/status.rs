@@ -3,6 +3,7 @@
 //! The control thread requests a report when it needs current data. Metrics scrapes read the cache, because they must
 //! not wait for a shard that may be blocked on its disk.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -124,6 +125,8 @@ impl ShardReport {
 /// A shard's latest published status, which other threads can read without waiting for the shard.
 #[derive(Debug, Default)]
 pub(crate) struct StatusCache {
+    /// The number of finished turns, for the health check.
+    pub(crate) turns: AtomicU64,
     report: Mutex<Option<Arc<ShardReport>>>,
     /// The shard's purge progress, which the node reports to other members. The shard publishes every change, because
     /// an outdated value could hide a disturbance.

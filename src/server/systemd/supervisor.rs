@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   start     STATUS=recovering the storage    EXTEND_TIMEOUT_USEC=.. while recovery makes progress
-//!   serving   READY=1 STATUS=member, serving 64 partitions          WATCHDOG=1 while all components respond
+//!   serving   READY=1 STATUS=member, serving 64 partitions          WATCHDOG=1 unless the node needs a restart
 //!   SIGHUP    RELOADING=1 MONOTONIC_USEC=..    then READY=1 STATUS=<reload summary>
 //!   SIGTERM   STOPPING=1                       EXTEND_TIMEOUT_USEC=.. while the flush makes progress
 //! ```
@@ -11,29 +11,29 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::cpu_progress::CpuProgress;
-use super::health_check::HealthCheck;
 use super::notify::{Notification, Notifier};
-use super::watchdog::{Watchdog, WatchdogVerdict};
+use crate::health::SharedHealth;
 use crate::node::startup_phase::{NodePhase, PhaseReporter};
 
 /// The interval between requests to extend systemd's start or stop timeout.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(5);
 /// The duration of each timeout extension, long enough to tolerate three late requests.
 const EXTEND_BY: Duration = Duration::from_secs(20);
-/// The number of health check rounds per watchdog timeout. Three in a row can fail before systemd kills the process.
+/// The number of pings per watchdog timeout. Three in a row can be missing before systemd kills the process.
 const ROUNDS_PER_TIMEOUT: u32 = 4;
 
 /// A node lifecycle event to report to systemd.
 #[derive(Debug)]
 enum SupervisorEvent {
     Phase(NodePhase),
-    /// The node has started, and health checks begin.
-    Ready(Box<HealthCheck>),
+    /// The node has started, and the watchdog pings begin.
+    Ready(Arc<SharedHealth>),
     Reloading,
     /// A configuration reload finished with the given summary.
     Reloaded(String),
@@ -77,12 +77,9 @@ impl Supervisor {
         }
     }
 
-    /// Notifies systemd that the node has started, even if it is not a member yet, and begins health checks.
-    pub(crate) fn ready(&self, health_check: impl FnOnce() -> std::io::Result<HealthCheck>) -> std::io::Result<()> {
-        if self.events.is_some() {
-            self.send(SupervisorEvent::Ready(Box::new(health_check()?)));
-        }
-        Ok(())
+    /// Notifies systemd that the node has started, even if it is not a member yet, and begins the watchdog pings.
+    pub(crate) fn ready(&self, health: Arc<SharedHealth>) {
+        self.send(SupervisorEvent::Ready(health));
     }
 
     /// Notifies systemd that a configuration reload has begun.
@@ -133,18 +130,15 @@ fn watchdog_timeout(usec: Option<OsString>, pid: Option<OsString>, own_pid: u32)
 /// The state of the thread that sends systemd notifications and runs the watchdog.
 struct SupervisorWorker {
     notifier: Notifier,
-    started: Instant,
     phase: NodePhase,
     phase_started: Instant,
     /// Tracks CPU usage as evidence that a slow startup or shutdown is progressing, so that systemd's timeout should be
-    /// extended. The watchdog uses a separate tracker because it checks at other times.
+    /// extended.
     extend_progress: CpuProgress,
-    watchdog_progress: CpuProgress,
-    /// The interval between health check rounds, or `None` if the watchdog is disabled.
+    /// The interval between pings, or `None` if the watchdog is disabled.
     round_interval: Option<Duration>,
-    health_check: Option<Box<HealthCheck>>,
-    watchdog: Watchdog,
-    unresponsive: bool,
+    health: Option<Arc<SharedHealth>>,
+    is_unhealthy: bool,
     next_extension: Instant,
     next_round: Instant,
 }
@@ -154,15 +148,12 @@ impl SupervisorWorker {
         let now = Instant::now();
         Self {
             notifier,
-            started: now,
             phase: NodePhase::ReadingCertificates,
             phase_started: now,
             extend_progress: CpuProgress::default(),
-            watchdog_progress: CpuProgress::default(),
             round_interval: watchdog.map(|time| time / ROUNDS_PER_TIMEOUT),
-            health_check: None,
-            watchdog: Watchdog::default(),
-            unresponsive: false,
+            health: None,
+            is_unhealthy: false,
             next_extension: now + EXTEND_INTERVAL,
             next_round: now,
         }
@@ -170,7 +161,7 @@ impl SupervisorWorker {
 
     fn run(mut self, events: &Receiver<SupervisorEvent>) {
         loop {
-            let round = self.round_interval.filter(|_| self.health_check.is_some()).map(|_| self.next_round);
+            let round = self.round_interval.filter(|_| self.health.is_some()).map(|_| self.next_round);
             let due = round.into_iter().fold(self.next_extension, Instant::min);
             match events.recv_timeout(due.saturating_duration_since(Instant::now())) {
                 Ok(event) => self.handle_event(event),
@@ -183,8 +174,7 @@ impl SupervisorWorker {
                 self.extend_timeout(now);
             }
             if round.is_some() && now >= self.next_round {
-                self.finish_round(now);
-                self.start_round(now);
+                self.report_health(now);
             }
         }
     }
@@ -195,18 +185,17 @@ impl SupervisorWorker {
                 (self.phase, self.phase_started) = (phase, Instant::now());
                 let notification = match phase {
                     NodePhase::Stopping => {
-                        // Threads exit during shutdown, so a missing response no longer indicates a problem.
-                        self.health_check = None;
+                        // The stop timeout takes the place of the watchdog.
+                        self.health = None;
                         Notification::stopping().with_status(&phase)
                     }
                     _ => Notification::status(&phase),
                 };
                 self.notifier.send(&notification);
             }
-            SupervisorEvent::Ready(health_check) => {
+            SupervisorEvent::Ready(health) => {
                 self.notifier.send(&Notification::ready().with_status(&self.phase));
-                self.health_check = Some(health_check);
-                self.start_round(Instant::now());
+                self.health = Some(health);
             }
             SupervisorEvent::Reloading => self.notifier.send(&Notification::reloading().with_status(&"reloading")),
             SupervisorEvent::Reloaded(report) => self.notifier.send(&Notification::ready().with_status(&report)),
@@ -222,33 +211,19 @@ impl SupervisorWorker {
         }
     }
 
-    fn start_round(&mut self, now: Instant) {
-        let (Some(health_check), Some(round)) = (&mut self.health_check, self.round_interval) else { return };
+    /// Pings the watchdog unless the node needs a restart, and shows any fault in `systemctl status`.
+    fn report_health(&mut self, now: Instant) {
+        let (Some(health), Some(round)) = (&self.health, self.round_interval) else { return };
         self.next_round = now + round;
-        for component in self.watchdog.start_round(now - self.started, health_check.components()) {
-            health_check.probe(component);
-        }
-    }
-
-    fn finish_round(&mut self, now: Instant) {
-        let Some(health_check) = &mut self.health_check else { return };
-        for component in self.watchdog.pending() {
-            if health_check.has_responded(component) {
-                self.watchdog.record_response(component);
-            }
-        }
-        let verdict = self.watchdog.finish_round(now - self.started);
-        // Work such as creating partitions blocks the control thread, so CPU progress counts as healthy in those
-        // phases.
-        if verdict == WatchdogVerdict::Healthy || self.phase.is_transient() && self.watchdog_progress.has_advanced() {
-            let status = Notification::watchdog();
-            self.notifier.send(&if self.unresponsive { status.with_status(&self.phase) } else { status });
-            self.unresponsive = false;
-            return;
-        }
-        tracing::error!(%verdict, phase = %self.phase, "health check failed; skipping the watchdog ping");
-        self.notifier.send(&Notification::status(&verdict));
-        self.unresponsive = true;
+        let state = health.state();
+        let fault = state.essential_fault().map(|fault| format!("unhealthy: {fault}"));
+        let was_unhealthy = std::mem::replace(&mut self.is_unhealthy, fault.is_some());
+        self.notifier.send(&match fault {
+            Some(fault) if state.needs_restart => Notification::status(&fault),
+            Some(fault) => Notification::watchdog().with_status(&fault),
+            None if was_unhealthy => Notification::watchdog().with_status(&self.phase),
+            None => Notification::watchdog(),
+        });
     }
 }
 

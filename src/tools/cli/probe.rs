@@ -22,7 +22,7 @@ pub(crate) struct ProbeArgs {
     #[arg(value_name = "HOST:PORT", env = "QUORATE_HTTP_LISTEN", default_value = "127.0.0.1:7480")]
     #[arg(value_parser = parse_address)]
     address: Authority,
-    /// Only check that the process responds (/healthz instead of /readyz).
+    /// Only check that the process needs no restart (/healthz instead of /readyz).
     #[arg(long)]
     live: bool,
     /// Time to wait for the response, such as 500ms.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 pub(crate) use rustix::process::Signal;
-use rustix::process::{Pid, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, kill_process, prlimit};
 
 use crate::wait_for;
 
@@ -129,6 +129,14 @@ impl Process {
                 if state == 'T' { Ok(()) } else { Err(format!("its state is {state}")) }
             });
         }
+    }
+
+    /// Sets the soft limit on open files of the running process. `None` restores the hard limit.
+    pub(crate) fn set_soft_file_limit(&mut self, files_max: Option<u64>) {
+        let pid = Pid::from_child(self.child.as_ref().expect("the process was started"));
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let limit = Rlimit { current: files_max.or(maximum), maximum };
+        prlimit(Some(pid), Resource::Nofile, limit).expect("failed to set the limit");
     }
 
     /// Returns the resident set size of the running process in bytes.

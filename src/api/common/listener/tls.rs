@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 pub struct CertificateStatus {
     /// The expiry time of the certificate that is being served.
     pub not_after: Option<CertTime>,
-    /// Whether the files have changed and fail to load.
+    /// Whether the files hang, or have changed and fail to load.
     pub is_reload_failing: bool,
 }
 
@@ -51,23 +51,37 @@ pub fn tls_source(
             Ok(Some(tls))
         }
         ListenerTls::Files { certificate, key } => {
+            // Read before loading, so that the first poll detects a change in between.
+            let mut loaded_from = read_files(certificate, key);
             let (initial, mut not_after) = public_server_config(certificate, key)?;
             status_tx.send_replace(Some(CertificateStatus { not_after, is_reload_failing: false }));
             let (tls_tx, tls) = watch::channel(Arc::new(initial));
-            let (certificate, key) = (certificate.clone(), key.clone());
+            let paths = (certificate.clone(), key.clone());
             tokio::spawn(async move {
-                let mut seen = read_files(&certificate, &key);
+                let mut is_reload_failing = false;
                 while !tls_tx.is_closed() {
                     tokio::time::sleep(POLL_INTERVAL).await;
-                    let found = read_files(&certificate, &key);
-                    if found != seen {
-                        let loaded = public_server_config(&certificate, &key);
+                    let (certificate, key) = paths.clone();
+                    // The files may be on a network file system, which must not block the caller's runtime.
+                    let mut task = tokio::task::spawn_blocking(move || {
+                        (read_files(&certificate, &key), public_server_config(&certificate, &key))
+                    });
+                    let polled = if let Ok(polled) = tokio::time::timeout(POLL_INTERVAL, &mut task).await {
+                        polled
+                    } else {
+                        status_tx.send_replace(Some(CertificateStatus { not_after, is_reload_failing: true }));
+                        tracing::error!("the {api} certificate files do not respond; keeping the current certificate");
+                        task.await
+                    };
+                    let Ok((found, loaded)) = polled else { return };
+                    // A load can fail for a passing reason, such as a lack of descriptors.
+                    if found != loaded_from || is_reload_failing && loaded.is_ok() {
+                        is_reload_failing = loaded.is_err();
                         not_after = loaded.as_ref().map_or(not_after, |(_, renewed)| *renewed);
-                        status_tx
-                            .send_replace(Some(CertificateStatus { not_after, is_reload_failing: loaded.is_err() }));
                         publish(api, &tls_tx, loaded.map(|(config, _)| config));
-                        seen = found;
+                        loaded_from = found;
                     }
+                    status_tx.send_replace(Some(CertificateStatus { not_after, is_reload_failing }));
                 }
             });
             Ok(Some(tls))

@@ -74,6 +74,10 @@ impl Monitor for FakeMonitor {
         session.start(request)
     }
 
+    fn liveness(&self) -> Result<(), String> {
+        Ok(())
+    }
+
     fn readiness(&self) -> Result<(), String> {
         self.not_ready.get().cloned().map_or(Ok(()), Err)
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupStatus, WireError};
+use super::{BackupStatus, NodeFault, WireError};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
@@ -472,6 +472,17 @@ pub struct NodeHealth {
     pub chunks: Option<ChunkUsage>,
     /// The number of column families with a corrupt block, which the next start rebuilds.
     pub corrupt_column_families: u64,
+    /// The faults that the health check has found. From protocol 9 on, they follow the status if there are any.
+    #[serde(skip)]
+    pub faults: Vec<NodeFault>,
+}
+
+impl NodeHealth {
+    /// Returns whether a fault keeps the node from serving.
+    #[must_use]
+    pub fn is_unhealthy(&self) -> bool {
+        self.faults.iter().any(|fault| fault.component.is_essential())
+    }
 }
 
 /// The contents of a node's chunk directory, and the space that its file system has left.
@@ -552,12 +563,19 @@ impl NodeStatus {
         let level = FormatLevel::of_protocol(version);
         self.formats =
             NodeFormats { supported: self.formats.supported.min(level), cluster: self.formats.cluster.capped(level) };
+        if level >= FormatLevel::V3 && !self.health.faults.is_empty() {
+            return encode_control(&(&self, &self.health.faults));
+        }
         encode_control(&self)
     }
 
     /// Decodes a report of any supported protocol version.
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
-        decode_control(body, "status")
+        let (mut status, rest) = decode_with_layout::<Self>(body, "status")?;
+        if !rest.is_empty() {
+            status.health.faults = decode_control(rest, "faults")?;
+        }
+        Ok(status)
     }
 }
 

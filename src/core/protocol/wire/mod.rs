@@ -19,6 +19,7 @@ mod codec;
 mod control;
 mod exchange;
 mod failure;
+mod fault;
 mod frame;
 mod inspection;
 mod kind;
@@ -55,6 +56,7 @@ pub use exchange::{
     ReplicaVotes,
 };
 pub use failure::{Failure, FailureCode};
+pub use fault::{NodeComponent, NodeFault};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use inspection::{InspectReply, InspectRequest, InspectResult};
 pub use kind::{AccessRule, Kind, SenderRole};

@@ -62,6 +62,9 @@ kinds! {
             "unless it is restarting, read `journalctl -u quorate -n 100` on it and start it; it catches up by itself",
             "if it is running, check its certificate, and that its UDP ports can be reached",
         ];
+    NodeUnhealthy = "node_unhealthy", Critical,
+        "the node fails its readiness probes, requests through it can fail, and its partitions have one replica less",
+        ["check the disk with `dmesg` and `iostat -xz 5 3`; the node recovers by itself once the disk works"];
     NodeIsolated = "node_isolated", Critical,
         "requests that the node coordinates for those partitions can fail, although it responds",
         ["repair the links that link_down reports; until then, send requests to other nodes"];
@@ -116,6 +119,9 @@ kinds! {
     ChunkDirFailing = "chunk_dir_failing", Warning,
         "other owners serve the affected chunks, which have one copy fewer",
         ["read the node's log and `dmesg`; check the permissions and the disk of the chunk directory"];
+    DatabaseReadErrors = "database_read_errors", Warning,
+        "other owners serve the items that the node cannot read",
+        ["read the node's log, which names the file, and check the disk with `dmesg` and `smartctl`"];
     NodeUnverified = "node_unverified", Warning,
         "the node does not count toward read quorums until anti-entropy with all other owners has completed",
         ["repair any link_down of the node, start any member that is down, and wait; stop no other node meanwhile"];

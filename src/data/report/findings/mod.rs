@@ -186,6 +186,11 @@ impl<'a> Observation<'a> {
         member.status.as_ref().ok().filter(|status| status.cluster.is_some() && !is_foreign)
     }
 
+    /// Returns the nodes that respond, but report that they cannot serve.
+    fn unhealthy(&self) -> BTreeSet<NodeId> {
+        self.responding().filter(|(_, status)| status.health.is_unhealthy()).map(|(_, status)| status.node).collect()
+    }
+
     /// Returns the members that some responding node is connected to and considers alive.
     fn alive_to_peers(&self) -> BTreeSet<NodeId> {
         let peers = self.responding().flat_map(|(_, status)| &status.peers);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, plural};
-use quorate_protocol::wire::{ChunkUsage, NodeStatus, PeerStatus};
+use quorate_protocol::wire::{ChunkUsage, NodeComponent, NodeFault, NodeStatus, PeerStatus};
 
-use super::{CONNECT_GRACE, Finding, FindingKind, Observation};
+use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Severity};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::member_status::{MemberStatus, full_chunk_dir};
 use crate::units;
@@ -46,6 +46,8 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     let cut_off: BTreeSet<NodeId> = cut_off.map(|peer| peer.node).filter(|node| alive.contains(node)).collect();
     let down = observation.members.iter().filter(|member| observation.serving(member).is_none());
     let down: BTreeSet<NodeId> = down.filter_map(|member| member.node).filter(|node| !cut_off.contains(node)).collect();
+    // The links of an unhealthy node time out, although the network works.
+    let down = &down | &observation.unhealthy();
     let mut pairs = BTreeSet::new();
     let is_planned = |node: NodeId| observation.planned.is_some_and(|planned| planned.layout.nodes().contains(&node));
     for member in observation.members {
@@ -58,6 +60,7 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
                 let summary = format!("the profile lists {}, which is no longer a member's address", member.address);
                 vec![Finding::new(FindingKind::StaleProfile, summary)]
             }
+            (_, Some(status)) if status.health.is_unhealthy() => own_problems(status),
             (_, Some(status)) => [own_problems(status), peer_problems(status, &down, &mut pairs)].concat(),
             (Ok(status), None) => vec![not_serving(member, status)],
             (Err(_), None) if member.node.is_some_and(|node| cut_off.contains(&node)) => Vec::new(),
@@ -162,6 +165,24 @@ fn peer_problems(status: &NodeStatus, down: &BTreeSet<NodeId>, pairs: &mut BTree
     problems.take(PEER_FINDINGS_MAX).collect()
 }
 
+fn fault_finding(name: &str, fault: &NodeFault) -> Finding {
+    let summary = format!("on {name}, {} for {}", fault.description, units::age(fault.duration));
+    match fault.component {
+        NodeComponent::DataDisk => Finding::new(FindingKind::NodeUnhealthy, summary),
+        NodeComponent::Descriptors => Finding::new(FindingKind::NodeUnhealthy, summary).with_remedies(&[
+            "raise the limit with `prlimit --pid PID --nofile=N`, and check `sysctl fs.file-nr`; it needs no restart",
+        ]),
+        NodeComponent::Threads => Finding::new(FindingKind::NodeUnhealthy, summary)
+            .with_remedies(&["check the host's CPU and memory; if the stall lasts, the node's supervisor restarts it"]),
+        NodeComponent::ChunkDisk => {
+            Finding { severity: Severity::Critical, ..Finding::new(FindingKind::ChunkDirFailing, summary) }
+        }
+        NodeComponent::DatabaseReads => {
+            Finding::new(FindingKind::DatabaseReadErrors, format!("the data disk of {name} has had recent read errors"))
+        }
+    }
+}
+
 fn chunk_disk_problem(chunks: &ChunkUsage) -> Option<String> {
     if chunks.stalled_for >= CHUNK_STALL_MIN {
         return Some(format!("has not responded for {}", units::age(chunks.stalled_for)));
@@ -173,7 +194,10 @@ fn chunk_disk_problem(chunks: &ChunkUsage) -> Option<String> {
 /// Returns the problems that a member reports about itself.
 fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     let name = &status.name;
-    let mut found = Vec::new();
+    let mut found: Vec<_> = status.health.faults.iter().map(|fault| fault_finding(name, fault)).collect();
+    let has_fault = |component| status.health.faults.iter().any(|fault| fault.component == component);
+    // Without descriptors, every file appears to be unreadable.
+    let can_open_files = !has_fault(NodeComponent::Descriptors);
     let mut add = |kind, summary: String| found.push(Finding::new(kind, summary));
     for error in &status.resolve_errors {
         add(FindingKind::ResolveFailure, format!("{name} {error}"));
@@ -189,7 +213,10 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
         let inodes = inodes.unwrap_or_default();
         add(FindingKind::ChunkDirFull, format!("the chunk directory of {name} is nearly full ({space}{inodes})"));
     }
-    if let Some(problem) = status.health.chunks.as_ref().and_then(chunk_disk_problem) {
+    if let Some(problem) = status.health.chunks.as_ref().and_then(chunk_disk_problem)
+        && can_open_files
+        && !has_fault(NodeComponent::ChunkDisk)
+    {
         add(FindingKind::ChunkDirFailing, format!("the chunk directory of {name} {problem}"));
     }
     // A node that has just been added is admitted once it has connected.
@@ -227,7 +254,7 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
             format!("{name} has {shards}, but after a disk replacement it would have {derived} and need {ports}");
         add(FindingKind::ShardCountNotSet, summary);
     }
-    if status.health.certificate_reload_failing {
+    if status.health.certificate_reload_failing && can_open_files {
         add(FindingKind::CertificateReloadFailing, format!("{name} cannot reload its certificate files"));
     }
     found

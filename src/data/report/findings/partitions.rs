@@ -87,7 +87,7 @@ fn partition_states(
             continue;
         };
         assumed.remove(&status.node);
-        if observation.serving(member).is_none() || !is_admitted(status) {
+        if observation.serving(member).is_none() || !is_admitted(status) || status.health.is_unhealthy() {
             continue;
         }
         let is_reached = !cut.contains(&status.node);
@@ -155,7 +155,9 @@ fn check_quorums(observation: &Observation<'_>, placement: Placement<'_>, found:
     let with_all_links = missing_quorums(observation, placement, &BTreeSet::new());
     // The links of a member that only the observer fails to reach are unknown, and taken to work.
     let mut for_all = (!silent.is_empty()).then(|| with_all_links.clone());
-    for (member, status) in serving.into_iter().filter(|(_, status)| is_admitted(status)) {
+    for (member, status) in
+        serving.into_iter().filter(|(_, status)| is_admitted(status) && !status.health.is_unhealthy())
+    {
         let is_cut = |peer: &&PeerStatus| {
             (!peer.connected || peer.liveness == "unreachable") && is_settled(status) && settled.contains(&peer.node)
         };

@@ -1,0 +1,78 @@
+//! The faults that a node's health check reports in its status.
+
+use core::fmt;
+use core::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// A part of a node that the health check watches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NodeComponent {
+    /// The disk of the data directory.
+    DataDisk,
+    /// The disk of the chunk directory.
+    ChunkDisk,
+    /// Single reads of the database. One bad sector is enough for a fault.
+    DatabaseReads,
+    /// The supply of file descriptors.
+    Descriptors,
+    /// The shard threads and the control thread.
+    Threads,
+}
+
+impl NodeComponent {
+    /// All components.
+    pub const ALL: [Self; 5] = [Self::DataDisk, Self::ChunkDisk, Self::DatabaseReads, Self::Descriptors, Self::Threads];
+
+    /// Returns the name in metric labels.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::DataDisk => "data_disk",
+            Self::ChunkDisk => "chunk_disk",
+            Self::DatabaseReads => "database_reads",
+            Self::Descriptors => "descriptors",
+            Self::Threads => "threads",
+        }
+    }
+
+    /// Returns whether a fault makes the node unhealthy. Otherwise the node serves with the copies of other owners.
+    #[must_use]
+    pub const fn is_essential(self) -> bool {
+        matches!(self, Self::DataDisk | Self::Descriptors | Self::Threads)
+    }
+}
+
+/// A component of a node that hangs or fails.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFault {
+    /// The affected component.
+    pub component: NodeComponent,
+    /// A clause that states the fault. It has no paths, because a status is public.
+    pub description: String,
+    /// The time for which the fault has lasted.
+    pub duration: Duration,
+}
+
+impl fmt::Display for NodeFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} for {} s", self.description, self.duration.as_secs())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::NodeStatus;
+
+    #[test]
+    fn faults_follow_the_status_only_from_protocol_9() {
+        let mut status = NodeStatus::sample();
+        let duration = Duration::from_secs(9);
+        status.health.faults = vec![NodeFault { component: NodeComponent::Threads, description: "x".into(), duration }];
+        assert_eq!(status.clone().encode(8), NodeStatus::sample().encode(8));
+        let encoded = status.clone().encode(9);
+        assert!(encoded.ends_with(b"\x01\x04\x01x\x09\x00"));
+        assert_eq!(NodeStatus::decode(&encoded).unwrap(), status);
+    }
+}

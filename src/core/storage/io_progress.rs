@@ -1,0 +1,47 @@
+//! Counts of blocking operations, from which the server's health check tells a hung disk from a busy one.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The progress of the database's blocking operations. Each kind can hang while the others work.
+#[derive(Debug, Default)]
+pub struct IoProgress {
+    /// The appends to the write-ahead log.
+    pub writes: OperationProgress,
+    /// The fsyncs of the write-ahead log.
+    pub fsyncs: OperationProgress,
+    /// The jobs of the read pool.
+    pub reads: OperationProgress,
+    /// The number of reads that have failed with an I/O error.
+    pub read_errors: AtomicU64,
+}
+
+/// The numbers of started and finished operations of one kind. Counting needs no lock and no clock.
+#[derive(Debug, Default)]
+pub struct OperationProgress {
+    started: AtomicU64,
+    finished: AtomicU64,
+}
+
+impl OperationProgress {
+    /// Counts an operation as running until the guard is dropped.
+    pub(crate) fn start(&self) -> RunningOperation<'_> {
+        self.started.fetch_add(1, Ordering::Relaxed);
+        RunningOperation(self)
+    }
+
+    /// Returns the number of finished operations, or `None` if none is running.
+    #[must_use]
+    pub fn finished_if_busy(&self) -> Option<u64> {
+        let finished = self.finished.load(Ordering::Relaxed);
+        (self.started.load(Ordering::Relaxed) > finished).then_some(finished)
+    }
+}
+
+/// The guard of [`OperationProgress::start`].
+pub(crate) struct RunningOperation<'a>(&'a OperationProgress);
+
+impl Drop for RunningOperation<'_> {
+    fn drop(&mut self) {
+        self.0.finished.fetch_add(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,267 @@
+//! The health check, whose one result feeds all probes, the systemd watchdog, the metrics and the findings.
+//!
+//! A thread that waits for no disk and no other thread samples progress counters. Work is *stalled* if it is pending
+//! and its counter stands still. An overloaded node is slow but makes progress, so it stays healthy.
+//!
+//! A fault of an [essential](NodeComponent::is_essential) component makes the node unready. The node asks for a restart
+//! only if it is stalled although its disks respond, as in a deadlock. A restart does not repair a disk, which all
+//! nodes may share, and the next process would hang before it could report the cause.
+//!
+//! # Limitations
+//!
+//! The HTTP threads are not watched. The shards and the control thread are watched only once the node is a member.
+
+mod disk_probe;
+
+use std::fs::File;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate_protocol::wire::{NodeComponent, NodeFault};
+use quorate_storage::chunk_dir_path;
+use rustix::io::Errno;
+use tokio::sync::oneshot;
+
+use self::disk_probe::DiskProbe;
+use crate::shard::inbox::ShardInput;
+use crate::state::NodeShared;
+
+/// The interval between samples. Times are counted in samples, so a suspended process does not wake up unhealthy.
+const TICK: Duration = Duration::from_millis(500);
+/// The duration from which a stall is a fault. With the pause of a [`DiskProbe`], detection takes up to 11 seconds.
+const STALL_MIN: Duration = Duration::from_secs(8);
+/// The duration from which errors are a fault. It spans two tests of a [`DiskProbe`].
+const FAILURE_MIN: Duration = Duration::from_secs(3);
+/// The time after which a stalled thread needs a restart. A hung disk that explains the stall shows up earlier.
+const THREAD_RESTART_AFTER: Duration = Duration::from_secs(8);
+/// The same for a stalled database. RocksDB stops writes on purpose while compactions catch up, which can take minutes.
+const DATABASE_RESTART_AFTER: Duration = Duration::from_mins(15);
+/// The time for which a failed read of the database is reported, as for the chunk directory.
+const READ_ERROR_AGE_MAX: Duration = Duration::from_mins(10);
+
+/// The result of the health check.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HealthState {
+    /// At most one fault per component, with causes before their effects.
+    pub(crate) faults: Vec<NodeFault>,
+    pub(crate) needs_restart: bool,
+}
+
+impl HealthState {
+    /// Returns the fault that makes the node unhealthy, if any.
+    pub(crate) fn essential_fault(&self) -> Option<&NodeFault> {
+        self.faults.iter().find(|fault| fault.component.is_essential())
+    }
+
+    pub(crate) fn has_fault(&self, component: NodeComponent) -> bool {
+        self.faults.iter().any(|fault| fault.component == component)
+    }
+
+    fn add(&mut self, component: NodeComponent, description: String, duration: Duration) {
+        if !self.has_fault(component) {
+            self.faults.push(NodeFault { component, description, duration });
+        }
+    }
+}
+
+/// The part of the health check that other threads access.
+#[derive(Debug, Default)]
+pub(crate) struct SharedHealth {
+    state: Mutex<HealthState>,
+    /// The number of iterations of the control thread's loop.
+    pub(crate) control_turns: AtomicU64,
+}
+
+impl SharedHealth {
+    pub(crate) fn state(&self) -> HealthState {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn publish(&self, state: &HealthState) {
+        let before = std::mem::replace(&mut *self.state.lock().unwrap_or_else(PoisonError::into_inner), state.clone());
+        for fault in state.faults.iter().filter(|fault| !before.has_fault(fault.component)) {
+            tracing::error!(component = fault.component.as_str(), "the health check failed: {fault}");
+        }
+        for fault in before.faults.iter().filter(|fault| !state.has_fault(fault.component)) {
+            tracing::info!(component = fault.component.as_str(), "the health check passes again");
+        }
+        if state.needs_restart && !before.needs_restart {
+            tracing::error!("the node is stalled although its disks respond; failing /healthz and the watchdog");
+        }
+    }
+}
+
+/// The time for which a sampled counter has been unchanged, or a condition has held.
+#[derive(Debug, Clone, Copy, Default)]
+struct StallTimer {
+    last: Option<u64>,
+    elapsed: Duration,
+}
+
+impl StallTimer {
+    /// Records a sample, which is `None` if no work is pending. Returns the duration of a stall that is a fault.
+    fn sample(&mut self, progress: Option<u64>) -> Option<Duration> {
+        let is_stalled = std::mem::replace(&mut self.last, progress) == progress && progress.is_some();
+        self.elapsed = if is_stalled { self.elapsed + TICK } else { Duration::ZERO };
+        (self.elapsed >= STALL_MIN).then_some(self.elapsed)
+    }
+
+    /// Records a sample of a condition, and returns the time for which it has held.
+    fn time_while(&mut self, holds: bool) -> Duration {
+        self.sample(holds.then_some(0));
+        self.elapsed
+    }
+}
+
+/// A disk with the timers of its probe.
+struct WatchedDisk {
+    component: NodeComponent,
+    name: &'static str,
+    probe: DiskProbe,
+    stalled: StallTimer,
+    failing: StallTimer,
+}
+
+/// The state of the thread that runs the health check.
+#[derive(Default)]
+pub(crate) struct HealthCheck {
+    disks: Vec<WatchedDisk>,
+    database: [StallTimer; 3],
+    shards: Vec<StallTimer>,
+    control: StallTimer,
+    descriptors: StallTimer,
+    last_read_error: StallTimer,
+    read_errors: StallTimer,
+    thread_restart: StallTimer,
+    database_restart: StallTimer,
+}
+
+impl HealthCheck {
+    /// Starts the health check, which runs until the returned sender is dropped.
+    pub(crate) fn start(shared: Arc<NodeShared>) -> io::Result<mpsc::Sender<()>> {
+        let config = &shared.config;
+        let mut directories = vec![(NodeComponent::DataDisk, "the data disk", config.data_dir.clone())];
+        if config.storage.chunk_dir.is_some() || shared.chunk_file_system.is_some() {
+            let path = chunk_dir_path(&config.data_dir, config.storage.chunk_dir.as_deref());
+            directories.push((NodeComponent::ChunkDisk, "the chunk disk", path));
+        }
+        let timer = StallTimer::default();
+        let mut check = Self { shards: vec![timer; shared.inboxes.len()], ..Self::default() };
+        for (component, name, path) in directories {
+            let probe = DiskProbe::start(&path)?;
+            check.disks.push(WatchedDisk { component, name, probe, stalled: timer, failing: timer });
+        }
+        let (stop, stopped) = mpsc::channel();
+        std::thread::Builder::new().name("health".to_owned()).spawn(move || {
+            while stopped.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
+                shared.health.publish(&check.sample(&shared));
+            }
+        })?;
+        Ok(stop)
+    }
+
+    fn sample(&mut self, shared: &NodeShared) -> HealthState {
+        let mut state = HealthState::default();
+        self.check_descriptors(&mut state);
+        self.check_disks(&mut state);
+        let is_host_healthy = state.faults.is_empty();
+        self.check_storage(shared, &mut state);
+        if shared.gossip().is_some() {
+            self.check_threads(shared, &mut state);
+        }
+        let is_stalled = |component| is_host_healthy && state.has_fault(component);
+        let threads = self.thread_restart.time_while(is_stalled(NodeComponent::Threads));
+        let database = self.database_restart.time_while(is_stalled(NodeComponent::DataDisk));
+        state.needs_restart = threads >= THREAD_RESTART_AFTER || database >= DATABASE_RESTART_AFTER;
+        state
+    }
+
+    fn check_descriptors(&mut self, state: &mut HealthState) {
+        let time = self.descriptors.time_while(File::open("/dev/null").is_err_and(|error| is_fd_exhaustion(&error)));
+        if time >= FAILURE_MIN {
+            state.add(NodeComponent::Descriptors, "no file descriptor has been available".to_owned(), time);
+        }
+    }
+
+    fn check_disks(&mut self, state: &mut HealthState) {
+        for WatchedDisk { component, name, probe, stalled, failing } in &mut self.disks {
+            let probe = probe.state();
+            if let Some(time) = stalled.sample(probe.running) {
+                state.add(*component, format!("{name} has not responded"), time);
+            }
+            let time = failing.time_while(probe.error.is_some());
+            if let Some(error) = probe.error
+                && time >= FAILURE_MIN
+            {
+                state.add(*component, format!("{name} has failed with \"{error}\""), time);
+            }
+        }
+    }
+
+    /// Checks the store's own operations, which can hang in one file or sector while the probes succeed.
+    fn check_storage(&mut self, shared: &NodeShared, state: &mut HealthState) {
+        let io = &shared.storage_stats.io;
+        let kinds = [("a write", &io.writes), ("an fsync", &io.fsyncs), ("a read", &io.reads)];
+        for ((operation, progress), timer) in kinds.into_iter().zip(&mut self.database) {
+            if let Some(time) = timer.sample(progress.finished_if_busy()) {
+                state.add(NodeComponent::DataDisk, format!("the data disk has not responded to {operation}"), time);
+            }
+        }
+        let time = shared.storage_stats.chunks().stalled_for;
+        if time >= STALL_MIN {
+            state.add(NodeComponent::ChunkDisk, "the chunk disk has not responded".to_owned(), time);
+        }
+        let errors = io.read_errors.load(Ordering::Relaxed);
+        self.last_read_error.sample(Some(errors));
+        let is_recent = errors > 0 && self.last_read_error.elapsed < READ_ERROR_AGE_MAX;
+        let time = self.read_errors.time_while(is_recent);
+        if is_recent {
+            state.add(NodeComponent::DatabaseReads, "the data disk has had read errors".to_owned(), time);
+        }
+    }
+
+    fn check_threads(&mut self, shared: &NodeShared, state: &mut HealthState) {
+        let control = self.control.sample(Some(shared.health.control_turns.load(Ordering::Relaxed)));
+        let mut stalled = control.map(|time| ("the control thread".to_owned(), time));
+        for (number, (inbox, timer)) in shared.inboxes.iter().zip(&mut self.shards).enumerate() {
+            if let Some(time) = timer.sample(Some(inbox.status_cache().turns.load(Ordering::Relaxed))) {
+                stalled = Some((format!("shard {number}"), time));
+            }
+            // The shard may only be idle. It gets one input, so that none pile up behind a stall.
+            if timer.elapsed == TICK {
+                inbox.push(ShardInput::Report(oneshot::channel().0));
+            }
+        }
+        // An idle thread's timer starts before the thread blocks, so a shorter stall of the database explains it too.
+        let waits_for_disk =
+            state.has_fault(NodeComponent::DataDisk) || self.database.iter().any(|it| it.elapsed >= STALL_MIN / 2);
+        if let Some((thread, time)) = stalled
+            && !waits_for_disk
+        {
+            state.add(NodeComponent::Threads, format!("{thread} has not responded"), time);
+        }
+    }
+}
+
+fn is_fd_exhaustion(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pending_work_without_any_progress_is_a_stall() {
+        let stalls = |progress: fn(u64) -> Option<u64>| {
+            let mut timer = StallTimer::default();
+            (0..100).filter_map(|tick| timer.sample(progress(tick))).count()
+        };
+        assert_eq!(stalls(|_| None), 0, "idle");
+        assert_eq!(stalls(|tick| Some(tick / 15)), 0, "overloaded");
+        assert_eq!(stalls(|tick| Some(tick.max(16))), 1, "hung, and then recovered");
+    }
+}
