@@ -95,7 +95,7 @@ impl NodeClient {
     fn send(&self, method: &str, target: &str) -> Result<(), String> {
         let (http, url, value) = match target.starts_with("/files") {
             true => (&self.s3.http, self.s3.presign(method, target, None), target.repeat(15_000)),
-            false => (&self.http, target.to_owned(), target.to_owned()),
+            false => (&self.http, target.to_owned(), target.repeat(if target.contains("cold") { 5_000 } else { 1 })),
         };
         let body = ok(http.try_request(method, &url, &[], value.as_bytes()))?;
         check(method == "PUT" || body == value.as_bytes(), format!("{target} has other contents"))
@@ -214,6 +214,18 @@ impl Scenario {
         let unit = include_str!("../../deploy/systemd/quorate.service");
         let codes = unit.lines().find_map(|line| line.strip_prefix("RestartPreventExitStatus=")).unwrap_or_default();
         for &node in self.nodes {
+            // The last node has no quorum, so it may never write. It must then report the fault.
+            wait_for_slowly(&format!("{} exits", NAMES[node]), || {
+                if !self.cluster.nodes[node].is_running() {
+                    return Ok(());
+                }
+                let running = ALL.iter().filter(|other| self.cluster.nodes[**other].is_running()).count();
+                let process = &mut self.cluster.nodes[node];
+                if running == 1 && process.log().contains("the health check failed") && process.is_running() {
+                    process.signal(Signal::KILL);
+                }
+                Err("it is running".to_owned())
+            });
             let status = self.cluster.nodes[node].wait();
             let is_final = status.code().is_some_and(|code| codes.split(' ').any(|it| it == code.to_string()));
             assert!(!status.success() && !is_final, "{} would stay down after {status}", NAMES[node]);
@@ -279,6 +291,8 @@ fn run(fault: Fault, nodes: &'static [usize], reaction: Reaction) {
     wait_for("the bucket exists", || ok(Ok(last.s3.request("PUT", "/files", None, &[]))));
     write(&last, "old");
     if matches!(fault, Io(rule) if rule.contains("read -data") || rule.contains("lookup")) {
+        // This item is too large to share a cached block with another.
+        write(&last, "cold");
         scenario.restart_with_host_names();
     }
     let writers = [0, 1, 2].map(|node| {
@@ -299,7 +313,12 @@ fn run(fault: Fault, nodes: &'static [usize], reaction: Reaction) {
         // A reload reads files and writes to the log.
         nodes.iter().for_each(|node| scenario.cluster.nodes[*node].signal(Signal::HUP));
     }
-    wait_for_slowly(&format!("{reaction:?}"), || scenario.check_reaction(reaction));
+    wait_for_slowly(&format!("{reaction:?}"), || {
+        if let Reports("database_read_errors") = reaction {
+            drop(last.send("GET", "/v1/kv/carts/cold?r=3"));
+        }
+        scenario.check_reaction(reaction)
+    });
     eprintln!("the fault was named after {:.1?}", injected_at.elapsed());
     if nodes == ONE || matches!(reaction, Ignores | Reports("certificate_reload_failing" | "resolve_failure")) {
         write(&last, "during");
