@@ -283,13 +283,7 @@ impl Database {
 
     /// Converts a RocksDB error into a `ReadError`, and marks the column family as corrupt if that was the cause.
     pub(crate) fn read_error(&self, name: CfName, error: rocksdb::Error) -> ReadError {
-        let is_io_error = error.kind() == ErrorKind::IOError && !error.as_ref().contains("Too many open files");
-        if !self.detect_damage(name, &error) && is_io_error {
-            let errors = self.stats.io.read_errors.fetch_add(1, Ordering::Relaxed) + 1;
-            if errors.is_power_of_two() {
-                tracing::error!(family = %name, %error, errors, "a read of the database failed");
-            }
-        }
+        self.detect_damage(name, &error);
         ReadError(error.into_string())
     }
 
@@ -298,6 +292,11 @@ impl Database {
         let is_damage = is_corruption(error) || self.bad_sectors.record(name, error.as_ref());
         if is_damage {
             self.record_corruption(name, error.as_ref());
+        } else if error.kind() == ErrorKind::IOError && !error.as_ref().contains("Too many open files") {
+            let errors = self.stats.io.read_errors.fetch_add(1, Ordering::Relaxed) + 1;
+            if errors.is_power_of_two() {
+                tracing::error!(family = %name, %error, errors, "a read of the database failed");
+            }
         }
         is_damage
     }
