@@ -116,6 +116,36 @@ pub enum NodeError {
     ShardPanicked,
 }
 
+impl NodeError {
+    /// Returns whether every start fails in this way until an operator acts.
+    ///
+    /// Addresses, ports and mounts can appear late, certificates can be issued or renewed, and disks can recover.
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            Self::NotANode { .. }
+                | Self::Boot(BootError::ForeignNode { .. } | BootError::ForeignCluster { .. })
+                | Self::Open(
+                    OpenError::FormatNewer { .. }
+                        | OpenError::FormatUnknown { .. }
+                        | OpenError::FormatOutdated { .. }
+                        | OpenError::FamilyUnknown { .. }
+                )
+                | Self::InvalidMetadata(_)
+                | Self::OutdatedLevel(_)
+                | Self::UnstoredSetting(_)
+                | Self::StaleDirectory { .. }
+                | Self::Removed { .. }
+                | Self::RemovedSource { .. }
+                | Self::FdLimitTooLow { .. }
+                | Self::ShardCount { .. }
+                | Self::Bind(BindError::NotPermitted(_))
+                | Self::Http(quorate_frontend::BindError::SocketPathTooLong { .. })
+        )
+    }
+}
+
 /// The recovery advice in the error for a data directory that is too old to rejoin the cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StaleRemedy {

@@ -19,6 +19,7 @@
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
 //! | `api` | The backend of the front ends, and their thread |
 //! | [`audit`] | The audit log of administrative actions |
+//! | [`log_queue`], [`panic_hook`] | Output that never blocks, and the exit after the loss of a thread or task |
 //! | `backups` | The last verified backup of each repository |
 //! | `findings` | The cluster's findings, for the metrics and the log |
 //! | [`metrics`] | Prometheus metrics |
@@ -40,8 +41,10 @@ mod error;
 mod findings;
 mod health;
 mod limits;
+pub mod log_queue;
 pub mod metrics;
 pub mod node;
+pub mod panic_hook;
 mod quota;
 mod readiness;
 mod shard;

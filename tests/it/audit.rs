@@ -178,7 +178,11 @@ fn hostile_requests_cannot_flood_inject_or_hide_entries() {
         &["access.grant  eve"; 120],
     ]
     .concat();
-    assert_eq!(wait_for_last_lines(&cluster, &expected).lines().count(), logged(&cluster, 0).len());
+    let stored = wait_for_last_lines(&cluster, &expected).lines().count();
+    wait_for("each entry is logged", || match logged(&cluster, 0).len() {
+        count if count == stored => Ok(()),
+        count => Err(format!("{count} of {stored}")),
+    });
     assert_eq!(cluster.http(0).metric("quorate_audit_refusals_suppressed_total").to_string(), "30");
 }
 
@@ -211,6 +215,7 @@ fn actions_without_a_quorum_are_recorded_and_survive_a_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     (1..3).for_each(|node| cluster.nodes[node].kill());
     admin(&cluster, "compact n1").expect_code(0);
+    cluster.nodes[0].wait_for_log("node.compact");
     assert_eq!(logged(&cluster, 0).pop().unwrap()["action"], "node.compact");
     fs::write(cluster.path("n1.toml"), cluster.config(0) + "[log]\nlevel = \"error\"\n").unwrap();
     cluster.nodes[0].signal(Signal::HUP);

@@ -50,7 +50,10 @@ fn restored_bucket_is_public_and_expires_objects_only_on_request() {
     let saved = BucketConfig { acl: BucketAcl::PublicRead, policy: None, cors, lifecycle };
     site.put_object("photos/a", b"a");
     runtime.block_on(objects.configure_bucket(&bucket, |config| config.clone_from(&saved))).unwrap();
-    assert!(site.cluster.nodes[0].log().contains(r#""bucket.configure","target":"photos acl=public-read"#));
+    wait_for("the change is audited", || {
+        let log = site.cluster.nodes[0].log();
+        log.contains(r#""bucket.configure","target":"photos acl=public-read"#).then_some(()).ok_or(log)
+    });
     site.create(&repository);
     site.run("object rm photos/a");
     site.run("object rm photos");

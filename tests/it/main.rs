@@ -58,6 +58,8 @@
 //! | `clock_skew` | Incorrect wall clocks |
 //! | `corruption` | Corrupt table files |
 //! | `disk_restore` | Data directories that were rolled back or cloned |
+//! | `live_files` | Files and directories that vanish under a running node |
+//! | `process_faults` | A closed or blocked log, lost tasks, and signals and errors during startup |
 //! | `full_disk` | A disk that fills up |
 //! | `rebalance` | Adding and removing nodes under load and with crashes |
 //! | `rebalance_speed` | Speed of a rebalance, and its effect on requests |
@@ -137,6 +139,7 @@ mod image;
 mod import_export;
 mod kv;
 mod layout_errors;
+mod live_files;
 mod lock_command;
 mod merkle_restart;
 mod objects;
@@ -146,6 +149,7 @@ mod overload;
 mod pages;
 mod port_mapping;
 mod preflight;
+mod process_faults;
 mod production;
 mod prometheus;
 mod python;

@@ -17,7 +17,7 @@
 //! | `item_store` | The `ItemStore` on which the data models run inside a node |
 //! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
-//! | `task` | Spawning of tasks behind a trait object |
+//! | `task` | Spawning of tasks behind a trait object, and their supervision |
 //! | `identity` | The client identity, to which quotas apply |
 //! | [`sigv4`] | Verification of AWS Signature Version 4 |
 //! | `client_certificates` | The client certificates that are in use |
@@ -61,4 +61,4 @@ pub use log_limit::RateLimitedLog;
 pub use shard_client::{RetryPolicy, ShardClient, is_malformed_reply};
 pub use stats::{HttpCounters, HttpStats, RouteStats};
 pub use storage_meter::{StorageMeter, StorageReservation};
-pub use task::spawn;
+pub use task::{LostTask, spawn, spawn_permanent, spawn_restarting, spawn_transient};

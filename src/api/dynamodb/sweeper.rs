@@ -14,10 +14,11 @@ impl DynamoDbShared {
     ///
     /// A node without a listener runs this too, because the listeners may all be on nodes that do not own that item.
     pub fn spawn_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
-        quorate_frontend::spawn(self.run_sweeper(is_alive));
+        let is_alive: Arc<dyn Fn(NodeId) -> bool + Send + Sync> = is_alive.into();
+        quorate_frontend::spawn_restarting(move || self.clone().run_sweeper(is_alive.clone()));
     }
 
-    async fn run_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
+    async fn run_sweeper(self: Arc<Self>, is_alive: Arc<dyn Fn(NodeId) -> bool + Send + Sync>) {
         let shards = ShardClient::new(self.backend.clone(), RetryPolicy::Persistent, TableOwner::DynamoDb);
         let backend = self.backend.clone();
         let mut sweeper = Sweeper::new(self.database.clone(), &NodeItemStore::for_node(shards))

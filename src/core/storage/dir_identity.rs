@@ -12,14 +12,19 @@
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use crate::directory::DataDirectory;
 
 /// Returns the inode numbers and birth times that identify `directory`, for comparison with the stored identity.
 pub(crate) fn dir_identity(directory: &DataDirectory) -> io::Result<Vec<u8>> {
-    let identities = [fs::metadata(directory.lock_path())?, fs::metadata(directory.database_path())?]
-        .map(|file| file_identity(&file));
+    identity_of(&directory.lock_path(), &directory.database_path())
+}
+
+/// Returns the identity of the data directory with this lock file and RocksDB directory.
+pub(crate) fn identity_of(lock: &Path, database: &Path) -> io::Result<Vec<u8>> {
+    let identities = [fs::metadata(lock)?, fs::metadata(database)?].map(|file| file_identity(&file));
     Ok(identities.join(" ").into_bytes())
 }
 

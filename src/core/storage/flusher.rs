@@ -143,6 +143,10 @@ fn tick_length(round: u32, jitter: &RandomState) -> Duration {
 
 /// Starts the memtable flushes for one tick of the flusher thread.
 fn flush_round(database: &Database, round: u32, write_buffer_bytes: usize) {
+    // A flush creates files, and the database's path may now lead to another directory.
+    if database.check_failure().is_err() {
+        return;
+    }
     // Check before flushing, because a flush that has just started would look stalled.
     if round.is_multiple_of(ROUNDS_PER_STALL_CHECK) {
         mark_stalled_flushes(database);

@@ -73,6 +73,7 @@
 //! | `chunks` | The chunk directory and its files |
 //! | `range`, `scan` | Reads of the items of one key, and incremental listing of item keys |
 //! | `syncer`, `sync_queue` | The fsync thread, and its queue of sync requests and failure reports |
+//! | `live_files` | Detection of files that vanish while in use, and the rescue of their data |
 //! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
 //! | `flusher` | Background flushes, and creation and removal of column families |
 //! | `space`, `compactor` | Estimates of obsolete bytes, and the compactions that free them |
@@ -100,6 +101,7 @@ mod hints;
 mod io_progress;
 mod item_cache;
 mod job_pool;
+mod live_files;
 mod meta;
 mod open;
 mod options;

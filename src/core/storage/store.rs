@@ -26,6 +26,7 @@ use crate::dir_identity::dir_identity;
 use crate::directory::DataDirectory;
 use crate::flusher::Flusher;
 use crate::job_pool::JobPool;
+use crate::live_files::FileWatcher;
 use crate::meta::{MetaError, MetaStore, MetaWriter};
 use crate::open::{OpenError, open_database};
 use crate::options::StoreOptions;
@@ -55,6 +56,7 @@ pub enum CloseError {
 pub struct Store {
     // Fields drop in order: the threads must be joined before the database closes and the lock is released.
     salvage: SalvageThread,
+    file_watcher: Option<FileWatcher>,
     pool: JobPool<ReadJob>,
     chunk_threads: ChunkThreads,
     syncer: Syncer,
@@ -114,6 +116,7 @@ impl Store {
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
             salvage: SalvageThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?,
+            file_watcher: None,
             pool,
             chunk_threads,
             syncer,
@@ -145,7 +148,7 @@ impl Store {
 
     /// Creates all missing `partitions` in bulk by reopening the database. Creating 400 of them one by one took minutes
     /// (rocksdb #5117). Fails if a partition is missing and any [`ShardHandle`] exists.
-    pub fn create_partitions(self, partitions: &[PartitionId]) -> Result<Self, OpenError> {
+    pub fn create_partitions(mut self, partitions: &[PartitionId]) -> Result<Self, OpenError> {
         let present = self.database.partitions();
         if partitions.iter().all(|partition| present.binary_search(partition).is_ok()) {
             return Ok(self);
@@ -153,12 +156,16 @@ impl Store {
         if let Some(shards) = self.running_shards() {
             return Err(OpenError::ShardsRunning { path: self.options.path, shards });
         }
+        let held_max = self.file_watcher.take().map(|watcher| watcher.held_max);
+        if let Some(message) = self.failure() {
+            return Err(OpenError::RocksDb { path: self.options.path, message });
+        }
         let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
         let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
         drop(self.salvage);
         // This joins the threads and drops the last reference to the database, which closes it.
         drop((pool, self.chunk_threads, syncer, flusher, self.compactor, self.chunks, database));
-        let reopened = Self::start(directory, options, partitions, sync, stats, self.compaction)?;
+        let mut reopened = Self::start(directory, options, partitions, sync, stats, self.compaction)?;
         let path = reopened.options.path.clone();
         match reopened.meta().record(meta::DIR_IDENTITY) {
             Err(source) => return Err(OpenError::Meta { path, source }),
@@ -167,7 +174,24 @@ impl Store {
             }
             Ok(_) => {}
         }
+        if let Some(held_max) = held_max {
+            reopened.watch_files(held_max)?;
+        }
         Ok(Self { found_clean, booted, boot_state, ..reopened })
+    }
+
+    /// Makes the store fail, and save its data, when another program removes a live file. It keeps up to `held_max`
+    /// more files open for that. Call this after [`Store::finish_boot`].
+    pub fn watch_files(&mut self, held_max: usize) -> Result<(), OpenError> {
+        let watcher = FileWatcher::spawn(Arc::clone(&self.database), self.directory.lock_path(), held_max);
+        self.file_watcher = Some(watcher.map_err(|source| OpenError::Thread { path: self.path().to_owned(), source })?);
+        Ok(())
+    }
+
+    /// Returns the reason for which the store accepts no more writes, if there is one.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.database.check_failure().err().map(|failure| failure.0)
     }
 
     /// Durably stores each partition's current and pending replica sets on a new cluster member, before any shard uses
@@ -324,6 +348,7 @@ impl Store {
         if let Some(shards) = self.running_shards() {
             return Err(CloseError::ShardsRunning { path, shards });
         }
+        self.file_watcher = None;
         self.compactor.request_stop();
         self.pool.stop();
         self.flusher.stop();

@@ -159,6 +159,8 @@ impl NodeMonitor {
             access_denials: self.shared.access.denials(),
             quotas: self.quotas(),
             audit: self.shared.audit.stats(),
+            dropped_log_lines: crate::log_queue::dropped_lines(),
+            panics: crate::panic_hook::panics(),
             certificate_renewals: self.shared.cert_reload.reloads(),
             certificate_reload_failing: self.shared.cert_reload.is_failing(),
             last_scrape: *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner),

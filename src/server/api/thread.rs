@@ -12,7 +12,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 use quorate_dynamodb_http::DynamoDbShared;
-use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, spawn, tls_source};
+use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, tls_source};
+use quorate_frontend::{spawn_permanent, spawn_restarting, spawn_transient};
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
 use quorate_protocol::membership::MemberState;
@@ -102,19 +103,21 @@ impl HttpThread {
             runtime.block_on(async {
                 let spawn_on_worker =
                     |task: BoxFuture<'static, ()>| threads.workers().least_loaded().runtime().spawn(task);
-                spawn_on_worker(Box::pin(crate::quota::run_measurements(shared.clone())));
-                spawn_on_worker(Box::pin(crate::findings::run(shared.clone())));
+                let node = shared.clone();
+                let measure = move || crate::quota::run_measurements(node.clone());
+                spawn_on_worker(Box::pin(async { spawn_restarting(measure) }));
+                let node = shared.clone();
+                let poll_findings = move || crate::findings::run(node.clone());
+                spawn_on_worker(Box::pin(async { spawn_restarting(poll_findings) }));
                 spawn_on_worker(Box::pin(async move { dynamodb.spawn_sweeper(is_alive) }));
                 spawn_on_worker(Box::pin(async move { s3.spawn_tasks() }));
-                spawn(async move { shared.process.run().await });
-                match serve(listeners).await {
-                    Ok(aborted) => tracing::debug!(aborted, "the HTTP server stopped"),
-                    Err(error) => tracing::error!(%error, "the HTTP server stopped unexpectedly"),
-                }
+                spawn_permanent(async move { shared.process.run().await });
+                let aborted = serve(listeners).await.expect("the listeners run until they are stopped");
+                tracing::debug!(aborted, "the HTTP server stopped");
             });
             drop(runtime);
             drop(threads);
-            // Dropping the sender wakes `shutdown`. This also happens if the thread panics.
+            // Dropping the sender wakes `shutdown`.
             drop(done_tx);
         })?;
         Ok(Self { stop, done_rx })
@@ -145,7 +148,7 @@ async fn serve(listeners: Vec<Listener>) -> io::Result<usize> {
 fn http_tls(credentials: &ReloadableCredentials) -> Result<TlsSource, TlsError> {
     let (tls_tx, tls) = watch::channel(tls_config(&credentials.current())?);
     let mut renewals = credentials.subscribe();
-    spawn(async move {
+    spawn_transient(async move {
         while renewals.changed().await.is_ok() {
             let credentials = renewals.borrow_and_update().clone();
             let config = tls_config(&credentials);

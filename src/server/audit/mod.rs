@@ -1,7 +1,7 @@
 //! The audit log of administrative actions.
 //!
 //! ```text
-//!   request -> actions -> PendingActions -> outcome -+-> one JSON line on standard error, before the reply
+//!   request -> actions -> PendingActions -> outcome -+-> log queue -> one JSON line on standard error
 //!                                                    +-> bounded queue -> writer -> table quorate.audit
 //! ```
 //!
@@ -13,7 +13,6 @@
 //! The queue is in memory. A crash loses its entries from the table, and loses an action in progress altogether.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use quorate_report::escape::escape_output;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::log_queue::{self, LinePriority};
 use crate::state::NodeShared;
 
 mod describe;
@@ -116,8 +116,8 @@ impl AuditLog {
         if !self.lock().admit(&entry.event, Instant::now()) {
             return;
         }
-        // One write keeps the line whole among those of other threads. There is nowhere to report its failure.
-        drop(std::io::stderr().write_all(escape_output(log_line(&entry).as_bytes()).as_bytes()));
+        let priority = if entry.event.role.is_operator() { LinePriority::High } else { LinePriority::Normal };
+        log_queue::write_stderr(escape_output(log_line(&entry).as_bytes()).as_bytes(), priority);
         self.lock().enqueue(entry);
         self.appended.notify_one();
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_frontend::spawn;
+use quorate_frontend::{spawn, spawn_transient};
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
@@ -501,7 +501,7 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
         let owner = ControlLink { cx: cx.clone(), node: member.id, peer };
         let (link, task) = Link::new(options, owner);
         cx.shared.add_link(member.id, link);
-        spawn(task);
+        spawn_transient(task);
     }
 }
 

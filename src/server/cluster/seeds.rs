@@ -37,9 +37,9 @@ pub(crate) fn spawn(cx: &ControlContext) {
     let view = cx.shared.view();
     let members = view.iter().flat_map(|view| view.roster.members());
     let former = members.map(|member| member.address.clone()).take(FORMER_ADDRESSES_MAX).collect();
-    quorate_frontend::spawn(search(cx.clone(), former));
+    quorate_frontend::spawn_permanent(search(cx.clone(), former));
     let cx = cx.clone();
-    quorate_frontend::spawn(async move {
+    quorate_frontend::spawn_permanent(async move {
         loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
             for member in cx.shared.links().values().filter_map(Link::peer) {

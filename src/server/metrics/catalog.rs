@@ -929,6 +929,10 @@ const METRICS: &[Metric] = &[
     counter("quorate_audit_refusals_suppressed_total", "Refused attempts over the audit log's rate limit.", |n| {
         n.audit.suppressed
     }),
+    counter("quorate_log_lines_dropped_total", "Log lines dropped because the log was blocked or failed.", |n| {
+        n.dropped_log_lines
+    }),
+    counter("quorate_panics_total", "Panics of requests and background jobs that the process survived.", |n| n.panics),
     family(
         "quorate_certificate_not_after_seconds",
         Gauge,

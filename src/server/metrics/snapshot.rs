@@ -70,6 +70,10 @@ pub struct NodeStats {
     pub quotas: Vec<QuotaStatus>,
     /// The counters of the audit log.
     pub audit: crate::audit::AuditStats,
+    /// The number of log lines that the process has dropped.
+    pub dropped_log_lines: u64,
+    /// The number of panics that the process has survived.
+    pub panics: u64,
     /// The number of successful certificate reloads.
     pub certificate_renewals: u64,
     /// Whether the certificate files on disk currently fail to load.

@@ -130,6 +130,8 @@ fn node_stats() -> NodeStats {
         access_denials: 1,
         quotas: Vec::new(),
         audit: crate::audit::AuditStats::default(),
+        dropped_log_lines: 0,
+        panics: 0,
         certificate_renewals: 1,
         certificate_reload_failing: false,
         last_scrape: None,

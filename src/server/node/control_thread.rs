@@ -1,11 +1,13 @@
 //! The state of the control thread, with node startup, cluster join and shutdown.
 
+use std::io::ErrorKind;
+use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::StorageConfig;
 use quorate_config::{ByteSize, ServerConfig};
-use quorate_frontend::spawn;
+use quorate_frontend::{spawn_permanent, spawn_restarting, spawn_transient};
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
@@ -19,7 +21,7 @@ use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, decode_control};
 use quorate_shard::{ABSENT_AFTER, FeedConfig, ShardConfig};
 use quorate_storage::{RebuildReport, ShardCallbacks, Store, StoreOptions};
-use quorate_transport::{ConnectionPurpose, NodeSecret, TransportStats, bind, server_config};
+use quorate_transport::{BindError, ConnectionPurpose, NodeSecret, TransportStats, bind, server_config};
 use tokio::sync::{mpsc, oneshot};
 
 use super::access_policy::PolicyFetches;
@@ -90,8 +92,9 @@ pub(super) struct ControlPlane {
     pub(super) accept_loss: bool,
     unclean_start: bool,
     http: Option<HttpThread>,
-    /// Maximum number of HTTP, S3 and DynamoDB connections.
-    connections_max: usize,
+    /// The task that accepts connections on the control port.
+    accepting: Option<tokio::task::JoinHandle<()>>,
+    fd_limits: FdLimits,
     pub(super) phase_reporter: PhaseReporter,
     /// The last time that this node, while leaving the cluster, checked whether it still holds data.
     pub(super) leave_checked_at: Instant,
@@ -104,7 +107,7 @@ pub(super) struct ControlPlane {
 /// Creates the rules for incoming connections, and starts the task that logs their rejections.
 fn start_accept_policy(shared: &NodeShared, stats: Arc<TransportStats>) -> AcceptPolicy {
     let rejections = RejectionLog::default();
-    spawn(rejections.clone().run());
+    spawn_permanent(rejections.clone().run());
     AcceptPolicy {
         authorizer: RosterAuthorizer::new(shared.node),
         stats,
@@ -134,6 +137,7 @@ impl ControlPlane {
         // Build both TLS configurations once here, so that rebuilding them for each connection cannot fail.
         quic_server_config(&credentials)?;
         quic_client_config(&credentials, ExpectedNode::AnyNode)?;
+        check_addresses(&config)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
         let derived_shards = super::settings::derive_shards(&config);
         let mut store = open_store(&mut config, fd_limits, derived_shards, accept_loss)?;
@@ -186,8 +190,8 @@ impl ControlPlane {
             })?);
         }
         let accept_policy = start_accept_policy(&shared, stats);
-        spawn(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
-        spawn(reloader.run(current.clone(), shared.clone()));
+        spawn_transient(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
+        spawn_permanent(reloader.run(current.clone(), shared.clone()));
         let rate_limiter = RateLimiter::default();
         let cx = ControlContext {
             shared: shared.clone(),
@@ -212,9 +216,10 @@ impl ControlPlane {
             spec,
             open_http,
             http: None,
+            accepting: None,
             policy_fetches: PolicyFetches::new(),
             stored_serials,
-            connections_max: fd_limits.connections,
+            fd_limits,
             phase_reporter,
             leave_checked_at: Instant::default(),
             feed_closed_at,
@@ -224,10 +229,11 @@ impl ControlPlane {
 
     /// Starts the HTTP and control listeners and, if the node is already a member, activates its shards.
     pub(super) async fn start(&mut self) -> Result<(), NodeError> {
-        spawn(audit::writer::run(self.shared.clone()));
-        spawn(backups::run(self.shared.clone()));
-        spawn(crate::quota::run(self.shared.clone()));
-        spawn(crate::metrics::activity::run(self.shared.clone()));
+        spawn_permanent(audit::writer::run(self.shared.clone()));
+        let shared = self.shared.clone();
+        spawn_restarting(move || backups::run(shared.clone()));
+        spawn_permanent(crate::quota::run(self.shared.clone()));
+        spawn_permanent(crate::metrics::activity::run(self.shared.clone()));
         if self.accept_loss {
             audit::record_local(
                 &self.shared,
@@ -241,9 +247,11 @@ impl ControlPlane {
             self.start_purge(self.disk_origin, &metadata).await?;
         }
         // This erases the evidence that the directory was restored, so both trackers must have stored their records.
-        self.store.as_mut().expect("the store is open before the shards start").finish_boot()?;
+        let store = self.store.as_mut().expect("the store is open before the shards start");
+        store.finish_boot()?;
+        store.watch_files(self.fd_limits.held_files())?;
         let default_principal = self.open_http.then(|| Role::Client(super::dev::PRINCIPAL.to_owned()));
-        self.http = Some(HttpThread::start(&self.cx, default_principal, self.connections_max)?);
+        self.http = Some(HttpThread::start(&self.cx, default_principal, self.fd_limits.connections)?);
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::without_cluster(&self.shared.config)),
             Some(spec) => {
@@ -262,13 +270,13 @@ impl ControlPlane {
         }
         let cx = self.cx.clone();
         let acceptor = Acceptor::new(cx.endpoint.clone(), ConnectionPurpose::Control, cx.accept_policy.clone());
-        spawn(acceptor.run(cx));
-        spawn(super::rejoin::run(self.cx.clone()));
+        self.accepting = Some(spawn_permanent(acceptor.run(cx)));
+        spawn_transient(super::rejoin::run(self.cx.clone()));
         seeds::spawn(&self.cx);
         let shared = self.shared.clone();
-        spawn(watch_disk(move || shared.poll_disk_space()));
+        spawn_permanent(watch_disk(move || shared.poll_disk_space()));
         let shared = self.shared.clone();
-        spawn(watch_disk(move || shared.poll_chunk_space()));
+        spawn_permanent(watch_disk(move || shared.poll_chunk_space()));
         Ok(())
     }
 
@@ -357,8 +365,8 @@ impl ControlPlane {
         self.shared.set_gossip(gossip.clone());
         self.shared.readiness.start_connecting(self.shared.clock.instant());
         sync_member_links(&self.cx, &view);
-        spawn(gossip::run(gossip, self.shared.clone()));
-        spawn(clock_skew::run(self.shared.clone()));
+        spawn_permanent(gossip::run(gossip, self.shared.clone()));
+        spawn_permanent(clock_skew::run(self.shared.clone()));
         self.poll_policy_sync();
         self.phase_reporter.enter(NodePhase::Member { partitions: owned.len() });
         tracing::info!(
@@ -445,6 +453,9 @@ impl ControlPlane {
         let exits = tokio::task::spawn_blocking(|| shards.into_iter().map(ShardThread::join).collect::<Vec<_>>());
         let exits = exits.await.map_err(|_| NodeError::Panicked)?;
         self.shared.take_links().values().for_each(quorate_transport::Link::stop);
+        if let Some(accepting) = self.accepting.take() {
+            accepting.abort();
+        }
         self.cx.endpoint.close(0_u32.into(), b"node shutting down");
         let drained = tokio::time::timeout(Duration::from_millis(200), self.cx.endpoint.wait_idle()).await;
         tracing::trace!(complete = drained.is_ok(), "control endpoint closed");
@@ -463,6 +474,20 @@ impl ControlPlane {
         }
         Ok(persisted?)
     }
+}
+
+/// Fails if this machine lacks an address to listen on. A supervisor may retry for hours until it appears, and those
+/// attempts should leave the store alone.
+fn check_addresses(config: &ServerConfig) -> Result<(), BindError> {
+    let apis = [config.s3.as_ref().map(|s3| s3.listen), config.dynamodb.as_ref().map(|dynamodb| dynamodb.listen)];
+    for address in [config.listen, config.http.listen].into_iter().chain(apis.into_iter().flatten()) {
+        let mut any_port = address;
+        any_port.set_port(0);
+        if UdpSocket::bind(any_port).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
+            return Err(BindError::NotLocal(address));
+        }
+    }
+    Ok(())
 }
 
 /// Opens the store, and sets `config.shards` to the count that this data directory uses.
@@ -484,7 +509,7 @@ fn open_store(
         durability: config.durability,
         interval: config.interval,
         read_threads: config.storage.read_threads,
-        table_files_max: Some(fd_limits.table_files),
+        table_files_max: Some(fd_limits.table_files - fd_limits.held_files()),
     };
     bootstrap::check_directory(&options, &config.moved)?;
     let mut store = Store::open(options)?;

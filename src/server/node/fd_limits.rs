@@ -50,6 +50,11 @@ impl FdLimits {
         divided.ok_or_else(|| NodeError::FdLimitTooLow { limit, needed: min_limit(nodes, shards) })
     }
 
+    /// Returns the part of `table_files` that the store keeps open in order to restore them after a removal.
+    pub(crate) fn held_files(self) -> usize {
+        self.table_files / 4
+    }
+
     /// Divides `limit` file descriptors evenly among `nodes` nodes, and returns how many SST files and HTTP connections
     /// each may keep open. Returns `None` if either number is below its minimum.
     fn divide(limit: u64, nodes: u16, shards: u16) -> Option<Self> {

@@ -21,7 +21,7 @@ use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
     ClusterSpec, CreateRequest, Failure, FailureCode, NodeState, RekeyRequest, encode_control,
 };
-use quorate_storage::MetaError;
+use quorate_storage::{MetaError, Store};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cluster::epoch::persist_records;
@@ -253,6 +253,10 @@ impl ControlPlane {
                 _ = ticker.tick() => {
                     if self.shards.iter().any(ShardThread::is_finished) {
                         return Ok(());
+                    }
+                    // A node that is not a member has no shard that would notice.
+                    if let Some(reason) = self.store.as_ref().and_then(Store::failure) {
+                        return Err(NodeError::Disk(reason));
                     }
                     self.persist_serials().await?;
                     self.announce_address().await?;

@@ -12,14 +12,50 @@ use crate::systemd::supervisor::Supervisor;
 
 /// The interval at which the main thread checks whether the node has stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A wait that is long enough for the runtime to poll for the signals that have already arrived.
+const PENDING_SIGNAL_WAIT: Duration = Duration::from_millis(2);
+
+/// The signal handlers of `quorate server`. A signal that arrives during startup takes effect afterward.
+#[derive(Debug)]
+pub struct Signals {
+    runtime: Runtime,
+    stop: StopSignals,
+    hangup: Signal,
+}
+
+impl Signals {
+    /// Installs the handlers.
+    pub fn install() -> std::io::Result<Self> {
+        let runtime = runtime()?;
+        let hangup = listen(&runtime, SignalKind::hangup())?;
+        let stop = StopSignals::listen(&runtime)?;
+        // Log rotation scripts send the first two, and a log file at its size limit raises the third. A handler stays
+        // installed without its listener.
+        let file_size = SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw());
+        for ignored in [SignalKind::user_defined1(), SignalKind::user_defined2(), file_size] {
+            drop(listen(&runtime, ignored)?);
+        }
+        Ok(Self { runtime, stop, hangup })
+    }
+
+    /// Waits up to `timeout` for SIGTERM or Ctrl-C, and returns whether one has arrived.
+    pub fn wait_for_stop(&mut self, timeout: Duration) -> bool {
+        self.runtime.block_on(async { tokio::time::timeout(timeout, self.stop.wait(|| false)).await.is_ok() })
+    }
+}
 
 /// Runs a node until SIGTERM or Ctrl-C, or until it fails or leaves the cluster. Calls `ready` after startup.
 ///
 /// SIGHUP reloads the configuration. If `NOTIFY_SOCKET` is set, state changes are reported to systemd.
-pub fn run(options: NodeOptions, mut reloader: ConfigReloader, ready: impl FnOnce(&Node)) -> Result<(), NodeError> {
+pub fn run(
+    options: NodeOptions,
+    signals: Signals,
+    mut reloader: ConfigReloader,
+    ready: impl FnOnce(&Node),
+) -> Result<(), NodeError> {
     let supervisor = Supervisor::from_env()?;
     let options = NodeOptions { phase_reporter: supervisor.phase_reporter(), ..options };
-    let result = run_supervised(options, &mut reloader, ready, &supervisor);
+    let result = run_supervised(options, signals, &mut reloader, ready, &supervisor);
     if let Err(error) = &result {
         supervisor.failed(error);
     }
@@ -29,18 +65,20 @@ pub fn run(options: NodeOptions, mut reloader: ConfigReloader, ready: impl FnOnc
 
 fn run_supervised(
     options: NodeOptions,
+    mut signals: Signals,
     reloader: &mut ConfigReloader,
     ready: impl FnOnce(&Node),
     supervisor: &Supervisor,
 ) -> Result<(), NodeError> {
-    let runtime = runtime()?;
-    // Install the SIGHUP handler first, so that a reload during startup is deferred instead of killing the process.
-    // SIGTERM still kills a starting node, which is safe: nothing is acknowledged yet, and startup tolerates crashes.
-    let mut hangup = listen(&runtime, SignalKind::hangup())?;
     let slow_requests = options.config.log.slow_requests;
     let drain_time = options.config.drain_time;
     let node = Node::start(options)?;
-    let mut stop = StopSignals::listen(&runtime)?;
+    if signals.wait_for_stop(PENDING_SIGNAL_WAIT) {
+        supervisor.stopping();
+        node.stop();
+        return node.join();
+    }
+    let Signals { runtime, mut stop, mut hangup } = signals;
     let cert_reload = node.cert_reload();
     // The certificate reloader runs asynchronously and logs its own result.
     reloader.subscribe("certificates", &[], move |_| {
@@ -94,6 +132,7 @@ pub(crate) fn wait_for_stop(ready: impl FnOnce(), should_stop: impl FnMut() -> b
 }
 
 /// Listeners for SIGTERM and SIGINT. A signal that arrives between waits is kept for the next wait.
+#[derive(Debug)]
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,

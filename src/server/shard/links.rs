@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_frontend::spawn;
+use quorate_frontend::spawn_transient;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
@@ -160,7 +160,7 @@ fn start_link(cx: &LinkContext, node: NodeId, address: SocketAddr, peer: PeerInd
         stats: cx.stats.clone(),
     };
     let (link, task) = Link::new(options, owner);
-    spawn(task);
+    spawn_transient(task);
     link
 }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use quorate_frontend::spawn;
+use quorate_frontend::{spawn_permanent, spawn_transient};
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
 use quorate_protocol::replica::ReadError;
@@ -126,7 +126,7 @@ fn run(
             }
         };
         drop(bound.send(Ok(())));
-        spawn(reload_server_config(endpoint.clone(), renewals, ConnectionPurpose::Data));
+        spawn_transient(reload_server_config(endpoint.clone(), renewals, ConnectionPurpose::Data));
         let startup = loop {
             tokio::select! {
                 biased;
@@ -183,7 +183,7 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
         clock: options.clock,
         credentials: options.credentials.clone(),
     };
-    let accepting = tokio::spawn(acceptor.run(handler.clone()));
+    let accepting = spawn_permanent(acceptor.run(handler.clone()));
     let links = ShardLinks::new(cx, &view);
     let driver =
         ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock, options.admission);

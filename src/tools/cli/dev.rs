@@ -16,6 +16,7 @@ use super::build_info::{self, BUILD, USE_RELEASE_BUILD};
 use super::cluster::{self, DesiredChange};
 use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UnknownOutcome};
+use super::output::print_queued;
 
 /// Run a local development cluster until Ctrl-C.
 ///
@@ -103,6 +104,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
         }
         None => {}
     }
+    super::log::start_queues()?;
     super::log::init(None, &args.log, LogFormat::Text);
     quorate_storage::set_private_umask();
     let temporary = args.ephemeral.then(EphemeralDir::new).transpose()?;
@@ -120,13 +122,15 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
         s3_key: args.s3_key.read()?,
         build: BUILD,
     };
-    print(&format!("starting a cluster in {} ...\n", dir.display()));
+    print_queued(&format!("starting a cluster in {} ...\n", dir.display()));
     if !listen.is_loopback() {
-        print(&format!("warning: listening on {listen}; other hosts can read and write without authentication\n"));
+        print_queued(&format!(
+            "warning: listening on {listen}; other hosts can read and write without authentication\n"
+        ));
     }
     let ephemeral = temporary.is_some();
-    dev::run(&options, |cluster| print(&banner(cluster, &options, ephemeral)))?;
-    print("stopped; all acknowledged writes are on disk\n");
+    dev::run(&options, |cluster| print_queued(&banner(cluster, &options, ephemeral)))?;
+    print_queued("stopped; all acknowledged writes are on disk\n");
     Ok(CommandOutcome::Success)
 }
 
@@ -248,11 +252,4 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
     ));
     line("\n  press Ctrl-C to stop".to_owned());
     text
-}
-
-/// Writes to standard output. A write error is only logged, so that it does not stop the cluster.
-fn print(text: &str) {
-    if super::output::print(text.as_bytes()).is_err() {
-        tracing::debug!("failed to write to standard output");
-    }
 }

@@ -28,6 +28,14 @@ const EXIT_ACCESS_DENIED: u8 = 8;
 /// The exit code of a watch whose feed logs no longer have all changes since its cursor.
 const EXIT_CURSOR_EXPIRED: u8 = 9;
 
+/// The exit code of a [`PermanentError`], which is `EX_CONFIG` of sysexits(3).
+const EXIT_PERMANENT_ERROR: u8 = 78;
+
+/// The context of an error after which a supervisor should not start the node again.
+#[derive(Debug, thiserror::Error)]
+#[error("a restart cannot fix this")]
+pub(super) struct PermanentError;
+
 /// The outcome of a command that has printed all of its output. It determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CommandOutcome {
@@ -94,6 +102,9 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     }
     if matches!(error.downcast_ref(), Some(NodeError::StaleDirectory { .. } | NodeError::RemovedSource { .. })) {
         return EXIT_STALE_DIRECTORY;
+    }
+    if error.is::<PermanentError>() {
+        return EXIT_PERMANENT_ERROR;
     }
     if is_unknown_outcome(error) || matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_)))
     {

@@ -1,8 +1,8 @@
 //! A minimal init process, for a container in which `quorate` is process 1.
 //!
-//! The kernel discards every signal for which process 1 has no handler. SIGTERM and Ctrl-C would therefore stop neither
-//! a node that is still opening its store nor a command such as `cluster create --wait`. Like tini, process 1 runs the
-//! command as a child, forwards signals to it, and exits with its status.
+//! The kernel discards every signal for which process 1 has no handler. SIGTERM and Ctrl-C would therefore not stop a
+//! command such as `cluster create --wait`. Like tini, process 1 runs the command as a child, forwards signals to it,
+//! and exits with its status.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;

@@ -16,6 +16,7 @@
 //! | 7 | `lock` lost its lease and stopped its command, whose exit code it otherwise passes on |
 //! | 8 | Access denied |
 //! | 9 | The cursor of `watch` has expired |
+//! | 78 | `server --detailed-exit-codes` failed in a way that a restart cannot fix |
 //!
 //! Results go to standard output and diagnostics to standard error. Colors are used only on a terminal, and never if
 //! `NO_COLOR` is set.
@@ -163,14 +164,16 @@ pub fn run() -> ExitCode {
         }
     };
     let result = if std::process::id() == 1 { connection::block_on(init_process::run()) } else { dispatch(cli) };
-    match result {
+    let code = match result {
         Ok(outcome) => outcome.into(),
         Err(error) if exit_code::is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
             output::print_stderr(&format!("error: {}", output::error_text(&error)));
             exit_code::exit_code_for(&error).into()
         }
-    }
+    };
+    quorate_server::log_queue::flush();
+    code
 }
 
 /// Returns the clap definition of all commands, including the examples and the grouped command list.

@@ -16,8 +16,10 @@ use std::fmt::{self, Write as _};
 use std::io::IsTerminal as _;
 use std::time::SystemTime;
 
+use anyhow::Context as _;
 use quorate_config::server::LogFormat;
 use quorate_report::escape::escape_output;
+use quorate_server::log_queue::{self, QueuedStderr};
 use serde_json::Value as Json;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -55,6 +57,13 @@ fn default_filter(level: &str) -> EnvFilter {
     EnvFilter::new(format!("quorate={level},quinn_proto=error,warn"))
 }
 
+/// Starts the log queues and installs the panic hook, in a process that runs nodes.
+pub(super) fn start_queues() -> anyhow::Result<()> {
+    log_queue::start().context("cannot start the threads of the log")?;
+    quorate_server::panic_hook::install();
+    Ok(())
+}
+
 /// Starts logging to standard error. `node` is `None` in a process that runs several nodes.
 pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHandle {
     let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
@@ -68,7 +77,7 @@ pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHan
     let log = tracing_subscriber::fmt()
         .with_env_filter(env_filter.unwrap_or_else(|| default_filter(level)))
         .event_format(EventFormatter::new(node, format))
-        .with_writer(std::io::stderr)
+        .with_writer(|| QueuedStderr)
         .with_filter_reloading();
     let handle = log.reload_handle();
     if let Err(error) = log.try_init() {
@@ -84,7 +93,8 @@ pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHan
 
 /// Starts the text log of a client command, unless the process already has a log.
 pub(super) fn init_client(filter: EnvFilter) {
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    // The report of a failed write would go to standard error too, and panic.
+    let log = tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(filter).with_writer(std::io::stderr);
     log.event_format(EventFormatter::new(None, LogFormat::Text)).try_init().unwrap_or_default();
 }
 

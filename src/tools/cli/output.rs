@@ -20,6 +20,7 @@ pub(super) use quorate_model::json::format_time;
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::plural;
 pub(super) use quorate_report::cell::TextStyle;
+use quorate_server::log_queue::{self, LinePriority};
 use rustix::fs::{FileType, fdatasync, fstat};
 use serde_json::{Value as Json, json};
 
@@ -162,6 +163,11 @@ pub(super) fn print(text: &[u8]) -> anyhow::Result<()> {
     Ok(out.flush()?)
 }
 
+/// Writes text to the standard output of a process that runs nodes, without blocking or failing.
+pub(super) fn print_queued(text: &str) {
+    log_queue::write_stdout(render(text.as_bytes()).as_bytes());
+}
+
 /// Writes one line of JSON to standard output.
 pub(super) fn print_json(json: &Json) -> anyhow::Result<()> {
     print(format!("{json}\n").as_bytes())
@@ -175,6 +181,10 @@ pub(super) fn print_stderr(text: &str) {
 
 /// Writes text to standard error without ending the line.
 pub(super) fn write_stderr(text: &str) -> io::Result<()> {
+    if log_queue::is_started() {
+        log_queue::write_stderr(render(text.as_bytes()).as_bytes(), LinePriority::High);
+        return Ok(());
+    }
     StandardStream(io::stderr()).write_all(render(text.as_bytes()).as_bytes())
 }
 

@@ -9,11 +9,13 @@ use quorate_config::server::LoadedConfig;
 use quorate_config::{ConfigError, ServerConfig};
 use quorate_protocol::types::plural;
 use quorate_server::node::reload::ConfigReloader;
+use quorate_server::node::run::Signals;
 use quorate_server::node::startup_phase::PhaseReporter;
-use quorate_server::node::{Node, NodeOptions};
+use quorate_server::node::{Node, NodeError, NodeOptions};
 
 use super::build_info::{self, BUILD};
 use super::config::source_name;
+use super::exit_code::{PermanentError, exit_code_for};
 use super::log::{self, LogHandle};
 use super::output;
 
@@ -33,11 +35,39 @@ pub(crate) struct ServerArgs {
     /// after an earlier rejoin. A chunk directory is used even if it is empty or incomplete.
     #[arg(long)]
     accept_loss: bool,
+    /// Exit with 78 instead of 1 after an error that a restart cannot fix, such as an invalid configuration or another
+    /// node's data directory. The systemd units use this.
+    #[arg(long)]
+    detailed_exit_codes: bool,
 }
 
 /// Runs `quorate server`.
 pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
-    let LoadedConfig { config, overridden } = load_when_resolved(args.config.as_deref())?;
+    let signals = Signals::install().context("cannot install the signal handlers")?;
+    log::start_queues()?;
+    match run_node(args, signals) {
+        Ok(()) => output::print_queued("stopped\n"),
+        Err(error) if args.detailed_exit_codes && exit_code_for(&error) == 1 && is_permanent(&error) => {
+            return Err(error.context(PermanentError));
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+/// Returns whether every start fails with this error until an operator acts.
+fn is_permanent(error: &anyhow::Error) -> bool {
+    match error.downcast_ref() {
+        Some(ConfigError::Missing(_) | ConfigError::Unreadable { .. }) => false,
+        Some(_) => true,
+        None => error.downcast_ref().is_some_and(NodeError::is_permanent),
+    }
+}
+
+fn run_node(args: &ServerArgs, mut signals: Signals) -> anyhow::Result<()> {
+    let Some(LoadedConfig { config, overridden }) = load_when_resolved(args.config.as_deref(), &mut signals)? else {
+        return Ok(());
+    };
     let log = log::init(Some(&config.name), config.log.level.as_str(), config.log.format);
     if args.config.is_some() && !overridden.is_empty() {
         tracing::info!(variables = overridden.join(", "), "environment variables override the configuration file");
@@ -58,38 +88,32 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         let state = node.membership();
         let shards = plural(node.shards(), "shard");
         let ports = format!("UDP ports {} to {}", listen.port(), listen.port() + node.shards());
-        print_line(&format!(
-            "{name} ({}) listening on {listen}/udp ({shards}, {ports}), http on {http}: {state}",
+        output::print_queued(&format!(
+            "{name} ({}) listening on {listen}/udp ({shards}, {ports}), http on {http}: {state}\n",
             node.id()
         ));
     };
-    quorate_server::node::run::run(options, reloads, ready)
-        .with_context(|| format!("cannot run the node configured in {}", source_name(args.config.as_deref())))?;
-    print_line("stopped");
-    Ok(())
+    quorate_server::node::run::run(options, signals, reloads, ready)
+        .with_context(|| format!("cannot run the node configured in {}", source_name(args.config.as_deref())))
 }
 
-/// Loads the configuration, and waits for the names in its `listen` settings to resolve.
-fn load_when_resolved(path: Option<&Path>) -> Result<LoadedConfig, ConfigError> {
+/// Loads the configuration, and waits for the names in its `listen` settings to resolve. Returns `None` if a stop
+/// signal ends the wait.
+fn load_when_resolved(path: Option<&Path>, signals: &mut Signals) -> Result<Option<LoadedConfig>, ConfigError> {
     let mut reported = String::new();
     loop {
         let reason = match ServerConfig::load(path, std::env::vars_os()) {
             Err(ConfigError::Unresolved(error)) => error.to_string(),
-            result => return result,
+            result => return result.map(Some),
         };
         if reason != reported {
             // There is no log yet, because the configuration sets its format.
             output::print_stderr(&format!("waiting: {reason}"));
             reported = reason;
         }
-        std::thread::sleep(LOOKUP_RETRY_INTERVAL);
-    }
-}
-
-/// Writes a line to standard output. A write error is only logged, so that it does not stop the node.
-fn print_line(line: &str) {
-    if output::print(format!("{line}\n").as_bytes()).is_err() {
-        tracing::debug!("failed to write to standard output");
+        if signals.wait_for_stop(LOOKUP_RETRY_INTERVAL) {
+            return Ok(None);
+        }
     }
 }
 

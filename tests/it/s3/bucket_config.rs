@@ -47,8 +47,11 @@ fn publishing_needs_admin_is_audited_and_gives_nothing_else() {
     let long_policy = String::from_utf8_lossy(POLICY).replace("pub/", &long_prefix);
     app.request("PUT", "/site?policy=", None, long_policy.as_bytes()).expect(204);
     app.request("PUT", "/site?policy=", None, POLICY).expect(204);
-    let log = cluster.nodes[0].log();
-    assert!(log.contains(&long_prefix), "{log}");
+    let log = crate::wait_for("the last change is audited", || {
+        let log = cluster.nodes[0].log();
+        let is_logged = log.split_once(&long_prefix).is_some_and(|(_, rest)| rest.contains("site public=pub/*"));
+        if is_logged { Ok(log) } else { Err(log) }
+    });
     for (target, outcome) in [("site", "denied"), ("site public=pub/*", "ok")] {
         assert!(log.contains(&format!(r#""bucket.policy","target":"{target}","outcome":"{outcome}""#)), "{log}");
     }

@@ -42,7 +42,7 @@ pub fn tls_source(
         ListenerTls::Node => {
             let (tls_tx, tls) = watch::channel(Arc::new(no_client_auth_server_config(&credentials.current())?));
             let mut renewals = credentials.subscribe();
-            tokio::spawn(async move {
+            crate::spawn_transient(async move {
                 while renewals.changed().await.is_ok() {
                     let credentials = renewals.borrow_and_update().clone();
                     publish(api, &tls_tx, no_client_auth_server_config(&credentials));
@@ -57,7 +57,7 @@ pub fn tls_source(
             status_tx.send_replace(Some(CertificateStatus { not_after, is_reload_failing: false }));
             let (tls_tx, tls) = watch::channel(Arc::new(initial));
             let paths = (certificate.clone(), key.clone());
-            tokio::spawn(async move {
+            crate::spawn_transient(async move {
                 let mut is_reload_failing = false;
                 while !tls_tx.is_closed() {
                     tokio::time::sleep(POLL_INTERVAL).await;

@@ -6,7 +6,7 @@ mod object_gc;
 
 use std::sync::Arc;
 
-use quorate_frontend::spawn;
+use quorate_frontend::spawn_restarting;
 
 use crate::state::S3Shared;
 
@@ -15,8 +15,11 @@ impl S3Shared {
     ///
     /// A node without an S3 listener needs them too, because the Rust client also stores objects.
     pub fn spawn_tasks(self: &Arc<Self>) {
-        spawn(object_gc::run_object_gc(self.clone()));
-        spawn(lifecycle::run_lifecycle(self.clone()));
-        spawn(bucket_usage::run_bucket_usage(self.clone()));
+        let shared = self.clone();
+        spawn_restarting(move || object_gc::run_object_gc(shared.clone()));
+        let shared = self.clone();
+        spawn_restarting(move || lifecycle::run_lifecycle(shared.clone()));
+        let shared = self.clone();
+        spawn_restarting(move || bucket_usage::run_bucket_usage(shared.clone()));
     }
 }

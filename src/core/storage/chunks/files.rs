@@ -192,10 +192,9 @@ impl ChunkStore {
 
     /// Fails, and stops the node, if the directory has been unmounted, removed or replaced.
     pub(super) fn check_present(&self) -> io::Result<()> {
-        self.directory.check_present().map_err(|message| {
-            self.database.fail(message);
-            io::Error::other("the directory has disappeared")
-        })
+        let Some(message) = self.directory.find_loss()? else { return Ok(()) };
+        self.database.fail(message);
+        Err(io::Error::other("the directory has disappeared"))
     }
 
     /// Adds the chunk files to a sample of the storage stats.

@@ -22,6 +22,7 @@ use super::files::is_dropped_name;
 use crate::column_family::CfName;
 use crate::dir_identity::file_identity;
 use crate::directory::{DIRECTORY_MODE, is_empty, sync_dir_entry};
+use crate::live_files::if_found;
 use crate::meta::{self, MetaError, MetaStore};
 use crate::options::StoreOptions;
 
@@ -267,15 +268,15 @@ impl ChunkDirectory {
         Record { id: self.id.clone(), fingerprints: all.join(&b','), configured: self.configured.clone() }.store(meta)
     }
 
-    /// Checks that the path still leads to the directory that was opened. Otherwise describes the problem.
-    pub(super) fn check_present(&self) -> Result<(), String> {
-        let reason = match fs::metadata(self.path.join(IDENTITY_FILE)) {
-            Ok(metadata) if file_identity(&metadata) == self.inode => return Ok(()),
-            Ok(_) => "it was replaced".to_owned(),
-            Err(error) => error.to_string(),
+    /// Describes the problem if the path no longer leads to the directory that was opened. An error may pass.
+    pub(super) fn find_loss(&self) -> io::Result<Option<String>> {
+        let reason = match if_found(fs::metadata(self.path.join(IDENTITY_FILE)))? {
+            Some(metadata) if file_identity(&metadata) == self.inode => return Ok(None),
+            Some(_) => "it was replaced",
+            None => "its file `identity` is missing",
         };
         let path = self.path.display();
-        Err(format!("the chunk directory {path} has disappeared ({reason}); mount its disk; {LOST_DISK}"))
+        Ok(Some(format!("the chunk directory {path} has disappeared ({reason}); mount its disk; {LOST_DISK}")))
     }
 }
 

@@ -129,7 +129,7 @@ impl Drop for ChunkThreads {
     }
 }
 
-/// Checks the directory until it is gone or the store closes. In between, removes or counts one subdirectory at a time.
+/// Checks the directory until the store closes. In between, removes or counts one subdirectory at a time.
 fn watch(store: &ChunkStore, partitions: &[PartitionId], stopped: &Receiver<()>) {
     let subdirs = |partition: &PartitionId| {
         let partition = *partition;
@@ -137,10 +137,11 @@ fn watch(store: &ChunkStore, partitions: &[PartitionId], stopped: &Receiver<()>)
         entries.filter_map(move |entry| Some((partition, u8::from_str_radix(entry.file_name().to_str()?, 16).ok()?)))
     };
     let mut uncounted = partitions.iter().flat_map(subdirs);
-    while store.check_present().is_ok() {
+    loop {
         // `scan` reports its own errors, and the next scrub counts again.
         let mut count = || uncounted.next().map(|(partition, number)| store.scan(partition, number)).is_some();
-        let pause = if store.remove_dropped() || count() { Duration::ZERO } else { WATCH_INTERVAL };
+        let is_busy = store.check_present().is_ok() && (store.remove_dropped() || count());
+        let pause = if is_busy { Duration::ZERO } else { WATCH_INTERVAL };
         if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
             return;
         }
