@@ -145,6 +145,7 @@ impl Scenario {
             ] {
                 cluster.nodes[node].set_env(format!("QUORATE_{setting}"), value);
             }
+            cluster.nodes[node].add_argument("--detailed-exit-codes");
             if matches!(fault, Io(path) | FileVanishes(path) if path.contains("certs/")) {
                 cluster.nodes[node].set_env("QUORATE_DYNAMODB_TLS", "files");
                 for (setting, extension) in [("CERTIFICATE", "crt"), ("KEY", "key")] {
