@@ -50,7 +50,7 @@ groups:
       - alert: QuorateCriticalFinding
         expr: >-
           max by (cluster, kind) (quorate_findings{severity="critical",
-          kind!~"node_down|node_unhealthy|majority_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
+          kind!~"node_down|node_unhealthy|.*_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
         for: 1m
         labels: { severity: page }
         annotations: &finding
@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} does not count toward read quorums"
           description: "The node may have lost acknowledged writes. It counts again after anti-entropy has compared it with all other owners."
-          runbook: "Run `quorate status` and restart any member that is down. See deploy/README.md#unverified-node."
+          runbook: "Run `quorate status` and start any member that is down. See deploy/README.md#unverified-node."
       - alert: QuorateMajorityLoss
         expr: quorate_majority_loss_partitions > 0
         for: 0m
@@ -107,6 +107,14 @@ groups:
           summary: "{{ $labels.cluster }}: a majority lost data in {{ $value }} partitions of {{ $labels.node }}"
           description: "All tables may lack acknowledged writes. Items in .cas tables and S3 objects are unavailable until the loss is accepted."
           runbook: "Run `quorate status`, and put back any original disk that still exists before you accept the loss. See deploy/README.md#majority-loss."
+      - alert: QuorateDataLoss
+        expr: quorate_lost_items > 0 or quorate_lost_partitions > 0
+        for: 0m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} has lost items"
+          description: "Too few copies are readable for a repair, so requests for those items and their objects fail."
+          runbook: "Run `quorate cluster losses`, and check the disks of all owners before you accept the loss. See deploy/README.md#lost-data."
       - alert: QuorateNodeCannotVote
         expr: quorate_cas_partitions_without_vote > 0 and on (cluster) sum by (cluster) (quorate_cas_operations_total) > 0
         for: 5m
@@ -114,7 +122,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot vote in {{ $value }} of its partitions"
           description: "Items in .cas tables tolerate one failure less until the node has compared its data with all other owners."
-          runbook: "Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables."
+          runbook: "Run `quorate status` and start any member that is down. See deploy/README.md#linearizable-tables."
       - alert: QuorateUnknownOutcomes
         expr: sum by (cluster) (rate(quorate_cas_operations_total{result="outcome_unknown"}[5m])) > 0
         for: 10m
@@ -122,7 +130,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: writes to .cas tables end with unknown outcomes"
           description: "Coordinators keep losing their majority after they have proposed a write. Clients must repeat or resolve such writes."
-          runbook: "Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables."
+          runbook: "Run `quorate status` and start any member that is down. See deploy/README.md#linearizable-tables."
       - alert: QuorateMetadataMismatch
         expr: quorate_members_metadata_mismatch > 0
         for: 15m
@@ -140,7 +148,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: rebalancing is waiting for {{ $labels.peer }} (partitions: {{ $value }})"
           description: "No data has been transferred for 15 minutes. The previous owners keep their copies in the meantime."
-          runbook: "Run `quorate cluster progress`. Restart {{ $labels.peer }} if it is down. See deploy/README.md#stalled-rebalance."
+          runbook: "Run `quorate cluster progress`. Start {{ $labels.peer }} if it is down. See deploy/README.md#stalled-rebalance."
       - alert: QuorateClockSkew
         expr: abs(quorate_clock_skew_seconds) > 60
         for: 5m
@@ -197,7 +205,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: the oldest hint on {{ $labels.node }} is {{ $value | humanizeDuration }} old"
           description: "Hinted handoff cannot deliver writes, because their owner is unreachable or rejects them."
-          runbook: "Run `quorate status` and restart the unreachable node. See deploy/README.md#hint-backlog."
+          runbook: "Run `quorate status` and bring back the unreachable node. See deploy/README.md#hint-backlog."
       - alert: QuorateHintsRejected
         expr: increase(quorate_hints_rejected_total[15m]) > 0
         for: 0m
@@ -205,7 +213,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} has no space for more hints"
           description: "Writes for the unreachable owner have fewer copies until anti-entropy repairs them."
-          runbook: "Restart the unreachable owner. On {{ $labels.node }}, check `df -h /var/lib/quorate`, and raise storage.hint_bytes_max if there is space. See deploy/README.md#hint-backlog."
+          runbook: "Bring back the unreachable owner. On {{ $labels.node }}, check `df -h /var/lib/quorate`, and raise storage.hint_bytes_max if there is space. See deploy/README.md#hint-backlog."
       - alert: QuorateRepairOverdue
         expr: quorate_repair_age_seconds > 6 * 3600
         for: 10m
@@ -234,14 +242,14 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: tombstones are not being purged"
           description: "The purge horizon is more than three times as old as purge_after. Nothing is lost, but deleted items use disk space and slow down range reads."
-          runbook: "Run `quorate status`, which names the cause. Restart an unreachable member. See deploy/README.md#stalled-purge-horizon."
+          runbook: "Run `quorate status`, which names the cause. Bring back an unreachable member. See deploy/README.md#stalled-purge-horizon."
       - alert: QuorateLossyRepair
         expr: increase(quorate_lossy_repairs_total[1h]) > 0
         for: 0m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.node }} repaired an item that was corrupt on several nodes"
-          description: "The item was restored from its readable copies, which may lack an acknowledged write."
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} gave up a lost item"
+          description: "An administrator has accepted the loss. The item was replaced with the versions that survive, or removed."
           runbook: "Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data with a recent export. See deploy/README.md#corruption."
       - alert: QuorateCorruption
         expr: >-
@@ -252,8 +260,8 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} detected corrupt data on its disk"
-          description: "Corrupt items are quarantined and restored from other replicas, but the disk may be failing."
-          runbook: "On {{ $labels.node }}, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds corrupt column families. See deploy/README.md#corruption."
+          description: "Corrupt items are restored from other replicas, but the disk may be failing."
+          runbook: "On {{ $labels.node }}, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See deploy/README.md#corruption."
 
   - name: quorate-disk
     rules:

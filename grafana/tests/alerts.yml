@@ -285,7 +285,7 @@ tests:
         summary: 'c: n1 does not count toward read quorums'
         description: The node may have lost acknowledged writes. It counts again after anti-entropy has
           compared it with all other owners.
-        runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#unverified-node.
+        runbook: Run `quorate status` and start any member that is down. See deploy/README.md#unverified-node.
 - name: a majority loss fires at once
   interval: 1m
   input_series:
@@ -307,6 +307,23 @@ tests:
         description: All tables may lack acknowledged writes. Items in .cas tables and S3 objects are unavailable until the loss is accepted.
         runbook: Run `quorate status`, and put back any original disk that still exists before you accept the
           loss. See deploy/README.md#majority-loss.
+- name: a lost item fires at once
+  interval: 1m
+  input_series:
+  - series: quorate_lost_items{cluster="c", node="n1"}
+    values: 0 0 1 1
+  alert_rule_test:
+  - eval_time: 1m
+    alertname: QuorateDataLoss
+    exp_alerts: []
+  - eval_time: 2m
+    alertname: QuorateDataLoss
+    exp_alerts:
+    - exp_labels: {cluster: c, node: n1, severity: page}
+      exp_annotations:
+        summary: 'c: n1 has lost items'
+        description: Too few copies are readable for a repair, so requests for those items and their objects fail.
+        runbook: Run `quorate cluster losses`, and check the disks of all owners before you accept the loss. See deploy/README.md#lost-data.
 - name: a node without a vote fires only in a cluster that uses .cas tables
   interval: 1m
   input_series:
@@ -328,7 +345,7 @@ tests:
       exp_annotations:
         summary: 'c: n1 cannot vote in 8 of its partitions'
         description: Items in .cas tables tolerate one failure less until the node has compared its data with all other owners.
-        runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables.
+        runbook: Run `quorate status` and start any member that is down. See deploy/README.md#linearizable-tables.
 - name: lasting unknown outcomes fire, and those of one failover do not
   interval: 1m
   input_series:
@@ -347,7 +364,7 @@ tests:
       exp_annotations:
         summary: 'c: writes to .cas tables end with unknown outcomes'
         description: Coordinators keep losing their majority after they have proposed a write. Clients must repeat or resolve such writes.
-        runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#linearizable-tables.
+        runbook: Run `quorate status` and start any member that is down. See deploy/README.md#linearizable-tables.
 - name: a lasting metadata mismatch fires
   interval: 1m
   input_series:
@@ -588,7 +605,7 @@ tests:
         summary: 'c: the oldest hint on n1 is 1h 10m 0s old'
         description: Hinted handoff cannot deliver writes, because their owner is unreachable or rejects
           them.
-        runbook: Run `quorate status` and restart the unreachable node. See deploy/README.md#hint-backlog.
+        runbook: Run `quorate status` and bring back the unreachable node. See deploy/README.md#hint-backlog.
 - name: rejected hints fire
   interval: 1m
   input_series:
@@ -610,7 +627,7 @@ tests:
       exp_annotations:
         summary: 'c: n1 has no space for more hints'
         description: Writes for the unreachable owner have fewer copies until anti-entropy repairs them.
-        runbook: Restart the unreachable owner. On n1, check `df -h /var/lib/quorate`, and raise storage.hint_bytes_max
+        runbook: Bring back the unreachable owner. On n1, check `df -h /var/lib/quorate`, and raise storage.hint_bytes_max
           if there is space. See deploy/README.md#hint-backlog.
 - name: a repair age over six hours fires
   interval: 1m
@@ -680,10 +697,9 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: n1 detected corrupt data on its disk'
-        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+        description: Corrupt items are restored from other replicas, but the disk may
           be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
-          corrupt column families. See deploy/README.md#corruption.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See deploy/README.md#corruption.
 - name: detected corruption fires
   interval: 1m
   input_series:
@@ -706,10 +722,9 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: n1 detected corrupt data on its disk'
-        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+        description: Corrupt items are restored from other replicas, but the disk may
           be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
-          corrupt column families. See deploy/README.md#corruption.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See deploy/README.md#corruption.
 - name: a corrupt chunk file fires
   interval: 1m
   input_series:
@@ -732,10 +747,9 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: n1 detected corrupt data on its disk'
-        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+        description: Corrupt items are restored from other replicas, but the disk may
           be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
-          corrupt column families. See deploy/README.md#corruption.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See deploy/README.md#corruption.
 - name: a corrupt hint fires
   interval: 1m
   input_series:
@@ -756,10 +770,9 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: n1 detected corrupt data on its disk'
-        description: Corrupt items are quarantined and restored from other replicas, but the disk may
+        description: Corrupt items are restored from other replicas, but the disk may
           be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. A restart rebuilds
-          corrupt column families. See deploy/README.md#corruption.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See deploy/README.md#corruption.
 - name: a clock that is two minutes behind fires
   interval: 1m
   input_series:
@@ -1043,7 +1056,7 @@ tests:
         summary: 'c: rebalancing is waiting for n3 (partitions: 2)'
         description: No data has been transferred for 15 minutes. The previous owners keep their copies
           in the meantime.
-        runbook: Run `quorate cluster progress`. Restart n3 if it is down. See deploy/README.md#stalled-rebalance.
+        runbook: Run `quorate cluster progress`. Start n3 if it is down. See deploy/README.md#stalled-rebalance.
 - name: DynamoDB server errors fire above one percent
   interval: 1m
   input_series:
@@ -1236,7 +1249,7 @@ tests:
         summary: 'c: tombstones are not being purged'
         description: The purge horizon is more than three times as old as purge_after. Nothing is lost,
           but deleted items use disk space and slow down range reads.
-        runbook: Run `quorate status`, which names the cause. Restart an unreachable member. See deploy/README.md#stalled-purge-horizon.
+        runbook: Run `quorate status`, which names the cause. Bring back an unreachable member. See deploy/README.md#stalled-purge-horizon.
 - name: a lossy repair fires
   interval: 1m
   input_series:
@@ -1256,8 +1269,8 @@ tests:
         job: quorate
         severity: page
       exp_annotations:
-        summary: 'c: n1 repaired an item that was corrupt on several nodes'
-        description: The item was restored from its readable copies, which may lack an acknowledged write.
+        summary: 'c: n1 gave up a lost item'
+        description: An administrator has accepted the loss. The item was replaced with the versions that survive, or removed.
         runbook: Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data
           with a recent export. See deploy/README.md#corruption.
 - name: an old backup fires unless any node knows a newer one in its repository

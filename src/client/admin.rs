@@ -14,13 +14,15 @@ use futures_util::future::BoxFuture;
 use quorate_pki::Credentials;
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::settings::{ClusterSettings, SettingsChange};
-use quorate_protocol::types::{HostPort, NodeId, WallTime};
+use quorate_protocol::types::{Address, HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, Kind,
-    NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest,
-    TableAdminCheck, TableChange, ViewReply, WireError, decode_control, decode_with_layout, encode_control,
+    LOST_ITEMS_PAGE_MAX, NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget,
+    RecordBackupRequest, RekeyRequest, TableAdminCheck, TableChange, ViewReply, WireError, decode_control,
+    decode_with_layout, encode_control,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -41,6 +43,8 @@ const CHANGE_TIMEOUT_FACTOR: u32 = 6;
 const RECONNECTS_MAX: u32 = 10;
 /// The pause before a new connection. A node restarts in a few times as much.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
+/// The pause between the pages of a list, which keeps a session within the rate limit of the control port.
+const PAGE_PAUSE: Duration = Duration::from_millis(25);
 
 /// A client that sends administrative requests to one node. Dropping it closes the connection.
 pub struct AdminClient {
@@ -235,9 +239,32 @@ impl AdminClient {
         self.call_metadata(Kind::EnableFormats, encode_control(&phase)).await
     }
 
-    /// Accepts the majority losses that this node has detected so far. Requires an admin certificate.
+    /// Accepts the majority losses and lost items that this node has detected so far. Requires an admin certificate.
     pub async fn accept_loss(&self) -> Result<(), ClientError> {
         self.call(Kind::AcceptLoss, Bytes::new(), Kind::Pong).await.map(drop)
+    }
+
+    /// Returns the addresses of the node's lost items. Requires an admin certificate, and a node of release 0.4.
+    pub async fn lost_items(&self) -> Result<Vec<Address>, ClientError> {
+        let invalid = || self.malformed(WireError::Control("lost items"));
+        let mut items = Vec::new();
+        let mut after = Bytes::new();
+        loop {
+            let page: Vec<Vec<u8>> =
+                self.call_decoded(Kind::LostItems, after.clone(), Kind::LostItemsReply, "lost items").await?;
+            let is_last = page.len() < LOST_ITEMS_PAGE_MAX;
+            for key in page {
+                if key <= after {
+                    return Err(invalid());
+                }
+                items.push(ItemKey::parse(&key).ok_or_else(invalid)?.1);
+                after = key.into();
+            }
+            if is_last {
+                return Ok(items);
+            }
+            tokio::time::sleep(PAGE_PAUSE).await;
+        }
     }
 
     /// Fails if the node is too old to be a member of a cluster at this format level.

@@ -152,8 +152,8 @@ pub enum StaleRemedy {
     /// All other members are known to have complete data, so the outdated data directory can be replaced by an empty
     /// one.
     #[error(
-        "the other members have complete copies: empty the directory and start the node, which rejoins \
-         through its `seeds`"
+        "the other members have complete copies: if `quorate cluster can-stop` confirms that for this node, \
+         empty the directory and start the node, which rejoins through its `seeds`"
     )]
     Refill,
     /// The outdated data directory must be kept, because the named members are not known to have complete data.

@@ -209,6 +209,7 @@ mod tests {
                 summary: String::new(),
                 effect: String::new(),
                 remedies: vec![],
+                stop: None,
             },
             count,
         };

@@ -19,6 +19,7 @@ use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     ChunkUsage, ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, NodeDetails, NodeFormats,
     NodeHealth, NodeMoves, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
+    ReplicaHealth,
 };
 use quorate_report::findings::expiring_credentials;
 use quorate_shard::{DiskLevel, DiskSpace};
@@ -450,7 +451,8 @@ impl NodeShared {
         // Until every shard has reported, use the number of partitions that the layout assigns to this node.
         let planned = || view.as_ref().map_or(0, |view| view.layout.owned_by(self.node).count());
         let partitions = summary.partitions.unwrap_or_else(planned);
-        let majority_losses: usize = self.cached_reports().map(|(_, report)| report.majority_losses.len()).sum();
+        let majority_losses: usize =
+            self.cached_reports().map(|(_, report)| report.replicas.majority_losses.len()).sum();
         NodeStatus {
             node: self.node,
             name: self.config.name.clone(),
@@ -542,11 +544,18 @@ impl NodeShared {
             dynamodb_plain_http: self.config.dynamodb.as_ref().is_some_and(|it| it.tls.exposes_plain_http(it.listen)),
             client_certificates: self.client_certificates(reader),
             feed: self.feed_usage(),
+            replicas: self.replica_health(),
             chunks: self.chunk_usage(),
             corrupt_column_families: self.storage_stats.snapshot().corrupt,
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }
+    }
+
+    pub(crate) fn replica_health(&self) -> ReplicaHealth {
+        let is_stopping = self.readiness.drain_flag().load(Ordering::Relaxed);
+        let empty = ReplicaHealth { is_stopping, ..ReplicaHealth::default() };
+        self.cached_reports().fold(empty, |all, (_, report)| all.with_shard(&report.replicas))
     }
 
     fn chunk_usage(&self) -> Option<ChunkUsage> {
@@ -622,7 +631,7 @@ impl NodeShared {
                     bytes: sizes.get(&partition).copied().unwrap_or_default(),
                     role: role_name(moving.map_or(ReplicaRole::Owner, |movement| movement.role)).to_owned(),
                     unverified: report.unverified_partitions.contains(&partition)
-                        || report.majority_losses.contains(&partition),
+                        || report.replicas.majority_losses.contains(&partition),
                     is_moving: moving.is_some(),
                     waits_for: moving.map(|movement| movement.waits_for.clone()).unwrap_or_default(),
                 }

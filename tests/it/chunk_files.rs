@@ -30,7 +30,7 @@ const DAY: i64 = 25 * 3_600;
 type Objects = BTreeMap<String, Bytes>;
 
 /// Returns bytes that do not compress, so that each file equals its chunk.
-fn content(bytes: usize, seed: u64) -> Bytes {
+pub(crate) fn content(bytes: usize, seed: u64) -> Bytes {
     let words: Vec<_> = (0..bytes / 16).map(|at| xxh3_128_with_seed(&at.to_be_bytes(), seed).to_be_bytes()).collect();
     words.concat().into()
 }

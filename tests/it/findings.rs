@@ -52,6 +52,8 @@ const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, Nod
 const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
 /// `resource_faults.rs` provokes these kinds.
 const RESOURCE_FAULTS: &[FindingKind] = &[NodeUnhealthy, DatabaseReadErrors];
+/// `losses.rs` provokes these kinds.
+pub(crate) const LOST_CHUNK: &[FindingKind] = &[DataLoss, DatabaseCorrupt];
 /// `settings.rs` provokes this kind, which needs several cores.
 const FEWER_SHARDS: &[FindingKind] = &[ShardCountNotSet];
 /// `chunk_files.rs` provokes this kind, which needs a small file system.
@@ -150,6 +152,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         RESTORED_DISK,
         EMPTY_DISK,
         TWO_EMPTY_DISKS,
+        LOST_CHUNK,
         BROKEN_LINK,
         RESOURCE_FAULTS,
         BLOCKED_SHARD_PORTS,
@@ -333,7 +336,7 @@ fn blocked_shard_ports_are_an_outage() {
     let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], BLOCKED_SHARD_PORTS);
     assert!(status.contains("no write quorum") && !status.contains("(node_down)"), "{status}");
     let closed = format!(" to 127.0.0.1:{} is down: ", cluster.address(1).port() + 2);
-    assert!(status.contains(&closed) && status.contains("or set `shards`"), "{status}");
+    assert!(status.contains(&closed) && !status.contains("restart it"), "{status}");
 
     for node in 0..3 {
         restart_with_shards(&mut cluster, node, "1");

@@ -141,6 +141,7 @@ mod kv;
 mod layout_errors;
 mod live_files;
 mod lock_command;
+mod losses;
 mod merkle_restart;
 mod objects;
 mod openapi;

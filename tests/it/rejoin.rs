@@ -129,7 +129,8 @@ fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
     cluster.start_node(0);
     cluster.wait_all_ready();
     assert!(cluster.http(0).metric("quorate_majority_loss_partitions") > 0.0);
-    admin(&cluster, "cluster accept-loss").run().expect_code(1).expect_stderr(&["--yes"]);
+    let shown = admin(&cluster, "cluster accept-loss").run().expect_code(1).expect_stderr(&["--yes"]).text();
+    assert!(shown.contains(": majority loss (reported by n1"), "{shown}");
     for http in cluster.http_clients() {
         let response = http.get(ITEM);
         assert!(response.status >= 500, "{response}");

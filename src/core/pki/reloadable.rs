@@ -28,7 +28,7 @@ pub struct ReloadableCredentials(Arc<watch::Sender<Arc<Credentials>>>);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "cannot reload the certificate: it belongs to {found}, but this process runs as {current}; restore the files \
-     of {current}, or stop the process before changing its identity"
+     of {current}, because a running process cannot change its identity"
 )]
 pub struct IdentityChanged {
     /// The identity of the running process.

@@ -114,8 +114,9 @@ impl OpenError {
 fn recovery_advice(database: &Path) -> String {
     let data_dir = database.parent().unwrap_or(database).display();
     format!(
-        "to restore this node from the other replicas, move {data_dir} away, empty storage.chunk_dir if it is set, and \
-         restart the node, which rejoins through its `seeds`; `quorate status` shows when the restore is complete"
+        "to restore this node from the other replicas, confirm that `quorate cluster can-stop` succeeds for it, \
+         move {data_dir} away, empty storage.chunk_dir if it is set, and restart the node, which rejoins through its \
+         `seeds`; `quorate status` shows when the restore is complete"
     )
 }
 

@@ -25,6 +25,12 @@ pub struct NodeCondition {
     /// The number of the node's partitions in which a majority of the owners has lost data. Their linearizable items
     /// are unavailable until an administrator accepts the loss.
     majority_loss_partitions: u32,
+    /// The number of the node's items that have too few readable copies for a repair.
+    lost_items: u64,
+    /// The number of the node's partitions with lost items that cannot be named.
+    lost_partitions: u64,
+    /// The number of the node's partitions with corrupt or unreadable data, whether it can be repaired or not.
+    corrupt_partitions: u64,
     /// The level of free disk space: `normal`, `reserve` or `emergency`.
     disk: String,
     disk_free_bytes: u64,
@@ -137,6 +143,9 @@ impl From<NodeStatus> for NodeCondition {
             durability: status.durability,
             unverified: status.unverified,
             majority_loss_partitions: status.majority_loss_partitions,
+            lost_items: status.health.replicas.lost_items,
+            lost_partitions: status.health.replicas.lost_partitions.len() as u64,
+            corrupt_partitions: status.health.replicas.corrupt_partitions.len() as u64,
             disk: status.disk_level,
             disk_free_bytes: status.disk_free,
             disk_reserve_bytes: status.disk_reserve,

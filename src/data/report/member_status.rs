@@ -141,6 +141,9 @@ impl MemberStatus {
         if status.unverified {
             append("unverified", TextStyle::Warn);
         }
+        if status.health.replicas.has_lost_items() {
+            append("lost items", TextStyle::Bad);
+        }
         if status.majority_loss_partitions > 0 {
             append("majority loss", TextStyle::Bad);
         }

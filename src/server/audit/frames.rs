@@ -64,7 +64,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::Change => ("cluster.change", describe::change(body, shared.metadata().as_deref())),
         Kind::Rekey => ("cluster.rotate_tokens", describe::rekey(body)),
         Kind::EnableFormats => ("cluster.enable_formats", describe::enable_formats(body)),
-        Kind::AcceptLoss => ("cluster.accept_loss", Some(vec![Action::new("cluster.accept_loss", "majority loss")])),
+        Kind::AcceptLoss => ("cluster.accept_loss", Some(vec![Action::new("cluster.accept_loss", "lost data")])),
         Kind::ChangeQuotas => ("quota.change", describe::change_quotas(body)),
         Kind::ChangeSettings => ("cluster.set", describe::change_settings(body)),
         Kind::Compact => ("node.compact", describe::compact(body)),
@@ -89,6 +89,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::MembersReply
         | Kind::Moves
         | Kind::MovesReply
+        | Kind::LostItems
+        | Kind::LostItemsReply
         | Kind::Tables
         | Kind::TablesReply
         | Kind::Created

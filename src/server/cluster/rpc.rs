@@ -9,7 +9,7 @@ use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::formats::FormatPhase;
+use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Tables};
 use quorate_protocol::settings::SettingsChange;
@@ -17,8 +17,8 @@ use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
     CompactRequest, CreateRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind,
-    NodeState, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout, encode_control,
-    encode_with_layout,
+    LOST_ITEMS_PAGE_MAX, NodeState, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout,
+    encode_control, encode_with_layout,
 };
 use quorate_transport::client_quota::within_fair_share;
 use quorate_transport::{
@@ -280,8 +280,7 @@ impl ControlHandler {
             Some(Kind::ChangeAccess) => {
                 let change = AccessPolicy::from_record(&frame.body).map_err(bad_input)?;
                 crate::node::revocation::validate(&change, peer)?;
-                let command = |reply_tx| ControlCommand::ChangeAccess(change, reply_tx);
-                self.submit_change(peer, responder, command);
+                self.submit_change(peer, responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
                 Ok(None)
             }
             Some(Kind::EnableFormats) => {
@@ -289,7 +288,8 @@ impl ControlHandler {
                 self.submit_change(peer, responder, |reply_tx| ControlCommand::EnableFormats(phase, reply_tx));
                 Ok(None)
             }
-            Some(Kind::AcceptLoss) => self.handle_accept_loss(responder).map(|()| None),
+            Some(Kind::AcceptLoss) => self.handle_accept_loss(peer, responder).map(|()| None),
+            Some(Kind::LostItems) => lost_items_reply(shared, &frame.body).map(Some),
             Some(Kind::Members) => {
                 let gossip = shared.gossip().ok_or_else(Failure::uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
@@ -332,9 +332,13 @@ impl ControlHandler {
         Ok(())
     }
 
-    fn handle_accept_loss(&self, responder: &mut Responder) -> Result<(), Failure> {
+    fn handle_accept_loss(&self, peer: &Peer, responder: &mut Responder) -> Result<(), Failure> {
         let shared = self.0.shared.clone();
         shared.view().ok_or_else(Failure::uninitialized)?;
+        if peer.hello().supported_level() < FormatLevel::V3 && shared.replica_health().has_lost_items() {
+            let text = "this would also give up lost items, which this command is too old to list; use quorate 0.4";
+            return Err(Failure::new(FailureCode::Unsupported, text));
+        }
         shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
         let responder = responder.defer();
         let commands = self.0.commands.clone();
@@ -463,6 +467,22 @@ impl ControlHandler {
             responder.send(&shared, reply);
         });
     }
+}
+
+/// Returns the page of this node's lost items that follows the item key `after`.
+fn lost_items_reply(shared: &NodeShared, after: &[u8]) -> Result<(Kind, Bytes), Failure> {
+    let reports: Vec<_> = shared.cached_reports().collect();
+    if reports.len() < shared.inboxes.len() {
+        return Err(Failure::new(FailureCode::Unreadable, "this node has not started all of its shards; retry later"));
+    }
+    let mut keys = Vec::new();
+    for (_, report) in &reports {
+        let own = report.lost_items.iter().map(|key| &key.as_bytes()[..]);
+        keys.extend(own.filter(|key| *key > after).take(LOST_ITEMS_PAGE_MAX));
+    }
+    keys.sort_unstable();
+    keys.truncate(LOST_ITEMS_PAGE_MAX);
+    Ok((Kind::LostItemsReply, encode_control(&keys)))
 }
 
 /// Returns the cluster metadata in a format that `peer` can decode.

@@ -60,7 +60,8 @@ impl SessionLimit {
             Role::Node(_) if open < MEMBER_MAX => return Ok(SessionPermit::new(own, None)),
             Role::Node(_) => {
                 return Err(format!(
-                    "{role} has reached the member limit of {open} connections to this port; restart that node"
+                    "{role} has reached the member limit of {open} connections to this port; restart that node if \
+                     `quorate cluster can-stop` allows it"
                 ));
             }
             Role::Client(_) => (&self.clients, CLIENTS_MAX),

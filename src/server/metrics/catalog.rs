@@ -434,6 +434,15 @@ const METRICS: &[Metric] = &[
         "Number of this node's partitions in which a majority of the owners lost data, until that is accepted.",
         |n| f64::from(n.status.majority_loss_partitions),
     ),
+    gauge("quorate_lost_items", "Number of this node's items that have too few readable copies for a repair.", |n| {
+        n.status.health.replicas.lost_items as f64
+    }),
+    gauge("quorate_lost_partitions", "Number of this node's partitions with lost items that cannot be named.", |n| {
+        n.status.health.replicas.lost_partitions.len() as f64
+    }),
+    gauge("quorate_corrupt_partitions", "Number of this node's partitions with corrupt or unreadable data.", |n| {
+        n.status.health.replicas.corrupt_partitions.len() as f64
+    }),
     gauge("quorate_boot_generation", "Number of times a server has started on this data directory.", |n| {
         n.status.generation.as_u64() as f64
     }),

@@ -101,7 +101,10 @@ impl ConfigReloader {
             config.changed_fields(&self.initial).into_iter().filter(|f| !is_reloadable(f)).collect();
         if !needs_restart.is_empty() {
             let fields = needs_restart.join(", ");
-            tracing::warn!(fields, "reload: changes to these fields require a restart");
+            tracing::warn!(
+                fields,
+                "reload: changes to these fields require a restart; run `quorate cluster can-stop` first"
+            );
             report.push(format!("restart required for: {fields}"));
         }
         if report.is_empty() {

@@ -252,7 +252,7 @@ impl<'db> ShardDriver<'db> {
         self.logged_repairs = counters.corrupt_items_repaired;
         self.logged_lossy_repairs = counters.lossy_repairs;
         if lossy > 0 {
-            tracing::error!(items = lossy, "items were corrupt on several nodes; acknowledged writes may be lost");
+            tracing::error!(items = lossy, "gave up lost items, because an administrator has accepted the loss");
         }
         if items > lossy {
             tracing::warn!(items = items - lossy, "restored corrupt items from other replicas; check the disk");
@@ -270,6 +270,7 @@ impl<'db> ShardDriver<'db> {
         let links = self.links.all_link_stats();
         let links =
             links.map(|(peer, stats)| PeerLinkStats { peer, stats, queued_bytes: self.shard.queued_bytes(peer) });
+        let moves = self.shard.moves();
         ShardReport {
             at: now.instant,
             counters: self.shard.counters().clone(),
@@ -283,7 +284,8 @@ impl<'db> ShardDriver<'db> {
             unverified_partitions: self.shard.unverified_partitions().collect(),
             partitions_without_vote: self.shard.partitions_without_vote(),
             has_unchecked_votes: self.shard.partitions_in(VoteState::Unchecked).next().is_some(),
-            majority_losses: self.shard.partitions_in(VoteState::MajorityLost).collect(),
+            replicas: super::status::replica_health(&self.shard, &moves),
+            lost_items: self.shard.lost_items().cloned().collect(),
             in_sync: self.shard.partitions_in_sync().collect(),
             in_flight: self.shard.in_flight(),
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,
@@ -292,7 +294,7 @@ impl<'db> ShardDriver<'db> {
             key_hints: self.shard.key_hint_count(),
             oldest_hint: self.shard.oldest_hint_age(now),
             oldest_scrub: self.shard.oldest_scrub_age(now),
-            moves: self.shard.moves(),
+            moves,
             has_left: self.shard.has_left(),
             feed: self.shard.feed_stats(now),
             has_feed_readers: self.shard.has_feed_readers(now),

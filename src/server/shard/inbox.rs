@@ -91,7 +91,7 @@ pub(crate) enum ShardInput {
     ChunkDiskLevel(DiskLevel, DiskSpace),
     /// The state of this node's disk, which decides whether the node counts toward read quorums.
     Verification(Verification),
-    /// An administrator accepts the majority losses that the shard has detected.
+    /// An administrator accepts the majority losses and lost items that the shard has detected.
     AcceptLoss,
     /// The node has handed over all data and is committed to its removal, so the feed log gets no more rows.
     CloseFeed,

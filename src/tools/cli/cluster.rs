@@ -48,11 +48,13 @@ use super::request::{parse_timeout, replica_count_parser};
 
 mod accept_loss;
 mod admin;
+mod can_stop;
 mod change;
 mod deadline;
 mod desired;
 mod diff;
 mod enable_formats;
+mod losses;
 mod members;
 mod name_value;
 mod plan;
@@ -85,6 +87,8 @@ enum ClusterCommand {
     Undo(UndoArgs),
     RotateTokens(RotateTokensArgs),
     EnableFormats(EnableFormatsArgs),
+    CanStop(can_stop::CanStopArgs),
+    Losses(losses::LossesArgs),
     AcceptLoss(AcceptLossArgs),
 }
 
@@ -369,6 +373,8 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
         ClusterCommand::Undo(args) => return args.run(connector),
         ClusterCommand::RotateTokens(args) => return tokens::run(args),
         ClusterCommand::EnableFormats(args) => return enable_formats::run(args, connector),
+        ClusterCommand::CanStop(args) => return can_stop::run(args, connector),
+        ClusterCommand::Losses(args) => return losses::run(args, connector),
         ClusterCommand::AcceptLoss(args) => return accept_loss::run(args, connector),
     };
     let plan = args.validate()?;

@@ -463,7 +463,9 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         "cluster enable-formats",
         &[("quorate cluster enable-formats", "Finish an upgrade; nodes can no longer be rolled back")],
     ),
-    ("cluster accept-loss", &[("quorate cluster accept-loss", "Serve linearizable items again after a majority loss")]),
+    ("cluster can-stop", &[("quorate cluster can-stop n1 n2", "Check that both nodes can be down at the same time")]),
+    ("cluster losses", &[("quorate cluster losses", "List the lost items and objects")]),
+    ("cluster accept-loss", &[("quorate cluster accept-loss", "Give up lost items, and end a majority loss")]),
     (
         "cluster rotate-tokens",
         &[(

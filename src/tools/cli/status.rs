@@ -102,11 +102,11 @@ pub(super) fn expires_in(credentials: &Credentials) -> Duration {
 
 /// The replies of the queried nodes.
 #[derive(Default)]
-struct Survey {
+pub(super) struct Survey {
     /// The members and the layout, according to most of the nodes in the profile.
-    ring: Option<(ViewReply, Layout)>,
-    rows: Vec<MemberStatus>,
-    reports: BTreeMap<NodeId, MemberReport>,
+    pub(super) ring: Option<(ViewReply, Layout)>,
+    pub(super) rows: Vec<MemberStatus>,
+    pub(super) reports: BTreeMap<NodeId, MemberReport>,
     /// The tokens and S3 keys that expire soon. Only an administrator learns them.
     credential_names: Vec<String>,
 }
@@ -120,7 +120,7 @@ struct NodeReplies {
 
 /// Fetches the member list and the status of every node. The seed nodes in the client's configuration are queried
 /// first, and their replies reveal the remaining members.
-async fn query_cluster(options: &ClientOptions, timeout: Duration) -> Survey {
+pub(super) async fn query_cluster(options: &ClientOptions, timeout: Duration) -> Survey {
     let mut survey = Survey::default();
     survey.query_nodes(options, options.nodes.clone(), timeout).await;
     if let Some(roster) = survey.ring.as_ref().map(|(view, _)| view.roster.clone()) {

@@ -25,6 +25,7 @@ mod replan;
 mod replica_config;
 mod roster;
 mod share;
+mod stop_check;
 mod tables;
 
 pub use announcer::AddressAnnouncer;
@@ -39,6 +40,7 @@ pub use plan::plan;
 pub use preference::PreferenceList;
 pub use replica_config::{ReplicaConfig, ReplicaConfigError, ReplicaSet};
 pub use roster::{Member, Roster, RosterError};
+pub use stop_check::{ReplicaState, can_stop};
 pub use tables::{TableEntry, TableSettings, Tables, TablesError};
 
 #[cfg(test)]

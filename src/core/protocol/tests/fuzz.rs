@@ -593,8 +593,16 @@ fn status_names_no_level_that_the_peer_cannot_decode() {
         ..node_status()
     };
     for (version, level) in [(8, FormatLevel::V2), (9, FormatLevel::V3)] {
-        assert_eq!(at(FormatLevel::V3).encode(version), encode_control(&at(level)));
+        assert_eq!(NodeStatus::decode(&at(FormatLevel::V3).encode(version)), Ok(at(level)));
     }
+}
+
+#[test]
+fn status_has_the_replica_health_only_from_version_9() {
+    let mut status = node_status();
+    status.health.replicas.lost_items = 3;
+    assert_eq!(status.clone().encode(8), encode_control(&node_status()));
+    assert_eq!(NodeStatus::decode(&status.clone().encode(9)), Ok(status));
 }
 
 #[test]

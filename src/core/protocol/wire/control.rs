@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupStatus, NodeFault, WireError};
+use super::{BackupStatus, NodeFault, ReplicaHealth, WireError};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
@@ -470,9 +470,12 @@ pub struct NodeHealth {
     pub feed: Option<FeedUsage>,
     /// The usage of the node's chunk directory.
     pub chunks: Option<ChunkUsage>,
-    /// The number of column families with a corrupt block, which the next start rebuilds.
+    /// The number of column families with a corrupt block.
     pub corrupt_column_families: u64,
-    /// The faults that the health check has found. From protocol 9 on, they follow the status if there are any.
+    /// The state of the node's replicas. It follows the status from protocol version 9 on, and is empty before.
+    #[serde(skip)]
+    pub replicas: ReplicaHealth,
+    /// The faults that the health check has found. They follow `replicas`.
     #[serde(skip)]
     pub faults: Vec<NodeFault>,
 }
@@ -563,17 +566,17 @@ impl NodeStatus {
         let level = FormatLevel::of_protocol(version);
         self.formats =
             NodeFormats { supported: self.formats.supported.min(level), cluster: self.formats.cluster.capped(level) };
-        if level >= FormatLevel::V3 && !self.health.faults.is_empty() {
-            return encode_control(&(&self, &self.health.faults));
+        if level < FormatLevel::V3 {
+            return encode_control(&self);
         }
-        encode_control(&self)
+        encode_control(&(&self, &self.health.replicas, &self.health.faults))
     }
 
     /// Decodes a report of any supported protocol version.
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
-        let (mut status, rest) = decode_with_layout::<Self>(body, "status")?;
-        if !rest.is_empty() {
-            status.health.faults = decode_control(rest, "faults")?;
+        let (mut status, appended) = decode_with_layout::<Self>(body, "status")?;
+        if !appended.is_empty() {
+            (status.health.replicas, status.health.faults) = decode_control(appended, "status")?;
         }
         Ok(status)
     }

@@ -217,7 +217,7 @@ kinds! {
     DetailsReply = 99,
     /// Applies a [`crate::formats::FormatPhase`]. The reply has the cluster metadata.
     EnableFormats = 100,
-    /// Accepts the majority losses that a member has detected. The reply is a [`Kind::Pong`].
+    /// Accepts the majority losses and lost items that a member has detected. The reply is a [`Kind::Pong`].
     AcceptLoss = 101,
     /// Merges [`crate::access::Quotas`] into a member's. The reply has the cluster metadata.
     ChangeQuotas = 106,
@@ -239,6 +239,10 @@ kinds! {
     Changes = 116,
     /// A page of a feed log: a [`super::ChangesReply`].
     ChangesReply = 117,
+    /// Requests the item keys of a member's lost items that sort after the bytes of the body.
+    LostItems = 118,
+    /// A list of up to [`super::LOST_ITEMS_PAGE_MAX`] item keys in order. A shorter one is the last.
+    LostItemsReply = 119,
 }
 
 impl Kind {
@@ -287,6 +291,7 @@ impl Kind {
             | Self::ChangeAccess
             | Self::EnableFormats
             | Self::AcceptLoss
+            | Self::LostItems
             | Self::Join
             | Self::Reach
             | Self::ChangeQuotas
@@ -337,6 +342,7 @@ impl Kind {
             | Self::Vote
             | Self::ScanReply
             | Self::ChangesReply
+            | Self::LostItemsReply
             | Self::UsageReply
             | Self::QuotaUsageReply
             | Self::InspectReply

@@ -26,6 +26,7 @@ mod kind;
 mod pre_read;
 mod range;
 mod replica_config;
+mod replica_health;
 mod replication;
 mod request;
 mod stats;
@@ -66,6 +67,7 @@ pub use range::{
     RangeDigestRequest, RangeReply, RangeRequest,
 };
 pub use replica_config::{ReplicaConfigReply, ReplicaConfigRequest};
+pub use replica_health::{LOST_ITEMS_PAGE_MAX, ReplicaHealth};
 pub use replication::{HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult};
 pub use request::{
     GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, ScannedItem, StoredCopies, StoredCopy,

@@ -32,8 +32,8 @@ const IDENTITY_FILE: &str = "identity";
 const OTHER_ENTRIES: [&str; 2] = ["lost+found", "disk-probe"];
 /// The length of the ID and of the stamp, in hexadecimal digits.
 const DIGITS: usize = 16;
-const LOST_DISK: &str = "if the files are lost, empty both the data directory and the chunk directory, and the node \
-    restores them from the other replicas";
+const LOST_DISK: &str = "if the files are lost and `quorate cluster can-stop` succeeds for this node, empty both the \
+    data directory and the chunk directory, and the node restores them from the other replicas";
 
 /// An error from opening the chunk directory. No row and no chunk file has changed.
 #[derive(Debug, thiserror::Error)]

@@ -140,7 +140,10 @@ pub enum FeedError {
     #[error("cannot watch a cluster of more than {LOGS_MAX} shards; lower the setting `shards` on its nodes")]
     TooManyShards,
     /// A node has listed an item that cannot exist.
-    #[error("the feed log of node {0} has an invalid key; restart that node once with feed.bytes_max = 0")]
+    #[error(
+        "the feed log of node {0} has an invalid key; if `quorate cluster can-stop {0}` succeeds, restart that node \
+         once with feed.bytes_max = 0"
+    )]
     InvalidEntry(NodeId),
 }
 

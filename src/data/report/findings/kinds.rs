@@ -52,9 +52,12 @@ kinds! {
         ["bring back the owners that are down, repair the links between them, and let unverified ones catch up"];
     MajorityLoss = "majority_loss", Critical,
         "all tables may lack acknowledged writes in those partitions, and their linearizable items are unavailable",
+        ["if no original disk is left, start all members, and give up those writes with `quorate cluster accept-loss`"];
+    DataLoss = "data_loss", Critical,
+        "requests for those items and their objects fail; the unreadable copies are kept and tried again",
         [
-            "if one of the original disks still exists, stop its node and put that disk back",
-            "otherwise start all members and run `quorate cluster accept-loss`, which gives up those writes for good",
+            "list them with `quorate cluster losses`, and check the disks and mounts of all their owners",
+            "if they stay unreadable, give them up with `quorate cluster accept-loss`, and restore them from a backup",
         ];
     NodeDown = "node_down", Critical,
         "its partitions have one replica less, and stay available while their other owners form a quorum",
@@ -114,8 +117,8 @@ kinds! {
         "a restore from that repository would lose all later writes",
         ["find out why the scheduled backup fails or does not run, and run `quorate backup create`"];
     DatabaseCorrupt = "database_corrupt", Warning,
-        "other owners serve the affected items, which have one copy fewer until the node restarts",
-        ["check the disk with `dmesg` and `smartctl`; restart the node, which rebuilds the data, or replace the disk"];
+        "other owners serve the affected items, which have one copy fewer until they are repaired",
+        ["check the disk with `dmesg` and `smartctl`, and start any member that is down, which a repair may need"];
     ChunkDirFailing = "chunk_dir_failing", Warning,
         "other owners serve the affected chunks, which have one copy fewer",
         ["read the node's log and `dmesg`; check the permissions and the disk of the chunk directory"];
@@ -135,7 +138,7 @@ kinds! {
         "guarantees or limits depend on the nodes that handle a request",
         [
             "for quorums, value_bytes_max and purge_after, store one value with `quorate cluster set NAME=VALUE`",
-            "otherwise make the configurations agree, and restart one node at a time",
+            "otherwise make the configurations agree, and restart each node when `quorate cluster can-stop` allows it",
         ];
     ResolveFailure = "resolve_failure", Warning,
         "the node may not find the other members, or be found by them, after an address changes",
@@ -160,7 +163,8 @@ kinds! {
         ["bring back or repair the member that is named; after a restart, repair or layout change, wait"];
     UpgradeIncomplete = "upgrade_incomplete", Warning,
         "the features of the new release are refused, and nodes can no longer be rolled back",
-        ["upgrade and start all members, and repeat `quorate cluster enable-formats`"];
+        ["start all members, upgrade each as `quorate cluster can-stop` allows, and repeat \
+          `quorate cluster enable-formats`"];
     S3WithoutTls = "s3_without_tls", Warning,
         "objects can be read and changed on the network",
         ["enable `s3.tls`, or listen only on loopback behind a proxy that terminates TLS"];

@@ -5,7 +5,8 @@
 //! may read, so every observer that gets the same reports arrives at the same list.
 //!
 //! A new kind of finding needs a row in `kinds.rs`, a check that adds it, a row in the runbook (`deploy/README.md`),
-//! and a case in `tests/it/findings.rs`. Commands in the texts are in backticks.
+//! and a case in `tests/it/findings.rs`. Commands in the texts are in backticks. A remedy that stops, empties or
+//! removes a node goes through `Finding::with_stop`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,11 +27,14 @@ mod maintenance;
 mod nodes;
 mod partitions;
 mod settings;
+mod stops;
 
 pub use kinds::FindingKind;
 pub use maintenance::{BACKUP_LATE_AGE, expiring_credentials};
 pub(crate) use nodes::removal_advice;
 pub use partitions::{ZoneLoss, zone_losses};
+pub(crate) use stops::with_stop_check;
+pub use stops::{StopRemedy, stop_obstacles};
 
 /// The time in which a node that has started or joined normally connects to all running members.
 pub const CONNECT_GRACE: Duration = Duration::from_secs(10);
@@ -86,6 +90,9 @@ pub struct Finding {
     pub effect: String,
     /// The steps that end the condition, the safest first.
     pub remedies: Vec<String>,
+    /// The remedy that awaits the stop check. It is `None` in the result of [`findings`].
+    #[serde(skip)]
+    pub stop: Option<StopRemedy>,
 }
 
 impl Finding {
@@ -93,11 +100,16 @@ impl Finding {
     fn new(kind: FindingKind, summary: impl Into<String>) -> Self {
         let kinds::Advice { severity, effect, remedies } = kind.advice();
         let remedies = remedies.iter().copied().map(str::to_owned).collect();
-        Self { kind, severity, node: None, summary: summary.into(), effect: effect.to_owned(), remedies }
+        Self { kind, severity, node: None, summary: summary.into(), effect: effect.to_owned(), remedies, stop: None }
     }
 
     fn about(self, member: &MemberStatus) -> Self {
         Self { node: member.name.clone(), ..self }
+    }
+
+    /// Adds a remedy that stops, empties or removes `node`, after those that the finding has so far.
+    fn with_stop(self, node: NodeId, text: String) -> Self {
+        Self { stop: Some(StopRemedy { node, position: self.remedies.len(), text }), ..self }
     }
 
     fn with_remedies(self, remedies: &[&str]) -> Self {
@@ -207,6 +219,7 @@ pub fn findings(observation: &Observation<'_>) -> Vec<Finding> {
     maintenance::check(observation, &mut found);
     settings::check(observation, &mut found);
     found.sort_by_cached_key(|finding| (Reverse(finding.severity), finding.kind, finding.node.clone()));
+    stops::resolve(observation, &mut found);
     found
 }
 

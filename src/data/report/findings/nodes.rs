@@ -7,7 +7,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, plural};
 use quorate_protocol::wire::{ChunkUsage, NodeComponent, NodeFault, NodeStatus, PeerStatus};
 
-use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Severity};
+use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Severity, StopRemedy};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::member_status::{MemberStatus, full_chunk_dir};
 use crate::units;
@@ -22,12 +22,11 @@ const REMOVAL_ADVICE_AFTER: Duration = Duration::from_hours(1);
 /// Maximum number of findings about the peers of one node. A network partition would cause one for each pair of nodes.
 const PEER_FINDINGS_MAX: usize = 4;
 
+/// This restart needs no stop check, because a node with an empty data directory is part of no quorum.
 const SET_SEEDS: &str = "if it has lost its disk, set `seeds` in its configuration and restart it, so that it rejoins";
 const AWAIT_REJOIN: &str = "if it has lost its disk, wait until it rejoins through its seeds; its /readyz says why not";
-const SHARD_PORT_REMEDIES: &[&str] = &[
-    "unless a node has just started, open both UDP ports; `quorate status` lists all that must be reachable",
-    "or set `shards` on the node with the closed port to the number of its open shard ports, and restart it",
-];
+const SHARD_PORT_REMEDIES: &[&str] =
+    &["unless a node has just started, open both UDP ports; `quorate status` lists all that must be reachable"];
 
 /// Returns the last resort for a member that has been down for a long time. Until then, there is none.
 pub(crate) fn removal_advice(name: &str, down_for: Option<Duration>) -> Option<String> {
@@ -123,9 +122,11 @@ fn not_responding(
     let words = |error: &str| error.replace(|c: char| c.is_ascii_digit(), "");
     let witness = witness.filter(|(_, peer)| peer.error.as_deref().is_some_and(|error| words(error) != words(reason)));
     let witness = witness.map(|(status, peer)| format!("; {}", cannot_reach(status, peer))).unwrap_or_default();
-    let mut finding = Finding::new(FindingKind::NodeDown, format!("{subject}{since}: {reason}{witness}"));
-    finding.remedies.extend(removal_advice(&name, down_for));
-    finding
+    let finding = Finding::new(FindingKind::NodeDown, format!("{subject}{since}: {reason}{witness}"));
+    match member.node.zip(removal_advice(&name, down_for)) {
+        Some((node, removal)) => finding.with_stop(node, removal),
+        None => finding,
+    }
 }
 
 fn cannot_reach(status: &NodeStatus, peer: &PeerStatus) -> String {
@@ -146,7 +147,8 @@ fn peer_problems(status: &NodeStatus, down: &BTreeSet<NodeId>, pairs: &mut BTree
         if !peer.connected && status.health.failed_shard_links.contains(&peer.node) {
             // The two directions use different ports, so each is reported.
             let finding = Finding::new(FindingKind::LinkDown, cannot_reach(status, peer));
-            return Some(finding.with_remedies(SHARD_PORT_REMEDIES));
+            let restart = format!("or set `shards` on {other} to the number of its open shard ports, and restart it");
+            return Some(finding.with_remedies(SHARD_PORT_REMEDIES).with_stop(peer.node, restart));
         }
         let finding = if !peer.connected {
             Finding::new(FindingKind::LinkDown, cannot_reach(status, peer))
@@ -192,9 +194,10 @@ fn chunk_disk_problem(chunks: &ChunkUsage) -> Option<String> {
 }
 
 /// Returns the problems that a member reports about itself.
-fn own_problems(status: &NodeStatus) -> Vec<Finding> {
+pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     let name = &status.name;
     let mut found: Vec<_> = status.health.faults.iter().map(|fault| fault_finding(name, fault)).collect();
+    found.extend(data_problems(status));
     let has_fault = |component| status.health.faults.iter().any(|fault| fault.component == component);
     // Without descriptors, every file appears to be unreadable.
     let can_open_files = !has_fault(NodeComponent::Descriptors);
@@ -230,15 +233,8 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     if status.health.dynamodb_plain_http {
         add(FindingKind::DynamoDbWithoutTls, format!("{name} serves the DynamoDB API to other hosts without TLS"));
     }
-    if status.health.corrupt_column_families > 0 {
-        add(FindingKind::DatabaseCorrupt, format!("the database of {name} has corrupt files"));
-    }
     if status.unverified {
         add(FindingKind::NodeUnverified, format!("{name} may be missing acknowledged writes"));
-    }
-    if status.majority_loss_partitions > 0 {
-        let partitions = plural(status.majority_loss_partitions, "partition");
-        add(FindingKind::MajorityLoss, format!("{name} and other owners have lost data, a majority in {partitions}"));
     }
     let skew = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
     if skew > HLC_AHEAD_MAX {
@@ -256,6 +252,41 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     }
     if status.health.certificate_reload_failing && can_open_files {
         add(FindingKind::CertificateReloadFailing, format!("{name} cannot reload its certificate files"));
+    }
+    found
+}
+
+/// Returns the findings about the corrupt and lost data of a member.
+fn data_problems(status: &NodeStatus) -> Vec<Finding> {
+    let name = &status.name;
+    let replicas = &status.health.replicas;
+    let mut found = Vec::new();
+    if !replicas.corrupt_partitions.is_empty() {
+        let partitions = plural(replicas.corrupt_partitions.len(), "partition");
+        let summary = format!("{name} has corrupt or unreadable data in {partitions}");
+        found.push(Finding::new(FindingKind::DatabaseCorrupt, summary));
+    } else if status.health.corrupt_column_families > 0 {
+        // Partitions are repaired while the node runs, but its hints and feed logs are not.
+        let finding = Finding::new(FindingKind::DatabaseCorrupt, format!("the database of {name} has corrupt files"));
+        found.push(finding.with_stop(status.node, format!("if this lasts, restart {name}, which rebuilds them")));
+    }
+    if replicas.has_lost_items() {
+        let named = plural(replicas.lost_items, "item");
+        let unnamed = format!("unnamed items in {}", plural(replicas.lost_partitions.len(), "partition"));
+        let items = match (replicas.lost_items, replicas.lost_partitions.len()) {
+            (_, 0) => named,
+            (0, _) => unnamed,
+            _ => format!("{named} and {unnamed}"),
+        };
+        let summary = format!("{name} cannot read {items}, and too few other copies remain for a repair");
+        found.push(Finding::new(FindingKind::DataLoss, summary));
+    }
+    if status.majority_loss_partitions > 0 {
+        let partitions = plural(status.majority_loss_partitions, "partition");
+        let summary = format!("{name} and other owners have lost data, a majority in {partitions}");
+        let text = format!("if the original disk of {name} still exists, stop the node and put that disk back");
+        let stop = Some(StopRemedy { node: status.node, position: 0, text });
+        found.push(Finding { stop, ..Finding::new(FindingKind::MajorityLoss, summary) });
     }
     found
 }

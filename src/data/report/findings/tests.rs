@@ -1,9 +1,10 @@
 //! Tests of the findings that depend on long times, large clusters or moves. `tests/it/findings.rs` has the others.
 
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Member, RingParameters};
 use quorate_protocol::settings::{ClusterSettings, NodeSettings, Setting, SettingValues};
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{PartitionId, WallTime};
 use quorate_protocol::wire::{ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
 
 use super::*;
@@ -44,7 +45,9 @@ impl Sample {
             });
             let moves = Some(NodeMoves { layout: layout.id(), copies: copies.collect() });
             reports.insert(*id, MemberReport { status: None, moves, parameters: Some(parameters) });
-            members.push(member(id.as_u128(), Ok(NodeStatus { node: *id, name: name.clone(), ..status() })));
+            let mut status = NodeStatus { node: *id, name: name.clone(), ..status() };
+            status.formats.supported = FormatLevel::LATEST;
+            members.push(member(id.as_u128(), Ok(status)));
         }
         Self { roster, layout, quorum: replicas / 2 + 1, members, reports }
     }
@@ -62,11 +65,18 @@ impl Sample {
         self.reports.remove(&self.members[node - 1].node.unwrap());
     }
 
-    fn findings(&self, kind: FindingKind) -> Vec<Finding> {
+    fn observation(&self) -> Observation<'_> {
         let placement = Placement { layout: &self.layout, read_quorum: self.quorum, write_quorum: self.quorum };
         let cluster = Some((&self.roster, placement));
-        let all = findings(&Observation { cluster, ..Observation::new(&self.members, &self.reports) });
-        all.into_iter().filter(|finding| finding.kind == kind).collect()
+        Observation { cluster, ..Observation::new(&self.members, &self.reports) }
+    }
+
+    fn can_stop(&self, nodes: &[u128]) -> bool {
+        stop_obstacles(&self.observation(), &nodes.iter().copied().map(NodeId::new).collect::<Vec<_>>()).is_empty()
+    }
+
+    fn findings(&self, kind: FindingKind) -> Vec<Finding> {
+        findings(&self.observation()).into_iter().filter(|finding| finding.kind == kind).collect()
     }
 
     fn summaries(&self, kind: FindingKind) -> Vec<String> {
@@ -201,6 +211,107 @@ fn removal_is_the_last_remedy_and_only_after_an_hour() {
         assert!(finding.summary.contains(&format!("(down for {age})")), "{finding:?}");
         assert_eq!(finding.remedies.iter().position(|remedy| remedy.contains("--dead")), position);
     }
+}
+
+const PARTITION: PartitionId = PartitionId::new(0);
+
+/// The faults after which n3 does not count toward some quorum.
+const FAULTS: &[fn(&mut Sample)] = &[
+    |it| it.stop(3),
+    |it| it.status(3).cluster = None,
+    |it| it.copies(3).clear(),
+    |it| it.copies(3)[0].unverified = true,
+    |it| it.status(3).disk_level = "emergency".to_owned(),
+    |it| it.status(3).health.replicas.is_stopping = true,
+    |it| it.status(3).health.replicas.corrupt_partitions = [PARTITION].into(),
+    |it| it.status(3).health.replicas.recovering_partitions = [PARTITION].into(),
+    |it| it.status(3).health.replicas.majority_losses = [PARTITION].into(),
+    |it| (1..=2).for_each(|node| it.status(node).peers.push(peer(3, "suspect"))),
+    |it| {
+        it.status(3).formats.supported = FormatLevel::V2;
+        it.status(3).health.corrupt_column_families = 1;
+    },
+];
+
+#[test]
+fn only_the_faulty_one_of_three_nodes_can_stop() {
+    for (index, fault) in FAULTS.iter().enumerate() {
+        let mut sample = Sample::new("---", 3);
+        fault(&mut sample);
+        assert_eq!([1, 2, 3].map(|node| sample.can_stop(&[node])), [false, false, true], "fault {index}");
+    }
+}
+
+#[test]
+fn stop_check_follows_zones_quorums_and_moving_replica_sets() {
+    let mut sample = Sample::new("aabbcc", 3);
+    assert!(sample.can_stop(&[1, 2]) && !sample.can_stop(&[1, 2, 3]));
+    sample.status(5).health.replicas.moving_sets = [(PARTITION, vec![[1, 2, 5].map(NodeId::new).into()])].into();
+    assert!(!sample.can_stop(&[1, 2]) && sample.can_stop(&[3, 4]));
+    assert!(!Sample { quorum: 3, ..Sample::new("---", 3) }.can_stop(&[1]));
+    assert!(!Sample { quorum: 1, ..Sample::new("---", 3) }.can_stop(&[1, 2]));
+    assert!(!Sample::new("-", 1).can_stop(&[1]));
+    let mut sample = Sample::new("---", 3);
+    (1..=2).for_each(|node| sample.status(node).health.replicas.majority_losses = [PARTITION].into());
+    assert!(sample.can_stop(&[1]) && !sample.can_stop(&[1, 2]) && !sample.can_stop(&[3]));
+}
+
+/// Returns whether a remedy tells the operator to take a node or its data away.
+fn is_disruptive(remedy: &str) -> bool {
+    let negated = ["no restart", "not restart", "a restart", "is restarting", "stop no", "can-stop", "#stopping"];
+    let remedy = negated.iter().fold(remedy.to_owned(), |text, words| text.replace(words, ""));
+    let verbs = ["stop", "restart", "reboot", "kill", "upgrade", "empty", "wipe", "--remove", "replace the disk"];
+    verbs.iter().any(|verb| remedy.contains(verb))
+}
+
+#[test]
+fn no_kind_has_a_fixed_remedy_that_stops_a_node_unchecked() {
+    for remedy in FindingKind::ALL.iter().flat_map(|kind| kind.advice().remedies) {
+        assert!(!is_disruptive(remedy) || remedy.contains("`quorate cluster can-stop"), "use `with_stop`: {remedy}");
+    }
+}
+
+#[test]
+fn remedies_together_stop_no_more_nodes_than_the_quorums_allow() {
+    let causes: [fn(&mut Sample, usize); 4] = [
+        |it, node| it.status(node).health.corrupt_column_families = 1,
+        |it, node| it.status(node).majority_loss_partitions = 1,
+        |it, node| {
+            it.status(3).peers.push(peer(node as u128, "unreachable"));
+            it.status(3).health.failed_shard_links.push(NodeId::new(node as u128));
+        },
+        |it, node| {
+            it.stop(node);
+            it.status(3).health.down_for.push((NodeId::new(node as u128), Duration::from_hours(2)));
+        },
+    ];
+    let stops = |sample: &Sample| {
+        findings(&sample.observation()).iter().flat_map(|it| &it.remedies).filter(|it| is_disruptive(it)).count()
+    };
+    for first in causes {
+        for second in causes {
+            let mut sample = Sample::new("---", 3);
+            first(&mut sample, 1);
+            assert_eq!(stops(&sample), 1);
+            second(&mut sample, 2);
+            assert!(stops(&sample) <= 1);
+            sample.copies(3)[0].unverified = true;
+            assert_eq!(stops(&sample), 0);
+        }
+    }
+}
+
+#[test]
+fn lost_items_are_critical_and_corrupt_partitions_need_no_restart() {
+    let mut sample = Sample::new("---", 3);
+    sample.status(1).health.corrupt_column_families = 1;
+    sample.status(1).health.replicas.corrupt_partitions = [PARTITION].into();
+    assert!(!sample.findings(FindingKind::DatabaseCorrupt)[0].remedies.iter().any(|it| is_disruptive(it)));
+    assert_eq!(sample.findings(FindingKind::DataLoss), []);
+    sample.status(1).health.replicas.lost_items = 1;
+    sample.status(2).health.replicas.lost_partitions = [PARTITION].into();
+    let severities: Vec<_> = sample.findings(FindingKind::DataLoss).iter().map(|it| it.severity).collect();
+    assert_eq!(severities, [Severity::Critical; 2]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use quorate_protocol::types::limits::ABSENT_AFTER;
 use quorate_protocol::types::{NodeId, plural};
 
 use super::{ChangeProgress, NonMemberReason, PendingTransfer};
-use crate::findings::removal_advice;
+use crate::findings::{removal_advice, with_stop_check};
 use crate::label::{label_of, labels_of};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::{data_loss, units};
@@ -166,7 +166,8 @@ impl ChangeProgress {
             false if self.required.contains(&node) => "; the change cannot finish until it returns".to_owned(),
             false => format!("; the current moves continue without it{when}"),
         };
-        let removal = removal_advice(&name, down_for).map(|advice| format!("; {advice}")).unwrap_or_default();
+        let removal = removal_advice(&name, down_for).map(|advice| format!("; {}", with_stop_check(&advice, &name)));
+        let removal = removal.unwrap_or_default();
         format!("{name} is not responding{since}{waits}; start it again{removal}")
     }
 }
@@ -179,8 +180,8 @@ fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberRe
     let reason = match reason {
         NonMemberReason::NotJoined => "has an empty data directory; unless it rejoins through its seeds, add it",
         NonMemberReason::OtherCluster => {
-            "belongs to another cluster; only if that cluster can spare its data, restart it with an empty data \
-             directory, and add it"
+            "belongs to another cluster; only if that cluster can spare its data, which `quorate cluster can-stop` \
+             checks there, restart it with an empty data directory, and add it"
         }
     };
     format!("{name} {reason} with `quorate cluster change --add {name}={address} --commit {layout}`")

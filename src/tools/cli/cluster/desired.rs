@@ -177,7 +177,8 @@ impl MetadataDraft {
         if let Some(spec) = state.spec.as_ref().filter(|it| it.parameters != current.layout().parameters()) {
             bail!(
                 "the node at {address} belongs to another cluster with layout {}; nothing was changed; if its data \
-                 is not needed, stop it, empty its data directory and restart it",
+                 is not needed, which `quorate cluster can-stop` checks in that cluster, stop it, \
+                 empty its data directory and restart it",
                 spec.layout
             );
         }

@@ -26,8 +26,8 @@ pub(super) fn end_unconfirmable(
 ) -> anyhow::Result<()> {
     for member in registry.members() {
         let status = reports.get(&member.id).and_then(|report| report.status.as_ref());
-        // The acceptance of a majority loss ends the quarantine too.
-        if status.is_none_or(|status| status.majority_loss_partitions > 0) {
+        // The acceptance of a loss ends the quarantine too.
+        if status.is_none_or(super::accept_loss::has_loss) {
             continue;
         }
         if !block_on(async { Ok(is_unconfirmable(member, nodes, registry, credentials, timeout).await) })? {

@@ -37,7 +37,7 @@ pub struct ListedBucket {
     pub created: WallTime,
 }
 
-fn bucket_address(name: Bytes) -> Address {
+pub(super) fn bucket_address(name: Bytes) -> Address {
     Address::new(BUCKETS_TABLE.into(), BUCKETS_KEY.into(), name).expect("a bucket name fits in a sort key")
 }
 

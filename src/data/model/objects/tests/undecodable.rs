@@ -98,3 +98,34 @@ fn undecodable_bucket_upload_and_part_records_break_no_listing() {
         assert!(poll_once(objects.buckets()).unwrap().is_empty());
     }
 }
+
+#[test]
+fn lost_chunks_are_traced_to_objects_and_uploads_around_lost_records() {
+    let fixture = Fixture::new();
+    let bucket = &fixture.bucket;
+    let name = &object_name("a");
+    let extent_of = |upload| poll_once(fixture.objects.parts(bucket, name, upload)).unwrap()[0].extent.id;
+    let completed = fixture.upload_one_part();
+    let part = extent_of(completed);
+    poll_once(fixture.complete(completed, ALWAYS)).unwrap();
+    let open = fixture.upload_one_part();
+    overwrite_manifest(&fixture, b"b", MALFORMED);
+    fixture.put("c", &bytes(100_000, 1)).unwrap();
+    let single = poll_once(fixture.objects.open(bucket, &object_name("c"))).unwrap().content_id().unwrap();
+    let expected = [
+        (extent::chunk_address(part, 0), Some(("a", None))),
+        (extent::chunk_address(extent_of(open), 0), Some(("a", Some(open)))),
+        (upload::part_address(open, 1, extent_of(open)), Some(("a", Some(open)))),
+        (manifest_address(bucket, &object_name("b")), Some(("b", None))),
+        (extent::chunk_address(single, 0), Some(("c", None))),
+        (extent::chunk_address(u128::MAX, 0), None),
+        (buckets::bucket_address(bucket.to_key()), None),
+    ];
+    fixture.memory.limit_pages(1);
+    let lost = expected.iter().map(|(address, _)| address.clone()).collect();
+    let affected = poll_once(fixture.objects.affected_objects(&lost));
+    assert_eq!(affected.errors, [""; 0]);
+    for (address, object) in expected {
+        assert_eq!(affected.get(&address).as_ref().map(|it| (it.name.as_str(), it.upload)), object, "{address:?}");
+    }
+}

@@ -1,0 +1,191 @@
+//! Finds the objects and uploads to which lost items belong.
+//!
+//! The key of a chunk or a part has only a random ID, so the search reads all manifests and upload records, and the
+//! parts that they refer to. It reads around the lost items, because a range read that includes one fails.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_protocol::types::{Address, CHUNKS_TABLE, OBJECTS_TABLE, PARTS_TABLE};
+use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest};
+
+use super::buckets::bucket_address;
+use super::manifest::{Manifest, ManifestContent, PartList};
+use super::names::BucketName;
+use super::store::{ObjectStore, StoreError, successor, with_sort_key};
+use super::upload::{
+    Upload, first_manifest_address, is_upload_key, parse_part_key, part_list_address, parts_table_address,
+};
+use crate::registers::RegisterStore;
+
+/// The number of errors after which a search ends. Each may have taken a whole timeout.
+const ERRORS_MAX: usize = 16;
+
+/// An object, or an unfinished upload of one, that needs a lost item.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AffectedObject {
+    /// The name of the bucket.
+    pub bucket: String,
+    /// The name of the object.
+    pub name: String,
+    /// The ID of the upload, if it is unfinished.
+    pub upload: Option<u128>,
+}
+
+impl AffectedObject {
+    /// Returns the object of the manifest or upload record at `address`.
+    fn at(address: &Address) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let bucket = text(address.key());
+        match address.sort().split_last_chunk() {
+            Some(([_, name @ .., _], id)) if is_upload_key(address.sort()) => {
+                Self { bucket, name: text(name), upload: Some(u128::from_be_bytes(*id)) }
+            }
+            _ => Self { bucket, name: text(address.sort()), upload: None },
+        }
+    }
+}
+
+/// The result of [`ObjectStore::affected_objects`].
+#[derive(Debug, Default)]
+pub struct AffectedObjects {
+    /// The IDs of the extents and uploads that have lost items, each with its object once that is found.
+    by_id: BTreeMap<u128, Option<AffectedObject>>,
+    /// The failed reads, each of which may have hidden an object.
+    pub errors: Vec<String>,
+}
+
+impl AffectedObjects {
+    /// Returns the object that needs the lost item at `address`, if one was found.
+    #[must_use]
+    pub fn get(&self, address: &Address) -> Option<AffectedObject> {
+        match address.table().as_str() {
+            OBJECTS_TABLE => Some(AffectedObject::at(address)),
+            _ => self.by_id.get(&id_of(address)?)?.clone(),
+        }
+    }
+
+    fn record(&mut self, id: u128, address: &Address) {
+        self.by_id.entry(id).and_modify(|object| *object = Some(AffectedObject::at(address)));
+    }
+
+    /// An upload record does not end the search, because it outlives the commit of its manifest, which sorts later.
+    fn is_finished(&self) -> bool {
+        self.errors.len() >= ERRORS_MAX
+            || self.by_id.values().all(|object| object.as_ref().is_some_and(|object| object.upload.is_none()))
+    }
+}
+
+/// Returns the extent of a chunk, or the upload of a part record or part list.
+fn id_of(address: &Address) -> Option<u128> {
+    let id = u128::from_be_bytes(*address.key().first_chunk()?);
+    matches!(address.table().as_str(), CHUNKS_TABLE | PARTS_TABLE).then_some(id)
+}
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Searches all buckets for the objects and uploads that need any of the `lost` items.
+    pub async fn affected_objects(&self, lost: &BTreeSet<Address>) -> AffectedObjects {
+        let by_id = lost.iter().filter_map(id_of).map(|id| (id, None)).collect();
+        let mut affected = AffectedObjects { by_id, errors: Vec::new() };
+        if affected.is_finished() {
+            return affected;
+        }
+        let buckets = self.sort_keys(bucket_address(Bytes::new()), lost).await.unwrap_or_else(|error| {
+            affected.errors.push(format!("cannot list the buckets: {error}"));
+            Vec::new()
+        });
+        for bucket in buckets.iter().filter_map(|name| BucketName::new(str::from_utf8(name).ok()?).ok()) {
+            if let Err(error) = self.search_bucket(&bucket, lost, &mut affected).await {
+                affected.errors.push(format!("cannot list bucket {bucket}: {error}"));
+            }
+        }
+        affected
+    }
+
+    async fn search_bucket(
+        &self,
+        bucket: &BucketName,
+        lost: &BTreeSet<Address>,
+        affected: &mut AffectedObjects,
+    ) -> Result<(), StoreError<I>> {
+        let first = first_manifest_address(bucket);
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next
+            && !affected.is_finished()
+        {
+            let (items, rest) = self.read_around(with_sort_key(&first, from)?, lost).await?;
+            for (sort, found) in items {
+                let address = with_sort_key(&first, sort)?;
+                if affected.errors.len() < ERRORS_MAX
+                    && let Some(found) = found
+                    && let Err(error) = self.search_record(&address, &found, lost, affected).await
+                {
+                    affected
+                        .errors
+                        .push(format!("cannot read {bucket}/{}: {error}", AffectedObject::at(&address).name));
+                }
+            }
+            next = rest;
+        }
+        Ok(())
+    }
+
+    /// Records the upload and the extents of one manifest or upload record.
+    async fn search_record(
+        &self,
+        address: &Address,
+        found: &GetReply,
+        lost: &BTreeSet<Address>,
+        affected: &mut AffectedObjects,
+    ) -> Result<(), StoreError<I>> {
+        if is_upload_key(address.sort()) {
+            let Some(upload) = Upload::of(found)? else { return Ok(()) };
+            affected.record(upload.id, address);
+            let parts = self.sort_keys(parts_table_address(upload.id, Bytes::new()), lost).await?;
+            for (_, extent) in parts.iter().filter_map(|sort| parse_part_key(sort)) {
+                affected.record(extent, address);
+            }
+            return Ok(());
+        }
+        let Some(manifest) = Manifest::of(found)? else { return Ok(()) };
+        let Some(upload) = manifest.upload() else { return Ok(()) };
+        affected.record(upload, address);
+        if let ManifestContent::Multipart { list_hash, .. } = manifest.content
+            && !lost.contains(&part_list_address(upload, list_hash))
+            && let Some(list) = self.read(part_list_address(upload, list_hash)).await?.versions.first()
+        {
+            for extent in PartList::decode(&list.value, manifest.size)?.extents {
+                affected.record(extent.id, address);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the sort keys from `first` on, including those of lost items.
+    async fn sort_keys(&self, mut first: Address, lost: &BTreeSet<Address>) -> Result<Vec<Bytes>, StoreError<I>> {
+        let mut keys = Vec::new();
+        loop {
+            let (items, rest) = self.read_around(first.clone(), lost).await?;
+            keys.extend(items.into_iter().map(|(sort, _)| sort));
+            let Some(next) = rest else { return Ok(keys) };
+            first = with_sort_key(&first, next)?;
+        }
+    }
+
+    /// Like [`Self::read_page`], but returns a lost item as a page of its own, without reading it.
+    async fn read_around(
+        &self,
+        first: Address,
+        lost: &BTreeSet<Address>,
+    ) -> Result<(Vec<(Bytes, Option<GetReply>)>, Option<Bytes>), StoreError<I>> {
+        if lost.contains(&first) {
+            return Ok((vec![(first.sort().clone(), None)], successor(first.sort())));
+        }
+        let next_lost = lost.range(&first..).next().filter(|it| it.table() == first.table() && it.key() == first.key());
+        let end = next_lost.map(|address| address.sort().clone());
+        let until = end.clone().unwrap_or_default();
+        let (items, rest) =
+            self.read_page(RangeRequest { until, limit: RANGE_ITEMS_MAX, ..RangeRequest::from(first) }).await?;
+        Ok((items.into_iter().map(|(sort, found)| (sort, Some(found))).collect(), rest.or(end)))
+    }
+}

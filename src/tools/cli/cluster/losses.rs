@@ -1,0 +1,230 @@
+//! `quorate cluster losses`: lists the lost items by the names that users know, and the partitions with a loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use futures_util::future::join_all;
+use quorate_client::{AdminClient, Client, ClientOptions};
+use quorate_dynamodb::tables::{TableDefinition, list_definitions};
+use quorate_model::objects::{AffectedObject, AffectedObjects};
+use quorate_pki::Credentials;
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::ring::{Member, MemberRegistry};
+use quorate_protocol::types::{
+    Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, HostPort, PARTS_TABLE,
+    PartitionId,
+};
+use quorate_protocol::wire::ReplicaHealth;
+use quorate_report::escape::escape_bytes;
+use serde_json::{Value as Json, json};
+
+use super::admin::{MemberArgs, dial_any};
+use crate::connection::{Connector, block_on};
+use crate::exit_code::CommandOutcome;
+use crate::output;
+
+/// List the items, objects and partitions that have lost data.
+///
+/// An item is lost if too few of its copies are readable to repair it. The nodes keep those copies and try them again,
+/// until the item is deleted or `cluster accept-loss` gives it up. They list only what a read or a scrub has found, and
+/// about 8,000 items per shard at a time. Naming the object of a lost chunk may need a listing of all buckets.
+///
+/// The exit code is 1 if anything is lost, or if a member has not responded.
+#[derive(Debug, Args)]
+pub(super) struct LossesArgs {
+    /// Print JSON, with keys and sort keys in base64.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// Runs `quorate cluster losses`.
+pub(super) fn run(args: LossesArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (seeds, credentials, timeout) = args.member.resolve(connector)?;
+    let losses = block_on(async {
+        let control = dial_any(&seeds, &credentials, timeout).await?;
+        let metadata = control.metadata().await?;
+        control.close().await;
+        Ok(Losses::query(metadata.registry(), &credentials, timeout).await.named(&seeds, &credentials, timeout).await)
+    })?;
+    let is_clear = losses.items.is_empty() && losses.partitions.is_empty() && losses.errors.is_empty();
+    if args.json {
+        output::print_json(&losses.to_json())?;
+    } else if is_clear {
+        output::print(b"no member reports a loss\n")?;
+    } else {
+        output::print(losses.to_text().as_bytes())?;
+    }
+    Ok(if is_clear { CommandOutcome::Success } else { CommandOutcome::Failed })
+}
+
+/// A loss that cannot be attributed to single items.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+enum PartitionLoss {
+    UnnamedItems,
+    MajorityLoss,
+}
+
+/// The losses of a cluster, each with the names of the members that report it.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    items: BTreeMap<Address, BTreeSet<String>>,
+    partitions: BTreeMap<(PartitionId, PartitionLoss), BTreeSet<String>>,
+    objects: AffectedObjects,
+    dynamodb_tables: Vec<TableDefinition>,
+    /// The reasons why the list or its names may be incomplete.
+    errors: Vec<String>,
+}
+
+impl Losses {
+    /// Collects the losses of all members.
+    pub(super) async fn query(registry: &MemberRegistry, credentials: &Credentials, timeout: Duration) -> Self {
+        let query = &async |member: &Member| {
+            let control = AdminClient::connect_member(credentials, member, timeout).await?;
+            let reply = query_member(&control).await;
+            control.close().await;
+            reply
+        };
+        let replies = join_all(registry.members().map(query)).await;
+        let mut losses = Self::default();
+        for (Member { name, .. }, reply) in registry.members().zip(replies) {
+            let (replicas, items) = reply.unwrap_or_else(|error| {
+                losses.errors.push(format!("the losses of {name} are unknown: {}", output::error_text(&error)));
+                (ReplicaHealth::default(), Vec::new())
+            });
+            for address in items {
+                losses.items.entry(address).or_default().insert(name.clone());
+            }
+            let unnamed = replicas.lost_partitions.into_iter().map(|it| (it, PartitionLoss::UnnamedItems));
+            for loss in unnamed.chain(replicas.majority_losses.into_iter().map(|it| (it, PartitionLoss::MajorityLoss)))
+            {
+                losses.partitions.entry(loss).or_default().insert(name.clone());
+            }
+        }
+        losses
+    }
+
+    /// Looks up the objects and DynamoDB tables of the items. After an error, an item keeps its internal name.
+    pub(super) async fn named(mut self, seeds: &[HostPort], credentials: &Credentials, timeout: Duration) -> Self {
+        if !self.items.keys().any(|address| address.table().is_model_table()) {
+            return self;
+        }
+        let mut options = ClientOptions::new(seeds.to_vec(), credentials.clone());
+        options.timeouts.request = timeout;
+        let client = match Client::connect(options).await {
+            Ok(client) => client,
+            Err(error) => {
+                self.errors.push(format!("cannot look up the names of objects and DynamoDB tables: {error}"));
+                return self;
+            }
+        };
+        self.objects = client.objects().affected_objects(&self.items.keys().cloned().collect()).await;
+        self.errors.append(&mut self.objects.errors);
+        if self.items.keys().any(|address| address.table().dynamodb_id().is_some()) {
+            match list_definitions(&client.model_store()).await {
+                Ok(tables) => self.dynamodb_tables = tables,
+                Err(error) => self.errors.push(format!("cannot list the DynamoDB tables: {error}")),
+            }
+        }
+        client.close().await;
+        self
+    }
+
+    /// Fails if a member has lost items that this list lacks, so that they are not given up unseen.
+    pub(super) async fn ensure_covers(&self, control: &AdminClient) -> anyhow::Result<()> {
+        let replicas = control.status().await?.health.replicas;
+        if !replicas.has_lost_items() {
+            return Ok(());
+        }
+        let is_listed = |it: &PartitionId| self.partitions.contains_key(&(*it, PartitionLoss::UnnamedItems));
+        anyhow::ensure!(
+            replicas.lost_partitions.iter().all(is_listed)
+                && control.lost_items().await?.iter().all(|address| self.items.contains_key(address)),
+            "it has found more lost items than were listed; run the command again"
+        );
+        Ok(())
+    }
+
+    /// Returns the description of an item, and the JSON fields with its names.
+    fn describe(&self, address: &Address) -> (String, Json) {
+        let quote = |bytes: &[u8]| format!("\"{}\"", escape_bytes(bytes).replace('\n', "\\n"));
+        if let Some(AffectedObject { bucket, name, upload }) = self.objects.get(address) {
+            let upload = upload.map(|id| format!("{id:032x}"));
+            let prefix = upload.as_ref().map(|id| format!("unfinished upload {id} of ")).unwrap_or_default();
+            let text = format!("{prefix}object {}", quote(format!("{bucket}/{name}").as_bytes()));
+            return (text, json!({ "bucket": bucket, "object": name, "upload_id": upload }));
+        }
+        let key = quote(address.key());
+        let sort = quote(address.sort());
+        let keys = if address.sort().is_empty() { format!("key {key}") } else { format!("key {key}, sort key {sort}") };
+        let has_item = |table: &&TableDefinition| table.storage_ids().any(|id| id.storage() == address.table());
+        if let Some(table) = self.dynamodb_tables.iter().find(has_item) {
+            let is_item = table.storage() == address.table();
+            let primary_key = if is_item { table.key_schema.decode(address) } else { None };
+            let index = table.indexes.iter().find(|index| index.id.storage() == address.table());
+            let part = match (&primary_key, index) {
+                (Some(primary_key), _) => format!("key {}", json!(primary_key)),
+                (None, _) if is_item => format!("stored with {keys}"),
+                (None, Some(index)) => format!("entries of index {}", index.name),
+                (None, None) => "records of its stream".to_owned(),
+            };
+            let names = json!({ "dynamodb_table": table.name, "dynamodb_key": primary_key });
+            return (format!("DynamoDB table {}, {part}", table.name), names);
+        }
+        let text = match address.table().as_str() {
+            BUCKETS_TABLE => format!("the record of bucket {sort}"),
+            BUCKET_CONFIGS_TABLE => format!("the configuration of bucket {sort}"),
+            DYNAMODB_CATALOG_TABLE if address.sort().is_empty() => format!("the definition of DynamoDB table {key}"),
+            CHUNKS_TABLE | PARTS_TABLE => "data of objects that were deleted, replaced or not found".to_owned(),
+            table => format!("table {table}, {keys}"),
+        };
+        (text, json!({}))
+    }
+
+    /// Returns one line for each loss. The chunks of one object share a line.
+    pub(super) fn to_text(&self) -> String {
+        let items = self.items.iter().map(|(address, nodes)| (self.describe(address).0, nodes));
+        let partitions = self.partitions.iter().map(|((partition, loss), nodes)| match loss {
+            PartitionLoss::UnnamedItems => (format!("partition {partition}: items whose keys are unreadable"), nodes),
+            PartitionLoss::MajorityLoss => (format!("partition {partition}: majority loss"), nodes),
+        });
+        let mut lines = BTreeMap::<_, BTreeSet<_>>::new();
+        for (text, nodes) in items.chain(partitions) {
+            lines.entry(text).or_default().extend(nodes.iter().map(String::as_str));
+        }
+        let lines = lines.into_iter().map(|(text, nodes)| {
+            format!("{text} (reported by {})\n", nodes.into_iter().collect::<Vec<_>>().join(", "))
+        });
+        lines.chain(self.errors.iter().map(|error| format!("warning: {error}\n"))).collect()
+    }
+
+    fn to_json(&self) -> Json {
+        let items = self.items.iter().map(|(address, nodes)| {
+            let (description, mut json) = self.describe(address);
+            json["description"] = json!(description);
+            json["table"] = json!(address.table().as_str());
+            json["key"] = json!(output::base64(address.key()));
+            json["sort"] = json!(output::base64(address.sort()));
+            json["nodes"] = json!(nodes);
+            json
+        });
+        let partitions = self.partitions.iter();
+        let partitions = partitions.map(|((id, kind), nodes)| json!({ "partition": id, "kind": kind, "nodes": nodes }));
+        json!({ "items": items.collect::<Json>(), "partitions": partitions.collect::<Json>(), "errors": self.errors })
+    }
+}
+
+async fn query_member(control: &AdminClient) -> anyhow::Result<(ReplicaHealth, Vec<Address>)> {
+    let status = control.status().await?;
+    status.cluster.context("it has an empty data directory")?;
+    let replicas = status.health.replicas;
+    if control.hello().supported_level() >= FormatLevel::V3 {
+        return Ok((replicas, control.lost_items().await?));
+    }
+    anyhow::ensure!(status.majority_loss_partitions == 0, "it has a majority loss, which release 0.3 does not list");
+    Ok((replicas, Vec::new()))
+}
