@@ -221,6 +221,22 @@ fn prune_keeps_the_last_intact_backup_when_a_later_one_is_corrupt() {
     repository.assert_restores(&source);
 }
 
+#[test]
+#[ignore = "system"]
+fn prune_keeps_the_older_files_that_a_corrupt_manifest_may_need() {
+    let source = Site::small();
+    let repository = Repository::local();
+    write_and_back_up(&source, &repository, 0);
+    let incremental = id(&source.create(&repository));
+    repository.run("prune --keep-last 1");
+    let path = repository.path(&format!("backups/{incremental}"));
+    let manifest = fs::read(&path).unwrap();
+    flip_bit(&path);
+    repository.command("prune --keep-last 1").run().expect_code(1).expect_stderr(&[&incremental]);
+    fs::write(&path, manifest).unwrap();
+    repository.run(&format!("verify {incremental} --read-data"));
+}
+
 /// Runs the commands of the packaged service against a server that holds `capacity` files. Returns their success.
 fn run_service(source: &Site, store: &Site, repository: &Repository, capacity: usize, prune_options: &str) -> bool {
     let unit = fs::read_to_string("deploy/systemd/quorate-backup.service").expect("failed to read the unit");

@@ -215,6 +215,16 @@ pub struct ItemsPage {
 /// # Panics
 /// Panics if the request has a grouping, because dropping an absent item could then hide its group.
 pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
+    read_page_with(items, request, |_, error| Err(error)).await
+}
+
+/// Like [`read_page`], but passes the sort key and the error of an item that cannot be read to `on_unreadable`. If that
+/// returns `Ok`, the page omits the item, and then does not prove that any item is absent.
+pub(crate) async fn read_page_with<I: ItemStore>(
+    items: &I,
+    request: RangeRequest,
+    mut on_unreadable: impl FnMut(Bytes, I::Error) -> Result<(), I::Error>,
+) -> Result<ItemsPage, I::Error> {
     assert!(request.grouping.is_none(), "grouped ranges need a reader that searches groups");
     let reply = items.range(request.clone()).await?;
     let disputed: Vec<_> =
@@ -228,7 +238,10 @@ pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result
             return Ok(page);
         }
         if item.is_none() {
-            item = rereads.next().await.expect("every disputed item is read again")?;
+            match rereads.next().await.expect("every disputed item is read again") {
+                Ok(found) => item = found,
+                Err(error) => on_unreadable(sort.clone(), error)?,
+            }
             reread_bytes += item.iter().flat_map(|item| &item.versions).map(|it| it.value.len()).sum::<usize>();
         }
         page.items.extend(item.filter(|item| !item.versions.is_empty()).map(|item| (sort, item)));

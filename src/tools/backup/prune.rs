@@ -135,7 +135,7 @@ pub struct PrunePlan<'a> {
     snapshot: Snapshot,
     kept: Vec<BackupManifest>,
     removed: Vec<BackupId>,
-    /// The unusable manifests, which stay with the files of their own ID until they are removed by name.
+    /// The unusable manifests, which stay with all files up to their own ID until they are removed by name.
     unusable: Defects,
 }
 
@@ -315,12 +315,20 @@ impl<'a> PrunePlan<'a> {
         let sweeps = stream::iter(&directories).map(|directory| self.sweep_partition(directory, mode, progress));
         let (mut sweeps, mut total) = (sweeps.buffer_unordered(PARTITION_CONCURRENCY), SweepStats::default());
         total.defects.merge(&self.unusable);
-        while let Some(stats) = sweeps.try_next().await? {
+        let mut failure = None;
+        while let Some(result) = sweeps.next().await {
+            let stats = match result {
+                Ok(stats) => stats,
+                Err(error) => {
+                    failure.get_or_insert(error);
+                    continue;
+                }
+            };
             total.files += stats.files;
             total.bytes += stats.bytes;
             total.defects.merge(&stats.defects);
         }
-        Ok(total)
+        failure.map_or(Ok(total), Err)
     }
 
     async fn sweep_partition(
@@ -358,8 +366,9 @@ impl<'a> PrunePlan<'a> {
 
     /// Returns those of `writers` whose unreferenced files no command can use. The files must have been listed before.
     async fn without_users(&self, mut writers: BTreeSet<BackupId>, mode: SweepMode) -> Result<BTreeSet<BackupId>> {
-        let unusable = self.unusable.backups();
-        writers.retain(|id| !self.snapshot.protects(*id) && !unusable.contains(id));
+        // An unusable manifest can refer to the files of any earlier backup.
+        let newest_unusable = self.unusable.backups().pop_last();
+        writers.retain(|id| !self.snapshot.protects(*id) && Some(*id) > newest_unusable);
         let newest = self.kept.last().map(|manifest| manifest.id);
         // A later ID belongs to a failed backup, or to one that has started since the snapshot.
         if mode == SweepMode::Delete && writers.last().copied() > newest {

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, stream};
 use quorate_model::item_store::{ScanStore, TimedItemStore};
 use quorate_protocol::replica::{ItemKey, ScanOrder};
@@ -94,16 +94,36 @@ impl<S: ScanStore + TimedItemStore> TableWalk<S> {
         self.read_batch().await.map_err(|error| Error::from_store::<S>(&error))
     }
 
+    /// Like [`Self::next_batch`], but passes over the items that cannot be read, and adds their errors to `unreadable`.
+    pub(crate) async fn next_readable(
+        &mut self,
+        unreadable: &mut Vec<Error>,
+    ) -> Result<Option<Vec<(Address, GetReply)>>, Error> {
+        let Some(requests) = self.next_gets().await.map_err(|error| Error::from_store::<S>(&error))? else {
+            return Ok(None);
+        };
+        let gets: Vec<_> = requests.into_iter().map(|request| self.store.get(request)).collect();
+        let replies = join_all(gets).await;
+        unreadable.extend(replies.iter().filter_map(|reply| reply.as_ref().err()).map(Error::from_store::<S>));
+        Ok(Some(self.queue.take_batch(replies.into_iter().map(Result::ok))))
+    }
+
     async fn read_batch(&mut self) -> Result<Option<Vec<(Address, GetReply)>>, S::Error> {
+        let Some(requests) = self.next_gets().await? else { return Ok(None) };
+        let gets: Vec<_> = requests.into_iter().map(|request| self.store.get(request)).collect();
+        let replies = try_join_all(gets).await?;
+        Ok(Some(self.queue.take_batch(replies.into_iter().map(Some))))
+    }
+
+    /// Returns the requests for the next batch, or `None` at the end.
+    async fn next_gets(&mut self) -> Result<Option<Vec<GetRequest>>, S::Error> {
         while self.queue.keys.is_empty() {
             if self.is_finished() {
                 return Ok(None);
             }
             self.list().await?;
         }
-        let gets: Vec<_> = self.queue.gets().into_iter().map(|request| self.store.get(request)).collect();
-        let replies = try_join_all(gets).await?;
-        Ok(Some(self.queue.take_batch(replies)))
+        Ok(Some(self.queue.gets()))
     }
 
     /// Lists the next keys from one or several partitions.
@@ -238,10 +258,11 @@ impl KeyQueue {
     }
 
     /// Advances past the items of [`Self::gets`], and returns those that have a value.
-    fn take_batch(&mut self, replies: Vec<GetReply>) -> Vec<(Address, GetReply)> {
+    fn take_batch(&mut self, replies: impl ExactSizeIterator<Item = Option<GetReply>>) -> Vec<(Address, GetReply)> {
         let count = replies.len();
-        let mut batch: Vec<_> = self.keys.drain(..count).map(|(address, _)| address).zip(replies).collect();
-        self.position = batch.last().map(|(address, _)| address.clone());
+        self.position = self.keys.range(..count).next_back().map(|(address, _)| address.clone());
+        let items = self.keys.drain(..count).zip(replies);
+        let mut batch: Vec<_> = items.filter_map(|((address, _), reply)| Some((address, reply?))).collect();
         batch.retain(|(_, reply)| !reply.versions.is_empty());
         self.found += batch.len();
         self.absent += count - batch.len();

@@ -168,10 +168,11 @@ impl Log {
         Ok(SlotPage { slots, is_last: page.last_key.is_none() })
     }
 
-    /// Returns the slots below `end` that one page of a range read finds.
+    /// Returns the slots below `end` that may exist, as far as one page of a range read finds them.
     pub(super) async fn list_below<S: Store>(&self, store: &S, end: u64) -> Result<Vec<u64>, Error> {
         let request = RangeRequest { until: sort_key(end), without_values: true, ..self.range(0, SEARCH_SLOTS) };
-        read_range(store, request).await?.items.iter().map(|(sort, _)| parse_number(sort)).collect()
+        let page = store.range(request).await.map_err(|error| Error::from_store::<S>(&error))?;
+        page.items.iter().map(|(sort, _)| parse_number(sort)).collect()
     }
 
     /// Returns an end that the log has reached. It is that at the start of the call or a later one, unless the log is

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use quorate_model::registers::{self, Snapshot};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, WallTime};
@@ -29,6 +29,8 @@ const MARKS_MAX: usize = 128;
 const DELETES_PER_SAVE: u64 = 256;
 /// Maximum number of concurrent deletes. A stream gains at most one slot per shard at a time, so trimming keeps up.
 const DELETES_MAX: usize = 64;
+/// The number of failed deletes between two saves that trimming passes over. More indicate an outage.
+const FAILED_DELETES_MAX: usize = 8;
 /// The time after which the deletion of slots yields to the sweeper's other work.
 const DELETE_TIME_MAX: Duration = Duration::from_secs(2);
 /// The bounds of the time between two calls of [`maintain`] that find nothing to do.
@@ -293,13 +295,21 @@ async fn trim_to<S: Store>(
             deletes.extend((point.deleted..end).map(|slot| log.delete(store, slot)));
             point.deleted = end;
         }
-        stream::iter(deletes).buffer_unordered(DELETES_MAX).try_collect::<()>().await?;
-    }
-    // A late publisher can write a slot again that was deleted earlier.
-    for (log, point) in logs.iter().zip(&points).filter(|(_, point)| point.deleted > 0) {
-        for slot in log.list_below(store, point.deleted).await? {
-            log.delete(store, slot).await?;
+        let mut failures = 0;
+        let mut results = stream::iter(deletes).buffer_unordered(DELETES_MAX);
+        while let Some(result) = results.next().await {
+            failures += usize::from(result.is_err());
+            if failures > FAILED_DELETES_MAX {
+                result?;
+            }
         }
     }
-    Ok(true)
+    // These slots are left by failed deletes, and by late publishers that have written a deleted slot again.
+    let mut result = Ok(());
+    for (log, point) in logs.iter().zip(&points).filter(|(_, point)| point.deleted > 0) {
+        for slot in log.list_below(store, point.deleted).await? {
+            result = result.and(log.delete(store, slot).await);
+        }
+    }
+    result.map(|()| true)
 }

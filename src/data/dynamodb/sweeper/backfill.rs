@@ -74,6 +74,7 @@ impl Backfill {
         let page = ItemPage::read(&cx.store, &table.definition().id, &pass.cursor).await?;
         table.renew(0).await?;
         let mut visits = visit(&table, page.items, fill_item).await;
+        visits.failures.extend(page.unreadable);
         if let Some(error) = visits.failures.pop() {
             return Err(error);
         }

@@ -118,6 +118,8 @@ impl CheckPass {
                 sizes.extend(visits.results.iter().filter_map(|item| item.bytes));
                 errors.extend(visits.failures.into_iter().chain(visits.undecodable));
             }
+            increase(&mut self.findings.unchecked, page.unreadable.len());
+            errors.extend(page.unreadable);
         }
         let counts = self.counts.entry(id).or_default();
         increase(&mut counts.items, sizes.len());

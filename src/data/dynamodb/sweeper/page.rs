@@ -33,6 +33,8 @@ pub(super) struct Cursor {
 /// Consecutive items of an internal table.
 pub(super) struct ItemPage {
     pub(super) items: Vec<(Address, GetReply)>,
+    /// An error for each item that the page covers but that cannot be read. Such an item may exist.
+    pub(super) unreadable: Vec<Error>,
     /// The start of the next page, or `None` at the end of the table.
     pub(super) next: Option<Cursor>,
 }
@@ -59,13 +61,14 @@ impl ItemPage {
             walk = walk.after(&last, KeyHash::of(&last, seed));
         }
         let mut items = Vec::new();
+        let mut unreadable = Vec::new();
         let mut bytes = 0;
         for _ in 0..BATCHES_MAX {
-            let Some(batch) = walk.next_batch().await? else { break };
+            let Some(batch) = walk.next_readable(&mut unreadable).await? else { break };
             bytes +=
                 batch.iter().flat_map(|(_, item)| &item.versions).map(|version| version.value.len()).sum::<usize>();
             items.extend(batch);
-            if items.len() >= ITEMS_MAX || bytes >= BYTES_MAX {
+            if items.len() >= ITEMS_MAX || bytes >= BYTES_MAX || !unreadable.is_empty() {
                 break;
             }
         }
@@ -74,7 +77,7 @@ impl ItemPage {
             sort: last.sort().to_vec(),
             percent: u8::try_from(((KeyHash::of(last, seed).to_bits() >> 32) * 100) >> 32).expect("it is below 100"),
         });
-        Ok(Self { items, next })
+        Ok(Self { items, unreadable, next })
     }
 }
 

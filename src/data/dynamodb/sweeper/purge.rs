@@ -57,9 +57,9 @@ impl Purge {
         if self.cursor == Cursor::default() {
             self.may_be_last = began >= last_pass_at;
         }
-        let page = ItemPage::read(store, id, &self.cursor).await?;
-        self.may_be_last &= page.items.is_empty();
-        let mut slice = Slice::after(Duration::ZERO);
+        let mut page = ItemPage::read(store, id, &self.cursor).await?;
+        self.may_be_last &= page.items.is_empty() && page.unreadable.is_empty();
+        let mut slice = Slice { warning: page.unreadable.pop(), ..Slice::after(Duration::ZERO) };
         let deletes: Vec<_> = page.items.into_iter().map(|item| delete(store, item)).collect();
         for result in join_all(deletes).await {
             slice.purged_items += u64::from(slice.note(result) == Some(true));

@@ -104,6 +104,8 @@ impl Sweep {
             if has_event { result.map(Ok) } else { Ok(result) }
         };
         let mut visits = visit(&table, page.items, handler).await;
+        // An unreadable item may hold an event.
+        visits.failures.extend(page.unreadable);
         let deleted = visits.results.iter().filter(|result| matches!(result, Ok(true))).count();
         cx.database.stats.expired_items.add(deleted as u64);
         let credit = self.credit.saturating_add(deleted * READS_PER_DELETION).checked_sub(visits.results.len().max(1));

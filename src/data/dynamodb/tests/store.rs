@@ -74,6 +74,8 @@ pub(crate) struct State {
     pub(crate) items: BTreeMap<Address, Siblings>,
     /// Whether the owners seem to disagree: ranges leave every item to a get, and listings show all as deleted.
     pub(crate) are_owners_divided: bool,
+    /// The item whose gets and writes fail.
+    pub(crate) unreadable: Option<Address>,
     pub(super) now: Duration,
     pub(super) hook: Hook,
     pub(super) requests: Vec<StoreRequest>,
@@ -117,6 +119,9 @@ impl State {
     }
 
     fn write(&mut self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, FailureCode> {
+        if self.unreadable.as_ref() == Some(&request.address) {
+            return Err(FailureCode::Unreadable);
+        }
         let now = self.wall_time();
         evaluate(self.items.entry(request.address.clone()).or_default(), request, attempt == Attempt::Repeat, now)
     }
@@ -191,6 +196,7 @@ impl Shared {
         let state = State {
             items: BTreeMap::new(),
             are_owners_divided: false,
+            unreadable: None,
             now: Duration::ZERO,
             hook: Box::new(|_| None),
             requests: Vec::new(),
@@ -302,6 +308,8 @@ impl ItemStore for TestStore {
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
         let fault = self.begin(RequestKind::Get, request.address.table().as_bytes());
+        let is_unreadable = self.shared.lock().unreadable.as_ref() == Some(&request.address);
+        let fault = if is_unreadable { Some(Fault::Fail(FailureCode::Unreadable)) } else { fault };
         self.execute(fault, |state| state.get(&request.address)).await
     }
 

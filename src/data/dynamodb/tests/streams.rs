@@ -798,3 +798,20 @@ fn name_keeps_eight_streams_of_its_table_and_eight_of_deleted_ones() {
     // Ten tables, two of their streams and three of the last table's.
     assert_eq!(super::catalog::entry(&fixture.cluster).dropped.len(), 15);
 }
+
+#[test]
+fn slot_that_cannot_be_deleted_does_not_stop_trimming() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    for _ in 0..300 {
+        fixture.increment(0, "a").unwrap();
+    }
+    let stream = cluster.definition("things").streams[0].id.storage().as_bytes().clone();
+    let slot =
+        |number: u64| Address::new(stream.clone(), vec![0].into(), number.to_be_bytes().to_vec().into()).unwrap();
+    let exists = |number| !cluster.state().get(&slot(number)).versions.is_empty();
+    assert!(exists(290));
+    cluster.state().unreadable = Some(slot(1));
+    fixture.sweep(75);
+    assert_eq!([1, 290].map(exists), [true, false]);
+}

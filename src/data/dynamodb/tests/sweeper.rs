@@ -660,3 +660,20 @@ fn tables_with_only_a_stream_are_swept_rarely_and_do_not_delay_expiry() {
         }
     }
 }
+
+#[test]
+fn unreadable_item_is_kept_and_stops_neither_expiry_nor_purge() {
+    let cluster = TestCluster::new();
+    let table = create_with_ttl(&cluster, "things");
+    put_many(&cluster, &table, 200, -10);
+    put_many(&cluster, &table, 200, 100_000);
+    let unreadable = put(&cluster, &table, "unreadable", &time(&cluster, -10));
+    cluster.state().unreadable = Some(unreadable.clone());
+    let mut runner = Runner::new(&cluster, 1);
+    assert!(runner.reaches(&table.id, 201, 30));
+    cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
+    runner.run(90);
+    assert_eq!(addresses(&cluster, &table.id), [unreadable]);
+    cluster.state().unreadable = None;
+    assert!(runner.reaches(&table.id, 0, 30));
+}

@@ -13,6 +13,7 @@ use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
 use super::error::ObjectError;
 use super::gc_record::{GcCause, GcGracePeriods, GcRecord, gc_record_address};
 use super::manifest::{Manifest, ManifestContent, PartList};
+use super::multipart::upload_range;
 use super::names::{BucketName, ObjectName};
 use super::read::{manifest_address, references_upload};
 use super::store::{ObjectStore, StoreError, with_sort_key};
@@ -80,9 +81,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         let now = self.items.now();
         let is_recent = |at: &WallTime| now.as_millis().abs_diff(at.as_millis()) < self.grace.full_pass_ms;
         let recent_full_pass = cursor.full_pass_at.filter(is_recent);
+        let mut skipped = Vec::new();
         let (uploads, start) = match recent_full_pass {
             Some(_) => (Vec::new(), gc_record_address(bucket, cursor.position.min(now), 0).sort().clone()),
-            None => (self.all_uploads(bucket).await?, Bytes::new()),
+            None => (self.read_all_skipping(upload_range(bucket)?, Some(&mut skipped)).await?, Bytes::new()),
         };
         let (mut stats, mut error) = (GcStats::default(), None);
         for (address, found) in uploads {
@@ -96,7 +98,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             let until = gc_record_address(bucket, WallTime::from_millis(now.as_millis() + 1), 0);
             let first = with_sort_key(&until, from)?;
             let range = RangeRequest { until: until.sort().clone(), ..RangeRequest::from(first) };
-            let (records, rest) = self.read_page(range).await?;
+            let (records, rest) = self.read_page_skipping(range, Some(&mut skipped)).await?;
             for batch in records.chunks(RECORD_CONCURRENCY) {
                 let mut checks = Vec::new();
                 for (sort, found) in batch {
@@ -119,6 +121,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             next = rest;
         }
+        let error = error.or(skipped.pop().map(|(_, error)| error));
         if error.is_none() {
             *cursor = GcCursor { position: now, full_pass_at: recent_full_pass.or(Some(now)) };
         }

@@ -347,8 +347,7 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Reads the record of every upload in progress in a bucket.
     pub(super) async fn all_uploads(&self, bucket: &BucketName) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
-        let first = with_sort_key(&first_manifest_address(bucket), Bytes::new())?;
-        self.read_all(RangeRequest { until: FIRST_NAME.into(), ..RangeRequest::from(first) }).await
+        self.read_all(upload_range(bucket)?).await
     }
 
     /// Lists the stored metadata of all parts of a multipart upload, with one entry for each attempt to send a part.
@@ -364,6 +363,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         Ok(attempts)
     }
+}
+
+/// Returns the range of the upload records of a bucket.
+pub(super) fn upload_range(bucket: &BucketName) -> Result<RangeRequest, FormatError> {
+    let first = with_sort_key(&first_manifest_address(bucket), Bytes::new())?;
+    Ok(RangeRequest { until: FIRST_NAME.into(), ..RangeRequest::from(first) })
 }
 
 fn completed_part(((number, extent), part): ((u16, u128), PartRecord)) -> Option<ListedPart> {

@@ -15,7 +15,7 @@ use super::error::ObjectError;
 use super::gc_record::GcGracePeriods;
 use super::invocation::Invocation;
 use super::record;
-use crate::item_store::{ItemStore, QuorumOptions, read_page};
+use crate::item_store::{ItemStore, QuorumOptions, read_page_with};
 use crate::registers::{self, RegisterStore, WriteError};
 
 /// The maximum number of attempts of a compare-and-set loop. Most writers are finished after losing one race, so this
@@ -35,6 +35,9 @@ pub(super) type StoreError<I> = ObjectError<<I as ItemStore>::Error>;
 
 /// The result of a decided write to a linearizable item. If the condition failed, `Err` holds the item's current state.
 pub(super) type CasResult = Result<(), GetReply>;
+
+/// The sort key and the error of each item that a collector has skipped because it cannot be read.
+pub(super) type SkippedItems<I> = Vec<(Bytes, StoreError<I>)>;
 
 impl<I: RegisterStore> ObjectStore<I> {
     /// Creates an object store on top of `items`, with the default GC grace periods.
@@ -132,16 +135,39 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         request: RangeRequest,
     ) -> Result<(Vec<(Bytes, GetReply)>, Option<Bytes>), StoreError<I>> {
-        let consistency = self.quorum().read();
-        let page = read_page(&self.items, RangeRequest { consistency, ..request }).await.map_err(store_error)?;
+        self.read_page_skipping(request, None).await
+    }
+
+    /// Like [`Self::read_page`], but adds an unreadable item to `skipped`, if that is given, instead of failing.
+    pub(super) async fn read_page_skipping(
+        &self,
+        request: RangeRequest,
+        mut skipped: Option<&mut SkippedItems<I>>,
+    ) -> Result<(Vec<(Bytes, GetReply)>, Option<Bytes>), StoreError<I>> {
+        let request = RangeRequest { consistency: self.quorum().read(), ..request };
+        let on_unreadable = |sort, error| {
+            let Some(skipped) = &mut skipped else { return Err(error) };
+            skipped.push((sort, store_error(error)));
+            Ok(())
+        };
+        let page = read_page_with(&self.items, request, on_unreadable).await.map_err(store_error)?;
         Ok((page.items, page.last_key.and_then(|last_key| successor(&last_key))))
     }
 
     /// Reads all pages of a range.
     pub(super) async fn read_all(&self, range: RangeRequest) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
+        self.read_all_skipping(range, None).await
+    }
+
+    /// Reads all pages of a range with [`Self::read_page_skipping`].
+    pub(super) async fn read_all_skipping(
+        &self,
+        range: RangeRequest,
+        mut skipped: Option<&mut SkippedItems<I>>,
+    ) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
         let (mut all, mut range) = (Vec::new(), RangeRequest { limit: RANGE_ITEMS_MAX, ..range });
         loop {
-            let (items, rest) = self.read_page(range.clone()).await?;
+            let (items, rest) = self.read_page_skipping(range.clone(), skipped.as_deref_mut()).await?;
             for (sort, found) in items {
                 all.push((with_sort_key(&range.first, sort)?, found));
             }

@@ -207,8 +207,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the buckets that may have a configuration. All others have the default.
     pub async fn configured_buckets(&self) -> Result<BTreeSet<BucketName>, StoreError<I>> {
         let range = RangeRequest { without_values: true, ..RangeRequest::from(config_address(Bytes::new())) };
-        let items = self.read_all(range).await?;
-        Ok(items.iter().filter_map(|(address, _)| BucketName::new(str::from_utf8(address.sort()).ok()?).ok()).collect())
+        self.possible_buckets(range).await
     }
 
     /// Returns the enabled lifecycle rules of a bucket. Removes the configuration if it belongs to a deleted bucket.

@@ -30,6 +30,8 @@ const DAY_MS: u64 = 24 * 3_600_000;
 const STEP_ITEMS: u16 = 128;
 /// The maximum number of deletes of a step. They run concurrently, and can still apply after their rule was removed.
 const STEP_DELETES_MAX: usize = 32;
+/// The number of tries of a step after which its failing items are left to the next day's pass.
+const STEP_TRIES_MAX: u32 = 3;
 /// A sort key above every object name, because UTF-8 never contains 0xFF.
 const END: &[u8] = &[0xFF];
 
@@ -113,6 +115,8 @@ pub struct LifecycleCursor {
     day: u64,
     /// The sort key at which the pass continues, or `None` if it is finished.
     position: Option<Bytes>,
+    /// The number of tries of the current step in which an item failed.
+    tries: u32,
 }
 
 impl LifecycleCursor {
@@ -166,7 +170,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let rules = enabled.as_ref().map_or(&[][..], |(_, rules)| rules);
         let rules_hash = xxh3_128(&record::encode(&enabled));
         if cursor.rules_hash != rules_hash || cursor.is_finished() && cursor.day != day(now) {
-            *cursor = LifecycleCursor { rules_hash, day: day(now), position: Some(Bytes::new()) };
+            *cursor = LifecycleCursor { rules_hash, day: day(now), position: Some(Bytes::new()), tries: 0 };
         }
         let Some(range) = cursor.position.as_ref().and_then(|position| next_range(rules, position, now)) else {
             cursor.position = None;
@@ -174,7 +178,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         let first = with_sort_key(&first_manifest_address(bucket), range.start)?;
         let request = RangeRequest { until: range.end.clone(), limit: STEP_ITEMS, ..RangeRequest::from(first.clone()) };
-        let (items, mut rest) = self.read_page(request).await?;
+        let mut skipped = Vec::new();
+        let (items, mut rest) = self.read_page_skipping(request, Some(&mut skipped)).await?;
         let mut deletes = Vec::new();
         for (sort, found) in items {
             if deletes.len() == STEP_DELETES_MAX {
@@ -188,11 +193,23 @@ impl<I: RegisterStore> ObjectStore<I> {
         if !deletes.is_empty() && self.enabled_rules(bucket).await? != enabled {
             return Ok(stats);
         }
+        let mut failure = skipped.pop().map(|(_, error)| error);
         for deleted in join_all(deletes).await {
-            let LifecycleStats { expired, aborted } = deleted?;
-            stats.expired += expired;
-            stats.aborted += aborted;
+            match deleted {
+                Ok(LifecycleStats { expired, aborted }) => {
+                    stats.expired += expired;
+                    stats.aborted += aborted;
+                }
+                Err(error) => failure = Some(error),
+            }
         }
+        cursor.tries += 1;
+        if let Some(error) = failure
+            && cursor.tries < STEP_TRIES_MAX
+        {
+            return Err(error);
+        }
+        cursor.tries = 0;
         cursor.position = Some(rest.unwrap_or(range.end));
         Ok(stats)
     }

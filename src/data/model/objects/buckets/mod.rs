@@ -16,7 +16,7 @@ use super::invocation::{Target, TargetWrite};
 use super::listing::decode_object;
 use super::names::BucketName;
 use super::record::{self, FormatError};
-use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, with_sort_key};
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, with_sort_key};
 use super::upload::{Upload, first_manifest_address};
 use crate::registers::RegisterStore;
 
@@ -155,36 +155,53 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Lists all buckets in name order.
     pub async fn buckets(&self) -> Result<Vec<ListedBucket>, StoreError<I>> {
-        Ok(self.read_buckets(bucket_address(Bytes::new())).await?.into_iter().map(|(bucket, _)| bucket).collect())
+        Ok(self.read_buckets(bucket_address(Bytes::new()), None).await?.into_iter().map(|(bucket, _)| bucket).collect())
     }
 
     /// Returns the buckets that garbage collection must visit, including deleted ones that are not yet cleaned up.
     pub async fn gc_buckets(&self) -> Result<BTreeSet<BucketName>, StoreError<I>> {
-        let live = self.read_buckets(bucket_address(Bytes::new())).await?;
-        let deleted = self.read_buckets(deleted_bucket_address(Bytes::new())).await?;
-        Ok(live.into_iter().chain(deleted).map(|(bucket, _)| bucket.name).collect())
+        let live = self.possible_buckets(RangeRequest::from(bucket_address(Bytes::new()))).await?;
+        let deleted = self.possible_buckets(RangeRequest::from(deleted_bucket_address(Bytes::new()))).await?;
+        Ok(&live | &deleted)
+    }
+
+    /// Returns the buckets whose names are the sort keys in `range`. An item that cannot be read may exist.
+    async fn possible_buckets(&self, range: RangeRequest) -> Result<BTreeSet<BucketName>, StoreError<I>> {
+        let mut skipped = Vec::new();
+        let items = self.read_all_skipping(range, Some(&mut skipped)).await?;
+        let names = items.iter().map(|(address, _)| address.sort()).chain(skipped.iter().map(|(sort, _)| sort));
+        Ok(names.filter_map(|name| BucketName::new(str::from_utf8(name).ok()?).ok()).collect())
     }
 
     /// Removes the records of deleted buckets that have no data left. Restores a deleted bucket if a concurrent put has
-    /// added an object to it.
+    /// added an object to it. The failure of one bucket is returned after the others have been handled.
     pub async fn collect_deleted_buckets(&self) -> Result<(), StoreError<I>> {
-        for (ListedBucket { name, created }, token) in self.read_buckets(deleted_bucket_address(Bytes::new())).await? {
-            let address = bucket_address(name.to_key());
-            let found = self.read(address.clone()).await?;
-            // Chunks pass from an upload to an object to a GC record, so checking in that order misses none.
-            let has_uploads = !self.all_uploads(&name).await?.is_empty();
-            let is_finished = if !found.versions.is_empty() {
-                // The bucket was created again, or its delete is still in flight.
-                self.bump_revision(address, &found).await?.is_ok()
-            } else if self.has_objects(&name).await? {
-                let restore = Change::put(record::encode(&created.as_millis()));
-                self.write_if(address, if_unchanged(&found)?, restore).await?.is_ok()
-            } else {
-                !has_uploads && !self.has_items(gc_record_address(&name, WallTime::from_millis(0), 0)).await?
-            };
-            if is_finished {
-                self.remove(deleted_bucket_address(name.to_key()), token).await?;
-            }
+        let mut skipped = Vec::new();
+        let buckets = self.read_buckets(deleted_bucket_address(Bytes::new()), Some(&mut skipped)).await?;
+        let mut result = skipped.pop().map_or(Ok(()), |(_, error)| Err(error));
+        for (bucket, token) in buckets {
+            result = result.and(self.collect_deleted_bucket(bucket, token).await);
+        }
+        result
+    }
+
+    async fn collect_deleted_bucket(&self, bucket: ListedBucket, token: Bytes) -> Result<(), StoreError<I>> {
+        let ListedBucket { name, created } = bucket;
+        let address = bucket_address(name.to_key());
+        let found = self.read(address.clone()).await?;
+        // Chunks pass from an upload to an object to a GC record, so checking in that order misses none.
+        let has_uploads = !self.all_uploads(&name).await?.is_empty();
+        let is_finished = if !found.versions.is_empty() {
+            // The bucket was created again, or its delete is still in flight.
+            self.bump_revision(address, &found).await?.is_ok()
+        } else if self.has_objects(&name).await? {
+            let restore = Change::put(record::encode(&created.as_millis()));
+            self.write_if(address, if_unchanged(&found)?, restore).await?.is_ok()
+        } else {
+            !has_uploads && !self.has_items(gc_record_address(&name, WallTime::from_millis(0), 0)).await?
+        };
+        if is_finished {
+            self.remove(deleted_bucket_address(name.to_key()), token).await?;
         }
         Ok(())
     }
@@ -195,12 +212,16 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Reads the bucket records from `first` on, each with its context token.
-    async fn read_buckets(&self, first: Address) -> Result<Vec<(ListedBucket, Bytes)>, StoreError<I>> {
+    async fn read_buckets(
+        &self,
+        first: Address,
+        skipped: Option<&mut SkippedItems<I>>,
+    ) -> Result<Vec<(ListedBucket, Bytes)>, StoreError<I>> {
         let decode = |(address, found): (Address, GetReply)| {
             let name = str::from_utf8(address.sort()).ok().and_then(|name| BucketName::new(name).ok());
             let name = self.skip_undecodable(&address, name.ok_or(FormatError::Malformed { what: "bucket name" }))?;
             Some((ListedBucket { name, created: self.creation_time(&address, &found)? }, found.token))
         };
-        Ok(self.read_all(RangeRequest::from(first)).await?.into_iter().filter_map(decode).collect())
+        Ok(self.read_all_skipping(RangeRequest::from(first), skipped).await?.into_iter().filter_map(decode).collect())
     }
 }

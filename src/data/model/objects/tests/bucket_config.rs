@@ -162,3 +162,19 @@ fn i21_object_written_after_the_rule_or_bucket_was_removed_survives() {
         }
     }
 }
+
+#[test]
+fn pass_keeps_an_unreadable_object_and_expires_the_others() {
+    let fixture = Fixture::new();
+    fixture.memory.limit_pages(2);
+    for name in ["a", "b", "c", "d"] {
+        fixture.put(name, &bytes(9, 1)).unwrap();
+    }
+    fixture.set_rules(&[rule("", PAST)]);
+    fixture.memory.set_unreadable(store::with_sort_key(&first_manifest_address(&fixture.bucket), "a".into()).ok());
+    let cursor = &mut LifecycleCursor::default();
+    let failures = (0..9).filter(|_| poll_once(fixture.objects.lifecycle_step(&fixture.bucket, cursor)).is_err());
+    assert_eq!(failures.count(), 2);
+    fixture.memory.set_unreadable(None);
+    assert_eq!(["a", "b", "c", "d"].map(|name| fixture.get(name).is_ok()), [true, false, false, false]);
+}

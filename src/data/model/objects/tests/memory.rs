@@ -64,6 +64,8 @@ struct MemoryState {
     range_reads: usize,
     /// The items that were reported as undecodable.
     undecodable: Vec<Address>,
+    /// The item whose gets fail, and which ranges leave to a get.
+    unreadable: Option<Address>,
 }
 
 /// A link that all requests cross, except for reads of one copy.
@@ -157,6 +159,14 @@ impl MemoryStore {
 
     pub(super) fn limit_pages(&self, items: usize) {
         self.state().page_items_max = Some(items);
+    }
+
+    pub(super) fn set_unreadable(&self, address: Option<Address>) {
+        self.state().unreadable = address;
+    }
+
+    pub(super) fn live_addresses(&self) -> Vec<Address> {
+        self.state().items.iter().filter(|(_, item)| !item.is_deleted()).map(|(address, _)| address.clone()).collect()
     }
 
     pub(super) fn fill_disk(&self) {
@@ -259,6 +269,9 @@ impl ItemStore for MemoryStore {
         self.cross_link(0, (request.consistency.required > 1).into()).await;
         self.wait().await;
         let state = self.state();
+        if state.unreadable.as_ref() == Some(&request.address) {
+            return Err(MemoryError::Unavailable);
+        }
         let nothing = Siblings::default();
         Ok(get_reply(&request.address, state.items.get(&request.address).unwrap_or(&nothing)))
     }
@@ -333,7 +346,7 @@ impl ItemStore for MemoryStore {
             state.tombstones_scanned += usize::from(item.is_deleted());
             let reply = get_reply(address, item);
             // Simulate disagreeing replicas in about a third of the range reads.
-            let replicas_agree = !state.next_id.is_multiple_of(3);
+            let replicas_agree = !state.next_id.is_multiple_of(3) && state.unreadable.as_ref() != Some(address);
             if !reply.versions.is_empty() || !replicas_agree && request.grouping.is_some() {
                 returned_group = request.grouping.as_ref().and_then(|grouping| grouping.prefix_of(address.sort()));
                 items.push((last_key.clone(), replicas_agree.then_some(reply)));

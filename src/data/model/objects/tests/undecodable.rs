@@ -1,4 +1,4 @@
-//! Tests of records that are malformed or have a newer format.
+//! Tests of records that are unreadable, malformed or have a newer format.
 
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, OBJECTS_TABLE};
@@ -128,4 +128,49 @@ fn lost_chunks_are_traced_to_objects_and_uploads_around_lost_records() {
     for (address, object) in expected {
         assert_eq!(affected.get(&address).as_ref().map(|it| (it.name.as_str(), it.upload)), object, "{address:?}");
     }
+}
+
+#[test]
+fn any_unreadable_item_costs_no_live_chunk_and_holds_up_one_upload_at_most() {
+    let prepare = || {
+        let fixture = Fixture::new();
+        for name in ["a", "a", "b", "b", "c", "c"] {
+            fixture.put(name, &bytes(100_000, 1)).unwrap();
+        }
+        // The lost write leaves an upload record, and a GC record for a live object.
+        fixture.put("d", &bytes(100_000, 1)).unwrap();
+        fixture.memory.delay_next_manifest();
+        fixture.put("d", &bytes(100_000, 2)).unwrap_err();
+        fixture
+    };
+    for address in prepare().memory.live_addresses() {
+        let fixture = prepare();
+        for (unreadable, chunks_max) in [(Some(address.clone()), 5), (None, 4)] {
+            fixture.memory.set_unreadable(unreadable);
+            for _ in 0..3 {
+                fixture.memory.advance(IDLE_WRITER_MS);
+                for bucket in poll_once(fixture.objects.gc_buckets()).unwrap() {
+                    drop(poll_once(fixture.objects.collect_garbage(&bucket)));
+                }
+            }
+            assert!(fixture.memory.count(CHUNKS) <= chunks_max, "{address:?}");
+        }
+        for name in ["a", "b", "c", "d"] {
+            assert!(fixture.get(name).unwrap() == bytes(100_000, 1), "{address:?}");
+        }
+    }
+}
+
+#[test]
+fn unreadable_deleted_bucket_is_kept_and_holds_up_no_other() {
+    let Fixture { objects, memory, .. } = &Fixture::new();
+    let names = ["aaa", "bbb"].map(|name| BucketName::new(name).unwrap());
+    for name in &names {
+        poll_once(objects.create_bucket(name)).unwrap();
+        poll_once(objects.delete_bucket(name)).unwrap();
+    }
+    memory.set_unreadable(Address::new("quorate.buckets.cas".into(), "all".into(), "aaa".into()).ok());
+    poll_once(objects.collect_deleted_buckets()).unwrap_err();
+    let left = poll_once(objects.gc_buckets()).unwrap();
+    assert_eq!(names.map(|name| left.contains(&name)), [true, false]);
 }
