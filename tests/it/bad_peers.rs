@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_pki::authority::random_node;
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
-use quorate_protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
+use quorate_protocol::types::limits::{
+    CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, DATA_FRAME_BYTES_MAX, FRAME_BYTES_MAX,
+};
 use quorate_protocol::types::{Address, ClusterId, Consistency};
 use quorate_protocol::wire::{
     Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, encode_control,
@@ -275,7 +277,7 @@ fn malformed_frames_from_a_member_close_only_its_session() {
         })
     });
     runtime.block_on(async {
-        send_malformed_frames(&member, shard, FRAME_BYTES_MAX).await;
+        send_malformed_frames(&member, shard, DATA_FRAME_BYTES_MAX).await;
         send_malformed_frames(&member, control, FRAME_BYTES_MAX).await;
         let mut conn = RawConnection::connect(&member, shard).await.expect("a member's certificate is accepted");
         for body in [&b""[..], b"\x04kept\0\x010\0\0", &[0; 64], &[0xff; 4096]] {

@@ -78,6 +78,7 @@
 //! | `console` | The web console, also in headless Chromium |
 //! | `dev_command` | `quorate dev` |
 //! | `status_output` | `status`, `top`, `key inspect` and the log, also on a terminal |
+//! | `oversized` | Repair and move of an item with very large siblings |
 //! | `findings` | The findings in `status`, the console, the metrics, the log and the plans |
 //! | `unknown_outcome` | Administrative changes that a node does not answer |
 //! | `bench_run`, `bench_report` | Measurements and reports of `quorate bench` |
@@ -147,6 +148,7 @@ mod objects;
 mod openapi;
 mod ordered;
 mod overload;
+mod oversized;
 mod pages;
 mod port_mapping;
 mod preflight;

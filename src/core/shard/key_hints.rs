@@ -445,8 +445,9 @@ impl Target {
         let Some((item, bytes)) = self.sent.remove(&rpc_id) else { return };
         self.sent_bytes -= bytes;
         let is_unchanged = self.unchanged.remove(&item);
-        let is_unreadable = |frame: &Frame| {
-            decode_control::<Failure>(&frame.body, "error").is_ok_and(|it| it.code == FailureCode::Unreadable)
+        let is_lasting = |frame: &Frame| {
+            decode_control::<Failure>(&frame.body, "error")
+                .is_ok_and(|it| matches!(it.code, FailureCode::Unreadable | FailureCode::TooLarge))
         };
         match frame.and_then(Frame::kind) {
             Some(Kind::MergeReply) => {
@@ -457,8 +458,8 @@ impl Target {
                 }
                 cx.notify(ShardEvent::HintDelivered(self.node));
             }
-            // The target has to restore its copy from all owners, and would reject every retry until then.
-            Some(Kind::Error) if frame.is_some_and(is_unreadable) => self.discard(cx, item),
+            // Every retry would fail until the target has restored its copy, or a client has replaced the siblings.
+            Some(Kind::Error) if frame.is_some_and(is_lasting) => self.discard(cx, item),
             _ => self.pause(cx.now().instant),
         }
     }

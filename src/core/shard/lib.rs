@@ -401,6 +401,13 @@ impl Shard {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_send_failed(cx, peer, correlation));
     }
 
+    /// Handles a request that `peer` can never receive, as if `peer` had replied with the frame `error`. Unlike after
+    /// [`Shard::handle_send_failed`], the sender goes on with its other items.
+    pub fn handle_send_rejected(&mut self, now: Now, peer: PeerIndex, error: Frame, storage: &mut dyn Storage) {
+        self.env.bulk.handle_send_failed(peer, error.header.correlation);
+        self.handle_response(now, peer, error, storage);
+    }
+
     /// Handles the connection to `peer` going up or down. If it went down, the outstanding requests have an unknown
     /// outcome.
     pub fn handle_peer(&mut self, now: Now, peer: PeerIndex, up: bool, storage: &mut dyn Storage) {
@@ -467,6 +474,11 @@ impl Shard {
     /// Handles the outcome of a `Storage::start_file_job` call.
     pub fn handle_file_job(&mut self, now: Now, id: ReadId, outcome: FileOutcome, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_file_job(cx, id, outcome));
+    }
+
+    /// Records the time that the disk took for a successful `FileTask::Write`, without the wait for a thread.
+    pub fn record_file_write(&mut self, now: Now, time: Duration, storage: &mut dyn Storage) {
+        self.with_context(now, storage, |_, cx| cx.write_times_mut().record_local(time));
     }
 
     /// Handles a page of keys that the storage has read for a partition scan.

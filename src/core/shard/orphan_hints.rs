@@ -231,7 +231,7 @@ fn merge_into(
     let Ok(ours) = copy else { return false };
     let Some(joined) = cx.joined(address, ours.as_ref(), theirs) else { return true };
     let before = ours.as_ref().map_or(0, |stored| stored.record.len());
-    let has_space = cx.check_space_for_item(key, before, joined.record.len()).is_ok();
+    let has_space = joined.item.fits_record() && cx.check_space_for_item(key, before, joined.record.len()).is_ok();
     if has_space {
         cx.store(partition, key, ours.as_ref(), joined, StoreCause::Maintenance);
     }

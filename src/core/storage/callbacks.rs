@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
@@ -39,6 +40,8 @@ pub enum ReadCompletion {
         id: ReadId,
         /// The result.
         outcome: FileOutcome,
+        /// The time for which the job ran.
+        elapsed: Duration,
     },
     /// The result of a point lookup.
     Read {

@@ -101,6 +101,7 @@ impl Session {
         }
         let (normal, normal_queue) = FrameSender::new();
         let (bulk, bulk_queue) = FrameSender::with_quota(StreamClass::Bulk, None);
+        bulk.limit_frames(self.sent_bytes_max());
         let streams = [(self.send, self.receive, normal_queue), (send, receive, bulk_queue)];
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Client, self.reloads);
         let (peer, purpose) = (self.peer, self.options.purpose);

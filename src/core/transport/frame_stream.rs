@@ -19,6 +19,7 @@
 //! # Invariants
 //!
 //! A queue never grows beyond its `SendQueue::capacity`, except that an empty queue accepts one frame of any size.
+//! So does a bulk queue that is less than half full.
 
 mod bulk;
 pub(crate) mod normal;
@@ -104,6 +105,12 @@ pub enum SendError {
     /// The send queue is full because the peer or the network is slower than the sender.
     #[error("the send queue is full ({waiting} bytes queued); retry at a lower rate")]
     Full { waiting: usize },
+    /// The peer would close the connection if it received the frame. A retry on this connection cannot succeed.
+    #[error(
+        "cannot send a frame of {bytes} bytes: the receiver accepts {limit}; replace or delete the item with these \
+         siblings, or upgrade a receiver of release 0.3"
+    )]
+    TooLarge { bytes: usize, limit: usize },
     /// The connection is closed or closing.
     #[error("cannot send: not connected to the peer")]
     Closed,
@@ -159,6 +166,11 @@ impl FrameSender {
         (Self(Arc::new(SenderGuard(queue.clone(), OnceLock::new()))), SendQueueReceiver(queue))
     }
 
+    /// Makes the queue refuse frames of more than `limit` bytes.
+    pub(crate) fn limit_frames(&self, limit: usize) {
+        self.0.0.frame_bytes_max.get_or_init(|| limit);
+    }
+
     pub(crate) fn downgrade(&self) -> WeakSender {
         WeakSender(Arc::downgrade(&self.0))
     }
@@ -194,6 +206,11 @@ impl FrameSender {
     /// Like [`Self::try_send`], but the frame is dropped if it waits for its link and cannot arrive within `timeout`.
     pub fn try_send_within(&self, frame: Bytes, timeout: Option<Duration>) -> Result<(), SendError> {
         let queue = self.queue_for(frame.len());
+        if let Some(&limit) = queue.frame_bytes_max.get()
+            && frame.len() > limit
+        {
+            return Err(SendError::TooLarge { bytes: frame.len(), limit });
+        }
         let now = Instant::now();
         let mut backlog = queue.lock();
         if backlog.phase != QueuePhase::Open {
@@ -204,7 +221,9 @@ impl FrameSender {
         let try_reserve = if is_bulk { ClientQuota::try_reserve_bulk } else { ClientQuota::try_reserve };
         let reserve = || queue.quota.as_ref().is_none_or(|quota| try_reserve(quota, frame.len()));
         let headroom = if frame.len() > SHORT_FRAME_BYTES { HEADROOM_BYTES } else { 0 };
-        let is_full = |moved_at| waiting + frame.len() + headroom > queue.capacity(waiting, moved_at, now);
+        // A busy queue is never empty, so a frame that needs all of it would starve.
+        let needed = if is_bulk { frame.len().min(BULK_QUEUE_BYTES_MAX / 2) } else { frame.len() };
+        let is_full = |moved_at| waiting + needed + headroom > queue.capacity(waiting, moved_at, now);
         if backlog.moved_at.is_some_and(is_full) || !reserve() {
             return Err(SendError::Full { waiting });
         }
@@ -270,6 +289,8 @@ struct SendQueue {
     filled: Notify,
     /// Notified when queued bytes have been written or the queue shuts down.
     drained: Notify,
+    /// The size of the largest frame that the peer accepts. Only bulk streams carry frames that can exceed it.
+    frame_bytes_max: OnceLock<usize>,
     quota: Option<ClientQuota>,
 }
 

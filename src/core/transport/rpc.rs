@@ -37,7 +37,7 @@ pub enum CallError {
     /// The connection is down, for the given reason. Nothing was sent.
     #[error("not connected: {0}")]
     NotConnected(String),
-    /// The stream's send queue is full. Nothing was sent.
+    /// The stream's send queue cannot take the frame. Nothing was sent.
     #[error(transparent)]
     QueueFull(SendError),
     /// The connection has reached its limit of calls in flight. Nothing was sent.
@@ -55,7 +55,7 @@ impl CallError {
     pub fn from_send_error(error: SendError, reason: impl FnOnce() -> String) -> Self {
         match error {
             SendError::Closed => Self::NotConnected(reason()),
-            SendError::Full { .. } => Self::QueueFull(error),
+            SendError::Full { .. } | SendError::TooLarge { .. } => Self::QueueFull(error),
         }
     }
 }

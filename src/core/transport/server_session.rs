@@ -113,6 +113,7 @@ impl Session {
         handler: H,
     ) -> SessionError {
         let frame_bytes_max = self.frame_bytes_max();
+        let sent_bytes_max = self.sent_bytes_max();
         let _tracked = stats.track(self.peer.connection());
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Server, self.reloads);
         let (sender, queue) = FrameSender::with_quota(StreamClass::Normal, self.quotas.replies.clone());
@@ -149,6 +150,7 @@ impl Session {
                     // `push` does not wake this task. The next iteration polls the new futures.
                     let (sender, queue) =
                         FrameSender::with_quota(StreamClass::Bulk, session.quotas.bulk_replies.clone());
+                    sender.limit_frames(sent_bytes_max);
                     tasks.push(session.run(ServerTask::Write(StreamClass::Bulk, send, queue)));
                     tasks.push(session.run(ServerTask::Read(receive, sender)));
                     tasks.push(session.run(ServerTask::Accept));
@@ -245,7 +247,7 @@ impl<H: RequestHandler> ServerSession<H> {
         tracing::debug!(peer = ?self.peer, %failure, "rejected a frame");
         match sender.try_send(failure_frame(frame.header.correlation, &failure)) {
             // Dropping the rejection is harmless, since the peer is not reading its replies.
-            Ok(()) | Err(SendError::Full { .. } | SendError::Closed) => Ok(()),
+            Ok(()) | Err(SendError::Full { .. } | SendError::TooLarge { .. } | SendError::Closed) => Ok(()),
         }
     }
 

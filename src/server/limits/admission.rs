@@ -13,6 +13,9 @@
 //! Large uploads always have more chunks than fit, so chunks wait in a FIFO queue. If they were rejected and retried in
 //! random order, some uploads would starve.
 //!
+//! Large copies from members pile up behind a slow disk, because their coordinators need only the other owners. They
+//! take at most half of the clients' bytes, and then only the members' additional ones.
+//!
 //! Polls of feed logs wait for seconds and do no work meanwhile. They have their own limit, which is shared in the same
 //! way, so that watches and other requests cannot displace each other.
 
@@ -22,7 +25,7 @@ use std::time::Duration;
 
 use quorate_frontend::{ClientIdentity, RateLimitedLog};
 use quorate_pki::Role;
-use quorate_protocol::types::limits::KEY_BYTES_MAX;
+use quorate_protocol::types::limits::{BULK_FRAME_BYTES, KEY_BYTES_MAX};
 use quorate_protocol::types::plural;
 use quorate_protocol::wire::{Failure, Kind};
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
@@ -67,6 +70,8 @@ pub(crate) struct Admission {
     http_clients: ClientUsage<InFlightUsage, ClientIdentity>,
     rejected: Arc<AtomicU64>,
     polls: Arc<NodePolls>,
+    /// The large copies that count toward the limit for members, but not toward `node`.
+    excess_copies: Arc<InFlightUsage>,
 }
 
 /// The polls of feed logs that a node holds.
@@ -178,15 +183,32 @@ impl Admission {
 
     /// Returns the total size in bytes of the requests in flight.
     pub(crate) fn bytes(&self) -> usize {
-        self.node.bytes.load(Ordering::Relaxed)
+        self.node.bytes.load(Ordering::Relaxed) + self.excess_copies.bytes.load(Ordering::Relaxed)
     }
 }
 
 impl RequesterAdmission {
     /// Acquires the permit for a request of any kind, without waiting. Fails like [`Self::admit`].
     pub(crate) fn admit_kind(&self, kind: Option<Kind>, bytes: usize) -> Result<AdmissionPermit, Failure> {
+        if kind == Some(Kind::Merge) && bytes > BULK_FRAME_BYTES {
+            return self.admit_copy(bytes);
+        }
         // A larger frame is no valid poll, and its size must count.
         if kind == Some(Kind::Changes) && bytes <= POLL_BYTES_MAX { self.admit_poll() } else { self.admit(bytes) }
+    }
+
+    fn admit_copy(&self, bytes: usize) -> Result<AdmissionPermit, Failure> {
+        let Admission { node, excess_copies, .. } = &self.admission;
+        let limit = NODE_REQUEST_BYTES_MAX;
+        if node.bytes.load(Ordering::Relaxed) + bytes <= limit / 2 {
+            return self.admit(bytes);
+        }
+        if excess_copies.bytes.load(Ordering::Relaxed) < limit && self.admission.bytes() < MEMBER_LIMIT_FACTOR * limit {
+            return Ok(self.permit(excess_copies, Charge::Request { bytes }));
+        }
+        self.admission.record_rejection();
+        let text = format!("node overloaded: the limit of {limit} bytes for waiting copies is reached; retry later");
+        Err(Failure::overloaded(text, RETRY_AFTER))
     }
 
     fn admit_poll(&self) -> Result<AdmissionPermit, Failure> {
@@ -234,7 +256,7 @@ impl RequesterAdmission {
             }
             Requester::Member => {
                 total.0 < MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX
-                    && total.1 < MEMBER_LIMIT_FACTOR * NODE_REQUEST_BYTES_MAX
+                    && self.admission.bytes() < MEMBER_LIMIT_FACTOR * NODE_REQUEST_BYTES_MAX
             }
         };
         if !is_admitted {
@@ -420,6 +442,18 @@ mod tests {
         assert_eq!(more.len(), permits.len());
         assert!(failure.message.contains("the limits for members"), "{failure}");
         permits.extend(more);
+    }
+
+    #[test]
+    fn copies_behind_a_slow_disk_leave_room_for_uploads_and_votes() {
+        let admission = Admission::default();
+        let member = admission.for_role(&Role::Node(NodeId::new(1)));
+        let copies: Vec<_> = std::iter::from_fn(|| member.admit_kind(Some(Kind::Merge), MIB).ok()).collect();
+        assert_eq!(copies.len() * MIB, NODE_REQUEST_BYTES_MAX / 2 * 3);
+        assert!(admission.for_role(&client("app")).has_capacity_for(MIB));
+        member.admit_kind(Some(Kind::Accept), 100).unwrap();
+        drop(copies);
+        assert_eq!(admission.bytes(), 0);
     }
 
     /// Regression test: with over 16 concurrent uploads of four chunks each, some starved for 30 s and failed.

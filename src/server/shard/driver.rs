@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::purge::ShardProgress;
+use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -95,7 +96,7 @@ pub(crate) struct ShardDriver<'db> {
     purge_progress: Option<ShardProgress>,
     /// The time at which the shard was last given the measurements of its links.
     link_stats_at: Instant,
-    failed_sends: Vec<(PeerIndex, u64)>,
+    failed_sends: Vec<(PeerIndex, u64, SendError)>,
 }
 
 /// The reply destination of a request that a shard is processing.
@@ -365,7 +366,10 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Completed(ReadCompletion::Read { id, result }) => {
                 self.shard.handle_read(now, id, result, &mut self.storage);
             }
-            ShardInput::Completed(ReadCompletion::File { id, outcome }) => {
+            ShardInput::Completed(ReadCompletion::File { id, outcome, elapsed }) => {
+                if matches!(outcome, FileOutcome::Written(Ok(_))) {
+                    self.shard.record_file_write(now, elapsed, &mut self.storage);
+                }
                 self.shard.handle_file_job(now, id, outcome, &mut self.storage);
             }
             ShardInput::Completed(ReadCompletion::Scan { id, result }) => {
@@ -454,8 +458,13 @@ impl<'db> ShardDriver<'db> {
                 self.storage.request_sync(self.sequence);
             }
             self.flush_outputs(now.instant);
-            for (peer, correlation) in std::mem::take(&mut self.failed_sends) {
-                self.shard.handle_send_failed(now, peer, correlation, &mut self.storage);
+            for (peer, correlation, error) in std::mem::take(&mut self.failed_sends) {
+                if matches!(error, SendError::TooLarge { .. }) {
+                    let frame = failure_frame(correlation, &Failure::new(FailureCode::TooLarge, error.to_string()));
+                    self.shard.handle_send_rejected(now, peer, Frame::from_trusted(frame), &mut self.storage);
+                } else {
+                    self.shard.handle_send_failed(now, peer, correlation, &mut self.storage);
+                }
             }
         }
         self.flush_outputs(now.instant);
@@ -473,8 +482,8 @@ impl<'db> ShardDriver<'db> {
             match output {
                 Output::Send { peer, partition, correlation, bytes } => {
                     let class = StreamClass::for_size(bytes.len());
-                    if self.links.send(peer, partition, class, bytes).is_err() {
-                        self.failed_sends.push((peer, correlation));
+                    if let Err(error) = self.links.send(peer, partition, class, bytes) {
+                        self.failed_sends.push((peer, correlation, error));
                     }
                 }
                 Output::Reply { source, bytes } => {
@@ -522,11 +531,17 @@ pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
 fn send_reply_within(sender: &FrameSender, bytes: Bytes, timeout: Option<Duration>) {
     let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
     let kind = bytes.get(KIND_OFFSET).copied().and_then(Kind::from_u8);
-    let is_dropped = kind == Some(Kind::ChangesReply) && sender.bytes_ahead_of(bytes.len()) > POLL_BACKLOG_BYTES_MAX
-        || matches!(sender.try_send_within(bytes, timeout), Err(SendError::Full { .. }));
-    if let Some(correlation) = correlation.filter(|_| is_dropped) {
+    let failure = if kind == Some(Kind::ChangesReply) && sender.bytes_ahead_of(bytes.len()) > POLL_BACKLOG_BYTES_MAX {
+        dropped_reply_failure(kind)
+    } else {
+        match sender.try_send_within(bytes, timeout) {
+            Ok(()) | Err(SendError::Closed) => return,
+            Err(SendError::Full { .. }) => dropped_reply_failure(kind),
+            Err(error @ SendError::TooLarge { .. }) => Failure::new(FailureCode::TooLarge, error.to_string()),
+        }
+    };
+    if let Some(correlation) = correlation {
         // If even the error does not fit, the requester is not reading and will time out.
-        let failure = dropped_reply_failure(kind);
         sender.try_send(failure_frame(correlation, &failure)).unwrap_or_default();
     }
 }

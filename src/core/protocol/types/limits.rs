@@ -40,6 +40,11 @@ pub const MERGED_VERSIONS_MAX: usize = 4096;
 /// The maximum frame size in bytes, checked before allocating. It fits the merge of several maximum-size copies of an
 /// item.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The maximum size in bytes of the record that a merge may store. It fits an import on each of the most owners.
+pub const MERGED_RECORD_BYTES_MAX: usize = 384 * 1024 * 1024;
+/// The limit that replaces [`FRAME_BYTES_MAX`] for a node's data frames from protocol version 9 on. It fits any stored
+/// record at the end of a transfer page.
+pub const DATA_FRAME_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 16 * 1024 * 1024;
 /// The maximum size in bytes of a frame from a client. It fits the largest value, address and context.
 pub const CLIENT_FRAME_BYTES_MAX: usize = VALUE_BYTES_MAX + 128 * 1024;
 /// The maximum size in bytes of a client's control frame. It fits
@@ -65,6 +70,7 @@ const _: () = assert!(VALUE_BYTES_MAX_DEFAULT <= VALUE_BYTES_MAX);
 const _: () = assert!(DYNAMODB_VALUE_BYTES_MAX <= VALUE_BYTES_MAX);
 const _: () = assert!(VALUE_BYTES_MAX < ITEM_BYTES_MAX);
 const _: () = assert!(IMPORTED_ITEM_BYTES_MAX < FRAME_BYTES_MAX);
+const _: () = assert!(REPLICAS_MAX * IMPORTED_ITEM_BYTES_MAX < MERGED_RECORD_BYTES_MAX);
 const _: () = assert!(VERSIONS_WARN < VERSIONS_MAX);
 const _: () = assert!(VECTOR_ENTRIES_KEPT < VECTOR_ENTRIES_WARN);
 const _: () = assert!(VECTOR_ENTRIES_MAX * 24 < 128 * 1024 - KEY_BYTES_MAX - SORT_KEY_BYTES_MAX);

@@ -25,7 +25,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     Dot, EvictedReceipts, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector,
 };
-use crate::types::limits::{MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX};
+use crate::types::limits::{
+    MERGED_RECORD_BYTES_MAX, MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX,
+};
 use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
 pub(crate) const FORMAT: u8 = 2;
@@ -94,6 +96,15 @@ impl Siblings {
     #[must_use]
     pub fn record_bytes(&self) -> usize {
         PREFIX_BYTES + self.header_bytes() + self.value_bytes()
+    }
+
+    /// Returns whether the item's record can be decoded and sent. A merge that does not fit must not be stored, because
+    /// it would replace a readable copy with an unreadable one.
+    #[must_use]
+    pub fn fits_record(&self) -> bool {
+        self.versions().len() <= MERGED_VERSIONS_MAX
+            && self.vector().len() <= VECTOR_ENTRIES_MAX
+            && self.record_bytes() <= MERGED_RECORD_BYTES_MAX
     }
 
     fn header_bytes(&self) -> usize {

@@ -234,7 +234,7 @@ impl Header {
     /// Appends the encoded header for a body of `body_bytes` bytes.
     pub fn encode(&self, body_bytes: usize, out: &mut impl BufMut) {
         let length = HEADER_BYTES - LENGTH_BYTES + body_bytes;
-        out.put_u32(u32::try_from(length).expect("a frame is bounded by 64 MiB"));
+        out.put_u32(u32::try_from(length).expect("the limits of items keep a frame below 4 GiB"));
         out.put_u8(HEADER_VERSION);
         out.put_u8(self.kind);
         out.put_u16(self.flags);

@@ -572,6 +572,9 @@ impl AntiEntropy {
         running.record_item_size(ours.iter().chain(&theirs).map(|copy| copy.record.len()).max().unwrap_or(0));
         let their_item = theirs.as_ref().map(|theirs| theirs.item.clone());
         let joined = theirs.and_then(|theirs| cx.joined(address, ours.as_ref(), theirs));
+        if joined.as_ref().is_some_and(|joined| !joined.item.fits_record()) {
+            return self.skip_unavailable(cx, exchange_id, key);
+        }
         let is_identical = ours.as_ref().map(|ours| &ours.item) == their_item.as_ref();
         // The result to report once the peer has the merged item.
         let mut on_success = if is_identical { SyncResult::Identical } else { SyncResult::Synced };
@@ -633,6 +636,8 @@ impl AntiEntropy {
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
         let Some(rpc) = self.rpcs.remove(&rpc_id) else { return };
         let body_of = |kind| frame.filter(|frame| frame.kind() == Some(kind)).map(|frame| frame.body.clone());
+        let failure = body_of(Kind::Error).and_then(|body| decode_control::<Failure>(&body, "error").ok());
+        let code = failure.map(|failure| failure.code);
         match rpc {
             ExchangeRpc::Compare { exchange } => {
                 let reply = body_of(Kind::CompareReply).and_then(|body| CompareReply::decode(body).ok());
@@ -664,6 +669,17 @@ impl AntiEntropy {
                 let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
                 self.resume(cx, exchange, |exchange| exchange.handle_diff(reply));
             }
+            ExchangeRpc::Fetch { exchange, key } | ExchangeRpc::Push { exchange, key, .. }
+                if code == Some(FailureCode::TooLarge) =>
+            {
+                self.skip_unavailable(cx, exchange, &key);
+            }
+            // A large reply can fill the peer's send queue. Ending the exchange would discard that reply each time.
+            ExchangeRpc::Fetch { exchange, key }
+                if code == Some(FailureCode::Overloaded) && self.rpcs.values().any(|it| it.exchange() == exchange) =>
+            {
+                self.skip_unavailable(cx, exchange, &key);
+            }
             ExchangeRpc::Fetch { exchange, key } => {
                 let reply = body_of(Kind::ReadReply).and_then(|body| ReadReply::decode(body).ok());
                 let parts = key.parts().map(|(_, address)| address);
@@ -689,8 +705,7 @@ impl AntiEntropy {
                 self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
             }
             ExchangeRpc::Push { exchange, key, on_success } => {
-                let failure = body_of(Kind::Error).and_then(|body| decode_control::<Failure>(&body, "error").ok());
-                let result = match (frame.and_then(Frame::kind), failure.map(|failure| failure.code)) {
+                let result = match (frame.and_then(Frame::kind), code) {
                     (Some(Kind::MergeReply), _) => on_success,
                     (_, Some(FailureCode::DiskFull)) => self.continue_one_way(cx, exchange, on_success),
                     (_, Some(FailureCode::Unreadable)) => return self.skip_unavailable(cx, exchange, &key),

@@ -295,6 +295,7 @@ impl ShardContext<'_> {
         // Do not replace an unreadable copy here, because other owners may have versions that `theirs` lacks.
         let Ok(ours) = copy else { return };
         if let Some(joined) = self.joined(address, ours.as_ref(), theirs)
+            && joined.item.fits_record()
             && self.check_hint_capacity(key, 0, joined.record.len()).is_ok()
             && self
                 .check_space_for_item(key, ours.as_ref().map_or(0, |stored| stored.record.len()), joined.record.len())

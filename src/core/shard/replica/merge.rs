@@ -2,6 +2,7 @@
 
 use quorate_protocol::replica::{HintId, ItemKey, decode_verified};
 use quorate_protocol::ring::{KeyHash, partition_of};
+use quorate_protocol::types::limits::{MERGED_RECORD_BYTES_MAX, MERGED_VERSIONS_MAX, VECTOR_ENTRIES_MAX};
 use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest};
@@ -182,8 +183,8 @@ impl ReplicaWriter {
 
     /// Merges a peer's item into the local copy or a hint, and acknowledges it once it is durable.
     ///
-    /// Item limits never reject or truncate a merge. It fails only if the copy is unreadable, the disk is full or the
-    /// hint cannot be accepted.
+    /// The limits of puts never reject or truncate a merge. It fails only if the copy is unreadable, the disk is full,
+    /// the hint cannot be accepted or the result does not fit a record.
     fn merge(
         cx: &mut ShardContext<'_>,
         (source, header): (Source, Header),
@@ -209,6 +210,9 @@ impl ReplicaWriter {
         // Only an `Accept` counts for a linearizable item. The entry of a failed merge costs watches a read.
         let logged = theirs.item.register().is_none().then(|| cx.log_acknowledged(key, ours.as_ref(), &theirs.item));
         if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {
+            if !joined.item.fits_record() {
+                return cx.env_mut().reply_failure(source, header.correlation, &record_limit_failure());
+            }
             let after = joined.record.len();
             if let Err(failure) = cx.check_hint_capacity(key, before, after) {
                 cx.env_mut().counters.hints_rejected += 1;
@@ -238,4 +242,12 @@ impl ReplicaWriter {
             false => cx.reply_when_durable(source, key, bytes),
         }
     }
+}
+
+fn record_limit_failure() -> Failure {
+    let message = format!(
+        "cannot merge the item: it would exceed {MERGED_VERSIONS_MAX} siblings, {VECTOR_ENTRIES_MAX} vector entries or \
+         {MERGED_RECORD_BYTES_MAX} bytes; replace or delete it"
+    );
+    Failure::new(FailureCode::TooLarge, message)
 }

@@ -7,7 +7,7 @@
 //! Because no spare request is in flight, one slow replica would delay the whole read. The coordinator therefore sends
 //! a hedged request: when a replica takes longer than the faster peers usually do, one more replica is contacted (see
 //! `quorate_protocol::latency`). A budget limits hedging to about 5% of reads, apart from those that wait for a paused
-//! replica or for very long (`ReadCoordinator::hedge`).
+//! replica, for the local disk or for very long (`ReadCoordinator::hedge`).
 
 use quorate_protocol::latency::{Congestion, WaitingRequest};
 use quorate_protocol::types::Instant;
@@ -21,6 +21,9 @@ use super::timers::TimerKind;
 use super::write::may_be_purged;
 use crate::local::{ReadNeed, ShardContext};
 use crate::quorum::{ReplicaRead, Slot};
+
+/// Time for which a read waits for this node's lagging disk once the hedge budget is empty. Most fsyncs are faster.
+const OWN_DISK_WAIT: core::time::Duration = core::time::Duration::from_millis(10);
 
 /// Contacts more replicas until the received and outstanding replies are enough to meet the quorum, or until no replica
 /// is left.
@@ -124,6 +127,19 @@ pub(super) fn try_hedge_read(cx: &mut ShardContext<'_>, operation: &Operation) -
             };
             env.choose_hedge(request, operation.owners.peers(), now).is_some()
         })
+        || waits_for_own_disk(cx, operation)
+}
+
+/// Returns whether a read lacks only the local copy, because this node's disk lags behind those that have replied.
+fn waits_for_own_disk(cx: &ShardContext<'_>, operation: &Operation) -> bool {
+    let Some(read) = &operation.read else { return false };
+    let awaited = read.contacted.iter().filter(|slot| !read.quorum.has_replied(*slot));
+    if !awaited.eq([operation.local_slot]) || cx.now().instant.since(operation.sent_at) < OWN_DISK_WAIT {
+        return false;
+    }
+    let is_behind = read.owners_answered.count() > 0 && cx.is_unsynced(operation.key.as_bytes());
+    let has_files = cx.uses_files(operation.address.table().as_bytes());
+    is_behind || has_files && cx.should_avoid_chunk_disk(operation.partition, operation.consistency.required)
 }
 
 /// Returns whether a read has asked for large values over a link that is delivering a backlog of such replies.

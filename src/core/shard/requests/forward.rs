@@ -31,11 +31,11 @@ use bytes::Bytes;
 use quorate_protocol::latency::{Congestion, Distance, POSTPONEMENT, PeerRank, WaitingRequest};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
-use quorate_protocol::types::{Consistency, PartitionId, Strictness};
+use quorate_protocol::types::{CHUNKS_TABLE, Consistency, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, ReplicaConfigReply, UpdateRequest,
-    decode_control, encode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply,
+    UpdateRequest, decode_control, encode_control,
 };
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
@@ -53,6 +53,8 @@ pub(super) const FORWARD_TIMEOUT_MIN: core::time::Duration = core::time::Duratio
 
 /// Minimum time that must remain before the deadline to try another coordinator after a failure.
 const ATTEMPT_TIME_MIN: core::time::Duration = core::time::Duration::from_millis(1);
+/// Interval at which a put that waits for the chunk disk is considered for forwarding. Healthy disks finish earlier.
+const DISK_CHECK_INTERVAL: core::time::Duration = core::time::Duration::from_millis(250);
 
 /// Returns whether this node forwards a request that it has failed to coordinate with `code`.
 ///
@@ -92,6 +94,12 @@ pub(crate) fn forward_after(
     }
     cx.notify(ShardEvent::CoordinationFailed { source, frame: frame.clone(), partition, failure });
     Ok(())
+}
+
+/// Returns whether `put` stores a chunk of an object in a file.
+pub(super) fn is_chunk_write(cx: &ShardContext<'_>, put: &PutRequest) -> bool {
+    let table = put.address.table().as_bytes();
+    cx.needs_file(table, put.value.len()) && table == CHUNKS_TABLE.as_bytes()
 }
 
 /// Forwards requests to owners and relays their replies.
@@ -145,6 +153,26 @@ impl Forwarder {
         let message = format!("this node cannot coordinate the request: {reason}");
         replicator.reject(cx, id, &Failure::new(FailureCode::Unreadable, message));
         self.forward_failed(replicator, cx);
+    }
+
+    /// Forwards a put that would wait for a slow chunk disk, or else schedules the next check. Does nothing for other
+    /// operations, or once the put has been applied.
+    pub(super) fn avoid_slow_disk(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+        let Some(operation) = replicator.operation(id) else { return };
+        let ClientRequest::Put(put) = &operation.request else { return };
+        if !is_chunk_write(cx, &put.request) || put.stage.is_minted() || operation.read.is_some() {
+            return;
+        }
+        let partition = operation.partition;
+        if !may_forward_after(cx, operation.source, &operation.header, partition, FailureCode::Unreadable) {
+            return;
+        }
+        if cx.should_avoid_chunk_disk(partition, operation.consistency.required) {
+            let reason = "its chunk disk is slow, and no other owner has accepted the chunk; see `quorate status`";
+            self.forward_operation(replicator, cx, id, reason);
+        } else {
+            replicator.in_flight.set_timer(cx.now().instant.after(DISK_CHECK_INTERVAL), id, TimerKind::Hedge);
+        }
     }
 
     /// Forwards the requests in `Replicator::failed`.
@@ -317,6 +345,13 @@ impl Forwarder {
         forward.peer = peer;
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
         replicator.monitor.slow_log.record_forward(cx, &forward, code);
+        if frame.kind() == Some(Kind::PutReply)
+            && is_large(&forward.body)
+            && PutRequest::decode(forward.body.clone()).is_ok_and(|put| is_chunk_write(cx, &put))
+        {
+            let time = cx.now().instant.since(forward.started_at);
+            cx.write_times_mut().record_forwarded(time);
+        }
         let body = failure.map_or(frame.body, |failure| encode_control(&forward.final_failure(failure)));
         let now = cx.now().instant;
         if frame.header.forwarded()

@@ -347,6 +347,7 @@ impl RequestCoordinator {
                 return self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
             }
         };
+        self.forwarder.avoid_slow_disk(&mut self.replicator, cx, id);
         let Some(operation) = self.replicator.operation(id) else { return };
         // The put may have read older hints, and its own hint then belongs to their purge epoch.
         if operation.role == CoordinatorRole::Fallback {
@@ -572,6 +573,7 @@ impl RequestCoordinator {
                 (TimerKind::Deadline, true) => on_forward_deadline(replicator, cx, id),
                 (TimerKind::Hedge, true) => self.forwarder.hedge(replicator, cx, id),
                 (TimerKind::Hedge, false) => {
+                    self.forwarder.avoid_slow_disk(replicator, cx, id);
                     let next = self.reads.hedge(replicator, cx, id);
                     self.advance(cx, next);
                 }

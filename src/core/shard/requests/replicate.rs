@@ -32,7 +32,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, MergeRequest};
 
 use super::fallback::{hint_failed_owners, send_hint};
-use super::forward::{forward_of_operation, may_forward_after};
+use super::forward::{forward_of_operation, is_chunk_write, may_forward_after};
 use super::in_flight::{InFlightRequests, shard_bytes_max};
 use super::operation::{ClientRequest, CoordinatorRole, ForwardedRequest, Operation, OperationStage};
 use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
@@ -167,7 +167,9 @@ impl Replicator {
             let record = item.to_record();
             let old_bytes = stored.as_ref().map_or(0, |stored| stored.record.len());
             let space_check = cx.check_space_for_item(&key, old_bytes, record.len());
-            if space_check.and_then(|()| cx.check_hint_capacity(&key, old_bytes, record.len())).is_err() {
+            if space_check.and_then(|()| cx.check_hint_capacity(&key, old_bytes, record.len())).is_err()
+                || !item.fits_record()
+            {
                 return self.on_replica_write_failed(cx, id, local_slot);
             }
             cx.store(partition, &key, stored.as_ref(), StoredItem::new(item, record), StoreCause::Acknowledged(logged));
@@ -218,6 +220,7 @@ impl Replicator {
         cx.env_mut().peers.record_round_trip(peer, latency);
         operation.timings.record_reply(slot, cx.now());
         write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });
+        record_chunk_quorum(cx, operation, latency);
         self.poll_write(cx, id);
     }
 
@@ -426,6 +429,18 @@ impl Replicator {
     ) {
         self.monitor.stats.record_failure(verb, failure.code);
         cx.env_mut().reply_failure(source, correlation, failure);
+    }
+}
+
+/// Records the `latency` of an acknowledgment with which the other owners alone have a quorum for a chunk.
+fn record_chunk_quorum(cx: &mut ShardContext<'_>, operation: &Operation, latency: Duration) {
+    if let ClientRequest::Put(put) = &operation.request
+        && is_chunk_write(cx, &put.request)
+        && let Some(write) = &operation.write
+        && operation.remote_slots().filter(|slot| write.is_stored(*slot)).count()
+            == usize::from(operation.consistency.required)
+    {
+        cx.write_times_mut().record_remote(latency);
     }
 }
 

@@ -17,7 +17,7 @@ use quorate_protocol::types::Instant;
 pub(super) enum TimerKind {
     /// The request's deadline has passed.
     Deadline,
-    /// A read or a forwarded request is slow and may need a hedge, or a pre-read has used up its time.
+    /// A read, a staging or a forwarded request is slow and may need a hedge, or a pre-read has used up its time.
     Hedge,
     /// An owner has taken much longer than usual to answer a replicated write or a forwarded request.
     ReplicaTimeout,

@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Consistency, Durability, PartitionId};
-use quorate_protocol::version::Dot;
-use quorate_protocol::wire::{HEADER_BYTES, Kind, PutRequest};
+use quorate_protocol::types::limits::MERGED_VERSIONS_MAX;
+use quorate_protocol::types::{ActorId, Address, Consistency, Durability, PartitionId, WriteId};
+use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
+use quorate_protocol::wire::{Frame, HEADER_BYTES, Kind, MergeRequest, PutRequest};
 
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
 use crate::Shard;
@@ -359,4 +360,36 @@ fn exchange_with_many_corrupt_items_does_not_overflow_stack() {
         cluster.deliver_all();
     }
     assert!(shard(&cluster, 0).counters().unreadable > 2_000);
+}
+
+#[test]
+fn merge_beyond_the_record_limits_keeps_both_copies_and_stops_no_other_item() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    let count = MERGED_VERSIONS_MAX / 2 + 1;
+    for (at, actor) in [(0, 1), (1, 2), (0, 2)] {
+        let version = |counter| {
+            let write_id = WriteId::new(u128::from(actor << 32 | counter));
+            Version {
+                checksum: checksum(&k, write_id, false, &[]),
+                ..Version::sample(Dot::new(ActorId::new(actor), counter), write_id)
+            }
+        };
+        let item = Siblings::from_parts(VersionVector::new(), (1..=count as u64).map(version).collect()).unwrap();
+        let header = shard(&cluster, 2).env.request_header(Kind::Merge, 0, 500, locate(&cluster, &k).0);
+        cluster.deliver(Packet {
+            from: 2,
+            to: at,
+            frame: Frame::from_trusted(MergeRequest::encode_frame(header, &k, &item)),
+        });
+    }
+    drop_merges_to(&mut cluster, 2);
+    let others: Vec<_> = (0..40).map(|key| address(&key.to_string())).collect();
+    for (id, other) in (1..).zip(&others) {
+        put(&mut cluster, 0, other, id, "v");
+    }
+    heal_network(&mut cluster);
+    run_exchanges(&mut cluster);
+    assert_eq!([0, 1].map(|at| cluster.stored_item(at, &k).versions().len()), [count; 2]);
+    assert!(others.iter().all(|other| !cluster.stored_item(2, other).is_empty()));
 }

@@ -190,6 +190,49 @@ fn coordinator_whose_disk_stalls_forwards_its_puts_and_catches_up() {
     assert_eq!(file_counts(&cluster), [3, 3, 3]);
 }
 
+/// Puts a chunk through the first node, whose last write took `local`, while the disks of the others take `remote`.
+/// Returns the number of nodes that forwarded it.
+fn forwards_of_put(cluster: &mut TestCluster, id: u128, local: Duration, remote: Duration) -> u64 {
+    let forwards = |cluster: &TestCluster| {
+        cluster.nodes.iter().flat_map(|node| &node.shard).map(|it| it.counters().forwarded_to_owner).sum::<u64>()
+    };
+    let before = forwards(cluster);
+    for (node, time) in cluster.nodes.iter_mut().zip([local, remote, remote]) {
+        if let Some(shard) = &mut node.shard {
+            shard.record_file_write(cluster.now, time, &mut node.disk);
+        }
+    }
+    let request = cluster.send_put(0, &put(&chunk(&id.to_string()), id));
+    cluster.advance(remote);
+    cluster.deliver_all();
+    cluster.wait_response(request).unwrap_put();
+    forwards(cluster) - before
+}
+
+#[test]
+fn chunks_are_forwarded_only_while_a_quorum_of_others_is_faster() {
+    let cluster = &mut three_nodes(Durability::Sync);
+    let [fast, slow] = [1, 100].map(Duration::from_millis);
+    assert_eq!(forwards_of_put(cluster, 1, fast, fast), 0);
+    assert_eq!(forwards_of_put(cluster, 2, slow, fast), 1);
+    assert_eq!(forwards_of_put(cluster, 3, fast, slow), 0);
+    assert!((4..20).all(|id| forwards_of_put(cluster, id, slow, slow) == 0));
+    assert_eq!([20, 21].map(|id| forwards_of_put(cluster, id, slow, fast)), [0, 1]);
+    cluster.crash(2);
+    assert_eq!(forwards_of_put(cluster, 22, slow, fast), 0);
+    assert_eq!(file_counts(cluster), [22, 22, 21]);
+}
+
+#[test]
+fn put_leaves_a_disk_that_becomes_slow_during_its_staging() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.nodes[0].disk.hold_file_jobs = true;
+    cluster.budget_ms = 10_000;
+    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    release_file_jobs(&mut cluster, 0);
+    assert_eq!(file_counts(&cluster), [1, 1, 1]);
+}
+
 #[test]
 fn delete_that_waits_behind_a_failing_read_still_succeeds() {
     let mut cluster = three_nodes(Durability::Sync);

@@ -281,3 +281,15 @@ fn overload_of_all_nodes_repeats_no_forwarded_write() {
     load.run(1_000, GETS_AND_PUTS, overloaded);
     assert_eq!(load.run(1_000, GETS_AND_PUTS, overloaded).repeats, 0);
 }
+
+#[test]
+fn reads_do_not_wait_for_the_own_fsync_once_the_hedge_budget_is_empty() {
+    let mut cluster = super::anti_entropy::three_nodes(Durability::Sync);
+    cluster.nodes[0].hold_fsync = true;
+    cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
+    for _ in 0..200 {
+        let started = cluster.now.instant;
+        cluster.get(0, &address("k"), 2).unwrap_get();
+        assert!(cluster.now.instant.since(started) <= Duration::from_millis(20));
+    }
+}

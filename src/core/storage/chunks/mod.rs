@@ -24,7 +24,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_protocol::replica::{FileJob, FileOutcome, FileTask, ReadError, ReadId, UnreadableCopy};
 use quorate_protocol::types::PartitionId;
@@ -60,16 +60,18 @@ impl Job for ChunkJob {
             FileTask::Read(_, row) => row.files().next().map(|file| file.name),
             _ => None,
         };
+        let started = Instant::now();
         let outcome = self.job.run(&mut store);
         // The shard reads every item that a scrub has found, so this covers those too.
         if let FileOutcome::Read(Err(UnreadableCopy::Corrupt(error))) = &outcome {
             store.report_corrupt(partition, first_file, error);
         }
-        (self.callbacks.completed)(ReadCompletion::File { id: self.id, outcome });
+        (self.callbacks.completed)(ReadCompletion::File { id: self.id, outcome, elapsed: started.elapsed() });
     }
 
     fn reject(self, error: ReadError) {
-        (self.callbacks.completed)(ReadCompletion::File { id: self.id, outcome: self.job.reject(error.0) });
+        let outcome = self.job.reject(error.0);
+        (self.callbacks.completed)(ReadCompletion::File { id: self.id, outcome, elapsed: Duration::ZERO });
     }
 }
 

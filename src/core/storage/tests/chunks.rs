@@ -158,7 +158,10 @@ fn dropped_partition_returns_without_its_files_even_after_a_crash() {
     let task = FileTask::Write(vec![(name(1), Bytes::from_static(b"new"))], None);
     storage.start_file_job(ReadId::new(1), FileJob { partition: ZERO, task });
     let outcome = FileOutcome::Written(Ok(vec![ChunkFile { name: name(1), codec: 0, length: 3 }]));
-    assert_eq!(next_event(&events), Event::Completed(ReadCompletion::File { id: ReadId::new(1), outcome }));
+    let Event::Completed(ReadCompletion::File { id, outcome: found, .. }) = next_event(&events) else {
+        panic!("expected the outcome of the job")
+    };
+    assert_eq!((id, found), (ReadId::new(1), outcome));
     wait_for("only the identity and the partition are left", || entries() == 2);
     assert_eq!((&*store.chunks).list(ZERO, 0..=u64::MAX).unwrap(), [(name(1), 3)]);
     drop(storage);

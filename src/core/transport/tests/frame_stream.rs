@@ -196,7 +196,7 @@ async fn send_fails_immediately_when_a_paused_peer_fills_the_queue() {
                 full += 1;
                 tokio::task::yield_now().await;
             }
-            Err(SendError::Closed) => panic!("closed: {:?}", conn.received.close_reason()),
+            Err(error) => panic!("{error}: {:?}", conn.received.close_reason()),
         }
     }
     // 64 MiB in the queue, 8 MiB in the send window, 8 MiB in the stream's receive window, plus one read batch.
@@ -275,4 +275,16 @@ proptest! {
         prop_assert!(batch.windows(2).all(|pair| pair[0].len() > 2048 || pair[1].len() > 2048));
         prop_assert!(batch.iter().all(|chunk| chunk.len() <= 64 * KIB));
     }
+}
+
+#[test]
+fn busy_bulk_queue_takes_one_frame_up_to_the_limit_of_the_peer() {
+    let limit = 2 * crate::frame_stream::BULK_QUEUE_BYTES_MAX;
+    let frame = Bytes::from(vec![0; limit + 1]);
+    let (sender, _queue) = FrameSender::with_quota(StreamClass::Bulk, None);
+    sender.limit_frames(limit);
+    assert_eq!(sender.try_send(frame.clone()), Err(SendError::TooLarge { bytes: limit + 1, limit }));
+    sender.try_send(frame.slice(..1 << 20)).unwrap();
+    sender.try_send(frame.slice(..limit)).unwrap();
+    assert!(matches!(sender.try_send(frame.slice(..limit)), Err(SendError::Full { .. })));
 }

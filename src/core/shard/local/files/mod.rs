@@ -10,6 +10,7 @@
 
 mod corruption;
 mod staging;
+mod write_times;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use quorate_protocol::version::Version;
 pub(super) use self::corruption::SparedFiles;
 pub(crate) use self::staging::{IncomingValues, StagedFile};
 use self::staging::{STAGED_BYTES_MAX, Staging};
+use self::write_times::WriteTimes;
 use super::{DiskLevel, DiskSpace, ItemRef, ShardContext, StoredItem, Waiter};
 use crate::env::InjectedBug;
 
@@ -83,6 +85,7 @@ pub(crate) struct ChunkFiles {
     writing_bytes: usize,
     /// The time at which a write last ended, or started on an idle disk.
     progress_at: Instant,
+    write_times: WriteTimes,
     /// The stagings that wait for `writing_bytes` to fall, in arrival order.
     waiting: VecDeque<Staging>,
     waiting_bytes: usize,

@@ -117,8 +117,13 @@ impl ChunkFiles {
         self.writing.values().chain(&self.waiting).any(|staging| staging.partition == partition)
     }
 
+    /// Returns the time for which the disk has been writing without finishing a write.
+    pub(super) fn busy_for(&self, now: Instant) -> Duration {
+        if self.writing.is_empty() { Duration::ZERO } else { now.since(self.progress_at) }
+    }
+
     fn is_stalled(&self, now: Instant) -> bool {
-        !self.writing.is_empty() && now.since(self.progress_at) >= STALL_TIMEOUT
+        self.busy_for(now) >= STALL_TIMEOUT
     }
 
     /// Returns the time at which the operations that wait for the disk fail.
