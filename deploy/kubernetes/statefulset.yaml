@@ -99,7 +99,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # A node sizes its caches from the memory limit (src/docs/sizing.md). A CPU limit would add latency.
+          # A node fits its caches and buffers into the limit (src/docs/sizing.md). A CPU limit would add latency.
           resources:
             requests: { cpu: "1", memory: 4Gi }
             limits: { memory: 4Gi }

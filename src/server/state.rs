@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use quorate_config::ServerConfig;
-use quorate_frontend::{CertificateStatus, ClientCertificates, ClientHandshake, HttpCounters};
+use quorate_frontend::{BufferKind, CertificateStatus, ClientCertificates, ClientHandshake, HttpCounters, NodeMemory};
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
@@ -40,7 +40,7 @@ use crate::cluster::peer_clocks::PeerClocks;
 use crate::cluster::quarantine::Quarantine;
 use crate::findings::FindingsCache;
 use crate::health::SharedHealth;
-use crate::limits::admission::{Admission, MEMBER_REPLY_BYTES_MAX, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
+use crate::limits::admission::Admission;
 use crate::metrics::activity::{ActivityLog, file_system_id};
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
@@ -119,6 +119,10 @@ pub(crate) struct NodeShared {
     pub(crate) peer_clocks: PeerClocks,
     /// The unanswered requests of the web console to other members.
     pub(crate) member_queries: MemberQueries,
+    /// The memory plan and its pools.
+    pub(crate) memory: NodeMemory,
+    /// The budget for large replies that front ends have yet to receive, by requester.
+    pub(crate) shard_replies: MemoryBudget<usize>,
     /// Memory budgets for client streams, which cover unread replies and partially received frames.
     pub(crate) budgets: SessionBudgets,
     /// The monitor of free space on the data directory's file system.
@@ -176,7 +180,11 @@ impl NodeShared {
         clock: Clock,
         build: BuildInfo,
     ) -> Self {
-        let inboxes = (0..config.shard_count()).map(|_| Arc::new(Inbox::default())).collect();
+        let memory = NodeMemory::new(config.memory_plan());
+        if let Some(warning) = memory.plan().warning() {
+            tracing::warn!("{warning}");
+        }
+        let inboxes = (0..config.shard_count()).map(|_| Arc::new(Inbox::new(memory.plan().inbox_bytes))).collect();
         let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
         let chunk_dir = chunk_dir_path(&config.data_dir, config.storage.chunk_dir.as_deref());
         Self {
@@ -198,7 +206,7 @@ impl NodeShared {
             reachability: Arc::default(),
             readiness: Readiness::default(),
             health: Arc::default(),
-            admission: Admission::default(),
+            admission: Admission::new(memory.plan().admission_bytes),
             control_requests: ClientUsage::default(),
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
@@ -208,10 +216,13 @@ impl NodeShared {
             peer_clocks: PeerClocks::default(),
             member_queries: MemberQueries::default(),
             budgets: SessionBudgets {
-                replies: MemoryBudget::new(REPLY_BYTES_MAX),
-                member_replies: MemoryBudget::new(MEMBER_REPLY_BYTES_MAX),
-                partial_frames: MemoryBudget::new(PARTIAL_FRAME_BYTES_MAX),
+                replies: memory.budget(BufferKind::QuicReplies, Arc::default()),
+                member_replies: memory.budget(BufferKind::MemberReplies, Arc::default()),
+                member_queues: memory.budget(BufferKind::MemberQueues, Arc::default()),
+                partial_frames: memory.budget(BufferKind::PartialFrames, Arc::default()),
             },
+            shard_replies: memory.budget(BufferKind::ShardReplies, Arc::default()),
+            memory,
             disk_space: space,
             cert_reload: Arc::default(),
             credentials: None,

@@ -143,6 +143,7 @@ mod layout_errors;
 mod live_files;
 mod lock_command;
 mod losses;
+mod memory;
 mod merkle_restart;
 mod objects;
 mod openapi;

@@ -86,6 +86,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
         let config = ShardConfig {
             shard,
             shards,
+            request_bytes_max: (128 << 20) / usize::from(shards),
             durability,
             verification,
             hint_bytes_max: sim.options.hint_bytes_max,

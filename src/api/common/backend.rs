@@ -17,7 +17,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
 use tokio::sync::oneshot;
 
 use crate::audit::AuditEvent;
-use crate::{ClientIdentity, HttpCounters, StorageMeter};
+use crate::{BufferKind, ClientIdentity, HttpCounters, HttpMemoryBudget, NodeMemory, StorageMeter};
 
 /// Extra time to wait for a shard after a request's deadline. Shards enforce deadlines themselves, so this only matters
 /// if a shard is stuck.
@@ -91,6 +91,14 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns the request counters of all listeners.
     fn counters(&self) -> &HttpCounters;
+
+    /// Returns the node's memory plan and pools.
+    fn memory(&self) -> &NodeMemory;
+
+    /// Calls [`NodeMemory::budget`] for a front end.
+    fn memory_budget(&self, kind: BufferKind) -> HttpMemoryBudget {
+        self.memory().budget(kind, self.counters().rejected().clone())
+    }
 }
 
 /// The message that a QUIC client would send to a shard.
@@ -117,12 +125,27 @@ impl<'a> ShardRequest<'a> {
     }
 }
 
+/// A reply on its way from a shard to a front end.
+#[derive(Debug)]
+pub struct ShardReply {
+    /// The reply.
+    pub frame: Frame,
+    /// The guard that counts a large reply toward the node's memory until the front end receives it.
+    pub charge: Option<Box<dyn Debug + Send + Sync>>,
+}
+
+impl From<Frame> for ShardReply {
+    fn from(frame: Frame) -> Self {
+        Self { frame, charge: None }
+    }
+}
+
 /// The reply to a request that is in a shard's inbox. Unlike a boxed future, it costs no allocation.
 #[derive(Debug)]
 pub struct PendingReply {
     kind: Kind,
     timeout: Duration,
-    receiver: oneshot::Receiver<Frame>,
+    receiver: oneshot::Receiver<ShardReply>,
     wakeup: Option<WakeOnDrop>,
 }
 
@@ -138,7 +161,7 @@ impl Drop for WakeOnDrop {
 
 impl PendingReply {
     /// Expects the reply to `request` from `receiver`. `shard` is present if the shard has yet to be woken.
-    pub fn new(request: &ShardRequest<'_>, receiver: oneshot::Receiver<Frame>, shard: Option<Waker>) -> Self {
+    pub fn new(request: &ShardRequest<'_>, receiver: oneshot::Receiver<ShardReply>, shard: Option<Waker>) -> Self {
         Self { kind: request.kind, timeout: request.timeout, receiver, wakeup: shard.map(WakeOnDrop) }
     }
 
@@ -153,7 +176,7 @@ impl PendingReply {
             tokio::task::yield_now().await;
         }
         match tokio::time::timeout(self.timeout + TIMEOUT_SLACK, self.receiver).await {
-            Ok(Ok(frame)) => Ok(frame),
+            Ok(Ok(reply)) => Ok(reply.frame),
             Ok(Err(_)) if self.kind == Kind::Update => {
                 Err(Failure::new(FailureCode::OutcomeUnknown, "this node shut down while the write was in progress"))
             }

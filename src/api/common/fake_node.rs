@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_config::memory_plan::MemoryPlan;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
@@ -32,7 +33,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;
 use crate::sigv4::to_hex;
-use crate::{Backend, ClientIdentity, HttpCounters, PendingReply, ShardRequest};
+use crate::{Backend, BufferKind, ClientIdentity, HttpCounters, NodeMemory, PendingReply, ShardReply, ShardRequest};
 
 /// An override for the fake node's next reply.
 #[derive(Debug, Clone)]
@@ -91,6 +92,7 @@ pub struct FakeBackend {
     view: Option<Arc<View>>,
     state: Arc<Mutex<State>>,
     counters: Arc<HttpCounters>,
+    memory: NodeMemory,
     started: std::time::Instant,
     /// Wakes the polls of the feed log.
     written: Arc<Notify>,
@@ -133,9 +135,18 @@ impl FakeBackend {
             view: None,
             state: Arc::default(),
             counters: Arc::default(),
+            memory: NodeMemory::new(MemoryPlan::largest()),
             written: Arc::default(),
             started: std::time::Instant::now(),
         }
+    }
+
+    /// Lowers the maximum of one memory budget.
+    #[must_use]
+    pub fn with_budget(self, kind: BufferKind, bytes: usize) -> Self {
+        let mut plan = self.memory.plan().clone();
+        plan.pools.iter_mut().flat_map(|pool| &mut pool.budgets).find(|budget| budget.0 == kind).unwrap().1 = bytes;
+        Self { memory: NodeMemory::new(plan), ..self }
     }
 
     /// Returns a node that knows this many members.
@@ -448,7 +459,9 @@ impl Backend for FakeBackend {
         }
         let (sender, receiver) = oneshot::channel();
         let reply = self.clone().reply(script, request.kind, request.body.clone(), request.timeout);
-        tokio::spawn(async { sender.send(reply.await.unwrap_or_else(|failure| error_frame(&failure))) });
+        tokio::spawn(async {
+            sender.send(ShardReply::from(reply.await.unwrap_or_else(|failure| error_frame(&failure))))
+        });
         Ok(PendingReply::new(request, receiver, None))
     }
 
@@ -523,6 +536,10 @@ impl Backend for FakeBackend {
 
     fn view(&self) -> Option<Arc<View>> {
         self.view.clone()
+    }
+
+    fn memory(&self) -> &NodeMemory {
+        &self.memory
     }
 
     fn counters(&self) -> &HttpCounters {

@@ -23,7 +23,7 @@ const _: () = assert!(HEADER_BYTES_MAX < BUFFER_BYTES_MAX);
 /// The maximum number of headers in a request. A browser sends about twenty.
 pub(crate) const HEADERS_MAX: usize = 100;
 
-/// The maximum number of open connections per listener, if the process may open enough files
+/// The maximum number of open connections per listener, if the node has enough memory and may open enough files
 /// ([`ListenerOptions::connections_max`]). Health and metrics have a separate listener whenever data is served to other
 /// machines.
 ///

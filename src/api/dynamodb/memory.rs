@@ -4,12 +4,11 @@
 //! The charge for the response begins before it is encoded, and lasts until it is sent. These are estimates, because
 //! the allocator keeps no account per request.
 //!
-//! The fair share of a principal has two exceptions. Each principal can always use [`RESERVED_BYTES`], even while
-//! another has overdrawn the budget. And one request at a time may read beyond its principal's share. A request keeps
+//! The fair share of a principal has two exceptions. Each principal can use [`RESERVED_BYTES`], even while a request
+//! of another overdraws the budget. And one request at a time may read beyond its principal's share. A request keeps
 //! its charges while it asks for more, so several requests could otherwise block each other, and a large one could
 //! block itself. This overdraft does not cover the response, which outlasts the request.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -20,15 +19,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::from_failure;
 
-/// The memory budget of all authenticated requests, in bytes. It fits a few batches of the largest items.
-pub(crate) const BUDGET_BYTES: usize = 256 << 20;
-/// The memory that a principal can use whatever the others do. It fits a write of the largest item, or a page.
+/// The memory that a principal can use beyond its fair share. It fits a write of the largest item, or a page.
 const RESERVED_BYTES: usize = 8 << 20;
 /// The bytes by which a response may exceed its reservation, so that small ones need none. The connection limit bounds
 /// their total.
 const RESPONSE_SLACK_BYTES: usize = 32 << 10;
-/// The largest estimate for one request. Without a limit, 16 MiB of nested maps would take a gigabyte.
-const REQUEST_BYTES_MAX: usize = 384 << 20;
 /// The number of forms in which data is in memory at once: as JSON, decoded, and as it is stored.
 const COPIES: usize = 3;
 /// The estimate for each JSON object or element: half of the memory for a `Value` and its name in a growing collection.
@@ -41,14 +36,16 @@ const NESTING_BYTES: usize = 320;
 #[derive(Debug, Clone)]
 pub(crate) struct RequestBudget {
     shares: HttpMemoryBudget,
+    /// The largest estimate for one request. Without a limit, 16 MiB of nested maps would take a gigabyte.
+    request_bytes_max: usize,
     /// The permit of the one request whose reads may exceed the share of its principal.
     overdraft: Arc<Semaphore>,
 }
 
 impl RequestBudget {
-    /// Creates a budget of `bytes` that counts refusals in `rejected`.
-    pub(crate) fn new(bytes: usize, rejected: Arc<AtomicU64>) -> Self {
-        Self { shares: HttpMemoryBudget::new(bytes, rejected), overdraft: Arc::new(Semaphore::new(1)) }
+    /// Creates a budget that may exceed `shares` by one request.
+    pub(crate) fn new(shares: HttpMemoryBudget, request_bytes_max: usize) -> Self {
+        Self { shares, request_bytes_max, overdraft: Arc::new(Semaphore::new(1)) }
     }
 
     /// Returns the bytes that are charged to all requests.
@@ -58,12 +55,12 @@ impl RequestBudget {
 
     /// Charges `client` if it stays within [`RESERVED_BYTES`], or has not used up its share.
     fn charge(&self, client: &ClientIdentity, bytes: usize) -> Result<MemoryCharge, Failure> {
-        let limit = self.used() + RESERVED_BYTES.saturating_sub(bytes);
-        self.shares.try_charge_within(client, bytes, limit).map_or_else(|| self.shares.charge(client, bytes), Ok)
-    }
-
-    fn charge_without_limit(&self, client: &ClientIdentity, bytes: usize) -> MemoryCharge {
-        self.shares.try_charge_within(client, bytes, usize::MAX).expect("a charge without a limit succeeds")
+        // The reserves of many principals must not add up without a limit.
+        let is_reserved = |own, all: usize| {
+            own + bytes < RESERVED_BYTES
+                && all.checked_sub(self.request_bytes_max).is_none_or(|rest| rest < self.shares.limit())
+        };
+        self.shares.try_charge_if(client, bytes, is_reserved).map_or_else(|| self.shares.charge(client, bytes), Ok)
     }
 }
 
@@ -99,12 +96,12 @@ impl RequestMemory {
         body: &[u8],
     ) -> Result<RequestMemoryGuard, Error> {
         let bytes = decoded_size(body);
-        if bytes > REQUEST_BYTES_MAX {
+        if bytes > budget.request_bytes_max {
             return Err(Error::validation(format!(
                 "the request has too many values: decoding them would take about {} MiB, but the limit is {} MiB; send \
                  smaller batches",
                 bytes >> 20,
-                REQUEST_BYTES_MAX >> 20
+                budget.request_bytes_max >> 20
             )));
         }
         let charge = budget.charge(client, bytes).map_err(from_failure)?;
@@ -129,7 +126,7 @@ impl RequestMemory {
             };
             *overdraft = Some(self.budget.overdraft.clone().try_acquire_owned().map_err(|_| failure)?);
         }
-        charge.merge(self.budget.charge_without_limit(client, bytes));
+        charge.merge(self.budget.shares.charge_without_limit(client, bytes));
         Ok(())
     }
 }
@@ -173,7 +170,7 @@ impl RequestMemoryGuard {
         }
         let bytes = response.capacity();
         let held = self.0.lock().take().map(|held| held.charge).filter(|charge| charge.bytes() >= bytes);
-        let mut charge = held.unwrap_or_else(|| self.0.budget.charge_without_limit(&self.0.client, bytes));
+        let mut charge = held.unwrap_or_else(|| self.0.budget.shares.charge_without_limit(&self.0.client, bytes));
         charge.shrink(bytes);
         charge.attach(response.into())
     }
@@ -212,6 +209,19 @@ fn decoded_size(body: &[u8]) -> usize {
 mod tests {
     use super::*;
 
+    const BUDGET_BYTES: usize = 256 << 20;
+
+    fn budget(bytes: usize) -> RequestBudget {
+        RequestBudget::new(HttpMemoryBudget::new(bytes, Arc::default()), 384 << 20)
+    }
+
+    #[test]
+    fn reserves_of_many_principals_are_bounded() {
+        let budget = budget(BUDGET_BYTES);
+        let _held: Vec<_> = (0..1000).map(|user| budget.charge(&ClientIdentity::UnixUser(user), 4 << 20)).collect();
+        assert_eq!(budget.used(), BUDGET_BYTES + budget.request_bytes_max);
+    }
+
     #[test]
     fn estimate_counts_structure_but_not_the_contents_of_strings() {
         for (body, elements, nestings) in [
@@ -227,7 +237,7 @@ mod tests {
 
     #[test]
     fn one_request_at_a_time_reads_beyond_its_share() {
-        let budget = RequestBudget::new(RESERVED_BYTES, Arc::default());
+        let budget = budget(RESERVED_BYTES);
         let client = ClientIdentity::UnixUser(1);
         let [first, second] = [(); 2].map(|()| RequestMemory::reserve(&budget, &client, b"{}").unwrap());
         second.0.charge_read(&client, 2 * RESERVED_BYTES).unwrap();
@@ -243,9 +253,9 @@ mod tests {
 
     #[test]
     fn principal_keeps_its_reserve_while_another_has_overdrawn_the_budget() {
-        let budget = RequestBudget::new(BUDGET_BYTES, Arc::default());
+        let budget = budget(BUDGET_BYTES);
         let [greedy, modest] = [1, 2].map(ClientIdentity::UnixUser);
-        let _unread_responses = budget.charge_without_limit(&greedy, 2 * BUDGET_BYTES);
+        let _unread_responses = budget.shares.charge_without_limit(&greedy, 2 * BUDGET_BYTES);
         budget.charge(&greedy, 1).unwrap_err();
         let _first = budget.charge(&modest, RESERVED_BYTES / 2).unwrap();
         budget.charge(&modest, RESERVED_BYTES / 4).unwrap();
@@ -254,7 +264,7 @@ mod tests {
 
     #[test]
     fn unread_responses_of_concurrent_requests_stay_within_the_share() {
-        let budget = RequestBudget::new(2 * RESERVED_BYTES, Arc::default());
+        let budget = budget(2 * RESERVED_BYTES);
         let client = ClientIdentity::UnixUser(1);
         let [first, second] = [(); 2].map(|()| RequestMemory::reserve(&budget, &client, b"{}").unwrap());
         for _ in 0..2 {
@@ -269,7 +279,7 @@ mod tests {
 
     #[test]
     fn response_is_charged_beyond_the_quota_until_it_is_dropped() {
-        let budget = RequestBudget::new(100, Arc::default());
+        let budget = budget(100);
         let client = ClientIdentity::UnixUser(1);
         let guard = RequestMemory::reserve(&budget, &client, b"{}").unwrap();
         let kept_by_a_queue = guard.accounting();

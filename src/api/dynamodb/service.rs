@@ -20,8 +20,8 @@ use quorate_frontend::sigv4::{
 };
 use quorate_frontend::system::random;
 use quorate_frontend::{
-    BodyBudget, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
-    RateLimitedLog, Router, VALUE_BYTES_TOTAL_MAX,
+    BodyBudget, BufferKind, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
+    RateLimitedLog, Router,
 };
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret};
@@ -97,17 +97,14 @@ impl Drop for RequestRecord<'_> {
 impl DynamoDbShared {
     /// Returns the router that serves the DynamoDB API. `is_ready` decides the status of `GET /`.
     pub fn router(self: &Arc<Self>, is_ready: Box<dyn Fn() -> bool + Send + Sync>) -> Arc<dyn Router> {
-        let budget = |bytes| {
-            let memory = HttpMemoryBudget::new(bytes, self.backend.counters().rejected().clone());
-            BodyBudget::new(memory, HttpTimeouts::default().body)
-        };
+        let budget = |memory| BodyBudget::new(memory, HttpTimeouts::default().body);
         Arc::new(DynamoDbService {
             shared: self.clone(),
             node_store: NodeItemStore::for_node(self.shards.clone()),
             is_ready,
-            large_bodies: budget(VALUE_BYTES_TOTAL_MAX),
+            large_bodies: budget(self.backend.memory_budget(BufferKind::DynamoDbBodies)),
             // One client may use half of a budget.
-            small_bodies: budget(2 * CONNECTIONS_MAX * SMALL_BODY_BYTES),
+            small_bodies: budget(HttpMemoryBudget::new(2 * CONNECTIONS_MAX * SMALL_BODY_BYTES, Arc::default())),
             signing_keys: SigningKeyCache::default(),
             next_request_id: AtomicU64::new(u64::from_be_bytes(random())),
             error_log: RateLimitedLog::default(),

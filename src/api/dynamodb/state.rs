@@ -4,10 +4,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_config::server::DynamoDbConfig;
 use quorate_dynamodb::{Call, Database, DecodedRequest, Session};
-use quorate_frontend::{Backend, NodeItemStore, RetryPolicy, ShardClient};
+use quorate_frontend::{Backend, BufferKind, NodeItemStore, RetryPolicy, ShardClient};
 use quorate_protocol::types::TableOwner;
 
-use crate::memory::{BUDGET_BYTES, RequestBudget};
+use crate::memory::RequestBudget;
 use crate::stats::DynamoDbStats;
 
 /// The state that a node's DynamoDB requests and its background task share.
@@ -28,7 +28,10 @@ impl DynamoDbShared {
         Arc::new(Self {
             shards: ShardClient::new(backend.clone(), RetryPolicy::UnlessOverloaded, TableOwner::DynamoDb),
             database: Database::new(region, account),
-            memory: RequestBudget::new(BUDGET_BYTES, backend.counters().rejected().clone()),
+            memory: RequestBudget::new(
+                backend.memory_budget(BufferKind::DynamoDbRequests),
+                backend.memory().plan().overdraft_bytes,
+            ),
             backend,
             stats: Mutex::default(),
         })

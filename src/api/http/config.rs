@@ -14,8 +14,7 @@ use std::time::Duration;
 
 use quorate_config::server::HttpConfig;
 use quorate_frontend::{
-    Backend, BindError, BodyBudget, BoundSocket, HttpMemoryBudget, HttpTimeouts, REPLY_BYTES_TOTAL_MAX, RetryPolicy,
-    Service, ShardClient, TlsSource, VALUE_BYTES_TOTAL_MAX,
+    Backend, BindError, BodyBudget, BoundSocket, BufferKind, HttpTimeouts, RetryPolicy, Service, ShardClient, TlsSource,
 };
 use quorate_pki::{Credentials, Role, TlsError};
 use quorate_protocol::types::TableOwner;
@@ -23,7 +22,7 @@ use quorate_protocol::types::TableOwner;
 use crate::access::ListenerKind;
 use crate::console::ConsoleState;
 use crate::origin::OriginCheck;
-use crate::routes::watch::{WATCH_BYTES_TOTAL_MAX, WatchLimits};
+use crate::routes::watch::WatchLimits;
 use crate::state::{AppState, Monitor};
 
 /// Builds the HTTP API's TLS configuration from a node's credentials. It offers HTTP/1.1 and verifies the client
@@ -52,8 +51,6 @@ pub struct ListenerConfig {
     pub request_timeout: Duration,
     /// The timeouts for slow or idle clients.
     pub timeouts: HttpTimeouts,
-    /// The memory budget of all watches, in bytes.
-    pub watch_bytes_max: usize,
 }
 
 impl ListenerConfig {
@@ -68,7 +65,6 @@ impl ListenerConfig {
             socket: http.data.socket.clone(),
             request_timeout,
             timeouts: HttpTimeouts::default(),
-            watch_bytes_max: WATCH_BYTES_TOTAL_MAX,
         }
     }
 
@@ -77,10 +73,10 @@ impl ListenerConfig {
     /// # Errors
     /// Fails if an address or the socket path cannot be used.
     pub fn bind(&self, backend: Arc<dyn Backend>, monitor: Arc<dyn Monitor>) -> Result<Vec<Service>, BindError> {
-        let budget = |bytes| HttpMemoryBudget::new(bytes, backend.counters().rejected().clone());
-        let body_budget = BodyBudget::new(budget(VALUE_BYTES_TOTAL_MAX), self.timeouts.body);
-        let reply_memory = budget(REPLY_BYTES_TOTAL_MAX);
-        let watches = Arc::new(WatchLimits::new(self.watch_bytes_max, backend.counters().rejected().clone()));
+        let header_memory = backend.memory_budget(BufferKind::HttpHeaders);
+        let body_budget = BodyBudget::new(backend.memory_budget(BufferKind::HttpBodies), self.timeouts.body);
+        let reply_memory = backend.memory_budget(BufferKind::HttpResponses);
+        let watches = Arc::new(WatchLimits::new(&*backend));
         let service = move |socket, scheme, kind| {
             let state = AppState {
                 backend: backend.clone(),
@@ -94,7 +90,7 @@ impl ListenerConfig {
                 watches: watches.clone(),
                 console: ConsoleState::default(),
             };
-            Service { socket, router: Arc::new(state) }
+            Service { socket, router: Arc::new(state), header_memory: header_memory.clone() }
         };
         let plain = ListenerKind::Plain { default_principal: self.default_principal.clone() };
         let mut services = vec![service(BoundSocket::tcp(self.listen, None, "[http] listen")?, "http", plain)];

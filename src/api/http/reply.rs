@@ -146,14 +146,15 @@ pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
 #[derive(Debug)]
 pub(crate) struct ReplyCharges {
     memory: HttpMemoryBudget,
+    overdraft_bytes: usize,
     total: Mutex<Option<MemoryCharge>>,
     /// Returns the charge for an item, in bytes.
     item_bytes: fn(&GetReply) -> usize,
 }
 
 impl ReplyCharges {
-    pub(crate) fn new(memory: HttpMemoryBudget, item_bytes: fn(&GetReply) -> usize) -> Self {
-        Self { memory, total: Mutex::default(), item_bytes }
+    pub(crate) fn new(memory: HttpMemoryBudget, overdraft_bytes: usize, item_bytes: fn(&GetReply) -> usize) -> Self {
+        Self { memory, overdraft_bytes, total: Mutex::default(), item_bytes }
     }
 
     /// Takes the charge for all items so far, which the response should hold.
@@ -165,10 +166,10 @@ impl ReplyCharges {
 
 impl StoreAccounting for ReplyCharges {
     fn charge_reply(&self, client: &ClientIdentity, reply: &GetReply) -> Result<(), Failure> {
-        let charge = || self.memory.charge(client, (self.item_bytes)(reply));
+        let bytes = (self.item_bytes)(reply);
         match &mut *self.total.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(total) => total.merge(charge()?),
-            empty => *empty = Some(charge()?),
+            Some(total) => self.memory.extend(client, total, bytes, self.overdraft_bytes)?,
+            empty => *empty = Some(self.memory.charge(client, bytes)?),
         }
         Ok(())
     }

@@ -114,13 +114,16 @@ impl AppState {
 
     /// Starts the memory accounting for a response that is built from several reads.
     pub(crate) fn reply_charges(&self) -> Arc<ReplyCharges> {
-        Arc::new(ReplyCharges::new(self.reply_memory.clone(), |reply| response_bytes(reply, true)))
+        Arc::new(ReplyCharges::new(self.reply_memory.clone(), self.backend.memory().plan().overdraft_bytes, |reply| {
+            response_bytes(reply, true)
+        }))
     }
 
     /// Like [`Self::store`], for one page of a table. What it reads is charged to `client` until it is dropped.
     /// Much of that may be discarded, so the caller charges the encoded page separately.
     pub(crate) fn scan_store(&self, client: &ClientIdentity, timeout: Duration) -> NodeItemStore {
-        let charges = ReplyCharges::new(self.reply_memory.clone(), value_bytes);
+        let charges =
+            ReplyCharges::new(self.reply_memory.clone(), self.backend.memory().plan().overdraft_bytes, value_bytes);
         self.store(client, timeout).with_accounting(Arc::new(charges))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_config::server::S3Config;
 use quorate_frontend::sigv4::SigningKeyCache;
 use quorate_frontend::{
-    Backend, ClientIdentity, MemoryCharge, NodeItemStore, RetryPolicy, ShardClient, StoreAccounting,
+    Backend, BufferKind, ClientIdentity, MemoryCharge, NodeItemStore, RetryPolicy, ShardClient, StoreAccounting,
 };
 use quorate_model::objects::BucketName;
 use quorate_protocol::types::{Address, TableOwner};
@@ -32,11 +32,9 @@ pub struct S3Shared {
 impl S3Shared {
     /// Creates the state. `config` is `None` on a node without an S3 listener.
     pub fn new(backend: Arc<dyn Backend>, config: Option<S3Config>) -> Arc<Self> {
-        let transfer_bytes = config.as_ref().map_or(0, |config| config.transfer_memory.as_bytes());
-        let transfer_bytes = usize::try_from(transfer_bytes).unwrap_or(usize::MAX);
         Arc::new(Self {
             shards: ShardClient::new(backend.clone(), RetryPolicy::Persistent, TableOwner::ObjectStore),
-            transfers: TransferBudget::new(transfer_bytes, backend.counters().rejected().clone()),
+            transfers: TransferBudget::new(backend.memory_budget(BufferKind::S3Transfers)),
             backend,
             config,
             counters: ObjectCounters::default(),

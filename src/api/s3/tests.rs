@@ -8,6 +8,7 @@ use axum::http::{Request, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_config::ByteSize;
+use quorate_config::memory_plan::BufferKind;
 use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::HttpPeer;
 use quorate_frontend::audit::AuditOutcome;
@@ -23,7 +24,7 @@ use crate::response::url_encode;
 pub(crate) fn open() -> (FakeBackend, Arc<S3Shared>) {
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
     let config = S3Config { listen, tls: ListenerTls::Off, domain: None, transfer_memory: ByteSize::new(32 << 20) };
-    let node = FakeBackend::new();
+    let node = FakeBackend::new().with_budget(BufferKind::S3Transfers, 32 << 20);
     (node.clone(), S3Shared::new(Arc::new(node), Some(config)))
 }
 

@@ -18,6 +18,7 @@
 //! |---|---|
 //! | [`server`] | The server configuration, [`ServerConfig`] |
 //! | [`profile`] | The client profile, [`Profile`]: cluster addresses and credentials |
+//! | [`memory_plan`] | The division of a node's memory |
 //! | [`document`] | A TOML file, with source positions for errors |
 //! | `environment` | Overrides from `QUORATE_*` environment variables |
 //! | `field` | Metadata of configuration keys, for the reference, the overrides and errors |
@@ -30,6 +31,7 @@ mod environment;
 mod error;
 mod field;
 mod memory;
+pub mod memory_plan;
 pub mod profile;
 pub mod server;
 mod suggest;

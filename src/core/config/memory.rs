@@ -1,4 +1,4 @@
-//! Detects the memory that this process may use, from which the default cache sizes are derived.
+//! Detects the memory that this process may use, which is the default of `storage.memory`.
 //!
 //! It is the lowest of the machine's memory and the limits of the process's cgroup and of all its visible ancestors.
 //! Container runtimes and systemd (`MemoryMax=`, `MemoryHigh=`) set such limits, in either version of cgroups.

@@ -64,7 +64,7 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     pub(crate) fn new(env: &ShardEnv, local: &mut LocalState) -> Self {
         Self {
-            requests: RequestCoordinator::new(env.config.shards),
+            requests: RequestCoordinator::new(env.config.request_bytes_max),
             ranges: RangeCoordinator::default(),
             registers: RegisterCoordinator::default(),
             acceptor: Acceptor::default(),

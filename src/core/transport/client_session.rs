@@ -99,7 +99,7 @@ impl Session {
             let announced = send.write_chunk(bulk_announcement()).await;
             announced.map_err(|error| SessionError::ConnectionLost(error.to_string()))?;
         }
-        let (normal, normal_queue) = FrameSender::new();
+        let (normal, normal_queue) = self.quotas.member_queue.map_or_else(FrameSender::new, FrameSender::for_member);
         let (bulk, bulk_queue) = FrameSender::with_quota(StreamClass::Bulk, None);
         bulk.limit_frames(self.sent_bytes_max());
         let streams = [(self.send, self.receive, normal_queue), (send, receive, bulk_queue)];

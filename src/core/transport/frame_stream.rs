@@ -62,6 +62,8 @@ pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(1);
 pub const BULK_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The part of a send queue that only short frames may use, so that a flood of values leaves room for reads and errors.
 pub(crate) const HEADROOM_BYTES: usize = 64 * 1024;
+/// The part of a member's send queue that counts toward no quota, so that congested links cannot block a healthy one.
+const UNCHARGED_BYTES: usize = 128 * 1024;
 /// The correlation ID of a [`bulk_announcement`].
 pub(crate) const ANNOUNCEMENT_CORRELATION: u64 = u64::MAX - 1;
 /// Time after which a peer that reads no replies is disconnected, to free the memory that the queued replies occupy.
@@ -162,7 +164,16 @@ impl FrameSender {
 
     /// Creates a send queue whose bytes also count toward `quota`, if one is given.
     pub(crate) fn with_quota(class: StreamClass, quota: Option<ClientQuota>) -> (Self, SendQueueReceiver) {
-        let queue = Arc::new(SendQueue { class, quota, ..SendQueue::default() });
+        Self::from_queue(SendQueue { class, quota, ..SendQueue::default() })
+    }
+
+    /// Creates the queue of a normal stream to a member, whose backlog counts toward `quota`.
+    pub(crate) fn for_member(quota: ClientQuota) -> (Self, SendQueueReceiver) {
+        Self::from_queue(SendQueue { member_quota: Some(quota), ..SendQueue::default() })
+    }
+
+    fn from_queue(queue: SendQueue) -> (Self, SendQueueReceiver) {
+        let queue = Arc::new(queue);
         (Self(Arc::new(SenderGuard(queue.clone(), OnceLock::new()))), SendQueueReceiver(queue))
     }
 
@@ -219,7 +230,7 @@ impl FrameSender {
         let waiting = backlog.bytes;
         let is_bulk = queue.class == StreamClass::Bulk && frame.len() > BULK_FRAME_BYTES;
         let try_reserve = if is_bulk { ClientQuota::try_reserve_bulk } else { ClientQuota::try_reserve };
-        let reserve = || queue.quota.as_ref().is_none_or(|quota| try_reserve(quota, frame.len()));
+        let reserve = || queue.charge(frame.len(), waiting).is_none_or(|(quota, bytes)| try_reserve(quota, bytes));
         let headroom = if frame.len() > SHORT_FRAME_BYTES { HEADROOM_BYTES } else { 0 };
         // A busy queue is never empty, so a frame that needs all of it would starve.
         let needed = if is_bulk { frame.len().min(BULK_QUEUE_BYTES_MAX / 2) } else { frame.len() };
@@ -292,6 +303,8 @@ struct SendQueue {
     /// The size of the largest frame that the peer accepts. Only bulk streams carry frames that can exceed it.
     frame_bytes_max: OnceLock<usize>,
     quota: Option<ClientQuota>,
+    /// The quota for the bytes beyond `UNCHARGED_BYTES`, in a queue without `quota`.
+    member_quota: Option<ClientQuota>,
 }
 
 /// The lock-protected contents of a send queue: its frames, byte count and phase.
@@ -351,7 +364,7 @@ impl SendQueue {
             dropped_bytes = if before == QueuePhase::Closed { 0 } else { backlog.bytes };
         }
         drop(backlog);
-        self.release_quota(dropped_bytes);
+        self.release_quota(dropped_bytes, 0);
         self.filled.notify_one();
         self.drained.notify_waiters();
     }
@@ -370,8 +383,9 @@ impl SendQueue {
         assert!(backlog.bytes >= bytes, "wrote more bytes than were queued");
         backlog.bytes -= bytes;
         backlog.moved_at = (backlog.bytes > 0).then(Instant::now);
+        let remaining = backlog.bytes;
         drop(backlog);
-        self.release_quota(bytes);
+        self.release_quota(bytes, remaining);
         self.drained.notify_waiters();
     }
 
@@ -385,8 +399,16 @@ impl SendQueue {
             .map_err(|_| SessionError::WriteStalled(WRITE_STALL_TIMEOUT))
     }
 
-    fn release_quota(&self, bytes: usize) {
-        if let Some(quota) = &self.quota {
+    /// Returns the quota, and the part of `bytes` that counts toward it in a queue with `other_bytes`.
+    fn charge(&self, bytes: usize, other_bytes: usize) -> Option<(&ClientQuota, usize)> {
+        match &self.member_quota {
+            Some(quota) => Some((quota, bytes.saturating_sub(UNCHARGED_BYTES.saturating_sub(other_bytes)))),
+            None => Some((self.quota.as_ref()?, bytes)),
+        }
+    }
+
+    fn release_quota(&self, bytes: usize, remaining: usize) {
+        if let Some((quota, bytes)) = self.charge(bytes, remaining) {
             quota.release(bytes);
         }
     }

@@ -44,7 +44,7 @@
 //! | [`frame_stream`] | A stream of frames: send queue, writers and reader |
 //! | `partial_frame` | Memory and time limits for partially received client frames |
 //! | [`backpressure`] | [`ReadGate`], which pauses readers |
-//! | [`memory_budget`] | The memory budget shared by the streams of all clients |
+//! | [`memory_budget`] | The memory budgets and pools of all APIs |
 //! | [`client_quota`] | Per-client accounting of shared resources |
 //! | [`stats`] | Counters for metrics |
 

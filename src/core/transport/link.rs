@@ -47,6 +47,7 @@ use crate::client_session::{ClientSession, ReplyHandler, SessionSenders};
 use crate::dial::{ATTEMPT_STAGGER, LOOKUP_TIMEOUT, resolve, try_each};
 use crate::frame_stream::{SendError, StreamClass};
 use crate::handshake::connect;
+use crate::memory_budget::ClientQuota;
 use crate::session::{Peer, SessionOptions};
 use crate::session_error::SessionError;
 use crate::stats::{TransportEvent, TransportStats};
@@ -84,6 +85,10 @@ pub trait LinkOwner {
     }
     /// Called when the connection makes progress with frames that wait for the link.
     fn on_link_event(&self, _event: LinkEvent) {}
+    /// Returns the quota for the small requests that wait for the link, if it shares one with other links.
+    fn queue_quota(&self) -> Option<ClientQuota> {
+        None
+    }
     /// Returns a watch that signals reloads of the local TLS credentials, or `None` if they never change.
     fn reloads(&self) -> Option<CredentialsWatch> {
         None
@@ -424,6 +429,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         if let Some(reloads) = self.owner.reloads() {
             session = session.reverify_on(reloads);
         }
+        session.quotas.member_queue = self.owner.queue_quota();
         let senders = tokio::time::timeout(options.handshake_timeout, session.into_client()).await;
         senders.unwrap_or(Err(SessionError::Unreachable(options.handshake_timeout)))
     }

@@ -116,7 +116,10 @@ impl Session {
         let sent_bytes_max = self.sent_bytes_max();
         let _tracked = stats.track(self.peer.connection());
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Server, self.reloads);
-        let (sender, queue) = FrameSender::with_quota(StreamClass::Normal, self.quotas.replies.clone());
+        let (sender, queue) = match self.quotas.member_queue.clone() {
+            Some(quota) => FrameSender::for_member(quota),
+            None => FrameSender::with_quota(StreamClass::Normal, self.quotas.replies.clone()),
+        };
         let normal = sender.downgrade();
         let quotas = self.quotas;
         let window = |quota: Option<ClientQuota>| SharedWindow::new(quota.filter(|_| quotas.has_growing_windows));

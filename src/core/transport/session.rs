@@ -237,6 +237,8 @@ pub struct SessionBudgets {
     pub partial_frames: MemoryBudget,
     /// The memory limit for large replies that are waiting to be sent to members. Clients cannot exhaust it.
     pub member_replies: MemoryBudget,
+    /// The memory limit for the backlogs of small requests and replies on all connections to members.
+    pub member_queues: MemoryBudget,
 }
 
 /// The memory quotas that limit a QUIC connection's queued replies and partially received frames.
@@ -247,6 +249,8 @@ pub(crate) struct SessionQuotas {
     /// The quota for all other streams.
     pub(crate) bulk_replies: Option<ClientQuota>,
     pub(crate) partial_frames: Option<ClientQuota>,
+    /// The quota for a backlog on the first stream, if the peer is a member.
+    pub(crate) member_queue: Option<ClientQuota>,
     /// Whether the peer is a client whose windows may grow, at the expense of these quotas.
     pub(crate) has_growing_windows: bool,
 }
@@ -266,12 +270,13 @@ pub struct Session {
 
 impl Session {
     /// Makes this connection's queued replies and partially received frames count toward the memory limits in
-    /// `budgets`. Of a member's, only the large replies count.
+    /// `budgets`. Of a member's, only the replies count.
     #[must_use]
     pub fn with_budgets(mut self, budgets: &SessionBudgets) -> Self {
         let role = &self.peer.identity().role;
         if self.peer.node().is_some() {
             self.quotas.bulk_replies = Some(budgets.member_replies.quota(role));
+            self.quotas.member_queue = Some(budgets.member_queues.quota(role));
         } else {
             self.quotas.replies = Some(budgets.replies.quota(role));
             self.quotas.bulk_replies = self.quotas.replies.clone();

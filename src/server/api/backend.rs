@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::{
-    Backend, HttpCounters, NodeItemStore, PendingReply, RetryPolicy, ShardClient, ShardRequest, StorageMeter,
+    Backend, HttpCounters, NodeItemStore, NodeMemory, PendingReply, RetryPolicy, ShardClient, ShardRequest,
+    StorageMeter,
 };
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
@@ -107,6 +108,10 @@ impl Backend for NodeShared {
         audit::record(self, time, event);
     }
 
+    fn memory(&self) -> &NodeMemory {
+        &self.memory
+    }
+
     fn counters(&self) -> &HttpCounters {
         &self.http
     }
@@ -141,7 +146,7 @@ impl NodeShared {
         let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted().with_receipt_key(receipt_key);
         let frame = Frame::new(attempt.mark(header), body.clone());
         let (sender, receiver) = oneshot::channel();
-        let reply_to = ReplyTo::Local(sender, permit);
+        let reply_to = ReplyTo::FrontEnd(sender, permit);
         let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), is_from_client: false };
         Ok(PendingReply::new(request, receiver, inbox.push_batched(input)))
     }

@@ -12,8 +12,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 use quorate_dynamodb_http::DynamoDbShared;
-use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, tls_source};
-use quorate_frontend::{spawn_permanent, spawn_restarting, spawn_transient};
+use quorate_frontend::{
+    Backend as _, BoundSocket, BufferKind, Listener, ListenerOptions, Service, TlsSource, WorkerThreads,
+    spawn_permanent, spawn_restarting, spawn_transient, tls_source,
+};
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
 use quorate_protocol::membership::MemberState;
@@ -73,20 +75,21 @@ impl HttpThread {
             let health = shared.health.clone();
             let is_node_ready = is_ready();
             let can_serve = Box::new(move || is_node_ready() && !health.state().has_fault(NodeComponent::ChunkDisk));
-            services.push(Service { socket, router: s3.router(can_serve) });
+            let header_memory = shared.memory_budget(BufferKind::S3Headers);
+            services.push(Service { socket, router: s3.router(can_serve), header_memory });
         }
         if let Some(config) = &config.dynamodb {
             let certificate = shared.dynamodb_certificate.clone();
             let tls = tls_source("DynamoDB", config.listen, &config.tls, &cx.credentials, certificate)?;
             let socket = BoundSocket::tcp(config.listen, tls, "[dynamodb] listen")?;
-            services.push(Service { socket, router: dynamodb.router(is_ready()) });
+            let header_memory = shared.memory_budget(BufferKind::DynamoDbHeaders);
+            services.push(Service { socket, router: dynamodb.router(is_ready()), header_memory });
         }
         let stop = watch::Sender::new(false);
         let threads = WorkerThreads::start(worker_count())?;
         let options = ListenerOptions {
-            connections_max,
+            connections_max: connections_max.min(services.len() * shared.memory.plan().connections),
             timeouts: http.timeouts,
-            rejected: shared.http.rejected().clone(),
             client_certificates: shared.client_certificates.clone(),
             draining: shared.readiness.drain_flag(),
             stop: stop.subscribe(),

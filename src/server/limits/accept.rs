@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::handshakes::{HandshakeDecision, HandshakePermit, PendingHandshakes};
 use super::rejection_log::RejectionLog;
-use super::sessions::{SessionLimit, SessionPermit};
+use super::sessions::{NodeSessions, SessionLimit, SessionPermit};
 use crate::cluster::authorize::RosterAuthorizer;
 use crate::shard::reachability::Reachability;
 
@@ -38,6 +38,10 @@ pub(crate) struct AcceptPolicy {
     pub(crate) stats: Arc<TransportStats>,
     /// Memory budgets for client stream buffers.
     pub(crate) budgets: SessionBudgets,
+    /// The limits on the sessions of all ports together.
+    pub(crate) sessions: NodeSessions,
+    /// Maximum number of pending handshakes per port.
+    pub(crate) handshakes_max: usize,
     /// The rate-limited log of rejected connections.
     pub(crate) rejections: RejectionLog,
     /// The table in which the sessions of members are counted.
@@ -58,12 +62,12 @@ pub(crate) struct Acceptor {
 impl Acceptor {
     /// Creates an acceptor for a server endpoint.
     pub(crate) fn new(endpoint: quinn::Endpoint, purpose: ConnectionPurpose, accept_policy: AcceptPolicy) -> Self {
-        Self { endpoint, purpose, accept_policy, sessions: SessionLimit::default() }
+        Self { endpoint, purpose, sessions: SessionLimit::new(accept_policy.sessions.clone()), accept_policy }
     }
 
     /// Accepts connections until the endpoint closes, spawning one task for each.
     pub(crate) async fn run(self, handler: impl SessionHandler) {
-        let handshakes = PendingHandshakes::default();
+        let handshakes = PendingHandshakes::new(self.accept_policy.handshakes_max);
         let acceptor = Arc::new(self);
         while let Some(incoming) = acceptor.endpoint.accept().await {
             let (from, validated) = (incoming.remote_address().ip(), incoming.remote_address_validated());

@@ -33,9 +33,6 @@ use tokio::time::{Instant, sleep};
 
 /// Maximum number of client requests in flight on a whole node. Each shard has the same limit for its own requests.
 pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
-/// Maximum total size of client requests in flight: 128 values of the default maximum size. The last admitted frame may
-/// exceed the limit.
-pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The factor by which the limits on in-flight requests from other cluster members exceed those for clients.
 const MEMBER_LIMIT_FACTOR: usize = 2;
 /// Maximum number of polls of feed logs that a node holds for clients. The same limit applies to those that members
@@ -46,12 +43,6 @@ const _: () = assert!(2 * NODE_POLLS_MAX <= quorate_shard::FEED_POLLS_MAX, "one 
 const POLL_BYTES_MAX: usize = KEY_BYTES_MAX + 256;
 /// The retry delay suggested for a rejected poll. Polls end much more slowly than other requests.
 const POLL_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Maximum total size of the replies that a node's clients have not yet read (see `transport::memory_budget`).
-pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// The budget for the large replies that wait for the links to other members. They may fill three quarters of it.
-pub(crate) const MEMBER_REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Maximum total size of partially received client frames.
-pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
 /// The retry delay suggested to a rejected client. Requests in flight typically finish within milliseconds.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The time for which a client's large requests wait in the admission queue without progress. The timeout restarts
@@ -62,8 +53,10 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The node-wide limiter of requests in flight. Clones share the same counters.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct Admission {
+    /// Maximum total size of client requests in flight. The last admitted frame may exceed it.
+    bytes_max: usize,
     node: Arc<InFlightUsage>,
     by_role: ClientUsage<InFlightUsage>,
     /// The in-flight requests and bytes of each HTTP client that has no client or administrator certificate.
@@ -134,6 +127,12 @@ enum Charge {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RequesterId(usize);
 
+impl RequesterId {
+    pub(crate) const fn as_usize(self) -> usize {
+        self.0
+    }
+}
+
 impl AdmissionPermit {
     pub(crate) fn requester(&self) -> RequesterId {
         RequesterId(Arc::as_ptr(&self.own).addr())
@@ -141,6 +140,18 @@ impl AdmissionPermit {
 }
 
 impl Admission {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            node: Arc::default(),
+            by_role: ClientUsage::default(),
+            http_clients: ClientUsage::default(),
+            rejected: Arc::default(),
+            polls: Arc::default(),
+            excess_copies: Arc::default(),
+        }
+    }
+
     /// Returns the admission handle for a QUIC peer with the given certificate role.
     pub(crate) fn for_role(&self, role: &Role) -> RequesterAdmission {
         let requester = match role {
@@ -199,7 +210,7 @@ impl RequesterAdmission {
 
     fn admit_copy(&self, bytes: usize) -> Result<AdmissionPermit, Failure> {
         let Admission { node, excess_copies, .. } = &self.admission;
-        let limit = NODE_REQUEST_BYTES_MAX;
+        let limit = self.admission.bytes_max;
         if node.bytes.load(Ordering::Relaxed) + bytes <= limit / 2 {
             return self.admit(bytes);
         }
@@ -252,11 +263,11 @@ impl RequesterAdmission {
         let is_admitted = match self.requester {
             Requester::Client(_) | Requester::HttpClient(_) => {
                 within_fair_share(own.0, total.0, NODE_REQUESTS_MAX)
-                    && within_fair_share(own.1, total.1, NODE_REQUEST_BYTES_MAX)
+                    && within_fair_share(own.1, total.1, self.admission.bytes_max)
             }
             Requester::Member => {
                 total.0 < MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX
-                    && self.admission.bytes() < MEMBER_LIMIT_FACTOR * NODE_REQUEST_BYTES_MAX
+                    && self.admission.bytes() < MEMBER_LIMIT_FACTOR * self.admission.bytes_max
             }
         };
         if !is_admitted {
@@ -289,7 +300,7 @@ impl RequesterAdmission {
     fn has_capacity_for(&self, bytes: usize) -> bool {
         let (own, total) = (self.own.load(), self.admission.node.load());
         within_fair_share(own.0 + 1, total.0 + 1, NODE_REQUESTS_MAX)
-            && within_fair_share(2 * (own.1 + bytes), total.1 + bytes, NODE_REQUEST_BYTES_MAX)
+            && within_fair_share(2 * (own.1 + bytes), total.1 + bytes, self.admission.bytes_max)
     }
 
     /// Formats the overload error from the `(requests, bytes)` usage of the requester and of the node.
@@ -299,7 +310,7 @@ impl RequesterAdmission {
             Requester::HttpClient(client) => client.to_string(),
             Requester::Member => {
                 let (requests, bytes) =
-                    (MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX, MEMBER_LIMIT_FACTOR * NODE_REQUEST_BYTES_MAX);
+                    (MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX, MEMBER_LIMIT_FACTOR * self.admission.bytes_max);
                 return format!(
                     "node overloaded: {} ({} bytes) in flight; the limits for members are {requests} requests and \
                      {bytes} bytes; retry with backoff",
@@ -310,12 +321,13 @@ impl RequesterAdmission {
         };
         format!(
             "node overloaded: {} ({} bytes) in flight, including {} ({} bytes) from {name}; the limits are \
-             {NODE_REQUESTS_MAX} requests and {NODE_REQUEST_BYTES_MAX} bytes, and a client may use at most as much \
+             {NODE_REQUESTS_MAX} requests and {} bytes, and a client may use at most as much \
              as remains free; retry with backoff",
             plural(total.0, "request"),
             total.1,
             own.0,
-            own.1
+            own.1,
+            self.admission.bytes_max
         )
     }
 }
@@ -369,6 +381,7 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1024 * 1024;
+    const NODE_REQUEST_BYTES_MAX: usize = 128 * MIB;
 
     fn client(name: &str) -> Role {
         Role::client(name).unwrap()
@@ -387,7 +400,7 @@ mod tests {
 
     #[test]
     fn client_quota_is_shared_by_all_its_sessions() {
-        let admission = Admission::default();
+        let admission = Admission::new(NODE_REQUEST_BYTES_MAX);
         let mut permits = Vec::new();
         for _ in 0..5 {
             // Requests still count after their session ends.
@@ -413,7 +426,7 @@ mod tests {
 
     #[test]
     fn polls_have_their_own_share_and_displace_no_request() {
-        let admission = Admission::default();
+        let admission = Admission::new(NODE_REQUEST_BYTES_MAX);
         let poll = |role: &Role| admission.for_role(role).admit_kind(Some(Kind::Changes), 100);
         let member = Role::Node(NodeId::new(1));
         let polls = [&client("app"), &member].map(|role| std::iter::from_fn(|| poll(role).ok()).collect::<Vec<_>>());
@@ -432,7 +445,7 @@ mod tests {
 
     #[test]
     fn clients_are_rejected_before_members() {
-        let admission = Admission::default();
+        let admission = Admission::new(NODE_REQUEST_BYTES_MAX);
         let member = admission.for_role(&Role::Node(NodeId::new(1)));
         let mut permits: Vec<AdmissionPermit> =
             (0..NODE_REQUEST_BYTES_MAX / MIB).map(|_| member.admit(MIB).unwrap()).collect();
@@ -446,7 +459,7 @@ mod tests {
 
     #[test]
     fn copies_behind_a_slow_disk_leave_room_for_uploads_and_votes() {
-        let admission = Admission::default();
+        let admission = Admission::new(NODE_REQUEST_BYTES_MAX);
         let member = admission.for_role(&Role::Node(NodeId::new(1)));
         let copies: Vec<_> = std::iter::from_fn(|| member.admit_kind(Some(Kind::Merge), MIB).ok()).collect();
         assert_eq!(copies.len() * MIB, NODE_REQUEST_BYTES_MAX / 2 * 3);
@@ -459,7 +472,7 @@ mod tests {
     /// Regression test: with over 16 concurrent uploads of four chunks each, some starved for 30 s and failed.
     #[tokio::test]
     async fn large_requests_queue_in_order_without_blocking_small_ones() {
-        let admission = Admission::default();
+        let admission = Admission::new(NODE_REQUEST_BYTES_MAX);
         let (requester, admitted) = (admission.for_http_client(&ClientIdentity::UnixUser(1)), Mutex::new(Vec::new()));
         let count = 3 * NODE_REQUEST_BYTES_MAX / MIB;
         join_all((0..count).map(async |number| {

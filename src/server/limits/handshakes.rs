@@ -1,7 +1,7 @@
 //! Limits on pending handshakes, whose peers are not yet authenticated.
 //!
 //! ```text
-//!   [ 256: any source | 768: only addresses validated by a QUIC Retry (RFC 9000, 8.1) ]  the oldest is evicted
+//!   [ 1/4: any source | 3/4: only addresses validated by a QUIC Retry (RFC 9000, 8.1) ]  the oldest is evicted
 //! ```
 //!
 //! An attacker can send Initial packets from spoofed addresses, and each starts a handshake that takes 5 s to time out.
@@ -24,11 +24,6 @@ use tokio::time::Instant;
 
 use super::token_bucket::{Rate, TokenBucket};
 
-/// Maximum number of pending handshakes per port: enough for a thousand nodes that start simultaneously.
-const HANDSHAKES_MAX: usize = 1_024;
-/// The number of pending handshakes at which new peers must validate their address with a QUIC Retry.
-const UNVALIDATED_MAX: usize = HANDSHAKES_MAX / 4;
-
 /// The handshake rate allowed for all unvalidated addresses together, which costs at most a quarter of a core.
 const UNVALIDATED_RATE: Rate = Rate { per_second: 250, burst: 512 };
 /// The handshake rate allowed per validated address. The burst lets a thousand programs on one machine start together.
@@ -39,7 +34,7 @@ const ADDRESSES_MAX: usize = 4_096;
 
 /// A limiter that protects one QUIC port from connection floods by bounding the number and rate of handshakes. Clones
 /// share the same state.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct PendingHandshakes(Arc<Mutex<HandshakeTable>>);
 
 /// The action to take on the first packet of an incoming connection.
@@ -56,6 +51,7 @@ pub(crate) enum HandshakeDecision {
 /// The pending handshakes of one port and the token buckets that limit new ones.
 #[derive(Debug, Default)]
 struct HandshakeTable {
+    pending_max: usize,
     next_id: u64,
     /// The QUIC handshakes in progress, in order of arrival. Each entry holds a channel sender, and dropping the sender
     /// aborts that handshake.
@@ -73,12 +69,16 @@ pub(crate) struct HandshakePermit {
 }
 
 impl PendingHandshakes {
+    pub(crate) fn new(pending_max: usize) -> Self {
+        Self(Arc::new(Mutex::new(HandshakeTable { pending_max, ..HandshakeTable::default() })))
+    }
+
     /// Decides whether to start a handshake with `from`. `validated` means that the peer has proven to own the address.
     pub(crate) fn admit(&self, from: IpAddr, validated: bool, now: Instant) -> HandshakeDecision {
         let mut table = self.lock();
         if !validated {
             let has_capacity =
-                table.pending.len() < UNVALIDATED_MAX && table.unvalidated.try_acquire(now, UNVALIDATED_RATE);
+                table.pending.len() < table.pending_max / 4 && table.unvalidated.try_acquire(now, UNVALIDATED_RATE);
             return if has_capacity { HandshakeDecision::Accept } else { HandshakeDecision::Retry };
         }
         if table.validated.len() >= ADDRESSES_MAX {
@@ -100,7 +100,7 @@ impl PendingHandshakes {
         let id = table.next_id;
         table.next_id += 1;
         table.pending.insert(id, evict_tx);
-        if table.pending.len() > HANDSHAKES_MAX {
+        if table.pending.len() > table.pending_max {
             table.pending.pop_first();
         }
         drop(table);
@@ -139,11 +139,13 @@ impl Drop for HandshakePermit {
 mod tests {
     use super::*;
 
+    const HANDSHAKES_MAX: usize = 1_024;
+    const UNVALIDATED_MAX: usize = HANDSHAKES_MAX / 4;
     const REMOTE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 1));
 
     #[tokio::test]
     async fn new_handshake_evicts_the_oldest_when_full() {
-        let (handshakes, now) = (PendingHandshakes::default(), Instant::now());
+        let (handshakes, now) = (PendingHandshakes::new(HANDSHAKES_MAX), Instant::now());
         let mut permits: Vec<HandshakePermit> = (0..UNVALIDATED_MAX - 1).map(|_| handshakes.start()).collect();
         assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Accept);
         permits.push(handshakes.start());
@@ -163,7 +165,7 @@ mod tests {
     /// Regression test: one Retry token allowed 6,000 handshakes per second, and members declared the node unreachable.
     #[test]
     fn handshakes_from_validated_addresses_are_rate_limited() {
-        let (handshakes, now) = (PendingHandshakes::default(), Instant::now());
+        let (handshakes, now) = (PendingHandshakes::new(HANDSHAKES_MAX), Instant::now());
         let accepted = |from: &str, validated: bool| {
             let from = from.parse().unwrap();
             (0..10_000).filter(|_| handshakes.admit(from, validated, now) == HandshakeDecision::Accept).count()

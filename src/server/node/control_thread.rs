@@ -38,6 +38,7 @@ use crate::error::NodeError;
 use crate::limits::accept::{AcceptPolicy, Acceptor};
 use crate::limits::control_rate::RateLimiter;
 use crate::limits::rejection_log::RejectionLog;
+use crate::limits::sessions::NodeSessions;
 use crate::node::bootstrap::{self, Bootstrap};
 use crate::node::cert_reload::CertReloader;
 use crate::node::disk_space::watch_disk;
@@ -112,6 +113,8 @@ fn start_accept_policy(shared: &NodeShared, stats: Arc<TransportStats>) -> Accep
         authorizer: RosterAuthorizer::new(shared.node),
         stats,
         budgets: shared.budgets.clone(),
+        sessions: NodeSessions::new(shared.memory.plan()),
+        handshakes_max: shared.memory.plan().handshakes,
         rejections,
         reachability: shared.reachability.clone(),
         client_certificates: shared.client_certificates.clone(),
@@ -391,7 +394,7 @@ impl ControlPlane {
             let inbox = inbox.expect("a node has an inbox per shard");
             let (completed, durable, failed) = (inbox.clone(), inbox.clone(), inbox);
             let callbacks = ShardCallbacks {
-                completed: Arc::new(move |completion| completed.push(ShardInput::Completed(completion))),
+                completed: Arc::new(move |completion| completed.push_completion(completion)),
                 durable: Arc::new(move |sequence| durable.push(ShardInput::Durable(sequence))),
                 failed: Arc::new(move |reason: &str| failed.push(ShardInput::Failed(reason.to_owned()))),
             };
@@ -401,6 +404,7 @@ impl ControlPlane {
                 handle: store.shard_handle(callbacks),
                 config: ShardConfig {
                     shard: number,
+                    request_bytes_max: self.shared.memory.plan().shard_request_bytes,
                     shards: self.shared.config.shard_count(),
                     durability: self.shared.config.durability,
                     verification,

@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_frontend::ShardReply;
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
@@ -26,7 +27,7 @@ use quorate_protocol::wire::{
 };
 use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
-use quorate_transport::{FrameSender, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
+use quorate_transport::{FrameSender, MemoryBudget, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
 use slab::Slab;
 use tokio::time::{Instant as TokioInstant, Sleep};
 
@@ -36,8 +37,9 @@ use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::ShardLinks;
 use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
-use crate::limits::admission::Admission;
+use crate::limits::admission::{Admission, AdmissionPermit};
 use crate::metrics::{PeerLinkStats, TurnStats};
+use crate::state::NodeShared;
 
 /// Maximum number of inputs that a shard handles per event loop iteration. With small requests, this limits the delay
 /// of replies to a few milliseconds.
@@ -74,6 +76,7 @@ pub(crate) struct ShardDriver<'db> {
     sources: Slab<PendingReply>,
     queue: FairQueue,
     admission: Admission,
+    shard_replies: MemoryBudget<usize>,
     acks: AckBatch,
     /// The RocksDB sequence number of the latest commit.
     sequence: u64,
@@ -120,12 +123,13 @@ impl<'db> ShardDriver<'db> {
         inboxes: Vec<Arc<Inbox>>,
         links: ShardLinks,
         clock: Clock,
-        admission: Admission,
+        shared: &NodeShared,
     ) -> Self {
         let inbox = inboxes.get(number).cloned().expect("a node has an inbox per shard");
         Self {
             queue: FairQueue::new(shard.request_bytes_max()),
-            admission,
+            admission: shared.admission.clone(),
+            shard_replies: shared.shard_replies.clone(),
             shard,
             storage,
             inbox,
@@ -323,6 +327,7 @@ impl<'db> ShardDriver<'db> {
             }
             match pending.reply_to {
                 ReplyTo::Stream(sender, _permit) => send_reply(&sender, bytes),
+                ReplyTo::FrontEnd(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes).into())),
                 ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
             }
         }
@@ -501,6 +506,9 @@ impl<'db> ShardDriver<'db> {
                         ReplyTo::Stream(sender, _permit) => {
                             send_reply_within(&sender, bytes, Some(pending.deadline.since(now).max(REPLY_WAIT_MIN)));
                         }
+                        ReplyTo::FrontEnd(reply_tx, permit) => {
+                            drop(reply_tx.send(charge_reply(&self.shard_replies, &self.admission, permit, bytes)));
+                        }
                         ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
                     }
                 }
@@ -520,6 +528,27 @@ impl<'db> ShardDriver<'db> {
         }
         self.acks.drain().for_each(|(sender, bytes)| send_reply(&sender, bytes));
     }
+}
+
+/// Charges a large reply until its front end receives it, or replaces it with an error. Shards can read much faster than
+/// a busy front end takes their replies.
+fn charge_reply(
+    budget: &MemoryBudget<usize>,
+    admission: &Admission,
+    permit: AdmissionPermit,
+    bytes: Bytes,
+) -> ShardReply {
+    let frame = Frame::from_trusted(bytes);
+    if frame.body.len() <= UNCHARGED_REPLY_BYTES {
+        return frame.into();
+    }
+    let Some(charge) = budget.try_charge(&permit.requester().as_usize(), frame.body.len()) else {
+        admission.record_rejection();
+        return Frame::from_trusted(failure_frame(frame.header.correlation, &dropped_reply_failure(frame.kind())))
+            .into();
+    };
+    // The requester's ID is unique only while a permit exists.
+    ShardReply { frame, charge: Some(Box::new((charge, permit))) }
 }
 
 /// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
@@ -577,6 +606,8 @@ fn take_source(sources: &mut Slab<PendingReply>, queue: &mut FairQueue, source: 
     Some(pending)
 }
 
+/// The size up to which a reply for a front end is not charged, which keeps small requests cheap.
+const UNCHARGED_REPLY_BYTES: usize = 8 * 1024;
 /// The position of the kind in an encoded frame.
 const KIND_OFFSET: usize = 5;
 /// The byte range of the correlation ID in an encoded frame.
@@ -602,6 +633,21 @@ mod tests {
         let outcome = |code| outcome_of(&failure_frame(1, &Failure::new(code, "text")), Duration::ZERO);
         assert_eq!(outcome(FailureCode::TooLarge), RequestOutcome::Invalid);
         assert_eq!(outcome(FailureCode::QuorumNotMet), RequestOutcome::Failed);
+    }
+
+    #[test]
+    fn large_replies_that_a_front_end_has_not_received_are_bounded() {
+        let budget = MemoryBudget::new(100_000, Arc::default());
+        let admission = Admission::new(1000);
+        let client = admission.for_http_client(&quorate_frontend::ClientIdentity::Anonymous);
+        let header =
+            quorate_protocol::wire::Header::new(Kind::GetReply, 1, 0, quorate_protocol::ring::LayoutId::default());
+        let replies = [60_000, 60_000, 100].map(|bytes| {
+            let frame = Frame::new(header, vec![0; bytes].into());
+            charge_reply(&budget, &admission, client.admit(1).unwrap(), frame.to_bytes())
+        });
+        assert_eq!(replies.map(|reply| reply.frame.kind().unwrap()), [Kind::GetReply, Kind::Error, Kind::GetReply]);
+        assert_eq!(budget.used(), 0);
     }
 
     #[test]

@@ -302,7 +302,7 @@ mod tests {
     const BUDGET_MS: u32 = 1_000;
 
     fn permits() -> [AdmissionPermit; 2] {
-        let admission = Admission::default();
+        let admission = Admission::new(128 * MIB);
         ["greedy", "other"].map(|name| admission.for_role(&Role::client(name).unwrap()).admit(0).unwrap())
     }
 

@@ -1,10 +1,11 @@
 //! A shard's inbox: the queue of inputs from other tasks and threads, which the shard drains in bulk.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
+use quorate_frontend::ShardReply;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::LinkEvent;
 use quorate_protocol::membership::ClockBounds;
@@ -20,25 +21,26 @@ use tokio::sync::{Notify, oneshot};
 use super::status::{ShardReport, StatusCache};
 use crate::limits::admission::{AdmissionPermit, RequesterId};
 
-/// The size in bytes of a shard's input queue above which reading from the network is paused. It is eight times the
-/// queue limit of one QUIC stream.
-const INBOX_BYTES_MAX: usize = 32 * 1024 * 1024;
-
 /// The estimated memory use of a queued input, excluding its frame body.
 const INPUT_OVERHEAD_BYTES: usize = 256;
+
+/// The longest pause of the read pool for one full inbox. A shard that has stopped must not block the others' reads.
+const READ_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The destination of a reply, with the admission permit that the request holds until the reply is sent.
 #[derive(Debug)]
 pub(crate) enum ReplyTo {
     /// The QUIC stream on which the request arrived.
     Stream(FrameSender, AdmissionPermit),
-    /// A task in this process, such as an HTTP handler.
+    /// A handler of an API over HTTP, or a background job.
+    FrontEnd(oneshot::Sender<ShardReply>, AdmissionPermit),
+    /// A task that inspects the reply to a QUIC request.
     Local(oneshot::Sender<Frame>, AdmissionPermit),
 }
 
 impl ReplyTo {
     pub(super) fn requester(&self) -> RequesterId {
-        let (Self::Stream(_, permit) | Self::Local(_, permit)) = self;
+        let (Self::Stream(_, permit) | Self::FrontEnd(_, permit) | Self::Local(_, permit)) = self;
         permit.requester()
     }
 }
@@ -114,23 +116,41 @@ pub(crate) enum ShardInput {
 struct InputQueue {
     inputs: Vec<ShardInput>,
     bytes: usize,
+    /// The size of the records from the read pool, which `bytes` does not include.
+    read_bytes: usize,
+    /// The time since which the read pool waits for the shard.
+    reads_paused_at: Option<std::time::Instant>,
     /// Whether the shard has been notified since it last drained the queue.
     notified: bool,
 }
 
-/// A shard's multi-producer, single-consumer input queue. Pushes never block. Instead, a full inbox closes a gate that
-/// pauses the stream readers.
-#[derive(Debug, Default)]
+/// A shard's multi-producer, single-consumer input queue. Only the read pool blocks on it. For the network, a full
+/// inbox closes a gate that pauses the stream readers.
+#[derive(Debug)]
 pub(crate) struct Inbox {
+    /// The size of the queue above which reading from the network is paused.
+    bytes_max: usize,
     /// The inputs that the shard has yet to handle. Hold this lock when pausing or resuming network reads through
     /// `gate`. Otherwise, a producer could pause them just after the queue was emptied, and nothing would resume them.
     queue: Mutex<InputQueue>,
     notify: Notify,
+    reads_resumed: Condvar,
     gate: ReadGate,
     status_cache: StatusCache,
 }
 
 impl Inbox {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            queue: Mutex::default(),
+            notify: Notify::new(),
+            reads_resumed: Condvar::new(),
+            gate: ReadGate::default(),
+            status_cache: StatusCache::default(),
+        }
+    }
+
     /// Returns the gate that pauses stream readers while this inbox is full.
     pub(crate) fn gate(&self) -> ReadGate {
         self.gate.clone()
@@ -146,6 +166,27 @@ impl Inbox {
         self.notify_once(self.enqueue(input));
     }
 
+    /// Queues the result of a storage operation. If it holds records, blocks its thread of the read pool while the shard
+    /// has too many to handle, because a small request can read megabytes.
+    pub(crate) fn push_completion(&self, completion: ReadCompletion) {
+        let bytes = match &completion {
+            ReadCompletion::Read { result: Ok(Some(record)), .. } => record.len(),
+            ReadCompletion::Range { result: Ok(page), .. } => page.bytes(),
+            _ => 0,
+        };
+        let mut queue = self.lock();
+        if bytes > 0 && queue.read_bytes > self.bytes_max {
+            let paused = queue.reads_paused_at.get_or_insert_with(std::time::Instant::now).elapsed();
+            let timeout = READ_PAUSE_MAX.saturating_sub(paused);
+            let resumed =
+                self.reads_resumed.wait_timeout_while(queue, timeout, |queue| queue.reads_paused_at.is_some());
+            queue = resumed.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        queue.read_bytes += bytes;
+        queue.inputs.push(ShardInput::Completed(completion));
+        self.notify_once(queue);
+    }
+
     /// Queues an input without waking the shard, so that more can join its turn. The producer of the first input gets a
     /// waker, and is responsible for the wakeup.
     pub(crate) fn push_batched(self: &Arc<Self>, input: ShardInput) -> Option<Waker> {
@@ -158,7 +199,7 @@ impl Inbox {
         let mut queue = self.lock();
         queue.inputs.push(input);
         queue.bytes += bytes;
-        if bytes > 0 && queue.bytes > INBOX_BYTES_MAX {
+        if bytes > 0 && queue.bytes > self.bytes_max {
             self.gate.close();
         }
         queue
@@ -176,7 +217,11 @@ impl Inbox {
         let mut queue = self.lock();
         std::mem::swap(&mut queue.inputs, into);
         queue.notified = false;
-        if std::mem::take(&mut queue.bytes) > INBOX_BYTES_MAX {
+        queue.read_bytes = 0;
+        if queue.reads_paused_at.take().is_some() {
+            self.reads_resumed.notify_all();
+        }
+        if std::mem::take(&mut queue.bytes) > self.bytes_max {
             self.gate.open();
         }
     }
@@ -232,9 +277,11 @@ mod tests {
 
     use super::*;
 
+    const INBOX_BYTES_MAX: usize = 1 << 20;
+
     #[tokio::test]
     async fn batched_push_wakes_the_shard_even_if_canceled() {
-        let inbox = Arc::<Inbox>::default();
+        let inbox = Arc::new(Inbox::new(INBOX_BYTES_MAX));
         let request = ShardRequest::new(&ClientIdentity::Anonymous, Kind::Get, Bytes::new(), Duration::ZERO);
         let waker = inbox.push_batched(ShardInput::Durable(1));
         let mut first = Box::pin(PendingReply::new(&request, oneshot::channel().1, waker).receive());
@@ -247,7 +294,7 @@ mod tests {
 
     #[tokio::test]
     async fn batched_push_does_not_delay_other_producers() {
-        let inbox = Arc::<Inbox>::default();
+        let inbox = Arc::new(Inbox::new(INBOX_BYTES_MAX));
         let _waker = inbox.push_batched(ShardInput::Durable(1)).unwrap();
         inbox.push(ShardInput::Durable(2));
         assert!(inbox.notified().now_or_never().is_some());
@@ -256,7 +303,7 @@ mod tests {
     /// Regression test: a race between push and drain left the gate closed, so the shard received no more requests.
     #[test]
     fn gate_is_open_after_drain_races_with_push() {
-        let inbox = Inbox::default();
+        let inbox = Inbox::new(INBOX_BYTES_MAX);
         let body = Bytes::from(vec![0; INBOX_BYTES_MAX]);
         for _ in 0..2_000 {
             std::thread::scope(|scope| {

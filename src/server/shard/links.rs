@@ -7,11 +7,12 @@ use bytes::Bytes;
 use quorate_frontend::spawn_transient;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
-use quorate_pki::{CredentialsWatch, ReloadableCredentials};
+use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
 use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
+use quorate_transport::memory_budget::ClientQuota;
 use quorate_transport::{
     ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, SendError, SessionOptions, StreamClass,
     TransportStats, client_config,
@@ -173,6 +174,10 @@ struct ShardLink {
 }
 
 impl LinkOwner for ShardLink {
+    fn queue_quota(&self) -> Option<ClientQuota> {
+        Some(self.cx.shared.budgets.member_queues.quota(&Role::Node(self.node)))
+    }
+
     fn connect_options(&self) -> ConnectOptions {
         let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
             .expect("credentials are validated for TLS when they are loaded");

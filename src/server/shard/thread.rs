@@ -186,7 +186,7 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     let accepting = spawn_permanent(acceptor.run(handler.clone()));
     let links = ShardLinks::new(cx, &view);
     let driver =
-        ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock, options.admission);
+        ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock, &options.shared);
     drop(ready.send(Ok(handler)));
     let exit = Box::pin(driver.run()).await;
     accepting.abort();

@@ -39,7 +39,7 @@ enum ConfigCommand {
         /// Also load the certificate, key and CA, as the server does at startup.
         #[arg(long)]
         tls: bool,
-        /// Also print the effective value of every field.
+        /// Also print the effective value of every field, and the memory plan.
         #[arg(long)]
         show: bool,
     },
@@ -55,12 +55,18 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
         ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
         ConfigCommand::Check { file, tls, show } => {
             let loaded = ServerConfig::load(file.as_deref(), std::env::vars_os())?;
-            loaded.config.warnings().iter().for_each(|warning| output::print_stderr(&format!("warning: {warning}")));
+            let plan = loaded.config.memory_plan();
+            for warning in loaded.config.warnings().into_iter().chain(plan.warning()) {
+                output::print_stderr(&format!("warning: {warning}"));
+            }
             let identity = if tls { Some(describe_identity(&loaded.config)?) } else { None };
             let mut report = summary(&loaded, identity.as_deref());
             if show {
                 for (field, value) in loaded.config.effective() {
                     writeln!(report, "{field} = {value}")?;
+                }
+                for line in plan.to_string().lines() {
+                    writeln!(report, "# {line}")?;
                 }
             }
             output::print(format!("{} is valid\n{report}", source_name(file.as_deref())).as_bytes())

@@ -30,8 +30,13 @@ listen = "{address}"
 shards = 1
 tls = {{ certificate = "certs/{node}.crt", key = "certs/{node}.key", ca = "certs/ca.crt" }}
 http = {{ listen = "127.0.0.1:{http_port}" }}
-s3 = {{ listen = "127.0.0.1:{s3_port}", tls = "off" }}
-storage = {{ memory = "1 GiB", disk_reserve = "64 MiB" }}
+s3 = {{ listen = "127.0.0.1:{s3_port}", tls = "off", transfer_memory = "256 MiB" }}
+[storage]
+memory = "16 GiB"
+block_cache = "256 MiB"
+item_cache = "32 MiB"
+write_buffers = "64 MiB"
+disk_reserve = "64 MiB"
 """
 
 

@@ -23,8 +23,8 @@ use tokio::select;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
 use crate::identity::ClientIdentity;
+use crate::{HttpMemoryBudget, MemoryCharge};
 
 /// The minimum rate at which a client must send an HTTP request body: half the upstream bandwidth of the slowest
 /// network connections. At this rate 1 MiB may take 16 s, plus [`crate::HttpTimeouts::body`].
@@ -110,7 +110,7 @@ impl UploadQueue {
         if charge.is_some() || self.next_eviction_at.is_some_and(|until| now < until) {
             return charge;
         }
-        let client_used = memory.used_by(client);
+        let client_used = memory.quota(client).used();
         let is_evictable =
             |active: &ActiveUpload| active.client == *client || active.charge.client_usage() > client_used;
         let overdue = self.active.iter().filter(|(_, active)| is_evictable(active));
@@ -189,7 +189,7 @@ impl BodyBudget {
     /// Returns the number of bytes still available for buffering HTTP request bodies.
     #[cfg(test)]
     pub(crate) fn free(&self) -> usize {
-        self.memory.free()
+        self.memory.limit().saturating_sub(self.memory.used())
     }
 }
 

@@ -60,7 +60,7 @@ use tokio_rustls::server::TlsStream;
 use super::activity::{ConnectionActivity, TrackedRequestBody};
 use super::body_budget::transfer_time;
 use super::connection_limit::ConnectionLimit;
-use super::header_budget::{HEADER_BYTES_TOTAL_MAX, HeaderBudgetStream};
+use super::header_budget::HeaderBudgetStream;
 use super::memory_budget::HttpMemoryBudget;
 use super::unix_socket::SocketFile;
 use super::workers::MovableStream;
@@ -91,24 +91,26 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Creates the listeners of a node, in the order of `services`. They share the connection limit and the memory for
-    /// request headers, even if they run on different threads.
+    /// Creates the listeners of a node, in the order of `services`. They share the connection limit, even if they run
+    /// on different threads.
     #[must_use]
     pub fn for_services(services: Vec<Service>, options: &ListenerOptions) -> Vec<Self> {
-        let header_memory = HttpMemoryBudget::new(HEADER_BYTES_TOTAL_MAX, options.rejected.clone());
         let connections_max = (options.connections_max / services.len().max(1)).clamp(1, CONNECTIONS_MAX);
-        let context = |router| ListenerContext {
+        let context = |router, header_memory| ListenerContext {
             router,
             connections_max,
             timeouts: options.timeouts,
-            header_memory: header_memory.clone(),
+            header_memory,
             logs: Arc::default(),
             client_certificates: options.client_certificates.clone(),
             draining: options.draining.clone(),
             stop: options.stop.clone(),
             workers: options.workers.clone(),
         };
-        services.into_iter().map(|Service { socket, router }| Self { socket, cx: context(router) }).collect()
+        services
+            .into_iter()
+            .map(|Service { socket, router, header_memory }| Self { socket, cx: context(router, header_memory) })
+            .collect()
     }
 
     /// Serves connections on the current tokio runtime until [`ListenerOptions::stop`] is signaled.

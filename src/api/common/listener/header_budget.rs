@@ -18,13 +18,10 @@ use quorate_protocol::wire::Failure;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::activity::ConnectionActivity;
-use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
 use crate::identity::{ClientIdentity, HttpPeer};
 use crate::limits::BUFFER_BYTES_MAX;
+use crate::{HttpMemoryBudget, MemoryCharge};
 
-/// The memory budget for large HTTP request headers across all connections, in bytes. It is enough for 128 requests
-/// with such headers.
-pub(crate) const HEADER_BYTES_TOTAL_MAX: usize = 32 * 1024 * 1024;
 /// The number of header bytes that a request may send before it is charged to the header budget.
 const UNCHARGED_BYTES: usize = 16 * 1024;
 /// The memory reserved for a request with large HTTP headers, in bytes. It is rounded up because hyper's buffer grows
@@ -32,7 +29,6 @@ const UNCHARGED_BYTES: usize = 16 * 1024;
 const CHARGED_BYTES: usize = BUFFER_BYTES_MAX.next_power_of_two();
 /// The maximum number of bytes passed to hyper per read.
 const READ_BYTES_MAX: usize = 32 * 1024;
-const _: () = assert!(CHARGED_BYTES * 2 <= HEADER_BYTES_TOTAL_MAX);
 
 /// A stream wrapper that charges large, incomplete request headers to a memory budget.
 #[derive(Debug)]

@@ -25,7 +25,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -35,7 +35,7 @@ use quorate_protocol::wire::Failure;
 use tokio::sync::watch;
 
 use self::unix_socket::SocketFile;
-use crate::{BindError, ClientCertificates, HttpPeer, HttpTimeouts, Workers};
+use crate::{BindError, ClientCertificates, HttpMemoryBudget, HttpPeer, HttpTimeouts, Workers};
 
 /// A channel with the current TLS configuration. Sending a new one renews the certificate for later connections.
 pub type TlsSource = watch::Receiver<Arc<rustls::ServerConfig>>;
@@ -65,6 +65,8 @@ pub struct Service {
     pub socket: BoundSocket,
     /// The handler of its requests.
     pub router: Arc<dyn Router>,
+    /// The budget for large request headers.
+    pub header_memory: HttpMemoryBudget,
 }
 
 /// The limits and signals that all listeners of a node share.
@@ -75,8 +77,6 @@ pub struct ListenerOptions {
     pub connections_max: usize,
     /// The timeouts for slow or idle clients.
     pub timeouts: HttpTimeouts,
-    /// The counter of requests that were rejected for lack of memory.
-    pub rejected: Arc<AtomicU64>,
     /// The record of the certificates that clients present.
     pub client_certificates: Arc<ClientCertificates>,
     /// Once set, makes every response close its connection, so that clients move to other nodes.

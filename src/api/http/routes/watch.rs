@@ -27,7 +27,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -41,7 +41,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, stream};
 use quorate_frontend::{
-    Backend, ClientIdentity, HttpMemoryBudget, HttpPeer, MemoryCharge, NodeItemStore, StoreAccounting,
+    Backend, BufferKind, ClientIdentity, HttpMemoryBudget, HttpPeer, MemoryCharge, NodeItemStore, Priority,
+    StoreAccounting,
 };
 use quorate_model::feed::{FeedError, ItemChange, Watch, WatchCursor, WatchError, WatchEvent, WatchStart};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -60,12 +61,6 @@ use crate::{access, path, response};
 
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
-/// The maximum number of watches on a node: half of a listener's connections. One principal can have half of them.
-pub(crate) const WATCHES_MAX: usize = 512;
-/// The limit for a watch of low priority. It leaves at least half of a principal's share to its other watches.
-const LOW_PRIORITY_WATCHES_MAX: usize = WATCHES_MAX / 2;
-/// The memory budget of all watches on a node, in bytes. One principal's share fits several items of maximum size.
-pub(crate) const WATCH_BYTES_TOTAL_MAX: usize = 256 * 1024 * 1024;
 /// The size from which no further event joins a write.
 const BATCH_BYTES: usize = 64 * 1024;
 /// The unit in which the in-memory tables of a watch are charged. One unit holds the states of about 300 items.
@@ -124,19 +119,19 @@ pub(crate) struct WatchLimits {
     /// A budget in which each watch counts as one byte.
     slots: HttpMemoryBudget,
     memory: HttpMemoryBudget,
-    bytes_max: usize,
 }
 
 impl WatchLimits {
-    /// Creates limits with a memory budget of `bytes_max`, which counts its refusals in `rejected`.
-    pub(crate) fn new(bytes_max: usize, rejected: Arc<AtomicU64>) -> Self {
-        let slots = HttpMemoryBudget::new(WATCHES_MAX, Arc::default());
-        Self { slots, memory: HttpMemoryBudget::new(bytes_max, rejected), bytes_max }
+    /// Creates limits that let watches have half of a listener's connections.
+    pub(crate) fn new(backend: &dyn Backend) -> Self {
+        let slots = HttpMemoryBudget::new(backend.memory().plan().connections / 2, Arc::default());
+        Self { slots, memory: backend.memory_budget(BufferKind::Watches) }
     }
 
-    /// Admits a watch of `client` as if the node served at most `limit` of them.
-    fn admit(&self, client: &ClientIdentity, limit: usize) -> Result<MemoryCharge, Failure> {
-        self.slots.try_charge_within(client, 1, limit).ok_or_else(|| {
+    /// Admits a watch of `client`.
+    fn admit(&self, client: &ClientIdentity, priority: Priority) -> Result<MemoryCharge, Failure> {
+        self.slots.try_charge_at(client, 1, priority).ok_or_else(|| {
+            let limit = priority.part_of(self.slots.limit());
             let text = format!(
                 "too many watches: this node serves {} of at most {limit}, and {client} may have only as many \
                  as remain free; close some, or use another node",
@@ -146,14 +141,14 @@ impl WatchLimits {
         })
     }
 
-    /// Charges `bytes` to `client` as if the budget had `limit` bytes.
-    fn charge(&self, client: &ClientIdentity, bytes: usize, limit: usize) -> Result<MemoryCharge, Failure> {
-        self.memory.try_charge_within(client, bytes, limit).ok_or_else(|| {
+    /// Charges `bytes` to `client`.
+    fn charge(&self, client: &ClientIdentity, bytes: usize, priority: Priority) -> Result<MemoryCharge, Failure> {
+        self.memory.try_charge_at(client, bytes, priority).ok_or_else(|| {
             self.memory.record_rejected();
             let text = format!(
                 "the watches of {client} have used up their share of {} bytes of memory; read them faster, or spread \
                  them over more nodes",
-                self.bytes_max
+                self.memory.limit()
             );
             Failure::new(FailureCode::Overloaded, text)
         })
@@ -184,7 +179,7 @@ impl StoreAccounting for WatchAccounting {
     }
 
     fn charge_until_dropped(&self, client: &ClientIdentity, bytes: usize) -> Result<Option<MemoryCharge>, Failure> {
-        self.limits.charge(client, bytes, self.limits.bytes_max / 4 * 3).map(Some)
+        self.limits.charge(client, bytes, Priority::Bulk).map(Some)
     }
 }
 
@@ -208,7 +203,7 @@ async fn open(state: Arc<AppState>, parts: Parts) -> Result<Response, ApiError> 
     let nodes_known = check_nodes(&state, &query.start);
     let watch = Watch::new(store, table, query.prefix, query.start).map_err(watch_error)?.verifying_cursor();
     nodes_known?;
-    let slot = state.watches.admit(&client, query.watches_max)?;
+    let slot = state.watches.admit(&client, query.priority)?;
     let mut events = EventStream::new(state, parts, client, watch, slot)?;
     let first = timeout(query.timeout, events.next_batch()).await.map_err(|_| {
         let text = "too few members replied in time to start the watch; retry, or increase timeout_ms";
@@ -246,8 +241,8 @@ fn check_nodes(state: &AppState, start: &WatchStart) -> Result<(), ApiError> {
 struct WatchQuery {
     prefix: Bytes,
     start: WatchStart,
-    /// The limit on the node's watches that applies to this one's priority.
-    watches_max: usize,
+    /// The priority of this watch within the node's limit on watches.
+    priority: Priority,
     /// The time limit for the first checkpoint.
     timeout: Duration,
 }
@@ -278,8 +273,8 @@ impl WatchQuery {
             None if is_snapshot => WatchStart::Snapshot,
             None => WatchStart::Now,
         };
-        let watches_max = if is_low_priority { LOW_PRIORITY_WATCHES_MAX } else { WATCHES_MAX };
-        Ok(Self { prefix, start, watches_max, timeout })
+        let priority = if is_low_priority { Priority::Optional } else { Priority::Normal };
+        Ok(Self { prefix, start, priority, timeout })
     }
 }
 
@@ -303,7 +298,7 @@ impl EventStream {
         watch: Watch<NodeItemStore>,
         slot: MemoryCharge,
     ) -> Result<Self, ApiError> {
-        let tables = state.watches.charge(&client, TABLE_BYTES_STEP, state.watches.bytes_max)?;
+        let tables = state.watches.charge(&client, TABLE_BYTES_STEP, Priority::Normal)?;
         state.backend.counters().watches_active.fetch_add(1, Ordering::Relaxed);
         Ok(Self { state, parts, client, watch, tables, has_progressed: false, _slot: slot })
     }
@@ -346,7 +341,7 @@ impl EventStream {
         self.state.backend.counters().watch_changes.fetch_add(changes, Ordering::Relaxed);
         // The batch replaces items that were within the budget, so it is never refused.
         text.shrink_to_fit();
-        Ok(self.state.watches.charge(&self.client, text.len(), usize::MAX)?.attach(text.into()))
+        Ok(self.state.watches.memory.charge_without_limit(&self.client, text.len()).attach(text.into()))
     }
 
     async fn next_event(&mut self) -> Result<WatchEvent, ApiError> {
@@ -383,10 +378,10 @@ impl EventStream {
         let limits = &self.state.watches;
         let growth = needed(&self.watch).saturating_sub(self.tables.bytes());
         if growth > 0 {
-            let charge = limits.memory.try_charge_within(&self.client, growth, limits.bytes_max / 2);
+            let charge = limits.memory.try_charge_at(&self.client, growth, Priority::Optional);
             let charge = charge.ok_or(()).or_else(|()| {
                 self.watch.forget_delivered();
-                limits.charge(&self.client, needed(&self.watch).saturating_sub(self.tables.bytes()), limits.bytes_max)
+                limits.charge(&self.client, needed(&self.watch).saturating_sub(self.tables.bytes()), Priority::Normal)
             })?;
             self.tables.merge(charge);
         }

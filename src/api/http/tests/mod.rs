@@ -37,7 +37,6 @@ use tokio::task::JoinHandle;
 use self::client::{DEADLINE, TestRequest, TestResponse};
 use self::fake_monitor::FakeMonitor;
 use crate::ListenerConfig;
-use crate::routes::watch::WATCH_BYTES_TOTAL_MAX;
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const WORKERS: usize = 2;
@@ -77,7 +76,6 @@ impl TestServer {
         let options = ListenerOptions {
             connections_max: CONNECTIONS_MAX,
             timeouts: config.timeouts,
-            rejected: Arc::default(),
             client_certificates: Arc::default(),
             draining: Arc::default(),
             stop: stop.subscribe(),
@@ -116,7 +114,6 @@ fn open_config() -> ListenerConfig {
         socket: None,
         request_timeout: REQUEST_TIMEOUT,
         timeouts: HttpTimeouts::default(),
-        watch_bytes_max: WATCH_BYTES_TOTAL_MAX,
     }
 }
 

@@ -6,14 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_frontend::fake_node::{FakeBackend, TOKEN, VALUE_BYTES_MAX};
-use quorate_frontend::{Backend as _, HttpTimeouts};
+use quorate_frontend::{Backend as _, BufferKind, CONNECTIONS_MAX, HttpTimeouts};
 use serde_json::{Value as Json, json};
 
 use super::client::{DEADLINE, TestRequest, TestResponse, call, connect, delete, get, put};
 use super::openapi::assert_documented;
 use super::{TestServer, open_config, wait_for};
 use crate::ListenerConfig;
-use crate::routes::watch::WATCHES_MAX;
 
 const WATCH: &str = "/v1/watch/t";
 
@@ -214,9 +213,9 @@ fn draining_node_ends_its_streams_and_starts_none() {
 fn principal_gets_at_most_half_of_the_watches() {
     let server = TestServer::open();
     let low_priority = get(format!("{WATCH}?low_priority=true"));
-    let mut open: Vec<_> = (0..WATCHES_MAX / 4).map(|_| server.watch(&low_priority)).collect();
+    let mut open: Vec<_> = (0..CONNECTIONS_MAX / 8).map(|_| server.watch(&low_priority)).collect();
     server.send(&low_priority).assert_error(429, "overloaded", &["too many watches", "256"]);
-    open.extend((0..WATCHES_MAX / 4).map(|_| server.watch(&get(WATCH))));
+    open.extend((0..CONNECTIONS_MAX / 8).map(|_| server.watch(&get(WATCH))));
     server.send(&get(WATCH)).assert_error(429, "overloaded", &["too many watches", "512"]);
     server.write("k", "x");
     let _other = server.watch(&as_shop(get(WATCH)));
@@ -260,7 +259,10 @@ fn slow_reader_holds_no_server_memory() {
     const BUDGET: usize = 2 * 1024 * 1024;
     const ITEMS: usize = 8 * BUDGET / VALUE_BYTES_MAX;
     let timeouts = HttpTimeouts { write_stall: Duration::from_secs(2), ..HttpTimeouts::default() };
-    let server = TestServer::with(&ListenerConfig { timeouts, watch_bytes_max: BUDGET, ..open_config() });
+    let server = TestServer::with_backend(
+        FakeBackend::new().with_budget(BufferKind::Watches, BUDGET),
+        &ListenerConfig { timeouts, ..open_config() },
+    );
     let counters = server.backend.counters();
     (0..ITEMS).for_each(|key| server.write(&format!("{key}-"), vec![0; VALUE_BYTES_MAX]));
     let one_item = || get(format!("{WATCH}?snapshot=true&prefix=7-"));
@@ -280,7 +282,8 @@ fn slow_reader_holds_no_server_memory() {
 #[test]
 fn watch_within_a_small_share_delivers_every_item() {
     const ITEMS: usize = 400;
-    let server = TestServer::with(&ListenerConfig { watch_bytes_max: 700 * 1024, ..open_config() });
+    let server =
+        TestServer::with_backend(FakeBackend::new().with_budget(BufferKind::Watches, 700 * 1024), &open_config());
     (0..ITEMS).for_each(|key| server.write(&format!("{key:01000}"), "x"));
     let mut events = server.watch(&get(format!("{WATCH}?snapshot=true")));
     (0..ITEMS).for_each(|_| drop(events.expect("change")));

@@ -5,10 +5,10 @@
 //! and only then do downloads wait ([`BufferUse`]).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge};
+use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, Priority};
 use quorate_transport::client_quota::ClientUsage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
@@ -56,7 +56,6 @@ pub(crate) enum Pace {
 #[derive(Debug, Clone)]
 pub(crate) struct TransferBudget {
     memory: HttpMemoryBudget,
-    total: usize,
     queues: ClientUsage<ReadQueues, ClientIdentity>,
     /// The uploads in progress, by the hash of their presigned URL or form.
     presigned: ClientUsage<(), u128>,
@@ -78,15 +77,9 @@ impl Default for ReadQueues {
 }
 
 impl TransferBudget {
-    /// Creates a budget of `total` bytes that counts failed reservations in `rejected`.
-    pub(crate) fn new(total: usize, rejected: Arc<AtomicU64>) -> Self {
-        Self {
-            memory: HttpMemoryBudget::new(total, rejected),
-            total,
-            queues: ClientUsage::default(),
-            presigned: ClientUsage::default(),
-            downloads: Arc::default(),
-        }
+    /// Creates a budget that charges its buffers to `memory`.
+    pub(crate) fn new(memory: HttpMemoryBudget) -> Self {
+        Self { memory, queues: ClientUsage::default(), presigned: ClientUsage::default(), downloads: Arc::default() }
     }
 
     /// Returns the number of bytes charged to all principals.
@@ -101,15 +94,15 @@ impl TransferBudget {
         bytes: usize,
         purpose: BufferUse,
     ) -> Option<MemoryCharge> {
-        let sixteenths = match purpose {
-            BufferUse::Concurrency => 10,
-            BufferUse::PresignedBody if bytes > SMALL_BODY_BYTES => 11,
-            BufferUse::PresignedBody => 12,
-            BufferUse::Body if bytes > SMALL_BODY_BYTES => 13,
-            BufferUse::NextChunk => 15,
-            BufferUse::Body => 16,
+        let priority = match purpose {
+            BufferUse::Concurrency => Priority::Concurrency,
+            BufferUse::PresignedBody if bytes > SMALL_BODY_BYTES => Priority::Delegated,
+            BufferUse::PresignedBody => Priority::Bulk,
+            BufferUse::Body if bytes > SMALL_BODY_BYTES => Priority::LargeBody,
+            BufferUse::NextChunk => Priority::InProgress,
+            BufferUse::Body => Priority::Normal,
         };
-        self.memory.try_charge_within(client, bytes, self.total / 16 * sixteenths)
+        self.memory.try_charge_at(client, bytes, priority)
     }
 
     /// Like [`Self::try_reserve`], but waits for a limited time.
@@ -158,7 +151,7 @@ impl DownloadQuota {
     /// Returns the bytes that the download may keep while it waits for its client: an equal part of a quarter of the
     /// budget. The result changes only when the number of downloads doubles or halves.
     pub(crate) fn share(&self) -> usize {
-        self.budget.total / 4 / self.budget.downloads.load(Ordering::Relaxed).next_power_of_two()
+        self.budget.memory.capacity() / 4 / self.budget.downloads.load(Ordering::Relaxed).next_power_of_two()
     }
 
     /// Reserves memory for reading ahead, if there is plenty.
@@ -194,7 +187,7 @@ mod tests {
     #[test]
     fn exhausted_quota_leaves_memory_for_higher_priorities_and_other_principals() {
         const MIB: usize = 1 << 20;
-        let (budget, mut held) = (TransferBudget::new(64 * MIB, Arc::default()), Vec::new());
+        let (budget, mut held) = (TransferBudget::new(HttpMemoryBudget::new(64 * MIB, Arc::default())), Vec::new());
         for (bytes, purpose) in [
             (MIB, BufferUse::Concurrency),
             (MIB, BufferUse::PresignedBody),

@@ -172,7 +172,7 @@ impl ListenerTls {
 /// The `[storage]` section: node-wide cache sizes, read threads and disk limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
-    /// `memory`: the memory from which the next three defaults are derived, 128 MiB to 1 TiB. The default is the
+    /// `memory`: the memory for all caches, buffers and connections, 128 MiB to 1 TiB. The default is the
     /// machine's memory or the cgroup's limit, whichever is lower.
     pub memory: ByteSize,
     /// `block_cache`: the size of the `RocksDB` block cache, 8 MiB to 1 TiB. Default 1/4 of `memory`. A larger cache

@@ -216,7 +216,8 @@ section! {
         key: Text = Example "\"/etc/quorate/s3.key\"",
 
         /// Memory for the buffers of uploads and downloads, from 32 MiB to memory under [storage]. Defaults to 1/4 of
-        /// that memory, but at most 768 MiB. One principal can use half of it.
+        /// that memory, but at most 768 MiB. One principal can use half of it. Transfers get less if the pool for
+        /// bodies is smaller; `quorate config check --show` prints its size.
         transfer_memory: Bytes = Example "\"768 MiB\"",
     }
 }
@@ -247,7 +248,7 @@ section! {
 section! {
     /// Caches, threads and disk limits of the storage engine. Sizes apply to the node, not to each shard.
     Storage "storage" {
-        /// Memory from which the next three defaults are derived; it is not a limit. Defaults to the machine's memory
+        /// Memory that the node divides among its caches, buffers and connections. Defaults to the machine's memory
         /// or the cgroup's limit (MemoryMax=), whichever is lower. Set it if the node shares that memory with other
         /// nodes or services. See src/docs/sizing.md.
         memory: Bytes = Example "\"4 GiB\"",

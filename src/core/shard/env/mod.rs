@@ -58,7 +58,6 @@ use self::owners::PartitionTable;
 use self::peers::Peers;
 use crate::anti_entropy::ExchangePair;
 use crate::local::FeedConfig;
-use crate::requests::shard_bytes_max;
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,6 +72,8 @@ pub struct ShardConfig {
     pub shard: u16,
     /// The number of shards on this node.
     pub shards: u16,
+    /// The memory budget for this shard's requests in flight, in bytes: at least twice the largest value.
+    pub request_bytes_max: usize,
     /// The setting that decides whether a write is acknowledged after the commit or after the fsync.
     pub durability: Durability,
     /// The state of the node's disk. Unless it is verified, the node's replies must not count toward read quorums. See
@@ -150,7 +151,7 @@ impl ShardEnv {
         assert!(config.shard < config.shards, "shard index must be less than the shard count");
         let partition_table = PartitionTable::new(&view, (config.shard, config.shards), configs);
         Self {
-            bulk: BulkQueues::new(shard_bytes_max(config.shards)),
+            bulk: BulkQueues::new(config.request_bytes_max),
             config,
             rng: Xoshiro256PlusPlus::from_seed(seed),
             peers: Peers::new(view.nodes().len()),

@@ -41,13 +41,6 @@ pub(crate) const OPERATIONS_MAX: usize = 16_384;
 /// The maximum number of acknowledged puts that one shard keeps while they wait for slow owners.
 const ACKED_MAX: usize = 8_192;
 
-/// The memory budget for the requests in flight on a node, divided among its shards.
-///
-/// It is enough for about a hundred values of 1 MiB, or for `OPERATIONS_MAX` small requests.
-const NODE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// The minimum memory budget of a shard: twice the largest value that any configuration allows.
-const SHARD_BYTES_MIN: usize = 16 * 1024 * 1024;
-
 /// The coordinated and forwarded requests of one shard, indexed by ID.
 #[derive(Debug)]
 pub(crate) struct InFlightRequests {
@@ -285,11 +278,6 @@ impl InFlightRequests {
         self.next_tag = (self.next_tag + 1) & 0x1fff_ffff;
         self.next_tag.max(1)
     }
-}
-
-/// Returns the memory budget of each shard on a node with `shards` shards.
-pub(crate) fn shard_bytes_max(shards: u16) -> usize {
-    (NODE_BYTES_MAX / usize::from(shards.max(1))).max(SHARD_BYTES_MIN)
 }
 
 /// Returns whether `id` identifies a request that this node forwarded, as opposed to one that it coordinates.

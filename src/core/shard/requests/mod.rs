@@ -147,7 +147,6 @@ mod write;
 mod write_order;
 
 pub(super) use forward::forward_after;
-pub(super) use in_flight::shard_bytes_max;
 #[cfg(test)]
 pub(crate) use in_flight::{InFlightRequests, OPERATIONS_MAX};
 pub(super) use lww::clock_skew_error;
@@ -191,10 +190,10 @@ pub(crate) struct RequestCoordinator {
 }
 
 impl RequestCoordinator {
-    /// Creates the coordinator for one of the node's `shards` shards, which share the node's memory budget.
-    pub(crate) fn new(shards: u16) -> Self {
+    /// Creates the coordinator of a shard whose requests in flight may hold `bytes_max` bytes.
+    pub(crate) fn new(bytes_max: usize) -> Self {
         let (reads, forwarder) = (ReadCoordinator::default(), Forwarder::default());
-        Self { replicator: Replicator::new(shards), reads, forwarder }
+        Self { replicator: Replicator::new(bytes_max), reads, forwarder }
     }
 
     /// Handles a `Get` frame by coordinating it, forwarding it to an owner or passing it to the responsible shard.

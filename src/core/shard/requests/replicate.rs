@@ -33,7 +33,7 @@ use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, Mer
 
 use super::fallback::{hint_failed_owners, send_hint};
 use super::forward::{forward_of_operation, is_chunk_write, may_forward_after};
-use super::in_flight::{InFlightRequests, shard_bytes_max};
+use super::in_flight::InFlightRequests;
 use super::operation::{ClientRequest, CoordinatorRole, ForwardedRequest, Operation, OperationStage};
 use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
 use super::stats::{RequestMonitor, Verb};
@@ -59,9 +59,9 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    /// Creates the replicator for one of the node's `shards` shards, which share the node's memory budget.
-    pub(super) fn new(shards: u16) -> Self {
-        let in_flight = InFlightRequests::new(shard_bytes_max(shards));
+    /// Creates the replicator of a shard whose requests in flight may hold `bytes_max` bytes.
+    pub(super) fn new(bytes_max: usize) -> Self {
+        let in_flight = InFlightRequests::new(bytes_max);
         Self { in_flight, monitor: RequestMonitor::default(), failed: Vec::new() }
     }
 

@@ -183,6 +183,7 @@ impl TestCluster {
         let config = ShardConfig {
             shard: 0,
             shards: 1,
+            request_bytes_max: 128 << 20,
             durability,
             verification,
             hint_bytes_max: self.hint_bytes_max,

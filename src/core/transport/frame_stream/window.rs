@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn window_grows_with_rate_and_round_trip_within_a_quarter_of_the_budget() {
-        let budget = MemoryBudget::new(48 * MIB);
+        let budget = MemoryBudget::new(48 * MIB, std::sync::Arc::default());
         let open = || ClientWindow::new(budget.quota(&Role::client("app").unwrap()), Instant::now());
         let mut windows = [open(), open(), open(), open()];
         assert_eq!(saturate(&mut windows[0], Duration::from_millis(1)), MIB);

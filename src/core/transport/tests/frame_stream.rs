@@ -101,7 +101,7 @@ async fn small_reply_overtakes_a_backlog_of_large_replies() {
 
 #[test]
 fn backlog_of_large_replies_leaves_quota_for_smaller_ones() {
-    let quota = MemoryBudget::new(128 * MIB).quota(&client());
+    let quota = MemoryBudget::new(128 * MIB, Arc::default()).quota(&client());
     let (bulk, _bulk_queue) = FrameSender::with_quota(StreamClass::Bulk, Some(quota.clone()));
     let (normal, _normal_queue) = FrameSender::with_quota(StreamClass::Normal, Some(quota));
     let large = Bytes::from(vec![0; MIB]);
@@ -287,4 +287,15 @@ fn busy_bulk_queue_takes_one_frame_up_to_the_limit_of_the_peer() {
     sender.try_send(frame.slice(..1 << 20)).unwrap();
     sender.try_send(frame.slice(..limit)).unwrap();
     assert!(matches!(sender.try_send(frame.slice(..limit)), Err(SendError::Full { .. })));
+}
+
+#[test]
+fn backlogs_for_one_member_share_a_quota_that_spares_idle_links() {
+    let budget = MemoryBudget::new(8 * MIB, Arc::default());
+    let links = [(); 3].map(|()| FrameSender::for_member(budget.quota(&"member")));
+    let frame = Bytes::from(vec![0; MIB / 16]);
+    let queued = links.each_ref().map(|(sender, _)| std::iter::from_fn(|| sender.try_send(frame.clone()).ok()).count());
+    assert_eq!(queued, [2 + 64, 2, 2]);
+    drop(links);
+    assert_eq!(budget.used(), 0);
 }

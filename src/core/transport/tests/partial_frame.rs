@@ -11,9 +11,10 @@ const KIB: usize = 1024;
 /// Returns a fixture whose sessions share a budget of `bytes` for partial frames.
 fn fixture_with_budget(bytes: usize) -> Fixture {
     let budgets = SessionBudgets {
-        member_replies: MemoryBudget::new(0),
-        replies: MemoryBudget::new(1024 * KIB),
-        partial_frames: MemoryBudget::new(bytes),
+        member_replies: MemoryBudget::new(0, std::sync::Arc::default()),
+        member_queues: MemoryBudget::new(0, std::sync::Arc::default()),
+        replies: MemoryBudget::new(1024 * KIB, std::sync::Arc::default()),
+        partial_frames: MemoryBudget::new(bytes, std::sync::Arc::default()),
     };
     Fixture { budgets: Some(budgets), ..Fixture::new() }
 }
