@@ -530,8 +530,8 @@ impl<'db> ShardDriver<'db> {
     }
 }
 
-/// Charges a large reply until its front end receives it, or replaces it with an error. Shards can read much faster than
-/// a busy front end takes their replies.
+/// Charges a large reply until its front end receives it, or replaces it with an error. Shards can read much faster
+/// than a busy front end takes their replies.
 fn charge_reply(
     budget: &MemoryBudget<usize>,
     admission: &Admission,

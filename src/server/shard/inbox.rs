@@ -166,8 +166,8 @@ impl Inbox {
         self.notify_once(self.enqueue(input));
     }
 
-    /// Queues the result of a storage operation. If it holds records, blocks its thread of the read pool while the shard
-    /// has too many to handle, because a small request can read megabytes.
+    /// Queues the result of a storage operation. If it holds records, blocks its thread of the read pool while the
+    /// shard has too many to handle, because a small request can read megabytes.
     pub(crate) fn push_completion(&self, completion: ReadCompletion) {
         let bytes = match &completion {
             ReadCompletion::Read { result: Ok(Some(record)), .. } => record.len(),
