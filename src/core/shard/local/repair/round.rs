@@ -178,6 +178,9 @@ impl ShardContext<'_> {
     /// Stages the files of the replacement, and reads the local copy a last time.
     fn reread(&mut self, key: &ItemKey, replacement: Replacement) {
         let round = self.local.repairs.rounds.get_mut(key).expect("the caller has found the round");
+        if !round.merged.fits_record() {
+            return drop(self.local.repairs.rounds.remove(key));
+        }
         round.replacement = Some(replacement);
         let at = ItemRef::new(round.sources.partition, key);
         let address = round.address.clone();
