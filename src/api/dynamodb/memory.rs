@@ -144,7 +144,14 @@ impl ResponseQuota for RequestMemory {
             && let Some(held) = self.lock().as_mut()
             && bytes > held.response_bytes + RESPONSE_SLACK_BYTES
         {
-            held.charge.merge(self.budget.charge(&self.client, bytes - held.response_bytes).map_err(from_failure)?);
+            let added = bytes - held.response_bytes;
+            if held.charge.bytes() < RESERVED_BYTES {
+                held.charge.merge(self.budget.charge(&self.client, added).map_err(from_failure)?);
+            } else {
+                // In a small pool, the request's own reads can fill its share, and would do so on every retry.
+                let read_bytes = held.charge.bytes() - held.response_bytes;
+                self.budget.shares.extend(&self.client, &mut held.charge, added, read_bytes).map_err(from_failure)?;
+            }
             held.response_bytes = bytes;
         }
         Ok(())
@@ -275,6 +282,23 @@ mod tests {
         second.response_quota().reserve(RESERVED_BYTES).unwrap_err();
         drop(unread);
         second.response_quota().reserve(RESERVED_BYTES).unwrap();
+    }
+
+    #[test]
+    fn own_reads_do_not_block_a_response_in_a_small_pool() {
+        let mut plan = quorate_config::memory_plan::MemoryPlan::largest();
+        for pool in &mut plan.pools {
+            pool.bytes = 64 << 20;
+            pool.reserved_bytes = 0;
+        }
+        let memory = quorate_frontend::NodeMemory::new(plan);
+        let shares = memory.budget(quorate_frontend::BufferKind::DynamoDbRequests, Arc::default());
+        let budget = RequestBudget::new(shares, 56 << 20);
+        let client = ClientIdentity::UnixUser(1);
+        let guard = RequestMemory::reserve(&budget, &client, b"{}").unwrap();
+        guard.0.charge_read(&client, 40 << 20).unwrap();
+        guard.response_quota().reserve(32 << 20).unwrap();
+        guard.response_quota().reserve(33 << 20).unwrap_err();
     }
 
     #[test]
