@@ -266,8 +266,10 @@ impl RequesterAdmission {
                     && within_fair_share(own.1, total.1, self.admission.bytes_max)
             }
             Requester::Member => {
+                // One oversized copy can exceed the whole limit, and must not block the members' reads and votes.
+                let copies = self.admission.excess_copies.bytes.load(Ordering::Relaxed).min(self.admission.bytes_max);
                 total.0 < MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX
-                    && self.admission.bytes() < MEMBER_LIMIT_FACTOR * self.admission.bytes_max
+                    && total.1 + copies < MEMBER_LIMIT_FACTOR * self.admission.bytes_max
             }
         };
         if !is_admitted {
@@ -467,6 +469,15 @@ mod tests {
         member.admit_kind(Some(Kind::Accept), 100).unwrap();
         drop(copies);
         assert_eq!(admission.bytes(), 0);
+    }
+
+    #[test]
+    fn oversized_copy_leaves_room_for_votes_on_a_small_node() {
+        let admission = Admission::new(16 * MIB);
+        let member = admission.for_role(&Role::Node(NodeId::new(1)));
+        let _copy = member.admit_kind(Some(Kind::Merge), 80 * MIB).unwrap();
+        member.admit_kind(Some(Kind::Accept), 100).unwrap();
+        member.admit_kind(Some(Kind::Merge), 80 * MIB).unwrap_err();
     }
 
     /// Regression test: with over 16 concurrent uploads of four chunks each, some starved for 30 s and failed.
