@@ -219,7 +219,11 @@ fn control_thread(
         if started.send(control.shared.clone()).is_err() {
             tracing::debug!("the caller stopped waiting for the node to start");
         }
-        let result = control.run(command_rx, stopped).await;
+        let result = control.run(command_rx, stopped.clone()).await;
+        // The health check has ended, so systemd's stop timeout must also limit a shutdown that the node began itself.
+        if !*stopped.borrow() {
+            control.phase_reporter.enter(NodePhase::Stopping);
+        }
         let closed = control.shutdown().await;
         result.and(closed).map_err(map_error)
     });
