@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_http::MemberQuery;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
@@ -108,10 +109,14 @@ async fn fetch_or_poll(shared: &NodeShared, view: &View) -> Option<Vec<FindingCo
 }
 
 /// Returns the first reachable members that precede this node.
+///
+/// Members of release 0.3 are skipped, because they see neither faults nor lost items, and have no stop check.
 fn sources(shared: &NodeShared) -> Vec<NodeId> {
     let is_alive = |node| shared.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive);
     let links = shared.links();
-    let usable = links.range(..shared.node).filter(|(node, link)| link.peer().is_some() && is_alive(**node));
+    let usable = links.range(..shared.node).filter(|(node, link)| {
+        link.peer().is_some_and(|peer| peer.hello().supported_level() >= FormatLevel::V3) && is_alive(**node)
+    });
     usable.map(|(node, _)| *node).take(SOURCES_MAX).collect()
 }
 
