@@ -117,14 +117,30 @@ impl CorruptionMonitor {
             database.discard_feed();
         }
         for name in corrupt.symmetric_difference(&self.recorded) {
-            let Some(handle) = database.cf_handle(*name) else { continue };
-            let disabled = corrupt.contains(name).to_string();
-            if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", &disabled)]) {
-                let error = error.into_string();
-                tracing::warn!(family = %name, error, disabled, "failed to switch automatic compactions");
-            }
+            switch_compactions(database, *name, &corrupt);
         }
         self.recorded = corrupt;
+    }
+}
+
+/// Disables the compactions that the previous process had disabled. Call this before the first write: if level 0 has
+/// filled up meanwhile, RocksDB blocks all writes until a compaction succeeds.
+pub(crate) fn disable_recorded_compactions(database: &Database) {
+    // `Rebuilder::run` reads the record again, and reports an error.
+    let stored = MetaStore::new(database).record(meta::CORRUPT_FAMILIES).ok().flatten().unwrap_or_default();
+    let corrupt = parse_names(&stored);
+    for name in &corrupt {
+        switch_compactions(database, *name, &corrupt);
+    }
+}
+
+/// Disables the automatic compactions of `name` if it is in `corrupt`, and otherwise enables them.
+fn switch_compactions(database: &Database, name: CfName, corrupt: &BTreeSet<CfName>) {
+    let Some(handle) = database.cf_handle(name) else { return };
+    let disabled = corrupt.contains(&name).to_string();
+    if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", &disabled)]) {
+        let error = error.into_string();
+        tracing::warn!(family = %name, error, disabled, "failed to switch automatic compactions");
     }
 }
 

@@ -10,6 +10,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
 use crate::blob_file::BlobFile;
 use crate::chunks::ChunkDirError;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
+use crate::corruption_monitor::disable_recorded_compactions;
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::{DATABASE_DIRECTORY, DirectoryError};
 use crate::format_file::{self, FORMAT_MAX};
@@ -167,6 +168,7 @@ pub(crate) fn open_database(
     let (watermark, synced) =
         SyncWatermark::open(path).map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
     let database = Database::new(db, names, family_options, sync, watermark, stats);
+    disable_recorded_compactions(&database);
     check_watermark(&database, synced)?;
     handle_corrupt_families(&database)?;
     check_formats(&database)?;

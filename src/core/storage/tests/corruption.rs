@@ -244,6 +244,24 @@ fn corrupt_block_stays_across_restarts_until_its_items_are_overwritten() {
     wait_for("the space is freed", || !file.exists() && !temp_dir.path().join("rebuild/p0000.part").exists());
 }
 
+/// Regression test: the first write waited forever for a compaction, which failed on the corrupt block.
+#[test]
+fn store_opens_after_level_zero_of_a_corrupt_partition_has_filled() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    corrupt_file(&two_generations(temp_dir.path()), 300_000);
+    let store = open(temp_dir.path(), Durability::Os);
+    SalvageReader::new(&store.database, FAMILY).unwrap().find_gaps().unwrap();
+    wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
+    // RocksDB stops writes at 36 files.
+    (3..43).for_each(|generation| write(&store, 0, 0..10, generation));
+    store.close().unwrap();
+
+    let path = temp_dir.path().to_owned();
+    let opener = std::thread::spawn(move || open(&path, Durability::Os).corrupt_family_count());
+    wait_for("the store opens", || opener.is_finished());
+    assert_eq!(opener.join().unwrap(), 1);
+}
+
 /// Flips one bit at each of `offsets` places of a small table file, a large one and a blob file.
 fn check_flipped_bits(offsets: u64) {
     for (new_items, padding) in [(2, 0), (100, 0), (20, BLOB_BYTES_MIN)] {
