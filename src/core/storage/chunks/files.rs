@@ -14,17 +14,19 @@ use quorate_protocol::replica::{ChunkDir, ChunkFile, FileName, ReadError, Unread
 use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 use rustix::fs::{Mode, OFlags};
 
-use super::identity::{ChunkDirError, ChunkDirectory, is_full, random};
+use super::identity::{ChunkDirError, ChunkDirectory, Origin, is_full, random};
 use super::{codec, completeness};
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::directory::DIRECTORY_MODE;
-use crate::meta::MetaStore;
+use crate::meta::{self, MetaStore};
 use crate::options::StoreOptions;
 use crate::stats::StorageStats;
 
 /// The start of the name of a dropped partition's directory.
 const DROPPED_PREFIX: &str = "dropped-";
+/// The start of the name of a partition's directory that a restored database does not know. The node never removes it.
+pub(super) const QUARANTINE_PREFIX: &str = "quarantine-";
 /// The number of I/O errors that are all logged. Later ones are logged ever more rarely.
 const LOGGED_ERRORS_MAX: u64 = 16;
 
@@ -111,7 +113,12 @@ impl ChunkStore {
         options: &StoreOptions,
         data_identity: Vec<u8>,
     ) -> Result<Self, ChunkDirError> {
-        let find_missing = |path: &Path, origin| completeness::find_missing(database, path, origin);
+        let mut is_restored =
+            MetaStore::new(database).record(meta::DIR_IDENTITY)?.as_deref() == Some(meta::ROLLED_BACK);
+        let find_missing = |path: &Path, origin: Origin| {
+            is_restored |= origin != Origin::Resumed;
+            completeness::find_missing(database, path, origin)
+        };
         let store = Self {
             directory: ChunkDirectory::open(options, data_identity, MetaStore::new(database), find_missing)?,
             database: Arc::clone(database),
@@ -126,7 +133,11 @@ impl ChunkStore {
             let name = entry.file_name().to_string_lossy().into_owned();
             match CfName::parse(&name) {
                 Some(CfName::Partition(partition)) if !partitions.contains(&partition) => {
-                    store.drop_partition(partition);
+                    if is_restored {
+                        store.quarantine_partition(partition).map_err(unusable)?;
+                    } else {
+                        store.drop_partition(partition);
+                    }
                 }
                 None if is_dropped_name(&name) => lock(&store.dropped).push(entry.path()),
                 _ => {}
@@ -173,6 +184,23 @@ impl ChunkStore {
         }
         // This comes last, because a concurrent scan could count the old files again.
         lock(&self.partitions).remove(&partition);
+    }
+
+    /// Moves the files of a partition aside and keeps them, because a newer copy of the database may name them.
+    fn quarantine_partition(&self, partition: PartitionId) -> io::Result<()> {
+        let path = partition_path(self.root(), partition);
+        // This succeeds only if the directory is empty.
+        if fs::remove_dir(&path).is_ok() {
+            return Ok(());
+        }
+        let suffix = random()?;
+        let target = self.root().join(format!("{QUARANTINE_PREFIX}{partition}-{suffix:016x}"));
+        fs::rename(&path, &target)?;
+        tracing::warn!(
+            path = %target.display(),
+            "kept the chunk files of a partition that the database lacks; delete them once the cluster is healthy"
+        );
+        File::open(self.root())?.sync_all()
     }
 
     /// Removes one subdirectory of a dropped partition. Returns `false` if there is nothing to remove.

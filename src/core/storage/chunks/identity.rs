@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_protocol::types::plural;
 
-use super::files::is_dropped_name;
+use super::files::{QUARANTINE_PREFIX, is_dropped_name};
 use crate::column_family::CfName;
 use crate::dir_identity::file_identity;
 use crate::directory::{DIRECTORY_MODE, is_empty, sync_dir_entry};
@@ -293,7 +293,8 @@ fn fingerprint(stamp: &[u8], inode: &str, data_identity: &[u8]) -> Vec<u8> {
 fn has_unrelated_entries(path: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        let is_partition = matches!(CfName::parse(&name), Some(CfName::Partition(_)));
+        let is_partition =
+            matches!(CfName::parse(&name), Some(CfName::Partition(_))) || name.starts_with(QUARANTINE_PREFIX);
         if !(is_partition || is_dropped_name(&name) || OTHER_ENTRIES.contains(&name.as_str())) {
             return Ok(true);
         }

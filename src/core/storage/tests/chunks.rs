@@ -173,6 +173,19 @@ fn dropped_partition_returns_without_its_files_even_after_a_crash() {
 }
 
 #[test]
+fn partition_that_a_restored_database_lacks_keeps_its_files() {
+    let disks = Disks::new();
+    let store = disks.open(Some("hdd"));
+    store_chunk(&store, 0);
+    store.close().unwrap();
+    disks.run("cp -a hdd/p0000 hdd/p0001 && mv data/lock old-lock");
+    for _ in 0..2 {
+        disks.open(Some("hdd")).close().unwrap();
+        disks.run("test -f hdd/quarantine-p0001-*/00/*");
+    }
+}
+
+#[test]
 fn missing_empty_foreign_and_shared_directories_are_refused() {
     let disks = Disks::new();
     disks.assert_refused(Some("absent"), "does not exist");
