@@ -109,15 +109,16 @@ impl CorruptionMonitor {
         if corrupt == self.recorded {
             return;
         }
+        // This comes first, because the write may be waiting for a compaction that cannot succeed.
+        for name in corrupt.symmetric_difference(&self.recorded) {
+            switch_compactions(database, *name, &corrupt);
+        }
         if let Err(error) = MetaStore::new(database).apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt)))]) {
             tracing::error!(%error, "failed to record corrupt column families; the next start must find them again");
             return;
         }
         if corrupt.contains(&CfName::Feed) {
             database.discard_feed();
-        }
-        for name in corrupt.symmetric_difference(&self.recorded) {
-            switch_compactions(database, *name, &corrupt);
         }
         self.recorded = corrupt;
     }
