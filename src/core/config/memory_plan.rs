@@ -144,7 +144,7 @@ impl PlanInput {
     /// that the allocator has yet to return, for socket buffers and for the page cache.
     fn divide(self, spare: usize) -> MemoryPlan {
         let Self { shards, listeners, .. } = self;
-        let ports = shards + 1;
+        let port_count = shards + 1;
         let mut parts = vec![("caches and write buffers", self.caches), ("idle process", (48 + 8 * shards) * MIB)];
         // Returns a limit from `min` to `max`, each unit of which can take `unit_bytes`.
         let mut limit = |name, percent: usize, unit_bytes: usize, min: usize, max: usize| {
@@ -177,9 +177,9 @@ impl PlanInput {
             ),
             inbox_bytes: limit("inboxes of shards", 2, 4 * shards, 2 * MIB, 32 * MIB),
             connections: limit("HTTP connections", 14, listeners * CONNECTION_BYTES, 64, 1024),
-            sessions: limit("QUIC sessions", 14, SESSION_BYTES, 32 * ports, 2048 * ports),
-            large_window_sessions: limit("large QUIC windows", 4, LARGE_WINDOW_BYTES, 2 * ports, 256 * ports),
-            handshakes: limit("QUIC handshakes", 1, ports * HANDSHAKE_BYTES, 128, 1024),
+            sessions: limit("QUIC sessions", 14, SESSION_BYTES, 32 * port_count, 2048 * port_count),
+            large_window_sessions: limit("large QUIC windows", 4, LARGE_WINDOW_BYTES, 2 * port_count, 256 * port_count),
+            handshakes: limit("QUIC handshakes", 1, port_count * HANDSHAKE_BYTES, 128, 1024),
             memory: self.memory,
             parts,
         }

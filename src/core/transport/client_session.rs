@@ -89,6 +89,7 @@ impl Session {
     /// senders and the driver that performs the connection's I/O. Queued frames are sent once the driver runs.
     pub async fn into_client(self) -> Result<(SessionSenders, ClientSession), SessionError> {
         let frame_bytes_max = self.frame_bytes_max();
+        let sent_bytes_max = self.sent_bytes_max();
         let connection = self.peer.connection();
         let opened = connection.open_bi().await;
         let (mut send, receive) = opened.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
@@ -101,7 +102,7 @@ impl Session {
         }
         let (normal, normal_queue) = self.quotas.member_queue.map_or_else(FrameSender::new, FrameSender::for_member);
         let (bulk, bulk_queue) = FrameSender::with_quota(StreamClass::Bulk, None);
-        bulk.limit_frames(self.sent_bytes_max());
+        bulk.limit_frames(sent_bytes_max);
         let streams = [(self.send, self.receive, normal_queue), (send, receive, bulk_queue)];
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Client, self.reloads);
         let (peer, purpose) = (self.peer, self.options.purpose);

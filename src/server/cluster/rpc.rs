@@ -335,15 +335,18 @@ impl ControlHandler {
     fn handle_accept_loss(&self, peer: &Peer, responder: &mut Responder) -> Result<(), Failure> {
         let shared = self.0.shared.clone();
         shared.view().ok_or_else(Failure::uninitialized)?;
-        if peer.hello().supported_level() < FormatLevel::V3 && shared.replica_health().has_lost_items() {
+        let health = shared.replica_health();
+        if peer.hello().supported_level() < FormatLevel::V3 && health.has_lost_items() {
             let text = "this would also give up lost items, which this command is too old to list; use quorate 0.4";
             return Err(Failure::new(FailureCode::Unsupported, text));
         }
+        // An administrator who gives up single items has not vouched for the sources of a quarantine.
+        let ends_quarantine = !health.has_lost_items() || !health.majority_losses.is_empty();
         shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
         let responder = responder.defer();
         let commands = self.0.commands.clone();
         spawn(async move {
-            if shared.quarantine.is_active() {
+            if ends_quarantine && shared.quarantine.is_active() {
                 // The queue closes only when the node stops.
                 drop(commands.send(ControlCommand::EndQuarantine).await);
             }

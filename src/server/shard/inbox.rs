@@ -10,6 +10,7 @@ use quorate_protocol::epoch::Verification;
 use quorate_protocol::latency::LinkEvent;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::PurgeState;
+use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
@@ -170,7 +171,8 @@ impl Inbox {
     /// shard has too many to handle, because a small request can read megabytes.
     pub(crate) fn push_completion(&self, completion: ReadCompletion) {
         let bytes = match &completion {
-            ReadCompletion::Read { result: Ok(Some(record)), .. } => record.len(),
+            ReadCompletion::Read { result: Ok(Some(record)), .. }
+            | ReadCompletion::File { outcome: FileOutcome::Read(Ok((_, record))), .. } => record.len(),
             ReadCompletion::Range { result: Ok(page), .. } => page.bytes(),
             _ => 0,
         };

@@ -26,7 +26,7 @@ pub(super) fn end_unconfirmable(
 ) -> anyhow::Result<()> {
     for member in registry.members() {
         let status = reports.get(&member.id).and_then(|report| report.status.as_ref());
-        // The acceptance of a loss ends the quarantine too.
+        // Accepting a majority loss ends the quarantine too. After lost items, the next run does.
         if status.is_none_or(super::accept_loss::has_loss) {
             continue;
         }
