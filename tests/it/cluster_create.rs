@@ -20,7 +20,7 @@ fn start_nodes(shards: u16) -> TestCluster {
 
 /// Makes n1 hang when it joins, and returns the command that creates the cluster.
 fn create_with_hanging_node(cluster: &TestCluster, timeout: &str) -> CliCommand {
-    assert!(Command::new("mkfifo").arg(cluster.path(STAGED_FORMAT)).status().unwrap().success());
+    assert!(Command::new("mkfifo").arg(cluster.path(STAGED_FORMAT)).status().expect("mkfifo is installed").success());
     let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
     admin(cluster, "cluster create --admin ops --partitions 4 --timeout").arg(timeout).args(nodes)
 }

@@ -175,7 +175,6 @@ fn assert_bounded_and_recovered(cluster: &TestCluster, principal: &Principal, me
         });
     }
     let peak = cluster.nodes[0].peak_resident_bytes();
-    println!("peak resident memory: {} of {} MiB", peak >> 20, memory >> 20);
     assert!(peak < memory as u64, "the node took {peak} bytes, but has {memory}");
     assert!(cluster.http(0).metric("quorate_requests_rejected_total") > 0.0, "the load reached no limit");
 }
@@ -190,6 +189,7 @@ fn slow_readers_on_all_apis_stay_within_the_memory() {
     assert_eq!(principals[0].http("PUT /v1/kv/t/small", b"1").start().1, "200");
     drop(held);
     assert_bounded_and_recovered(&cluster, &principals[0], MEMORY);
+    println!("peak resident memory: {} MiB", cluster.nodes[0].peak_resident_bytes() >> 20);
 }
 
 /// Opens connections until `end`, and keeps the latest ones.
@@ -235,12 +235,11 @@ fn node_with_one_gibibyte_stays_within_it_under_hostile_load() {
     let value = noise(MIB);
     paths.clone().for_each(|path| drop(http.put(&path, None, &value).expect(200)));
     paths.for_each(|path| drop(http.get(&path).expect(200)));
-    println!("resident memory with full caches: {} MiB", cluster.nodes[0].resident_bytes() >> 20);
 
     let requests: &Vec<_> = &principals.iter().map(Principal::hostile_requests).collect();
     let end = Instant::now() + Duration::from_secs(30);
     std::thread::scope(|scope| {
-        for kind in 0..requests[0].len() {
+        for (kind, _) in requests[0].iter().enumerate() {
             scope.spawn(move || flood(end, |turn| requests[turn % PRINCIPALS][kind].send(SEND_TIMEOUT)));
         }
         let address = shard_address(&cluster, 0);
@@ -249,4 +248,5 @@ fn node_with_one_gibibyte_stays_within_it_under_hostile_load() {
         }
     });
     assert_bounded_and_recovered(&cluster, &principals[0], MEMORY);
+    println!("peak resident memory: {} MiB", cluster.nodes[0].peak_resident_bytes() >> 20);
 }

@@ -40,13 +40,13 @@ fn member(cluster: &TestCluster, node: usize) -> Member {
 /// Sends only `node` the request to create a cluster, which has four partitions and a fixed hash seed.
 pub(crate) fn create_on(cluster: &TestCluster, node: usize, members: &[usize], replicas: u8) {
     let admin = cluster.credentials("ops");
-    let roster = Roster::new(members.iter().map(|node| member(cluster, *node)).collect()).unwrap();
+    let roster = Roster::new(members.iter().map(|node| member(cluster, *node)).collect()).expect("the members differ");
     let parameters = RingParameters { partitions: 4, replicas, hash_seed: 1 };
-    let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).unwrap();
+    let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).expect("the parameters are valid");
     let request = async {
         AdminClient::connect(&admin, cluster.address(node), DEADLINE).await?.create(&spec, FormatLevel::LATEST).await
     };
-    runtime().block_on(request).unwrap();
+    runtime().block_on(request).expect("the node accepts the cluster");
 }
 
 pub(crate) fn restart_empty(cluster: &mut TestCluster, node: usize) {

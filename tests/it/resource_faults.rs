@@ -312,7 +312,9 @@ fn run(fault: Fault, nodes: &'static [usize], reaction: Reaction) {
         scenario.wait_for_exits();
     } else {
         // A reload reads files and writes to the log.
-        nodes.iter().for_each(|node| scenario.cluster.nodes[*node].signal(Signal::HUP));
+        for node in nodes {
+            scenario.cluster.nodes[*node].signal(Signal::HUP);
+        }
     }
     wait_for_slowly(&format!("{reaction:?}"), || {
         if let Reports("database_read_errors") = reaction {

@@ -74,7 +74,7 @@ impl Node {
         let command_tx = commands.clone();
         let thread = std::thread::Builder::new()
             .name("control".to_owned())
-            .spawn(move || control_thread(options, command_tx, command_rx, stopped, &started))?;
+            .spawn(move || control_thread(options, command_tx, command_rx, &stopped, &started))?;
         match started_rx.recv() {
             Ok(shared) => Ok(Self { shared, commands, stop, thread }),
             Err(_) => Err(thread.join().unwrap_or(Err(NodeError::Panicked)).err().unwrap_or(NodeError::Panicked)),
@@ -199,7 +199,7 @@ fn control_thread(
     options: NodeOptions,
     commands: mpsc::Sender<ControlCommand>,
     command_rx: mpsc::Receiver<ControlCommand>,
-    stopped: watch::Receiver<bool>,
+    stopped: &watch::Receiver<bool>,
     started: &std::sync::mpsc::SyncSender<Arc<NodeShared>>,
 ) -> Result<(), NodeError> {
     // Without the setting, the shard count is known only once the store is open, which needs its limit first.

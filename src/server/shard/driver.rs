@@ -123,13 +123,13 @@ impl<'db> ShardDriver<'db> {
         inboxes: Vec<Arc<Inbox>>,
         links: ShardLinks,
         clock: Clock,
-        shared: &NodeShared,
+        node: &NodeShared,
     ) -> Self {
         let inbox = inboxes.get(number).cloned().expect("a node has an inbox per shard");
         Self {
             queue: FairQueue::new(shard.request_bytes_max()),
-            admission: shared.admission.clone(),
-            shard_replies: shared.shard_replies.clone(),
+            admission: node.admission.clone(),
+            shard_replies: node.shard_replies.clone(),
             shard,
             storage,
             inbox,
