@@ -340,7 +340,7 @@ impl ControlHandler {
             let text = "this would also give up lost items, which this command is too old to list; use quorate 0.4";
             return Err(Failure::new(FailureCode::Unsupported, text));
         }
-        // An administrator who gives up single items has not vouched for the sources of a quarantine.
+        // An administrator who gives up single items has not confirmed the sources of a quarantine.
         let ends_quarantine = !health.has_lost_items() || !health.majority_losses.is_empty();
         shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
         let responder = responder.defer();

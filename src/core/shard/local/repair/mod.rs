@@ -82,7 +82,8 @@ struct UnreadableItem {
     read: Option<FailedRead>,
     /// Whether the latest read found corruption, and not just an I/O error.
     is_corrupt: bool,
-    /// The earliest time of the next round. Without it, two unreadable owners would trigger each other's rounds forever.
+    /// The earliest time of the next round. Without it, two unreadable owners would trigger each other's rounds
+    /// forever.
     round_at: Instant,
     /// The time at which the copy is next read in the background.
     read_at: Instant,

@@ -1,7 +1,7 @@
 //! An exhaustive model of the repair of one item, whose latest write was acknowledged by a bare majority.
 //!
-//! Any copies may be unreadable, and may become readable again. One disk at a time may be wiped, which also stands for a
-//! new owner that takes its place. Replies are collected one by one, so they can be outdated when a round ends. The
+//! Any copies may be unreadable, and may become readable again. One disk at a time may be wiped, which also stands for
+//! a new owner that takes its place. Replies are collected one by one, so they can be outdated when a round ends. The
 //! model uses the shard's own [`Verdict`], and checks three properties:
 //!
 //! - I4 (unknown is not absent): every majority of readable, verified copies has the write.

@@ -4,8 +4,8 @@
 //! serving every item that it can look up. It gives up the others only when the other owners confirm that they can
 //! restore them, and is then unverified in this one partition.
 //!
-//! A replica reports its own damage before it asks the others. Of two that are unreadable at once, at least one therefore
-//! counts the other as missing.
+//! A replica reports its own damage before it asks the others. Of two that are unreadable at once, at least one
+//! therefore counts the other as missing.
 
 use core::time::Duration;
 
