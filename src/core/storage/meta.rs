@@ -26,11 +26,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
-use rocksdb::{WriteBatch, WriteOptions};
+use rocksdb::{ErrorKind, WriteBatch, WriteOptions};
 
 use crate::column_family::CfName;
 use crate::database::{Database, DiskFailure};
 use crate::format_file;
+use crate::open::recovery_advice;
 
 /// An error from reading or writing a record of the node's local metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -143,7 +144,10 @@ impl<'store> MetaStore<'store> {
         let unreadable = |message| MetaError::Unreadable { record: name, message };
         let handle = self.database.cf_handle(CfName::Meta).ok_or_else(|| unreadable(MISSING_CF_MESSAGE.to_owned()))?;
         let found = self.database.db().get_pinned_cf(&handle, name);
-        let found = found.map_err(|error| unreadable(error.into_string()))?;
+        let found = found.map_err(|error| match error.kind() {
+            ErrorKind::Corruption => unreadable(format!("{error}; {}", recovery_advice(self.database.db().path()))),
+            _ => unreadable(error.into_string()),
+        })?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 

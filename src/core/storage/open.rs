@@ -112,7 +112,7 @@ impl OpenError {
 }
 
 /// Returns the instructions for replacing an unusable data directory, for use in error messages.
-fn recovery_advice(database: &Path) -> String {
+pub(crate) fn recovery_advice(database: &Path) -> String {
     let data_dir = database.parent().unwrap_or(database).display();
     format!(
         "to restore this node from the other replicas, confirm that `quorate cluster can-stop` succeeds for it, \
