@@ -73,6 +73,12 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
             accepted.with_context(|| format!("{} has not confirmed that it accepts the loss", member.name))?;
         }
         output::print(format!("accepted the loss on {names}\n").as_bytes())?;
+        if losses.has_unnamed_items() {
+            output::print(
+                b"a partition with unreadable keys may next report a majority loss, which keeps its linearizable \
+                  items unavailable; watch `quorate status`, and then run this command again\n",
+            )?;
+        }
     }
     if unknown.is_empty() {
         return Ok(CommandOutcome::Success);

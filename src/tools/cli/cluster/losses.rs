@@ -134,6 +134,10 @@ impl Losses {
         self
     }
 
+    pub(super) fn has_unnamed_items(&self) -> bool {
+        self.partitions.keys().any(|(_, loss)| *loss == PartitionLoss::UnnamedItems)
+    }
+
     /// Fails if a member has lost items that this list lacks, so that they are not given up unseen.
     pub(super) async fn ensure_covers(&self, control: &AdminClient) -> anyhow::Result<()> {
         let replicas = control.status().await?.health.replicas;
