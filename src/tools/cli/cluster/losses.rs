@@ -28,7 +28,7 @@ use crate::output;
 /// List the items, objects and partitions that have lost data.
 ///
 /// An item is lost if too few of its copies are readable to repair it. The nodes keep those copies and try them again,
-/// until the item is deleted or `cluster accept-loss` gives it up. They list only what a read or a scrub has found, and
+/// until `cluster accept-loss` gives the item up. They list only what a read or a scrub has found, and
 /// about 8,000 items per shard at a time. Naming the object of a lost chunk may need a listing of all buckets.
 ///
 /// The exit code is 1 if anything is lost, or if a member has not responded.
