@@ -183,6 +183,9 @@ impl Losses {
             BUCKETS_TABLE => format!("the record of bucket {sort}"),
             BUCKET_CONFIGS_TABLE => format!("the configuration of bucket {sort}"),
             DYNAMODB_CATALOG_TABLE if address.sort().is_empty() => format!("the definition of DynamoDB table {key}"),
+            CHUNKS_TABLE | PARTS_TABLE if !self.errors.is_empty() => {
+                "data of objects that could not be named, and may still be in use".to_owned()
+            }
             CHUNKS_TABLE | PARTS_TABLE => "data of objects that were deleted, replaced or not found".to_owned(),
             table => format!("table {table}, {keys}"),
         };
