@@ -143,10 +143,13 @@ fn waits_only_for_down_members(shared: &NodeShared, view: &View, peers: &[PeerSt
     let unverified: Vec<_> = shared.cached_reports().flat_map(|(_, it)| it.unverified_partitions.clone()).collect();
     let down: Vec<_> = peers.iter().filter(|peer| peer.liveness == state_name(MemberState::Unreachable)).collect();
     let has_down_owner = |partition| down.iter().any(|peer| view.layout.is_owner(partition, peer.node));
+    // On a verified disk, only corrupt partitions are unverified.
+    let is_disk_verified = shared.verification() == Verification::Verified;
+    let is_usable = |partition| !has_down_owner(partition) || is_disk_verified && !unverified.contains(&partition);
     // Reports without unverified partitions may predate the discovery of the loss.
     !unverified.is_empty()
         && unverified.iter().copied().all(has_down_owner)
-        && view.layout.owned_by(view.me).any(|partition| !has_down_owner(partition))
+        && view.layout.owned_by(view.me).any(is_usable)
 }
 
 fn check_host(shared: &NodeShared) -> Result<(), String> {
