@@ -317,7 +317,7 @@ fn run(fault: Fault, nodes: &'static [usize], reaction: Reaction) {
         }
     }
     wait_for_slowly(&format!("{reaction:?}"), || {
-        if let Reports("database_read_errors") = reaction {
+        if fault == Io("fail read -data/rocksdb/") {
             drop(last.send("GET", "/v1/kv/carts/cold?r=3"));
         }
         scenario.check_reaction(reaction)
@@ -406,7 +406,7 @@ table! {
         #[ignore = "soak"]
         fn data_reads_fail_on_all_nodes(ALL);
     }
-    Io("fail read -data/rocksdb/") => Reports("database_read_errors"), {
+    Io("fail read -data/rocksdb/") => Unready("the data disk has failed to read most table files"), {
         #[ignore = "soak"]
         fn table_file_reads_fail_on_one_node(ONE);
         #[ignore = "soak"]

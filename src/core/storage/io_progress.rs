@@ -1,6 +1,6 @@
 //! Counts of blocking operations, from which the server's health check tells a hung disk from a busy one.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The progress of the database's blocking operations. Each kind can hang while the others work.
 #[derive(Debug, Default)]
@@ -13,6 +13,8 @@ pub struct IoProgress {
     pub reads: OperationProgress,
     /// The number of reads that have failed with an I/O error.
     pub read_errors: AtomicU64,
+    /// Whether such a read still fails, and most other table files cannot be read either.
+    pub are_tables_unreadable: AtomicBool,
 }
 
 /// The numbers of started and finished operations of one kind. Counting needs no lock and no clock.

@@ -133,6 +133,7 @@ pub(crate) struct HealthCheck {
     shards: Vec<StallTimer>,
     control: StallTimer,
     descriptors: StallTimer,
+    table_files: StallTimer,
     last_read_error: StallTimer,
     read_errors: StallTimer,
     thread_restart: StallTimer,
@@ -167,6 +168,7 @@ impl HealthCheck {
         let mut state = HealthState::default();
         self.check_descriptors(&mut state);
         self.check_disks(&mut state);
+        self.check_table_files(shared, &mut state);
         let is_host_healthy = state.faults.is_empty();
         self.check_storage(shared, &mut state);
         if shared.gossip().is_some() {
@@ -198,6 +200,14 @@ impl HealthCheck {
             {
                 state.add(*component, format!("{name} has failed with \"{error}\""), time);
             }
+        }
+    }
+
+    /// Checks for a disk that takes the probe's new data, but cannot read old data.
+    fn check_table_files(&mut self, shared: &NodeShared, state: &mut HealthState) {
+        let time = self.table_files.time_while(shared.storage_stats.io.are_tables_unreadable.load(Ordering::Relaxed));
+        if time >= FAILURE_MIN {
+            state.add(NodeComponent::DataDisk, "the data disk has failed to read most table files".to_owned(), time);
         }
     }
 

@@ -9,6 +9,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -85,6 +86,8 @@ impl BadSectors {
             }
             self.lock().insert(file, read);
         }
+        let are_tables_unreadable = !is_disk_readable && !self.lock().is_empty();
+        database.stats().io.are_tables_unreadable.store(are_tables_unreadable, Ordering::Relaxed);
         has_new
     }
 }
