@@ -420,7 +420,7 @@ fn exchanges() {
     let partition = PartitionId::new(3);
     let compare = CompareRequest { partition, root: 9, inner: vec![1, 63] };
     let compared = CompareReply {
-        has_damage: true,
+        has_damage: false,
         ready: true,
         unverified: true,
         in_bulk_repair: true,
@@ -446,7 +446,9 @@ fn exchanges() {
     let items = items.map(|item| ListedItem { bytes: item.bytes.wrapping_sub(9), ..item });
     tree.finish_page(items.collect(), false, 6);
     let stored = tree.to_record(metadata).unwrap().to_vec();
-    fuzz("exchanges", &[body!(compare), body!(compared), body!(keys), body!(listed), stored], |bytes| {
+    let with_damage = CompareReply { has_damage: true, ..compared.clone() };
+    let corpus = [body!(compare), body!(compared), body!(keys), body!(listed), stored, body!(with_damage)];
+    fuzz("exchanges", &corpus, |bytes| {
         drop(CompareRequest::decode(bytes.clone()));
         drop(CompareReply::decode(bytes.clone()));
         drop(DiffRequest::decode(bytes.clone()));
@@ -519,10 +521,12 @@ fn control() {
         verified: true,
         report,
     };
+    // Version 8 ends before these fields.
+    let appended = encode_control(&(hello.parameters, &hello.rejoin_sources));
     let corpus = [
         encode_control(&gossip).to_vec(),
         encode_control(&NodeStatsReply { shards: vec![shard; 2] }).to_vec(),
-        encode_control(&hello).to_vec(),
+        encode_control(&hello).strip_suffix(&appended[..]).unwrap().to_vec(),
         encode_control(&spec).to_vec(),
         encode_control(&view).to_vec(),
         encode_with_layout(&view, &layout).to_vec(),
@@ -531,6 +535,7 @@ fn control() {
         encode_control(&state).to_vec(),
         encode_control(&EpochCheckReply { unknown: epochs.clone(), absent: vec![absent; 2] }).to_vec(),
         encode_control(&EpochCheck { current: DiskEpoch { process: 9, counter: 2 }, previous: epochs }).to_vec(),
+        encode_control(&hello).to_vec(),
     ];
     fuzz("control", &corpus, |bytes| {
         drop(Hello::decode(bytes));

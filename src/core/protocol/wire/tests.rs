@@ -193,7 +193,7 @@ proptest! {
         let has_no_registers = more && hash % 2 == 0;
         let compared = CompareReply {
             ready: more, unverified: false, in_bulk_repair: more, votes, has_no_registers, incarnation, sums,
-            has_damage: hash % 3 == 0,
+            has_damage: more && hash % 3 == 0,
         };
         prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);
         let leaves = [leaf % 4_096].into_iter().collect();
