@@ -143,7 +143,7 @@ fn cluster_with_rows() -> TestCluster {
 fn flip_bit(cluster: &TestCluster, node: &str, percent: usize) {
     let files = tables(cluster, node).into_iter().map(|path| (fs::read(&path).expect("failed to read a file"), path));
     let (mut content, path) = files.max_by_key(|(content, _)| content.len()).expect("the node has no SST file");
-    let at = content.len() * percent / 100;
+    let at = (content.len() - 1) * percent / 100;
     content[at] ^= 1;
     fs::write(path, content).expect("failed to write the file");
 }
@@ -177,6 +177,20 @@ fn flipped_bit_and_a_restart_cost_no_quorum_while_another_node_is_down() {
             if response.status == 404 { Ok(()) } else { Err(response.to_string()) }
         });
     }
+}
+
+/// Regression test: the node was unready for all partitions, because it could not verify one.
+#[test]
+#[ignore = "system"]
+fn corrupt_footer_leaves_the_node_ready_while_another_node_is_down() {
+    let mut cluster = cluster_with_rows();
+    cluster.nodes[2].kill();
+    stop(&mut cluster, 0);
+    flip_bit(&cluster, "n1", 100);
+    cluster.start_node(0);
+    cluster.wait_ready(&[0]);
+    cluster.start_node(2);
+    wait_for_rows(&cluster.http(0), 3);
 }
 
 #[test]
@@ -226,7 +240,7 @@ fn corrupt_database_is_reported_until_it_is_salvaged() {
     cluster.start_node(1);
     wait_for_rows(&cluster.http(1), 3);
     let status = wait_for_agreement(&cluster, "client.toml", &[0], CORRUPT_DATABASE);
-    assert!(status.contains("the database of n2 has corrupt files"), "{status}");
+    assert!(status.contains("n2 has corrupt or unreadable data in 1 partition"), "{status}");
     fs::remove_file(obstacle).expect("failed to remove the file");
     wait_until_salvaged(&cluster, 1);
 }
