@@ -402,7 +402,8 @@ mod tests {
 
     #[test]
     fn charge_is_released_with_the_last_reference() {
-        let (memory, client) = (MemoryBudget::new(10, Arc::default()), "user 1");
+        let memory = MemoryBudget::new(10, Arc::default());
+        let client = "user 1";
         let charge = memory.charge(&client, 7).unwrap();
         assert_eq!(memory.charge(&client, 4).unwrap_err().code.as_str(), "overloaded");
         let attached = charge.attach(Bytes::from_static(b"seven.."));
@@ -418,7 +419,8 @@ mod tests {
         const MIB: usize = 1024 * 1024;
         let rejected = Arc::new(AtomicU64::new(0));
         let memory = MemoryBudget::new(100 * MIB, rejected.clone());
-        let (greedy, modest) = ("user 1", "user 2");
+        let greedy = "user 1";
+        let modest = "user 2";
         let charges: Vec<MemoryCharge> = std::iter::from_fn(|| memory.charge(&greedy, 10 * MIB).ok()).collect();
         assert_eq!((charges.len(), rejected.load(Ordering::Relaxed)), (5, 1));
         let message = memory.charge(&greedy, 10 * MIB).unwrap_err().message;

@@ -145,7 +145,8 @@ mod tests {
 
     #[tokio::test]
     async fn new_handshake_evicts_the_oldest_when_full() {
-        let (handshakes, now) = (PendingHandshakes::new(HANDSHAKES_MAX), Instant::now());
+        let handshakes = PendingHandshakes::new(HANDSHAKES_MAX);
+        let now = Instant::now();
         let mut permits: Vec<HandshakePermit> = (0..UNVALIDATED_MAX - 1).map(|_| handshakes.start()).collect();
         assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Accept);
         permits.push(handshakes.start());
@@ -165,7 +166,8 @@ mod tests {
     /// Regression test: one Retry token allowed 6,000 handshakes per second, and members declared the node unreachable.
     #[test]
     fn handshakes_from_validated_addresses_are_rate_limited() {
-        let (handshakes, now) = (PendingHandshakes::new(HANDSHAKES_MAX), Instant::now());
+        let handshakes = PendingHandshakes::new(HANDSHAKES_MAX);
+        let now = Instant::now();
         let accepted = |from: &str, validated: bool| {
             let from = from.parse().unwrap();
             (0..10_000).filter(|_| handshakes.admit(from, validated, now) == HandshakeDecision::Accept).count()

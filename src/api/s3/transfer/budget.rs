@@ -187,7 +187,8 @@ mod tests {
     #[test]
     fn exhausted_quota_leaves_memory_for_higher_priorities_and_other_principals() {
         const MIB: usize = 1 << 20;
-        let (budget, mut held) = (TransferBudget::new(HttpMemoryBudget::new(64 * MIB, Arc::default())), Vec::new());
+        let budget = TransferBudget::new(HttpMemoryBudget::new(64 * MIB, Arc::default()));
+        let mut held = Vec::new();
         for (bytes, purpose) in [
             (MIB, BufferUse::Concurrency),
             (MIB, BufferUse::PresignedBody),
