@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
@@ -108,6 +109,8 @@ pub struct ShardStorage<'db> {
     feed: Option<CfWriter<'db>>,
     /// Recently used items. The cache is never stale, because only this shard writes to its partitions.
     item_cache: ItemCache,
+    /// The earliest time of the next swap. Each one blocks the shard, so it then serves requests for twice as long.
+    next_swap_at: Instant,
     /// Read options that use only memtables and the block cache, and fail instead of reading the disk.
     cache_only: ReadOptions,
     write_options: WriteOptions,
@@ -141,6 +144,7 @@ impl ShardHandle {
             hints: None,
             feed: None,
             item_cache: ItemCache::new(self.item_cache_bytes),
+            next_swap_at: Instant::now(),
             cache_only,
             write_options: WriteOptions::default(),
         };
@@ -295,10 +299,15 @@ impl<'db> ShardStorage<'db> {
 
     /// Replaces a corrupt partition with its staged copy, if one of this `mode` is ready. Returns whether it did.
     fn try_swap(&mut self, partition: PartitionId, mode: CopyMode, rows: &[Mutation]) -> bool {
+        let started = Instant::now();
+        if started < self.next_swap_at {
+            return false;
+        }
         let database = self.database;
         let Some(CfWriter { family, .. }) = self.writer(partition) else { return false };
         let is_swapped = family.salvage().try_swap(database, family.name(), mode, rows);
         if is_swapped {
+            self.next_swap_at = Instant::now() + 2 * started.elapsed();
             self.resolve(partition);
             self.item_cache.remove_partition(partition);
         }
