@@ -22,7 +22,7 @@ use crate::event::{FaultRevert, MS, SimEvent};
 use crate::node::SimNode;
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::{MILLION, SimRng};
-use crate::{degraded, process};
+use crate::{degraded, process, remedies};
 
 /// The share of the seeds with read errors that get this fault too, in parts per million.
 const SHARE: u32 = 500_000;
@@ -40,11 +40,18 @@ pub(crate) struct BadBlocks {
     is_passing: bool,
     /// Whether records that would have become readable again have been discarded.
     has_done_harm: bool,
+    /// The time at which the damage began.
+    since: u64,
 }
 
 impl BadBlocks {
     pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty() && self.unnamed.is_none() && !self.is_passing
+    }
+
+    /// Returns whether the record at `key` has been unreadable since `time` or longer.
+    pub(crate) fn was_unreadable_at(&self, key: &Bytes, time: u64) -> bool {
+        self.since <= time && self.records.contains_key(key)
     }
 
     /// Returns the result of looking up the value `stored`.
@@ -107,10 +114,14 @@ pub(crate) fn has_damage(sim: &SimCluster) -> bool {
     sim.nodes.iter().any(|node| !node.removed && !node.disk.bad_blocks.is_empty())
 }
 
-/// Injects [`Fault::BadBlocks`], unless the cluster has not recovered from an earlier loss or tolerates none.
+/// Injects [`Fault::BadBlocks`] if the cluster tolerates a loss. While it has not recovered from an earlier one, an
+/// operator acts instead.
 pub(crate) fn inject(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
-    if has_damage(sim) || sim.options.data_loss_owners_max() == 0 || sim.nodes.iter().any(SimNode::is_degraded) {
+    if sim.options.data_loss_owners_max() == 0 {
         return;
+    }
+    if has_damage(sim) || sim.nodes.iter().any(SimNode::is_degraded) {
+        return remedies::follow(sim, node_idx, duration_ns);
     }
     // To a node that has not read its items again, two passing faults would be a long one.
     let mut shards = sim.nodes.iter().flat_map(|node| &node.shards).flat_map(|it| &it.shard);
@@ -162,6 +173,7 @@ pub(crate) fn damage_different_items(sim: &mut SimCluster, nodes: &[u16]) {
 fn damage(sim: &mut SimCluster, node_idx: u16, is_selected: impl Fn(PartitionId, &Bytes) -> bool) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     node.corrupt = true;
+    node.disk.bad_blocks.since = sim.now;
     for item in sim.oracle.items.iter().filter(|item| is_selected(item.partition, item.key.as_bytes())) {
         let key = item.key.as_bytes();
         let stored = node.disk.stored(item.partition, key);
@@ -178,10 +190,13 @@ pub(crate) fn revert(sim: &mut SimCluster) {
         let message = format!("n{} discarded records that no other owner could read either", at + 1);
         sim.report_violation(Checker::Repairs, message);
     }
-    for node in sim.nodes.iter_mut().filter(|node| node.disk.bad_blocks.is_passing) {
-        node.disk.bad_blocks = BadBlocks::default();
-        node.disk.file_errors = 0;
-    }
+    sim.nodes.iter_mut().filter(|node| node.disk.bad_blocks.is_passing).for_each(clear);
+}
+
+/// Ends the damage of a node.
+pub(crate) fn clear(node: &mut SimNode) {
+    node.disk.bad_blocks = BadBlocks::default();
+    node.disk.file_errors = 0;
 }
 
 /// Checks that the replacement of the unreadable record `before` has not destroyed the last copy of a write that

@@ -38,6 +38,7 @@
 //! | `upgrades` | Nodes of two releases, rollbacks, and the enabling of a format level |
 //! | `sites` | Links between sites with distance, rate and queues, and the scenarios that measure their cost |
 //! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
+//! | `bad_blocks`, `remedies` | Unreadable records, and an operator who obeys the stop check |
 //! | `workload` | Simulated clients and administrators |
 //! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
 //! | [`checkers`] | The oracle and the other invariant checkers |
@@ -78,6 +79,7 @@ mod pauses;
 mod process;
 mod purge;
 mod recheck_script;
+mod remedies;
 mod report;
 mod rng;
 mod run;

@@ -308,7 +308,12 @@ pub(crate) fn cut_for(sim: &mut SimCluster, cuts: Vec<(u16, u16)>, duration_ns: 
 }
 
 /// Stops a node, applies `change` to its disk and schedules a restart, unless that would exceed the fault tolerance.
-fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl FnOnce(&mut crate::disk::SimDisk)) {
+pub(crate) fn swap_disk(
+    sim: &mut SimCluster,
+    node_idx: u16,
+    duration_ns: u64,
+    change: impl FnOnce(&mut crate::disk::SimDisk),
+) {
     if !degraded::try_degrade(sim, node_idx) {
         return;
     }

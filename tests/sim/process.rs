@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::purge::{PurgeBug, PurgeEpoch};
-use quorate_protocol::replica::{Batch, KeyKind, Placeholder};
+use quorate_protocol::replica::{Batch, KeyKind, Mutation, Placeholder};
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{Durability, Instant};
 use quorate_protocol::view::PeerIndex;
@@ -339,8 +339,13 @@ fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
     }
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
     let kinds = [KeyKind::Item as u8, KeyKind::Hint as u8];
-    let item = |at: &&quorate_protocol::replica::Mutation| at.key.first().is_some_and(|kind| kinds.contains(kind));
-    let item_writes: Vec<_> = batch.mutations.iter().filter(item).cloned().collect();
+    let item = |at: &&Mutation| at.key.first().is_some_and(|kind| kinds.contains(kind));
+    let mut item_writes: Vec<Mutation> = Vec::new();
+    for mutation in batch.mutations.iter().filter(item) {
+        // A batch is atomic, so a record that it removes and writes again is replaced, and is never absent.
+        item_writes.retain(|earlier| earlier.value.is_some() || earlier.key != mutation.key);
+        item_writes.push(mutation.clone());
+    }
     let mut before: BTreeMap<Bytes, Option<Bytes>> = BTreeMap::new();
     for mutation in &item_writes {
         let stored = disk.stored(mutation.partition, &mutation.key).cloned();

@@ -132,6 +132,10 @@ pub struct SimStats {
     pub majority_losses: u64,
     /// The number of times that records became unreadable.
     pub bad_blocks: u64,
+    /// The number of times that the stop check allowed a remedy.
+    pub stops_allowed: u64,
+    /// The number of times that it refused one.
+    pub stops_refused: u64,
     /// The number of rollbacks of a disk that were too short for the disk epochs to reveal.
     pub short_rollbacks: u64,
     /// The number of expired values that became tombstones.
@@ -309,6 +313,8 @@ impl SimStats {
         self.repaired_nodes += run.repaired_nodes;
         self.accepted_losses += run.accepted_losses;
         self.bad_blocks += run.bad_blocks;
+        self.stops_allowed += run.stops_allowed;
+        self.stops_refused += run.stops_refused;
         self.majority_losses += run.majority_losses;
         self.short_rollbacks += run.short_rollbacks;
         self.expired += run.expired;

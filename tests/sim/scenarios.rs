@@ -542,7 +542,8 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::VoteAfterUncleanStart => with_registers(options, &[Fault::ShortRollback]),
         InjectedBug::TrustIncompleteRepair
         | InjectedBug::DiscardWithoutSources
-        | InjectedBug::DistrustUnreadableDisk => {
+        | InjectedBug::DistrustUnreadableDisk
+        | InjectedBug::HideDamageFromStopCheck => {
             with_faults(options, &[Fault::BadBlocks], Durability::Sync);
             options.nemesis.interval_ms = 300;
             options.nemesis.duration_ms_max = 2_000;

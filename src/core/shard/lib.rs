@@ -91,7 +91,7 @@ use quorate_protocol::replica::{
 use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::Frame;
+use quorate_protocol::wire::{Frame, ReplicaHealth};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::dispatch::Dispatcher;
@@ -291,15 +291,30 @@ impl Shard {
         self.local.repairs().lost_items()
     }
 
-    /// Returns the partitions with damage to unnamed items, of which too few other owners have intact copies.
-    pub fn lost_partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.local.repairs().lost_partitions()
-    }
-
     /// Returns the partitions in which some local copy is known to be unreadable, whether it can be repaired or not.
     #[must_use]
     pub fn unreadable_partitions(&self) -> BTreeSet<PartitionId> {
         self.local.repairs().unreadable_partitions()
+    }
+
+    /// Returns the state of this shard's replicas, on which the stop check is based.
+    #[must_use]
+    pub fn replica_health(&self) -> ReplicaHealth {
+        let sets = |id| self.replica_config(id).replica_sets().map(|set| set.owners().to_vec()).collect();
+        let without_vote = self.partitions_in(VoteState::Unchecked).chain(self.partitions_in(VoteState::Lost));
+        let mut health = ReplicaHealth {
+            lost_items: self.lost_items().count() as u64,
+            lost_partitions: self.local.repairs().lost_partitions().collect(),
+            corrupt_partitions: self.unreadable_partitions(),
+            majority_losses: self.partitions_in(VoteState::MajorityLost).collect(),
+            recovering_partitions: self.unverified_partitions().chain(without_vote).collect(),
+            moving_sets: self.moves().iter().map(|status| (status.partition, sets(status.partition))).collect(),
+            is_stopping: false,
+        };
+        if self.env.has_bug(InjectedBug::HideDamageFromStopCheck) {
+            health.corrupt_partitions.clear();
+        }
+        health
     }
 
     /// Accepts the majority losses that this shard has detected so far, and votes in their partitions again. The

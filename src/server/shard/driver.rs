@@ -289,7 +289,7 @@ impl<'db> ShardDriver<'db> {
             unverified_partitions: self.shard.unverified_partitions().collect(),
             partitions_without_vote: self.shard.partitions_without_vote(),
             has_unchecked_votes: self.shard.partitions_in(VoteState::Unchecked).next().is_some(),
-            replicas: super::status::replica_health(&self.shard, &moves),
+            replicas: self.shard.replica_health(),
             lost_items: self.shard.lost_items().cloned().collect(),
             in_sync: self.shard.partitions_in_sync().collect(),
             in_flight: self.shard.in_flight(),

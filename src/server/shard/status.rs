@@ -12,7 +12,7 @@ use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{OperationCounts, ReplicaHealth, RequestCounts, ShardStatsReply, buckets_of};
-use quorate_shard::{Counters, FeedStats, MoveStatus, RequestStats, Shard, VerbStats, VoteState};
+use quorate_shard::{Counters, FeedStats, MoveStatus, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
 
 use crate::metrics::{PeerLinkStats, ShardStats, TurnStats};
@@ -122,22 +122,6 @@ impl ShardReport {
             in_flight: self.in_flight as u64,
             queued: buckets_of(&self.turns.queued),
         }
-    }
-}
-
-/// Returns the state of the replicas of `shard`, which has these `moves`.
-pub(super) fn replica_health(shard: &Shard, moves: &[MoveStatus]) -> ReplicaHealth {
-    let configs = moves.iter().map(|status| (status.partition, shard.replica_config(status.partition)));
-    let sets = configs.map(|(id, config)| (id, config.replica_sets().map(|set| set.owners().to_vec()).collect()));
-    let without_vote = shard.partitions_in(VoteState::Unchecked).chain(shard.partitions_in(VoteState::Lost));
-    ReplicaHealth {
-        lost_items: shard.lost_items().count() as u64,
-        lost_partitions: shard.lost_partitions().collect(),
-        corrupt_partitions: shard.unreadable_partitions(),
-        majority_losses: shard.partitions_in(VoteState::MajorityLost).collect(),
-        recovering_partitions: shard.unverified_partitions().chain(without_vote).collect(),
-        moving_sets: sets.collect(),
-        is_stopping: false,
     }
 }
 

@@ -491,6 +491,20 @@ fn i38_bad_blocks_on_all_nodes_lose_no_vote() {
 
 #[test]
 #[ignore = "check"]
+fn i39_operator_who_obeys_the_stop_check_costs_no_quorum() {
+    let faults = "BadBlocks,LoseDisk,Crash,PowerLoss,ChangeLayout".parse().ok();
+    let overrides = Overrides { faults, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    // In seed 172, the checker took the replacement of an unreadable file by its tombstone for a removal.
+    for report in parallel_map(&(160..180).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    assert!(stats.stops_allowed > 0 && stats.stops_refused > 0, "{stats:?}");
+}
+
+#[test]
+#[ignore = "check"]
 fn i17_majority_loss_is_served_only_after_it_is_accepted() {
     let stats = assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::LoseMajority, Fault::Crash])));
     assert!(stats.majority_losses > 5 && stats.accepted_losses > 5, "{stats:?}");
@@ -822,6 +836,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Repairs], 1, 60),
     (SimBug::Shard(InjectedBug::DiscardWithoutSources), &[Checker::Repairs], 1, 60),
     (SimBug::Shard(InjectedBug::DistrustUnreadableDisk), &[Checker::Liveness], 1, 60),
+    (SimBug::Shard(InjectedBug::HideDamageFromStopCheck), &[Checker::Repairs], 2, 60),
     (SimBug::Shard(InjectedBug::VoteAfterUncleanStart), &[Checker::Consensus, Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::OmitCallerReceipts), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 1, 60),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::ring::ReplicaState;
 use crate::types::{NodeId, PartitionId};
 
 /// Maximum number of keys in a `LostItemsReply`. The longest keys then fill a quarter of a control frame.
@@ -33,6 +34,18 @@ impl ReplicaHealth {
     #[must_use]
     pub fn has_lost_items(&self) -> bool {
         self.lost_items > 0 || !self.lost_partitions.is_empty()
+    }
+
+    /// Returns the quorums toward which this node's copy of `partition` counts, provided that the node serves it.
+    #[must_use]
+    pub fn state_of(&self, partition: PartitionId) -> ReplicaState {
+        if self.corrupt_partitions.contains(&partition) || self.recovering_partitions.contains(&partition) {
+            ReplicaState::Impaired
+        } else if self.majority_losses.contains(&partition) {
+            ReplicaState::MajorityLost
+        } else {
+            ReplicaState::Healthy
+        }
     }
 
     /// Adds the partitions of a shard.

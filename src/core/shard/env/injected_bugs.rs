@@ -185,6 +185,8 @@ pub enum InjectedBug {
     DiscardWithoutSources,
     /// Violates I39 (damage stays local): one unreadable block makes all partitions unverified.
     DistrustUnreadableDisk,
+    /// Violates I39 (damage stays local): the stop check counts a replica with unreadable items as healthy.
+    HideDamageFromStopCheck,
     /// Violates I17 (votes are durable): a replica votes after an unclean start without any exchange.
     VoteAfterUncleanStart,
     /// Violates I18 (conditional writes are exactly-once): a proposer ignores the receipts of earlier rounds.
@@ -234,7 +236,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 97] = [
+    pub const ALL: [Self; 98] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -310,6 +312,7 @@ impl InjectedBug {
         Self::TrustIncompleteRepair,
         Self::DiscardWithoutSources,
         Self::DistrustUnreadableDisk,
+        Self::HideDamageFromStopCheck,
         Self::VoteAfterUncleanStart,
         Self::OmitCallerReceipts,
         Self::OmitFailureReceipts,

@@ -157,16 +157,16 @@ impl<'a> Owner<'a> {
             return (ReplicaState::Impaired, "it does not serve all of its partitions yet");
         };
         let is_admitted = self.status.purge.as_ref().is_none_or(|purge| purge.admitted);
-        if replicas.corrupt_partitions.contains(&partition) {
-            (ReplicaState::Impaired, "it has corrupt or unreadable data")
-        } else if !is_admitted || replicas.recovering_partitions.contains(&partition) {
-            (ReplicaState::Impaired, "it is unverified, or catching up after a crash")
-        } else if replicas.majority_losses.contains(&partition) {
-            (ReplicaState::MajorityLost, "it is part of a majority loss")
-        } else if copy.unverified {
-            (ReplicaState::Impaired, "it is unverified")
-        } else {
-            (ReplicaState::Healthy, "it is healthy")
+        let state = if is_admitted { replicas.state_of(partition) } else { ReplicaState::Impaired };
+        match state {
+            ReplicaState::Impaired if replicas.corrupt_partitions.contains(&partition) => {
+                (state, "it has corrupt or unreadable data")
+            }
+            ReplicaState::Impaired => (state, "it is unverified, or catching up after a crash"),
+            ReplicaState::MajorityLost => (state, "it is part of a majority loss"),
+            // Release 0.3 reports only this flag.
+            ReplicaState::Healthy if copy.unverified => (ReplicaState::Impaired, "it is unverified"),
+            ReplicaState::Healthy => (state, "it is healthy"),
         }
     }
 }
