@@ -3,17 +3,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
 use quorate_protocol::types::NodeId;
 use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 
 use crate::findings::{CORRUPT_DATABASE, wait_for_agreement};
-use crate::rebalance::{change, progress};
+use crate::formats::admin;
+use crate::rebalance::{REBALANCE_TIMEOUT, change, progress};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
-use crate::{wait_for, wait_for_slowly};
+use crate::{wait_for, wait_for_slowly, wait_for_within};
 
 const ITEMS: usize = 400;
 /// The size above which an SST file is assumed to hold items. A partition's file has about 25 KiB; the files of `meta`
@@ -107,7 +109,7 @@ fn corrupt_sst_files_are_never_served_and_are_salvaged_without_a_restart() {
 }
 
 /// Waits until a node has salvaged all partitions that it knows to be corrupt.
-fn wait_until_salvaged(cluster: &TestCluster, node: usize) {
+pub(crate) fn wait_until_salvaged(cluster: &TestCluster, node: usize) {
     wait_for_slowly("the corrupt partitions are salvaged", || {
         let corrupt = cluster.http(node).metric("quorate_corrupt_column_families");
         let log = cluster.nodes[node].log();
@@ -133,14 +135,18 @@ fn cluster_with_rows() -> TestCluster {
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create_with_nodes(3, &[]).expect_code(0);
     cluster.wait_ready(&[0, 1, 2]);
-    for row in 0..ROWS {
-        cluster.http(0).put(&format!("{}?w=3", row_path(row)), None, &row_value(row)).expect(200);
-    }
+    write_rows(&cluster);
     cluster
 }
 
+pub(crate) fn write_rows(cluster: &TestCluster) {
+    for row in 0..ROWS {
+        cluster.http(0).put(&format!("{}?w=3", row_path(row)), None, &row_value(row)).expect(200);
+    }
+}
+
 /// Flips a bit at `percent` of the largest SST file of a stopped node.
-fn flip_bit(cluster: &TestCluster, node: &str, percent: usize) {
+pub(crate) fn flip_bit(cluster: &TestCluster, node: &str, percent: usize) {
     let files = tables(cluster, node).into_iter().map(|path| (fs::read(&path).expect("failed to read a file"), path));
     let (mut content, path) = files.max_by_key(|(content, _)| content.len()).expect("the node has no SST file");
     let at = (content.len() - 1) * percent / 100;
@@ -149,7 +155,7 @@ fn flip_bit(cluster: &TestCluster, node: &str, percent: usize) {
 }
 
 /// Waits until `replicas` owners can read every row.
-fn wait_for_rows(http: &HttpClient, replicas: usize) {
+pub(crate) fn wait_for_rows(http: &HttpClient, replicas: usize) {
     for row in 0..ROWS {
         wait_for("the row is readable", || {
             let response = http.get(&format!("{}?quorum=strict&r={replicas}", row_path(row)));
@@ -190,6 +196,30 @@ fn corrupt_footer_leaves_the_node_ready_while_another_node_is_down() {
     cluster.start_node(0);
     cluster.wait_ready(&[0]);
     cluster.start_node(2);
+    wait_for_rows(&cluster.http(0), 3);
+}
+
+/// Regression test: `accept-loss` succeeded, but the partition then reported a majority loss and stayed unavailable.
+#[test]
+#[ignore = "system"]
+fn one_accept_loss_ends_unnamed_damage_on_two_owners() {
+    let mut cluster = cluster_with_rows();
+    (0..2).for_each(|node| stop(&mut cluster, node));
+    for (node, name) in ["n1", "n2"].into_iter().enumerate() {
+        flip_bit(&cluster, name, 100);
+        cluster.start_node(node);
+    }
+    wait_for_within(REBALANCE_TIMEOUT, "the loss is listed", || {
+        std::thread::sleep(Duration::from_secs(1));
+        let text = admin(&cluster, "cluster losses").run().text();
+        if text.contains("keys are unreadable") { Ok(()) } else { Err(text) }
+    });
+    admin(&cluster, "cluster accept-loss --yes").run().expect_code(0);
+    admin(&cluster, "cluster losses").run().expect_code(0);
+    cluster.http(0).get(&item_path("names.cas", "one")).expect(404);
+    for node in 0..3 {
+        assert_eq!(cluster.status(node)["node"]["unverified"], false);
+    }
     wait_for_rows(&cluster.http(0), 3);
 }
 

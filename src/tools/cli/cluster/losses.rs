@@ -11,7 +11,7 @@ use quorate_dynamodb::tables::{TableDefinition, list_definitions};
 use quorate_model::objects::{AffectedObject, AffectedObjects};
 use quorate_pki::Credentials;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::ring::{Member, MemberRegistry};
+use quorate_protocol::ring::{KeyHash, Layout, Member, MemberRegistry, partition_of};
 use quorate_protocol::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, HostPort, PARTS_TABLE,
     PartitionId,
@@ -134,20 +134,30 @@ impl Losses {
         self
     }
 
-    pub(super) fn has_unnamed_items(&self) -> bool {
-        self.partitions.keys().any(|(_, loss)| *loss == PartitionLoss::UnnamedItems)
+    /// Returns the partitions with lost items whose keys are unreadable.
+    pub(super) fn unnamed_partitions(&self) -> BTreeSet<PartitionId> {
+        self.partitions.keys().filter(|(_, loss)| *loss == PartitionLoss::UnnamedItems).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether this list has a loss in each of `partitions` that concerns the whole partition.
+    pub(super) fn covers_partitions(&self, partitions: &BTreeSet<PartitionId>) -> bool {
+        partitions.iter().all(|partition| self.partitions.keys().any(|(id, _)| id == partition))
     }
 
     /// Fails if a member has lost items that this list lacks, so that they are not given up unseen.
-    pub(super) async fn ensure_covers(&self, control: &AdminClient) -> anyhow::Result<()> {
+    pub(super) async fn ensure_covers(&self, control: &AdminClient, layout: &Layout) -> anyhow::Result<()> {
         let replicas = control.status().await?.health.replicas;
         if !replicas.has_lost_items() {
             return Ok(());
         }
-        let is_listed = |it: &PartitionId| self.partitions.contains_key(&(*it, PartitionLoss::UnnamedItems));
+        let unnamed = self.unnamed_partitions();
+        // A read of an item with an unreadable key reveals its name.
+        let is_listed = |address: &Address| {
+            let partition = partition_of(KeyHash::of(address, layout.parameters().hash_seed), layout.partition_bits());
+            self.items.contains_key(address) || unnamed.contains(&partition)
+        };
         anyhow::ensure!(
-            replicas.lost_partitions.iter().all(is_listed)
-                && control.lost_items().await?.iter().all(|address| self.items.contains_key(address)),
+            replicas.lost_partitions.is_subset(&unnamed) && control.lost_items().await?.iter().all(is_listed),
             "it has found more lost items than were listed; run the command again"
         );
         Ok(())
@@ -196,7 +206,10 @@ impl Losses {
     pub(super) fn to_text(&self) -> String {
         let items = self.items.iter().map(|(address, nodes)| (self.describe(address).0, nodes));
         let partitions = self.partitions.iter().map(|((partition, loss), nodes)| match loss {
-            PartitionLoss::UnnamedItems => (format!("partition {partition}: items whose keys are unreadable"), nodes),
+            PartitionLoss::UnnamedItems => {
+                let text = "items whose keys are unreadable; linearizable ones may return to earlier values";
+                (format!("partition {partition}: {text}"), nodes)
+            }
             PartitionLoss::MajorityLoss => (format!("partition {partition}: majority loss"), nodes),
         });
         let mut lines = BTreeMap::<_, BTreeSet<_>>::new();
@@ -234,4 +247,18 @@ async fn query_member(control: &AdminClient) -> anyhow::Result<(ReplicaHealth, V
     }
     anyhow::ensure!(status.majority_loss_partitions == 0, "it has a majority loss, which release 0.3 does not list");
     Ok((replicas, Vec::new()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_chunk_is_not_called_deleted_after_a_failed_search() {
+        let chunk = Address::new(CHUNKS_TABLE.into(), vec![7; 20].into(), Vec::new().into()).unwrap();
+        let mut losses = Losses { items: [(chunk, BTreeSet::from(["n1".to_owned()]))].into(), ..Losses::default() };
+        assert!(losses.to_text().contains("were deleted"));
+        losses.errors.push("cannot list bucket photos".to_owned());
+        assert!(losses.to_text().starts_with("data of objects that could not be named, and may still be in use"));
+    }
 }
