@@ -181,6 +181,20 @@ fn stalled_shard_stops_the_watchdog_pings_and_fails_healthz() {
     cluster.http(0).get("/healthz").expect(200);
 }
 
+/// Regression test: systemd had no timeout for a shutdown that it had not requested, so one that hung lasted forever.
+#[test]
+fn node_that_stops_after_a_disk_fault_notifies_systemd() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL });
+    let mut systemd = FakeSystemd::attach(&mut cluster, 0);
+    std::thread::scope(|scope| {
+        scope.spawn(|| systemd.recv_until("STATUS=member, serving"));
+        cluster.launch();
+    });
+    fs::remove_file(cluster.path("n1/rocksdb/CURRENT")).expect("failed to remove the file");
+    systemd.recv_until("STOPPING=1");
+    assert_eq!(cluster.nodes[0].wait().code(), Some(1));
+}
+
 #[test]
 #[ignore = "system"]
 fn abstract_socket_receives_readiness_and_startup_errors() {

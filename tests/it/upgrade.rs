@@ -13,11 +13,13 @@ use quorate_protocol::formats::FormatPhase;
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
+use crate::corruption::{flip_bit, stop, wait_for_rows, wait_until_salvaged, write_rows};
 use crate::formats::{TOO_OLD, admin, assert_prints, launch_at, send_phase, storage_format};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::{change, progress};
 use crate::release_data::{Level1Data, Level2Data, count_chunk_files};
 use crate::release_fixtures::{Fixture, LEVEL_1_REMEDY, assert_level_1_is_refused, prepare_cluster, wait_for_hints};
+use crate::resource_faults::{load_shim, set_rule};
 use crate::support::backup::{Repository, Site, assert_same, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
 use crate::support::command::{CliCommand, shell};
@@ -294,6 +296,40 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
     data.assert_contexts_valid(&site);
     Level1Data::assert_writable(&site);
     Level2Data::assert_writable(&site);
+}
+
+#[test]
+#[ignore = "soak"]
+fn upgraded_node_repairs_itself_from_old_owners_and_rolls_back() {
+    let mut cluster = launch_old_cluster().cluster;
+    write_rows(&cluster);
+    stop(&mut cluster, 0);
+    flip_bit(&cluster, "n1", 40);
+    start(&mut cluster, 0, PROGRAM);
+    wait_for_rows(&cluster.http(0), 3);
+    wait_until_salvaged(&cluster, 0);
+    stop(&mut cluster, 0);
+    start(&mut cluster, 0, &old_program());
+    cluster.wait_all_ready();
+    wait_for_rows(&cluster.http(0), 3);
+}
+
+/// Regression test: the nodes adopted the findings of the member with the lowest ID, whose release knows no such fault.
+#[test]
+#[ignore = "soak"]
+fn hung_disk_is_logged_although_the_first_member_runs_the_old_release() {
+    let mut cluster = launch_old_cluster().cluster;
+    let mut nodes = [0, 1, 2];
+    nodes.sort_by_key(|node| cluster.status(*node)["node"]["id"].as_str().expect("an ID is a string").to_owned());
+    let [_, observer, faulty] = nodes;
+    load_shim(&mut cluster);
+    for node in [observer, faulty] {
+        stop(&mut cluster, node);
+        start(&mut cluster, node, PROGRAM);
+        cluster.wait_all_ready();
+    }
+    set_rule(&cluster, faulty, Some(&format!("hang write /n{}/", faulty + 1)));
+    cluster.nodes[observer].wait_for_log("node_unhealthy");
 }
 
 /// Starts the previous release at level 1, on the data directories of `fixture` that this build has just refused.

@@ -362,27 +362,33 @@ fn exchange_with_many_corrupt_items_does_not_overflow_stack() {
     assert!(shard(&cluster, 0).counters().unreadable > 2_000);
 }
 
+/// Sends node `at` so many siblings of `actor` that those of two actors do not fit a record. Returns their number.
+pub(super) fn send_many_siblings(cluster: &mut TestCluster, at: usize, k: &Address, actor: u64) -> usize {
+    let count = MERGED_VERSIONS_MAX / 2 + 1;
+    let version = |counter| {
+        let write_id = WriteId::new(u128::from(actor << 32 | counter));
+        Version {
+            checksum: checksum(k, write_id, false, &[]),
+            ..Version::sample(Dot::new(ActorId::new(actor), counter), write_id)
+        }
+    };
+    let item = Siblings::from_parts(VersionVector::new(), (1..=count as u64).map(version).collect()).unwrap();
+    let header = shard(cluster, 2).env.request_header(Kind::Merge, 0, 500, locate(cluster, k).0);
+    cluster.deliver(Packet {
+        from: 2,
+        to: at,
+        frame: Frame::from_trusted(MergeRequest::encode_frame(header, k, &item)),
+    });
+    count
+}
+
 #[test]
 fn merge_beyond_the_record_limits_keeps_both_copies_and_stops_no_other_item() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
-    let count = MERGED_VERSIONS_MAX / 2 + 1;
-    for (at, actor) in [(0, 1), (1, 2), (0, 2)] {
-        let version = |counter| {
-            let write_id = WriteId::new(u128::from(actor << 32 | counter));
-            Version {
-                checksum: checksum(&k, write_id, false, &[]),
-                ..Version::sample(Dot::new(ActorId::new(actor), counter), write_id)
-            }
-        };
-        let item = Siblings::from_parts(VersionVector::new(), (1..=count as u64).map(version).collect()).unwrap();
-        let header = shard(&cluster, 2).env.request_header(Kind::Merge, 0, 500, locate(&cluster, &k).0);
-        cluster.deliver(Packet {
-            from: 2,
-            to: at,
-            frame: Frame::from_trusted(MergeRequest::encode_frame(header, &k, &item)),
-        });
-    }
+    let count = send_many_siblings(&mut cluster, 0, &k, 1);
+    send_many_siblings(&mut cluster, 1, &k, 2);
+    send_many_siblings(&mut cluster, 0, &k, 2);
     drop_merges_to(&mut cluster, 2);
     let others: Vec<_> = (0..40).map(|key| address(&key.to_string())).collect();
     for (id, other) in (1..).zip(&others) {

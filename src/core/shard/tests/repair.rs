@@ -9,7 +9,7 @@ use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::{Address, CHUNKS_TABLE, Durability};
 
 use super::anti_entropy::{
-    assert_converged, drop_merges_to, heal_network, locate, put, run_exchanges, shard, three_nodes,
+    assert_converged, drop_merges_to, heal_network, locate, put, run_exchanges, send_many_siblings, shard, three_nodes,
 };
 use super::cluster::{Response, TestCluster, TestDisk, address, table_address, values};
 use super::purge::restart;
@@ -67,6 +67,19 @@ fn i38_lost_item_is_listed_across_restarts_until_accepted() {
     (0..3).for_each(|at| restart(&mut cluster, at));
     assert_eq!(lost_counts(&cluster), [0; 3]);
     assert!(values(&cluster.get(0, &k, 3).unwrap_get()).is_empty());
+}
+
+#[test]
+fn i38_unreadable_copy_is_kept_if_its_replacement_would_not_fit_a_record() {
+    let mut cluster = three_nodes(Durability::Sync);
+    let k = address("k");
+    put(&mut cluster, 0, &k, 1, "v");
+    send_many_siblings(&mut cluster, 0, &k, 1);
+    send_many_siblings(&mut cluster, 1, &k, 2);
+    damage(&mut cluster, &[2], &k);
+    run_exchanges(&mut cluster);
+    assert_eq!(shard(&cluster, 2).counters().corrupt_items_repaired, 0);
+    assert_eq!(cluster.stored_item(2, &k).versions().len(), 1);
 }
 
 #[test]
