@@ -53,6 +53,8 @@ pub(super) struct ProposerShared {
     last_step_id: u64,
     /// Moving average of the time to collect a quorum for a `Prepare` or an `Accept`.
     vote_time: Duration,
+    /// Whether a `Peek` or a `Prepare` has finished without this node's vote since an fsync was last in time for one.
+    is_own_vote_late: bool,
     /// The number of requests that the proposers hold, and the total size of their frames.
     pub(super) requests: usize,
     pub(super) request_bytes: usize,
@@ -185,7 +187,12 @@ impl Proposer {
                 Step::Idle if !self.batch.is_empty() || !self.queue.is_empty() || self.expiry_deadline.is_some() => {
                     self.read_local(cx, None);
                 }
-                Step::Voting(_, votes) if votes.status() == QuorumStatus::Pending => return votes.ask_enough(cx.shard),
+                Step::Voting(_, votes) if votes.status() == QuorumStatus::Pending => {
+                    if cx.shared.is_own_vote_late && votes.lacks_own_vote(cx.shard.env()) {
+                        votes.ask_all(cx.shard);
+                    }
+                    return votes.ask_enough(cx.shard);
+                }
                 Step::Voting(..) => self.finish_vote(cx),
                 Step::Idle | Step::Reading(_) | Step::Pausing(_) => return,
             }
@@ -435,8 +442,9 @@ impl Proposer {
     }
 
     /// Counts this node's own vote, whose record has been fsynced.
-    pub(super) fn handle_durable(&mut self, cx: &RoundContext<'_, '_>) {
+    pub(super) fn handle_durable(&mut self, cx: &mut RoundContext<'_, '_>) {
         if let Step::Voting(_, votes) = &mut self.step {
+            cx.shared.is_own_vote_late = false;
             votes.record(cx.shard.env().view.my_index(), Some(true));
         }
     }
@@ -471,6 +479,10 @@ impl Proposer {
         }
         if let Err(failure) = check_may_vote(cx.shard, self.partition) {
             return self.hand_over(cx, &failure);
+        }
+        // An `Accept` goes to all owners, so even a healthy disk is often the last.
+        if !matches!(phase, Phase::Accept(_)) {
+            cx.shared.is_own_vote_late |= votes.lacks_own_vote(cx.shard.env());
         }
         if !matches!(phase, Phase::Peek(_)) {
             let elapsed = cx.shard.now().instant.since(votes.started_at).min(VOTE_TIME.1);

@@ -184,6 +184,11 @@ impl VoteCollector {
         }
     }
 
+    /// Returns whether this node's vote is still waiting for its fsync.
+    pub(super) fn lacks_own_vote(&self, env: &ShardEnv) -> bool {
+        self.owners.slot_of(env.view.my_index()).is_some_and(|slot| !self.granted.contains(slot))
+    }
+
     pub(super) fn was_refused(&self) -> bool {
         self.refused.count() > 0
     }

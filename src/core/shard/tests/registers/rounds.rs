@@ -10,7 +10,7 @@ use quorate_protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind,
 use super::{ALL, Scenario, check, check_on, decision, number};
 use crate::InjectedBug;
 use crate::tests::anti_entropy::{locate, run_exchanges, shard, three_nodes};
-use crate::tests::cluster::{Packet, Response, address, put_request};
+use crate::tests::cluster::{Packet, Response, address, put_request, table_address};
 use crate::tests::purge::{assert_nothing_stored, ranked_owners};
 use crate::tests::rebalance::{change_layout, joint_phase_exchanges, three_owners_of};
 
@@ -283,4 +283,22 @@ fn round_does_not_outlive_its_purge_epoch() {
         // The new round finds the receipt of the first one, and proposes the same state again.
         rounds(s, 0)
     });
+}
+
+/// Each `Prepare` and `Peek` waited for the hedge timer before it replaced the own vote with that of a third owner.
+#[test]
+fn coordinator_asks_all_owners_at_once_only_while_its_own_vote_is_late() {
+    let mut s = Scenario::new(three_nodes(Durability::Sync));
+    let mut prepares_at_once = |key: &str, is_disk_slow: bool| {
+        s.cluster.fsync(0);
+        s.cluster.nodes[0].hold_fsync = is_disk_slow;
+        s.k = table_address("t.cas", key);
+        let id = s.send_add(0, 1);
+        let count = s.cluster.network.iter().filter(|packet| packet.frame.kind() == Some(Kind::Prepare)).count();
+        assert_eq!(number(s.finish(id, &ALL)), Some(1));
+        count
+    };
+    assert_eq!([("a", true), ("b", true)].map(|(key, is_slow)| prepares_at_once(key, is_slow)), [1, 2]);
+    prepares_at_once("c", false);
+    assert_eq!(prepares_at_once("d", false), 1);
 }
