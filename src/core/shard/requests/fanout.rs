@@ -22,8 +22,8 @@ use super::write::may_be_purged;
 use crate::local::{ReadNeed, ShardContext};
 use crate::quorum::{ReplicaRead, Slot};
 
-/// Time for which a read waits for this node's lagging disk once the hedge budget is empty. Most fsyncs are faster.
-const OWN_DISK_WAIT: core::time::Duration = core::time::Duration::from_millis(10);
+/// Time after which a read that waits for a replica's fsync is hedged regardless of the budget. Most fsyncs are faster.
+pub(super) const FSYNC_WAIT: core::time::Duration = core::time::Duration::from_millis(10);
 
 /// Contacts more replicas until the received and outstanding replies are enough to meet the quorum, or until no replica
 /// is left.
@@ -134,7 +134,7 @@ pub(super) fn try_hedge_read(cx: &mut ShardContext<'_>, operation: &Operation) -
 fn waits_for_own_disk(cx: &ShardContext<'_>, operation: &Operation) -> bool {
     let Some(read) = &operation.read else { return false };
     let awaited = read.contacted.iter().filter(|slot| !read.quorum.has_replied(*slot));
-    if !awaited.eq([operation.local_slot]) || cx.now().instant.since(operation.sent_at) < OWN_DISK_WAIT {
+    if !awaited.eq([operation.local_slot]) || cx.now().instant.since(operation.sent_at) < FSYNC_WAIT {
         return false;
     }
     let is_behind = read.owners_answered.count() > 0 && cx.is_unsynced(operation.key.as_bytes());

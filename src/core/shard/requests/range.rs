@@ -65,6 +65,7 @@ use quorate_protocol::wire::{
     RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest,
 };
 
+use super::fanout::FSYNC_WAIT;
 use super::forward_after;
 use crate::env::{
     Correlation, Destination, InjectedBug, Output, Owners, RETRY_AFTER, Source, deadline_of, decode_failure,
@@ -155,6 +156,8 @@ struct RangeQuery {
     timeout_at: Instant,
     /// The time at which the outstanding digest requests are next considered for a hedge.
     hedge_at: Instant,
+    /// The time that this node took to read its page, including the wait for a thread.
+    read_time: Duration,
 }
 
 impl RangeCoordinator {
@@ -249,6 +252,7 @@ impl RangeCoordinator {
             compared_until: None,
             timeout_at: deadline,
             hedge_at: deadline,
+            read_time: Duration::ZERO,
         };
         cx.env_mut().track_request(partition, query.started_at);
         self.queries.insert(query_id, query);
@@ -298,6 +302,7 @@ impl RangeCoordinator {
                 query.replied = query.contacted;
                 query.counted = if is_unverified { SlotSet::default() } else { query.contacted };
                 query.page = page;
+                query.read_time = cx.now().instant.since(query.started_at);
                 query.require_proposers(cx);
                 self.request_digests(cx, query_id);
             }
@@ -641,8 +646,8 @@ impl RangeQuery {
         self.hedge_at.min(self.timeout_at).min(self.deadline)
     }
 
-    /// Marks an outstanding digest request as timed out if an owner with a better rank can take it, and schedules the
-    /// next check.
+    /// Marks an outstanding digest request as timed out if an owner with a better rank can take it, or if it seems to
+    /// wait for an fsync. Schedules the next check.
     fn hedge(&mut self, cx: &mut ShardContext<'_>) {
         let (now, env, owners) = (cx.now().instant, cx.env_mut(), self.owners);
         self.hedge_at = now.after(env.peers.latency.hedge_check_delay(now.since(self.started_at)));
@@ -654,7 +659,14 @@ impl RangeQuery {
         };
         let others = || owners.slots().filter(is_usable).map(|slot| owners.peer(slot));
         let partition = self.range.partition;
+        // A vote waits for its fsync, but a peer with a slow disk answers pings and keeps its rank. The local time
+        // allows for large pages and for load.
+        let is_vote = self.request.first.table().is_linearizable();
+        let fsync_wait = FSYNC_WAIT + self.read_time * 4;
         let hedged = pending.iter().find(|slot| {
+            if is_vote && waited >= env.peers.latency.hedge_delay([owners.peer(*slot)]) + fsync_wait {
+                return true;
+            }
             let request = WaitingRequest { peer: owners.peer(*slot), waited, kind: Kind::Range, bytes: 0, partition };
             env.choose_hedge(request, others(), now).is_some()
         });

@@ -302,3 +302,15 @@ fn coordinator_asks_all_owners_at_once_only_while_its_own_vote_is_late() {
     prepares_at_once("c", false);
     assert_eq!(prepares_at_once("d", false), 1);
 }
+
+#[test]
+fn range_does_not_wait_for_the_fsync_of_one_slow_owner() {
+    for slow in [1, 2] {
+        let mut s = Scenario::new(three_nodes(Durability::Sync));
+        s.cluster.nodes[slow].hold_fsync = true;
+        assert_eq!(s.add(0, &ALL), Some(1));
+        let started = s.cluster.now.instant;
+        assert_eq!(read_by_range(&mut s, 0, &ALL), Some(1));
+        assert!(s.cluster.now.instant.since(started) <= Duration::from_millis(30), "node {slow} is slow");
+    }
+}
