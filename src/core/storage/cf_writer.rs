@@ -47,8 +47,7 @@ pub(crate) struct CfWriter<'db> {
 impl<'db> CfWriter<'db> {
     /// Returns a writer for the column family `name`, or `None` if it does not exist.
     pub(crate) fn resolve(database: &'db Database, name: CfName) -> Option<Self> {
-        let family = database.family(name)?;
-        let handle = database.db().cf_handle(family.as_str())?;
+        let (family, handle) = database.resolve(name)?;
         Some(Self { handle, family, log_start: 0, logged_bytes: 0, trim_threshold: 0, replaced_bytes: 0 })
     }
 

@@ -1,7 +1,7 @@
 //! Names, flush state and format versions of column families.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use quorate_protocol::types::PartitionId;
 
@@ -62,6 +62,7 @@ pub(crate) struct ColumnFamily {
     written_buckets: WrittenBuckets,
     space: SpaceTracker,
     salvage: SalvageState,
+    is_replaced: AtomicBool,
 }
 
 impl ColumnFamily {
@@ -74,6 +75,7 @@ impl ColumnFamily {
             written_buckets: WrittenBuckets::default(),
             space: SpaceTracker::default(),
             salvage: SalvageState::default(),
+            is_replaced: AtomicBool::new(false),
         }
     }
 
@@ -87,6 +89,15 @@ impl ColumnFamily {
 
     pub(crate) fn salvage(&self) -> &SalvageState {
         &self.salvage
+    }
+
+    /// Returns whether another column family has taken this one's name, so that its handle must be looked up again.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.is_replaced.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn mark_replaced(&self) {
+        self.is_replaced.store(true, Ordering::Release);
     }
 
     pub(crate) fn space(&self) -> &SpaceTracker {

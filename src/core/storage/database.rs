@@ -32,6 +32,7 @@ use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY};
 use crate::directory::mark_unsynced;
 use crate::range::SeekPoints;
 use crate::salvage::bad_sectors::BadSectors;
+use crate::salvage::gate::SwapGate;
 use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
@@ -40,10 +41,24 @@ use crate::tuning::CfOptions;
 /// The function that fsyncs the write-ahead log. Tests replace it to simulate a failing disk.
 pub(crate) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
 
+/// The shared state of a column family, and its RocksDB handle.
+type OpenFamily<'db> = (Arc<ColumnFamily>, Arc<BoundColumnFamily<'db>>);
+type OpenFamilies<'db> = RwLock<BTreeMap<CfName, OpenFamily<'db>>>;
+
+self_cell::self_cell!(
+    /// RocksDB with the handles of its column families. The `rocksdb` crate has such a table too, but locks it while it
+    /// creates or drops a column family, which would stop the reads of all others.
+    struct OpenDb {
+        owner: DB,
+        #[not_covariant]
+        dependent: OpenFamilies,
+    }
+);
+
 /// The open RocksDB instance, with the commit, fsync and failure state that all storage threads share.
 pub(crate) struct Database {
-    db: DB,
-    families: RwLock<BTreeMap<CfName, Arc<ColumnFamily>>>,
+    open: OpenDb,
+    swap_gate: SwapGate,
     family_options: CfOptions,
     sync: SyncFn,
     watermark: SyncWatermark,
@@ -81,8 +96,8 @@ impl Database {
     ) -> Self {
         stats.set_corrupt_families(0);
         Self {
-            db,
-            families: RwLock::new(names.into_iter().map(|name| (name, Arc::new(ColumnFamily::new(name)))).collect()),
+            open: OpenDb::new(db, |db| RwLock::new(names.into_iter().map(|it| (it, open_family(db, it))).collect())),
+            swap_gate: SwapGate::default(),
             family_options,
             sync,
             watermark,
@@ -101,7 +116,11 @@ impl Database {
 
     /// Returns the underlying RocksDB instance.
     pub(crate) fn db(&self) -> &DB {
-        &self.db
+        self.open.borrow_owner()
+    }
+
+    pub(crate) fn swap_gate(&self) -> &SwapGate {
+        &self.swap_gate
     }
 
     /// Returns the fsync function, for reuse when the database is reopened.
@@ -124,19 +143,22 @@ impl Database {
         &self.sync_queue
     }
 
-    /// Looks up a column family handle by name, which costs a lock, a string search and a reference count update. Meant
-    /// for threads that access the disk anyway; shards cache their handles.
+    /// Looks up a column family by name, which costs a lock, a search and two reference count updates. Meant for
+    /// threads that access the disk anyway; shards cache their handles.
+    pub(crate) fn resolve(&self, name: CfName) -> Option<OpenFamily<'_>> {
+        self.open.with_dependent(|_, all| all.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned())
+    }
+
+    /// Returns the RocksDB handle of the column family `name`, if it exists.
     pub(crate) fn cf_handle(&self, name: CfName) -> Option<Arc<BoundColumnFamily<'_>>> {
-        // The lock prevents a swap in between, which would yield a column family that is not filled yet.
-        let families = self.families.read().unwrap_or_else(PoisonError::into_inner);
-        self.db.cf_handle(families.get(&name)?.as_str())
+        self.resolve(name).map(|(_, handle)| handle)
     }
 
     /// Returns a RocksDB prefix iterator, limited to the rows with the same row type and key hash as the seek key. Use
     /// it only forward: reverse iteration misses rows or hangs, as the `range` module explains.
     pub(crate) fn iter_prefix(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_prefix_same_as_start(true);
-        self.db.raw_iterator_cf_opt(handle, options)
+        self.db().raw_iterator_cf_opt(handle, options)
     }
 
     /// Returns an iterator over all rows of a column family in key order. Any iteration across keys must use this,
@@ -147,17 +169,19 @@ impl Database {
         mut options: ReadOptions,
     ) -> DBRawIterator<'_> {
         options.set_total_order_seek(true);
-        self.db.raw_iterator_cf_opt(handle, options)
+        self.db().raw_iterator_cf_opt(handle, options)
     }
 
     /// Returns the shared flush state of the column family `name`, if it exists.
     pub(crate) fn family(&self, name: CfName) -> Option<Arc<ColumnFamily>> {
-        self.families.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned()
+        self.resolve(name).map(|(family, _)| family)
     }
 
     /// Returns all column families in name order.
     pub(crate) fn families(&self) -> Vec<Arc<ColumnFamily>> {
-        self.families.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.open.with_dependent(|_, all| {
+            all.read().unwrap_or_else(PoisonError::into_inner).values().map(|(family, _)| Arc::clone(family)).collect()
+        })
     }
 
     /// Returns the partitions stored on this node, in ascending order.
@@ -174,42 +198,66 @@ impl Database {
         if self.family(name).is_some() {
             return Ok(());
         }
-        self.add_family(name, Vec::new()).map_err(|error| DiskFailure(error.into_string()))?;
+        self.replace_family(name, Vec::new())?;
         self.write_formats(&[name])?;
         self.sync().map(|_| ())
     }
 
     /// Creates a column family and moves the table `files` into it, before any reader can find it. Later files win.
-    pub(crate) fn add_family(&self, name: CfName, files: Vec<PathBuf>) -> Result<Arc<ColumnFamily>, rocksdb::Error> {
-        let family = Arc::new(ColumnFamily::new(name));
-        self.db.create_cf(family.as_str(), self.family_options.get(name))?;
-        if !files.is_empty() {
-            let handle = self.db.cf_handle(family.as_str()).expect("the column family was just created");
-            let mut options = IngestExternalFileOptions::default();
-            options.set_move_files(true);
-            self.db.ingest_external_file_cf_opts(&handle, &options, files)?;
+    ///
+    /// An existing column family of that name is dropped, but stays readable until then. The caller must keep its
+    /// writers out with the [`SwapGate`].
+    pub(crate) fn replace_family(&self, name: CfName, files: Vec<PathBuf>) -> Result<Arc<ColumnFamily>, DiskFailure> {
+        let failed = |error: rocksdb::Error| DiskFailure(error.into_string());
+        if self.family(name).is_some() {
+            self.drop_from_disk(name)?;
         }
-        self.families.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::clone(&family));
-        Ok(family)
+        self.db().create_cf(name.to_string(), self.family_options.get(name)).map_err(failed)?;
+        self.open.with_dependent(|db, all| {
+            let (family, handle) = open_family(db, name);
+            if !files.is_empty() {
+                let mut options = IngestExternalFileOptions::default();
+                options.set_move_files(true);
+                db.ingest_external_file_cf_opts(&handle, &options, files).map_err(failed)?;
+            }
+            let mut all = all.write().unwrap_or_else(PoisonError::into_inner);
+            let old = all.insert(name, (Arc::clone(&family), handle));
+            // Under the lock, so that a shard learns of the swap no later than of a read from the new column family.
+            let old = old.inspect(|(old, _)| old.mark_replaced());
+            drop(all);
+            if old.is_some() {
+                self.forget_corruption(name);
+            }
+            Ok(family)
+        })
     }
 
     /// Drops a column family and all of its data. RocksDB deletes the files when the last handle is released.
     pub(crate) fn drop_family(&self, name: CfName) -> Result<(), DiskFailure> {
-        if self.families.write().unwrap_or_else(PoisonError::into_inner).remove(&name).is_none() {
+        // Otherwise a swap in progress could bring the column family back.
+        let _swap = self.swap_gate.begin_swap(name);
+        let is_removed = self
+            .open
+            .with_dependent(|_, all| all.write().unwrap_or_else(PoisonError::into_inner).remove(&name).is_some());
+        if !is_removed {
             return Ok(());
         }
         self.forget_corruption(name);
+        self.drop_from_disk(name)
+    }
+
+    fn drop_from_disk(&self, name: CfName) -> Result<(), DiskFailure> {
         // RocksDB may forget the sequence numbers of a dropped family. If those were the latest, the next open would be
         // below the sync watermark.
         self.write_formats(&[CfName::Meta])?;
         self.sync()?;
-        self.db.drop_cf(&name.to_string()).map_err(|error| DiskFailure(error.into_string()))
+        self.db().drop_cf(&name.to_string()).map_err(|error| DiskFailure(error.into_string()))
     }
 
     /// Commits `batch` to RocksDB and returns its sequence number. The number is assigned after the write, so that an
     /// fsync never covers a number whose data is not in the write-ahead log yet.
     pub(crate) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<u64, DiskFailure> {
-        self.commit(|| self.db.write_opt(batch, options).map_err(rocksdb::Error::into_string))
+        self.commit(|| self.db().write_opt(batch, options).map_err(rocksdb::Error::into_string))
     }
 
     /// Runs `write` under the commit lock and returns the commit's sequence number. If `write` fails, all later commits
@@ -232,12 +280,12 @@ impl Database {
     pub(crate) fn sync(&self) -> Result<u64, DiskFailure> {
         self.check_failure()?;
         let covered = self.committed();
-        let sequence = self.db.latest_sequence_number();
+        let sequence = self.db().latest_sequence_number();
         let _running = self.stats.io.fsyncs.start();
         let start_time = std::time::Instant::now();
-        (self.sync)(&self.db).map_err(|message| {
+        (self.sync)(self.db()).map_err(|message| {
             // Writes that were acknowledged without an fsync may be lost, which the next process must know.
-            mark_unsynced(self.db.path().parent().unwrap_or(self.db.path()));
+            mark_unsynced(self.db().path().parent().unwrap_or(self.db().path()));
             self.fail(message)
         })?;
         self.stats.record_fsync(start_time.elapsed());
@@ -272,7 +320,7 @@ impl Database {
 
     /// Returns an integer RocksDB property of a column family, or 0 if it is unavailable.
     pub(crate) fn int_property(&self, name: CfName, property: &PropName) -> u64 {
-        let read_property = |handle| self.db.property_int_value_cf(&handle, property).ok().flatten();
+        let read_property = |handle| self.db().property_int_value_cf(&handle, property).ok().flatten();
         self.cf_handle(name).and_then(read_property).unwrap_or_default()
     }
 
@@ -378,10 +426,16 @@ impl Database {
 impl std::fmt::Debug for Database {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Database")
-            .field("path", &self.db.path())
+            .field("path", &self.db().path())
             .field("committed", &self.committed())
             .finish_non_exhaustive()
     }
+}
+
+fn open_family(db: &DB, name: CfName) -> OpenFamily<'_> {
+    let family = ColumnFamily::new(name);
+    let handle = db.cf_handle(family.as_str()).expect("the column family was just opened or created");
+    (Arc::new(family), handle)
 }
 
 /// Flushes and fsyncs the write-ahead log.

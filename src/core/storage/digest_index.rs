@@ -121,8 +121,7 @@ pub(crate) fn read_scan_page(
     range: &ScanRange,
 ) -> Result<ScanPage, ReadError> {
     let name = CfName::Partition(partition);
-    let (family, handle) =
-        database.family(name).zip(database.cf_handle(name)).ok_or_else(|| missing_partition(partition))?;
+    let (family, handle) = database.resolve(name).ok_or_else(|| missing_partition(partition))?;
     let options = read_options(range.prefix());
     let mut cursor = match family.written_buckets().of_table(&range.prefix()).filter(|_| !range.table.is_empty()) {
         // Index rows have no prefix filters, so this iterator sees all of them that are in table files.

@@ -41,6 +41,23 @@ pub(crate) enum ReadTask {
     Feed(FeedRange),
 }
 
+impl ReadTask {
+    /// Returns the column family that the task reads.
+    pub(crate) fn family(&self) -> CfName {
+        match self {
+            Self::Read { key, .. } if is_in_hints_family(key.as_bytes()) => CfName::Hints,
+            Self::Read { partition, .. }
+            | Self::Scan(partition, _)
+            | Self::Digests(DigestRange { partition, .. })
+            | Self::Scrub(ScrubRange { partition, .. })
+            | Self::Items(ItemRange { partition, .. })
+            | Self::Range(KeyRange { partition, .. }) => CfName::Partition(*partition),
+            Self::Hints(_) => CfName::Hints,
+            Self::Feed(_) => CfName::Feed,
+        }
+    }
+}
+
 /// Returns the limits of a read pool with `threads` threads, clamped to `1..=THREADS_MAX`.
 pub(crate) fn limits(threads: usize) -> PoolLimits {
     PoolLimits { name: "read", threads: threads.clamp(1, THREADS_MAX), jobs_max: JOBS_MAX }

@@ -226,8 +226,7 @@ impl<'a> Rebuilder<'a> {
             }
         }
         files.sort();
-        self.database.drop_family(name)?;
-        let family = self.database.add_family(name, files)?;
+        let family = self.database.replace_family(name, files)?;
         // This resets the stored count of replaced bytes.
         write_with_replaced(self.database, WriteBatch::default(), &WriteOptions::default(), &[(family, 0)])?;
         Ok(())

@@ -1,6 +1,6 @@
 //! A shard's access to storage: reads, commits and fsync requests.
 //!
-//! Looking up a column family handle by name costs a lock, a string search and a reference count update. To avoid that
+//! Looking up a column family handle by name costs a lock, a search and a reference count update. To avoid that
 //! for every read and mutation, a shard resolves its handles once into a table indexed by partition; `tests/timing.rs`
 //! measures the saving. Handles borrow the database. [`ShardHandle`] therefore holds a reference-counted pointer to the
 //! database and moves to the shard's thread, where [`ShardStorage`] borrows it.
@@ -23,7 +23,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
@@ -49,7 +48,6 @@ use crate::read_pool::{ReadJob, ReadTask};
 use crate::rebuild::RebuildError;
 use crate::salvage::bad_sectors::read_at_startup;
 use crate::salvage::reader::{SalvageReader, kind_span};
-use crate::salvage::stage::CopyMode;
 use crate::scan::{missing_partition, rows_of_kind};
 use crate::space::write_with_replaced;
 
@@ -109,8 +107,6 @@ pub struct ShardStorage<'db> {
     feed: Option<CfWriter<'db>>,
     /// Recently used items. The cache is never stale, because only this shard writes to its partitions.
     item_cache: ItemCache,
-    /// The earliest time of the next swap. Each one blocks the shard, so it then serves requests for twice as long.
-    next_swap_at: Instant,
     /// Read options that use only memtables and the block cache, and fail instead of reading the disk.
     cache_only: ReadOptions,
     write_options: WriteOptions,
@@ -144,7 +140,6 @@ impl ShardHandle {
             hints: None,
             feed: None,
             item_cache: ItemCache::new(self.item_cache_bytes),
-            next_swap_at: Instant::now(),
             cache_only,
             write_options: WriteOptions::default(),
         };
@@ -158,11 +153,13 @@ impl<'db> ShardStorage<'db> {
     /// any shard. An empty batch returns the latest sequence number.
     ///
     /// On return, the data has reached the operating system. It is durable once [`ShardCallbacks::durable`] reports its
-    /// sequence number.
+    /// sequence number. Blocks while a column family that `batch` writes to is swapped (see `salvage`).
     pub fn commit(&mut self, batch: &Batch) -> Result<u64, CommitError> {
         if batch.is_empty() {
             return Ok(self.database.committed());
         }
+        let _gate =
+            self.database.swap_gate().begin_write(|name| batch.mutations.iter().any(|it| family_of(it) == name));
         let mut write_batch = WriteBatch::with_capacity_bytes(encoded_bytes(batch));
         // Group the mutations by column family, so that each memtable stays in the CPU cache.
         let mut mutations: Vec<&Mutation> = batch.mutations.iter().collect();
@@ -277,9 +274,12 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    /// Returns the writer for a partition's column family, looking up its handle on first use if the partition is new.
+    /// Returns the writer for a partition's column family, looking up its handle on first use and after a swap.
     fn writer(&mut self, partition: PartitionId) -> Option<&mut CfWriter<'db>> {
         let index = partition.as_index();
+        if self.writers.get_mut(index).and_then(|slot| slot.take_if(|writer| writer.family.is_replaced())).is_some() {
+            self.item_cache.remove_partition(partition);
+        }
         if self.writers.get(index).is_none_or(Option::is_none) && !self.unavailable.contains(&partition) {
             self.resolve(partition);
         }
@@ -297,21 +297,9 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    /// Replaces a corrupt partition with its staged copy, if one of this `mode` is ready. Returns whether it did.
-    fn try_swap(&mut self, partition: PartitionId, mode: CopyMode, rows: &[Mutation]) -> bool {
-        let started = Instant::now();
-        if started < self.next_swap_at {
-            return false;
-        }
-        let database = self.database;
-        let Some(CfWriter { family, .. }) = self.writer(partition) else { return false };
-        let is_swapped = family.salvage().try_swap(database, family.name(), mode, rows);
-        if is_swapped {
-            self.next_swap_at = Instant::now() + 2 * started.elapsed();
-            self.resolve(partition);
-            self.item_cache.remove_partition(partition);
-        }
-        is_swapped
+    /// Returns whether the reads of a partition have to wait for its swap.
+    fn is_paused(&mut self, partition: PartitionId) -> bool {
+        self.writer(partition).is_some_and(|writer| writer.family.salvage().is_paused())
     }
 
     fn read_job(&self, id: ReadId, task: ReadTask) -> ReadJob {
@@ -320,17 +308,22 @@ impl<'db> ShardStorage<'db> {
 
     /// Starts a read that can only complete through the callback.
     fn start_read(&self, id: ReadId, task: ReadTask) {
-        self.queues.reads.push_or_reject(self.read_job(id, task));
+        let job = self.read_job(id, task);
+        match self.database.family(job.task.family()) {
+            Some(family) => family.salvage().start_read(job, &self.queues.reads),
+            None => self.queues.reads.push_or_reject(job),
+        }
     }
 }
 
 impl Storage for ShardStorage<'_> {
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup {
+        if !is_in_hints_family(key.as_bytes()) && self.is_paused(partition) {
+            self.start_read(id, ReadTask::Read { partition, key: key.clone() });
+            return Lookup::Pending;
+        }
         if let Some(record) = self.item_cache.get(partition, key.as_bytes()) {
             return Lookup::Ready(Ok(Some(record)));
-        }
-        if !is_in_hints_family(key.as_bytes()) && self.writer(partition).is_none() {
-            return Lookup::Ready(Err(missing_partition(partition)));
         }
         let writer = match is_in_hints_family(key.as_bytes()) {
             true => self.hints.as_ref(),
@@ -357,6 +350,9 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
+        if self.is_paused(partition) {
+            return None;
+        }
         self.item_cache.header(partition, key.as_bytes())
     }
 
@@ -369,8 +365,8 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn damage(&mut self, partition: PartitionId) -> Option<Damage> {
-        if !self.database.is_corrupt(CfName::Partition(partition)) || self.try_swap(partition, CopyMode::Lossless, &[])
-        {
+        // The first call also releases the handle of a replaced column family, and thus its files.
+        if self.is_paused(partition) || !self.database.is_corrupt(CfName::Partition(partition)) {
             return None;
         }
         let damage = self.writer(partition)?.family.salvage().report();
@@ -383,7 +379,10 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn discard_damage(&mut self, partition: PartitionId, rows: &[Mutation]) -> bool {
-        self.try_swap(partition, CopyMode::Discard, rows)
+        let Some(family) = self.writer(partition).map(|writer| Arc::clone(&writer.family)) else { return false };
+        // The shard's next commit reports a failure of this one.
+        let commit_rows = || self.commit(&Batch { mutations: rows.to_vec(), ..Batch::default() }).is_ok();
+        family.salvage().request_discard(commit_rows)
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
@@ -474,6 +473,10 @@ impl fmt::Debug for ShardStorage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardStorage").field("columns", &self.writers.iter().flatten().count()).finish_non_exhaustive()
     }
+}
+
+fn family_of(mutation: &Mutation) -> CfName {
+    if is_in_hints_family(&mutation.key) { CfName::Hints } else { CfName::Partition(mutation.partition) }
 }
 
 /// Returns the approximate size in bytes of `batch` in RocksDB's encoding.

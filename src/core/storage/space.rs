@@ -86,7 +86,7 @@ pub(crate) fn write_with_replaced(
     if changes.is_empty() {
         return database.write(batch, options);
     }
-    let hints = database.family(CfName::Hints).zip(database.cf_handle(CfName::Hints));
+    let hints = database.resolve(CfName::Hints);
     let (hints, handle) = hints.ok_or_else(|| DiskFailure("the hints column family is missing".to_owned()))?;
     // The counts change only under the commit lock, so both loops compute the same totals.
     let totals = changes.iter().map(|(family, change)| {

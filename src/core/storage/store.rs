@@ -115,7 +115,8 @@ impl Store {
             .map_err(spawn_error)?;
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
-            salvage: SalvageThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?,
+            salvage: SalvageThread::spawn(Arc::clone(&database), Arc::clone(&compaction), pool.queue())
+                .map_err(spawn_error)?,
             file_watcher: None,
             pool,
             chunk_threads,

@@ -260,8 +260,9 @@ pub trait Storage {
     /// Gives up the unreadable items of a partition with [`Damage::Unnamed`]. Returns `false` while the storage is
     /// preparing that, and the partition is unchanged.
     ///
-    /// The call that returns `true` has atomically and durably replaced the partition with its readable items, their
-    /// index rows, and `rows`.
+    /// The call that returns `true` has committed `rows`. Later reads wait until the partition has been atomically and
+    /// durably replaced with its readable items, their index rows, and `rows`. If a crash or an error prevents that,
+    /// they find the damage unchanged, and it is reported again.
     fn discard_damage(&mut self, _partition: PartitionId, _rows: &[Mutation]) -> bool {
         false
     }

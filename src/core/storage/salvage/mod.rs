@@ -7,19 +7,23 @@
 //!   1 survey   the salvage thread finds the gaps (`reader`), and names their unreadable items through the digest index
 //!   2 repair   the shard polls those names (`Storage::damage`), and overwrites the items with its peers' copies
 //!   3 stage    once all items are readable, the thread copies the partition (`stage`); the shard records its writes
-//!   4 swap     in its next poll, the shard completes the copy and replaces the column family with it (`rebuild`)
+//!   4 pause    the shard's reads of the partition are held back, so that its writes, which follow reads, cease
+//!   5 swap     the thread keeps writers out (`gate`), completes the copy and swaps it in (`rebuild`); reads resume
 //! ```
 //!
-//! If the items cannot be named, step 3 waits until the shard gives them up (`Storage::discard_damage`). Any error
+//! A swap rewrites RocksDB's options file twice and takes about 20 fsyncs, which is why the shard does not run it.
+//!
+//! If the items cannot be named, steps 3 and 4 wait until the shard gives them up (`Storage::discard_damage`). Any error
 //! before the swap leaves the partition unchanged, and leads back to step 1. Damage that has passed is forgotten there.
 //!
 //! # Limitations
 //!
-//! One thread serves all partitions, so a long survey or copy delays the others. A swap blocks the shard for a few
-//! fsyncs, and reads of the partition fail meanwhile. A table file that cannot be opened at all has no usable filter,
-//! so it makes all older rows in its key range unreadable.
+//! One thread serves all partitions, so a long survey or copy delays the others. A write that needs no read, or whose
+//! read preceded the pause by far, blocks its shard for the rest of the swap. A table file that cannot be opened at all
+//! has no usable filter, so it makes all older rows in its key range unreadable.
 
 pub(crate) mod bad_sectors;
+pub(crate) mod gate;
 pub(crate) mod reader;
 pub(crate) mod stage;
 
@@ -30,13 +34,15 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Damage, DigestCodec, ItemKey, KeyKind, Mutation, log_entry_sequence};
+use quorate_protocol::replica::{Damage, DigestCodec, ItemKey, KeyKind, ReadError, log_entry_sequence};
 
 use self::reader::{Gaps, RowLookup, SalvageReader, indexed_item, kind_span};
 use self::stage::{CopyMode, StagedCopy};
 use crate::column_family::CfName;
 use crate::compactor::CompactionControl;
 use crate::database::Database;
+use crate::job_pool::{Job, JobQueue};
+use crate::read_pool::{JOBS_MAX, ReadJob};
 use crate::rebuild::{RebuildError, Rebuilder, remove_dir};
 
 /// The pause between two rounds of the salvage thread. Shards poll at the same rate.
@@ -51,8 +57,10 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORT_ITEMS_MAX: usize = 1024;
 /// Maximum size of the keys that one survey collects. The next survey continues after them.
 const NAME_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of copies that await their swap, because a shard runs all of those swaps in one turn.
-const STAGED_MAX: usize = 4;
+/// The time without a write after which a swap begins. The reads that preceded the pause have normally ended by then.
+const QUIET_TIME: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
+/// Maximum number of times that a swap waits for [`QUIET_TIME`], during which the partition serves no reads.
+const QUIET_WAITS_MAX: usize = 5;
 
 /// The state of one column family that the salvage thread shares with the shard.
 #[derive(Debug, Default)]
@@ -61,7 +69,12 @@ pub(crate) struct SalvageState {
     is_reported: AtomicBool,
     /// The keys that the shard has written and the current copy lacks, or `None` if there is no copy.
     written: Mutex<Option<BTreeSet<Bytes>>>,
-    /// The shard holds this lock throughout a swap.
+    /// Whether the shard has written since the salvage thread last cleared this.
+    has_new_write: AtomicBool,
+    /// Whether the shard must not read on its own thread. This stays set once the column family is replaced.
+    is_paused: AtomicBool,
+    /// The reads that wait for the swap, or `None` outside of the pause.
+    paused_reads: Mutex<Option<Vec<ReadJob>>>,
     progress: Mutex<Progress>,
 }
 
@@ -69,7 +82,8 @@ pub(crate) struct SalvageState {
 struct Progress {
     damage: Option<Damage>,
     discard_requested_at: Option<Instant>,
-    staged: Option<StagedCopy>,
+    /// Whether a copy without the unreadable items waits for the shard to repeat its request.
+    is_discard_ready: bool,
 }
 
 impl Progress {
@@ -86,6 +100,7 @@ impl SalvageState {
             && let Some(written) = &mut *lock(&self.written)
         {
             written.insert(Bytes::copy_from_slice(key));
+            self.has_new_write.store(true, Ordering::Relaxed);
         }
     }
 
@@ -99,23 +114,35 @@ impl SalvageState {
         lock(&self.progress).damage.clone().unwrap_or(Damage::Items(Vec::new()))
     }
 
-    /// Replaces the column family if a copy of this `mode` is ready, and adds `rows`. Returns whether it did. Only the
-    /// shard that writes the partition may call this, and it must then discard its handle.
-    pub(crate) fn try_swap(&self, database: &Database, name: CfName, mode: CopyMode, rows: &[Mutation]) -> bool {
+    /// Asks for a copy without the unreadable items. If one is ready and `commit_rows` succeeds, pauses the partition
+    /// for its swap, and returns `true`.
+    pub(crate) fn request_discard(&self, commit_rows: impl FnOnce() -> bool) -> bool {
         let mut progress = lock(&self.progress);
-        if mode == CopyMode::Discard {
-            progress.discard_requested_at = Some(Instant::now());
+        progress.discard_requested_at = Some(Instant::now());
+        if !progress.is_discard_ready || !commit_rows() {
+            return false;
         }
-        let Some(mut copy) = progress.staged.take_if(|copy| copy.mode == mode) else { return false };
-        let swapped = SalvageReader::new(database, name)
-            .and_then(|reader| copy.complete(&reader, rows))
-            .and_then(|()| Rebuilder::new(database).replace(name, copy.kept));
-        *lock(&self.written) = None;
-        match &swapped {
-            Ok(()) => tracing::warn!(family = %name, ?mode, items = copy.kept, "salvaged a corrupt partition"),
-            Err(error) => tracing::warn!(family = %name, %error, "failed to salvage a corrupt partition"),
+        progress.is_discard_ready = false;
+        self.pause();
+        true
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Acquire)
+    }
+
+    fn pause(&self) {
+        lock(&self.paused_reads).get_or_insert_default();
+        self.is_paused.store(true, Ordering::Release);
+    }
+
+    /// Passes a read of this column family to the read pool, after the swap if one is imminent.
+    pub(crate) fn start_read(&self, job: ReadJob, reads: &JobQueue<ReadJob>) {
+        match &mut *lock(&self.paused_reads) {
+            None => reads.push_or_reject(job),
+            Some(paused) if paused.len() < JOBS_MAX => paused.push(job),
+            Some(_) => job.reject(ReadError("too many reads wait for a repair; try another replica".to_owned())),
         }
-        swapped.is_ok()
     }
 }
 
@@ -127,11 +154,15 @@ pub(crate) struct SalvageThread {
 }
 
 impl SalvageThread {
-    pub(crate) fn spawn(database: Arc<Database>, control: Arc<CompactionControl>) -> std::io::Result<Self> {
+    pub(crate) fn spawn(
+        database: Arc<Database>,
+        control: Arc<CompactionControl>,
+        reads: Arc<JobQueue<ReadJob>>,
+    ) -> std::io::Result<Self> {
         let stopping = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&stopping);
         let thread =
-            thread::Builder::new().name("salvage".to_owned()).spawn(move || run(&database, &control, &flag))?;
+            thread::Builder::new().name("salvage".to_owned()).spawn(move || run(&database, &control, &reads, &flag))?;
         Ok(Self { stopping, thread: Some(thread) })
     }
 }
@@ -146,26 +177,26 @@ impl Drop for SalvageThread {
     }
 }
 
-fn run(database: &Database, control: &CompactionControl, stopping: &AtomicBool) {
+fn run(database: &Database, control: &CompactionControl, reads: &JobQueue<ReadJob>, stopping: &AtomicBool) {
     let mut jobs: BTreeMap<CfName, SalvageJob<'_>> = BTreeMap::new();
+    let mut finished: Vec<SalvageJob<'_>> = Vec::new();
     while !stopping.load(Ordering::SeqCst) {
         let corrupt = database.corrupt_families();
-        // A job has the last handle of a replaced column family, so this thread deletes its files.
         jobs.retain(|name, job| corrupt.contains(name) && job.reader.check_current().is_ok());
+        // Releasing the last handle of a replaced column family deletes its files, which a shard should not wait for.
+        finished.retain(|job| Arc::strong_count(&job.reader.family) > 1);
         database.bad_sectors().poll(database, Instant::now());
         for name in corrupt.into_iter().filter(|name| matches!(name, CfName::Partition(_))) {
             let Ok(mut reader) = SalvageReader::new(database, name) else { continue };
             reader.stopping = Some(stopping);
-            let has_room = jobs.values().filter(|job| job.is_staged).count() < STAGED_MAX;
             let job = jobs.entry(name).or_insert_with(|| SalvageJob::new(reader));
             let started = Instant::now();
-            let result = job.poll().and_then(|mode| match mode {
-                // Like a compaction, the copy may use a part of the reserve.
-                Some(mode) if has_room => job.stage(mode, control.disk_reserve() / 2),
-                _ => Ok(()),
-            });
-            if let Err(error) = result {
-                job.handle_error(&error, started.elapsed());
+            // Like a compaction, the copy may use a part of the reserve.
+            let salvage = |job: &SalvageJob<'_>, mode| job.salvage(mode, control.disk_reserve() / 2, reads);
+            match job.poll().and_then(|mode| mode.map(|mode| salvage(job, mode)).transpose()) {
+                Ok(None) => {}
+                Ok(Some(())) => finished.extend(jobs.remove(&name)),
+                Err(error) => job.handle_error(&error, started.elapsed()),
             }
         }
         thread::park_timeout(POLL_INTERVAL);
@@ -185,8 +216,7 @@ struct SalvageJob<'db> {
     /// Whether the last survey covered the whole digest index.
     has_all_names: bool,
     next_survey: Instant,
-    paused_until: Instant,
-    is_staged: bool,
+    retry_at: Instant,
 }
 
 impl<'db> SalvageJob<'db> {
@@ -199,8 +229,7 @@ impl<'db> SalvageJob<'db> {
             survey_from: None,
             has_all_names: false,
             next_survey: Instant::now(),
-            paused_until: Instant::now(),
-            is_staged: false,
+            retry_at: Instant::now(),
         }
     }
 
@@ -210,17 +239,8 @@ impl<'db> SalvageJob<'db> {
 
     /// Updates the report for the shard. Returns the mode in which the partition can now be copied, if any.
     fn poll(&mut self) -> Result<Option<CopyMode>, RebuildError> {
-        if self.is_staged {
-            let progress = self.progress();
-            let is_wanted = |copy: &StagedCopy| copy.mode == CopyMode::Lossless || progress.wants_discard();
-            return if progress.staged.as_ref().is_some_and(is_wanted) {
-                Ok(None)
-            } else {
-                Err(RebuildError::Canceled)
-            };
-        }
         let started = Instant::now();
-        if started < self.paused_until {
+        if started < self.retry_at {
             return Ok(None);
         }
         if started >= self.next_survey || self.has_unnamed_gap_closed()? {
@@ -242,7 +262,8 @@ impl<'db> SalvageJob<'db> {
         }
         let items = self.next_report()?;
         self.progress().damage = Some(Damage::Items(items));
-        Ok((self.unreadable.is_empty() && self.has_all_names).then_some(CopyMode::Lossless))
+        let is_reported = self.reader.family.salvage().is_reported.load(Ordering::Acquire);
+        Ok((is_reported && self.unreadable.is_empty() && self.has_all_names).then_some(CopyMode::Lossless))
     }
 
     /// Returns whether the items have become nameable since the survey, without reading the whole partition.
@@ -304,42 +325,73 @@ impl<'db> SalvageJob<'db> {
         Ok(report)
     }
 
-    fn stage(&mut self, mode: CopyMode, reserve: u64) -> Result<(), RebuildError> {
-        let state = self.reader.family.salvage();
-        if state.is_reported.load(Ordering::Acquire) {
-            *lock(&state.written) = Some(BTreeSet::new());
-            let copy = StagedCopy::create(&self.reader, &self.gaps, mode, reserve)?;
-            self.progress().staged = Some(copy);
-            self.is_staged = true;
+    /// Replaces the column family with a copy.
+    fn salvage(&self, mode: CopyMode, reserve: u64, reads: &JobQueue<ReadJob>) -> Result<(), RebuildError> {
+        let family = &self.reader.family;
+        let state = family.salvage();
+        *lock(&state.written) = Some(BTreeSet::new());
+        let result = StagedCopy::create(&self.reader, &self.gaps, mode, reserve).and_then(|copy| self.swap(copy));
+        self.progress().is_discard_ready = false;
+        *lock(&state.written) = None;
+        state.is_paused.store(family.is_replaced(), Ordering::Release);
+        let paused = lock(&state.paused_reads).take();
+        paused.into_iter().flatten().for_each(|job| reads.push_or_reject(job));
+        if let Err(error) = remove_dir(&Rebuilder::new(self.reader.database).partial_dir(family.name())) {
+            tracing::warn!(%error, "failed to remove a staging directory; the next start removes it");
         }
+        result
+    }
+
+    fn swap(&self, mut copy: StagedCopy) -> Result<(), RebuildError> {
+        let database = self.reader.database;
+        let name = self.reader.family.name();
+        let state = self.reader.family.salvage();
+        match copy.mode {
+            CopyMode::Lossless => state.pause(),
+            CopyMode::Discard => self.wait_for_discard_request()?,
+        }
+        let paused_at = Instant::now();
+        for _ in 0..QUIET_WAITS_MAX {
+            state.has_new_write.store(false, Ordering::Relaxed);
+            thread::sleep(QUIET_TIME);
+            if !state.has_new_write.load(Ordering::Relaxed) {
+                break;
+            }
+        }
+        let _swap = database.swap_gate().begin_swap(name);
+        self.reader.check_current()?;
+        copy.complete(&self.reader, &[])?;
+        Rebuilder::new(database).replace(name, copy.kept)?;
+        let paused = paused_at.elapsed();
+        tracing::warn!(family = %name, mode = ?copy.mode, items = copy.kept, ?paused, "salvaged a corrupt partition");
         Ok(())
     }
 
+    /// Waits until the shard confirms that it gives up the unreadable items, which pauses the partition.
+    fn wait_for_discard_request(&self) -> Result<(), RebuildError> {
+        self.progress().is_discard_ready = true;
+        loop {
+            thread::park_timeout(QUIET_TIME);
+            self.reader.check_current()?;
+            let mut progress = self.progress();
+            if !progress.is_discard_ready {
+                return Ok(());
+            }
+            if !progress.wants_discard() {
+                progress.is_discard_ready = false;
+                return Err(RebuildError::Canceled);
+            }
+        }
+    }
+
     fn handle_error(&mut self, error: &RebuildError, spent: Duration) {
-        self.remove_copy();
-        self.paused_until = Instant::now() + RETRY_DELAY.max(spent);
+        self.retry_at = Instant::now() + RETRY_DELAY.max(spent);
         if !matches!(error, RebuildError::NoSpace { .. }) {
-            self.next_survey = self.paused_until;
+            self.next_survey = self.retry_at;
         }
         if !matches!(error, RebuildError::Canceled) {
             tracing::warn!(family = self.reader.family.as_str(), %error, "cannot salvage a corrupt partition yet");
         }
-    }
-
-    fn remove_copy(&mut self) {
-        // This waits for a swap in progress, and prevents a later one.
-        self.progress().staged = None;
-        self.is_staged = false;
-        *lock(&self.reader.family.salvage().written) = None;
-        if let Err(error) = remove_dir(&Rebuilder::new(self.reader.database).partial_dir(self.reader.family.name())) {
-            tracing::warn!(%error, "failed to remove a staging directory; the next start removes it");
-        }
-    }
-}
-
-impl Drop for SalvageJob<'_> {
-    fn drop(&mut self) {
-        self.remove_copy();
     }
 }
 

@@ -105,7 +105,7 @@ pub(crate) struct SalvageReader<'db> {
 
 impl<'db> SalvageReader<'db> {
     pub(crate) fn new(database: &'db Database, name: CfName) -> Result<Self> {
-        let (family, handle) = database.family(name).zip(database.cf_handle(name)).ok_or(RebuildError::Canceled)?;
+        let (family, handle) = database.resolve(name).ok_or(RebuildError::Canceled)?;
         Ok(Self { database, family, handle, stopping: None, rows: Cell::default(), errors: RefCell::default() })
     }
 

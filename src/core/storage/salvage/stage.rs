@@ -32,7 +32,7 @@ use crate::space::SpaceUsage;
 const FILE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 256 << 20 };
 /// The number of rows between two checks of the free space.
 const ROWS_PER_SPACE_CHECK: u64 = 256;
-/// The number of written rows that may be left for the shard's thread, a few milliseconds of work.
+/// The number of written rows that may be left for the swap, a few milliseconds of work.
 const FINAL_ROWS: usize = 1024;
 /// Maximum number of runs that catch up with the shard. Too many would fill level 0 and stall writes.
 const CATCH_UP_RUNS_MAX: usize = 6;

@@ -1,9 +1,11 @@
 //! Tests with corrupt table and blob files: RocksDB's behavior, detection and salvage.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
@@ -167,15 +169,14 @@ fn salvage(store: &Store, items: &mut Rows) -> Option<usize> {
     SalvageReader::new(&store.database, FAMILY).unwrap().find_gaps().unwrap();
     let deadline = Instant::now() + DEADLINE;
     let mut discarded = None;
-    while let Some(damage) = storage.damage(ZERO) {
+    while store.corrupt_family_count() > 0 {
+        let damage = storage.damage(ZERO);
         assert!(Instant::now() < deadline, "the damage remains: {damage:?}");
-        if let Damage::Items(keys) = damage {
+        if let Some(Damage::Items(keys)) = damage {
             assert!(keys.len() <= 1024);
             let repairs = keys.iter().filter_map(|key| Some(put(0, key, items.get(key.as_bytes())?))).collect();
             apply(&mut storage, items, repairs);
-        } else if storage.discard_damage(ZERO, &[row(&[KeyKind::VoteState as u8], b"lost")]) {
-            let image = storage.load(ZERO).unwrap();
-            assert_eq!((image.log, image.tree, image.vote_state), (vec![], None, Some("lost".into())));
+        } else if damage.is_some() && storage.discard_damage(ZERO, &[row(&[KeyKind::VoteState as u8], b"lost")]) {
             discarded = Some(unreadable.iter().filter_map(|key| items.remove(key)).count());
         }
         sequence += 1;
@@ -189,7 +190,11 @@ fn salvage(store: &Store, items: &mut Rows) -> Option<usize> {
     }
     let files = store.database.db().live_files().unwrap();
     assert!(files.iter().filter(|file| file.level == 0 && file.column_family_name == "p0000").count() < 16);
-    assert!(storage.load(ZERO).unwrap().log.is_sorted_by(|a, b| a.0 + 1 == b.0));
+    let image = storage.load(ZERO).unwrap();
+    assert!(image.log.is_sorted_by(|a, b| a.0 + 1 == b.0));
+    if discarded.is_some() {
+        assert_eq!((image.tree, image.vote_state), (None, Some("lost".into())));
+    }
     assert_complete(store, items);
     assert_eq!((store.stats().snapshot().corrupt, store.rebuild_reports().unwrap()), (0, vec![]));
     discarded
@@ -242,6 +247,63 @@ fn corrupt_block_stays_across_restarts_until_its_items_are_overwritten() {
     assert!(!rows_of(&store, KeyKind::LogEntry).is_empty());
     assert!(temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap()).exists());
     wait_for("the space is freed", || !file.exists() && !temp_dir.path().join("rebuild/p0000.part").exists());
+}
+
+/// Regression test: the shard's thread ran the swap, so all of its partitions waited for a second or more.
+#[test]
+fn swap_delays_only_the_requests_of_its_partition() {
+    for mode in [CopyMode::Lossless, CopyMode::Discard] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = two_generations(temp_dir.path());
+        let mut items = stored_items(temp_dir.path());
+        match mode {
+            CopyMode::Lossless => corrupt_file(&file, 300_000),
+            CopyMode::Discard => fs::remove_file(&file).unwrap(),
+        }
+        // An fsync in the middle of the swap lasts until the test ends it.
+        let is_held = Arc::new(AtomicBool::new(false));
+        let held = Arc::clone(&is_held);
+        let is_first = AtomicBool::new(true);
+        let committed = temp_dir.path().join("rebuild/p0000");
+        let sync = move |db: &DB| {
+            if std::thread::current().name() != Some("flusher")
+                && committed.exists()
+                && is_first.swap(false, Ordering::SeqCst)
+            {
+                held.store(true, Ordering::SeqCst);
+                wait_for("the shard has served another partition", || !held.load(Ordering::SeqCst));
+            }
+            sync_wal(db)
+        };
+        let store = Store::open_with(options(temp_dir.path(), Durability::Os), Arc::new(sync)).unwrap();
+        SalvageReader::new(&store.database, FAMILY).unwrap().find_gaps().unwrap();
+        let (callbacks, events) = callbacks();
+        let shard_handle = store.shard_handle(callbacks);
+        let storage = RefCell::new(shard_handle.storage());
+        wait_for("the swap has begun", || {
+            let mut storage = storage.borrow_mut();
+            match storage.damage(ZERO) {
+                Some(Damage::Items(keys)) => {
+                    let repairs = keys.iter().map(|key| put(0, key, &items[key.as_bytes()])).collect();
+                    storage.commit(&indexed_batch(repairs)).unwrap();
+                }
+                Some(Damage::Unnamed) => drop(storage.discard_damage(ZERO, &[])),
+                None => {}
+            }
+            is_held.load(Ordering::SeqCst)
+        });
+
+        let mut storage = storage.into_inner();
+        let read = |id, record| Event::Completed(ReadCompletion::Read { id: ReadId::new(id), result: Ok(record) });
+        assert!(matches!(storage.read(ReadId::new(1), ZERO, &key(0)), Lookup::Pending));
+        storage.commit(&indexed_batch(vec![put(1, &key(0), b"other")])).unwrap();
+        assert!(matches!(storage.read(ReadId::new(2), PartitionId::new(1), &key(1)), Lookup::Pending));
+        assert_eq!(next_event(&events), read(2, Some(value(1, 1).into())));
+        is_held.store(false, Ordering::SeqCst);
+        assert_eq!(next_event(&events), read(1, (mode == CopyMode::Lossless).then(|| value(0, 2).into())));
+        apply(&mut storage, &mut items, vec![put(0, &key(0), b"later")]);
+        assert_eq!(lookup(&store.database, ZERO, &key(0)), Ok(Some("later".into())));
+    }
 }
 
 /// Regression test: the first write waited forever for a compaction, which failed on the corrupt block.
@@ -650,7 +712,7 @@ fn missing_or_truncated_blob_file_is_found_at_open_and_its_items_are_named() {
         }
         let store = open(temp_dir.path(), Durability::Os);
         assert_eq!(store.corrupt_family_count(), 1);
-        let named = std::cell::RefCell::new(std::collections::BTreeSet::new());
+        let named = RefCell::new(std::collections::BTreeSet::new());
         wait_for("the reports have rotated through all items", || {
             if let Some(Damage::Items(keys)) = store.shard_handle(callbacks().0).storage().damage(ZERO) {
                 named.borrow_mut().extend(keys);
