@@ -480,6 +480,7 @@ impl Dispatcher {
 
     /// Routes a batch of hinted handoff items that was read from disk to the state machine that requested it.
     pub(crate) fn handle_hints(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<HintPage, ReadError>) {
+        cx.forget_lost_hints(id, page.as_ref().ok());
         if self.orphan_hints.awaits_page(id) {
             self.orphan_hints.handle_page(cx, page);
         } else if self.key_hints.awaits_read(id) {

@@ -16,6 +16,7 @@
 //!   undo a delete, and neither purge epochs nor a decommission wait for it.
 //! - Any key hint may be lost, because anti-entropy repairs the item too. It never counts toward W and needs no fsync.
 //! - The row counts are exact. A row is added only after a lookup has found it absent, and only a pass deletes rows.
+//!   If the storage gives up corrupt rows, the count of their partition is corrected once its listing is empty.
 //!
 //! `handoff` has the opposite obligations, because a fallback's hint may be the only copy of a write. The two share
 //! only the storage interface.
@@ -76,6 +77,8 @@ struct Target {
     /// The partitions left in the pass and the last row listed in the first of them, or `None` between passes.
     cursor: Option<(Bound<PartitionId>, Option<ItemKey>)>,
     page: Option<ReadId>,
+    /// Whether `page` must have a row if its partition has any.
+    is_full_listing: bool,
     queue: VecDeque<HintedItem>,
     /// The number of outstanding disk reads of records.
     reads: usize,
@@ -240,6 +243,7 @@ impl Target {
             waiting: BTreeSet::new(),
             cursor: None,
             page: None,
+            is_full_listing: false,
             queue: VecDeque::new(),
             reads: 0,
             sent: BTreeMap::new(),
@@ -313,6 +317,7 @@ impl Target {
         cx.write_metadata(Mutation { partition, key: row.as_bytes().clone(), value: Some(Bytes::new()) });
         self.count_row(partition, &row);
         self.uncommitted.insert(item, true);
+        self.is_full_listing = false;
     }
 
     /// Deletes a row that the current pass has listed.
@@ -322,12 +327,17 @@ impl Target {
         if let Some(count) = self.counts.remove(&partition).filter(|count| *count > 1) {
             self.counts.insert(partition, count - 1);
         }
-        self.bytes = self.bytes.saturating_sub(row_bytes(&row));
+        self.subtract_bytes(row_bytes(&row));
         // An outstanding lookup could still find the row, and make the next missed write look like a duplicate.
         for lookup in self.lookups.values_mut() {
             lookup.take_if(|pending| *pending == item);
         }
         self.uncommitted.insert(item, false);
+    }
+
+    fn subtract_bytes(&mut self, bytes: u64) {
+        // The size of lost rows is unknown, so it is counted until no row is left.
+        self.bytes = if self.counts.is_empty() { 0 } else { self.bytes.saturating_sub(bytes) };
     }
 
     /// Deletes a row without delivering its item.
@@ -401,12 +411,14 @@ impl Target {
         let id = cx.next_read_id();
         let after = if from == Bound::Included(partition) { after } else { None };
         (self.page, self.cursor) = (Some(id), Some((Bound::Included(partition), after.clone())));
+        self.is_full_listing = after.is_none() && self.uncommitted.values().all(|exists| !*exists);
         let (kind, target) = (HintKind::Key, self.node);
         cx.list_hints(id, HintRange { kind, target, partition, after, limit: PAGE_ITEMS, bytes: PAGE_BYTES });
     }
 
     fn finish_page(&mut self, cx: &mut ShardContext<'_>, page: Result<HintPage, ReadError>) {
         self.page = None;
+        let has_no_rows = self.is_full_listing && page.as_ref().is_ok_and(|page| page.hints.is_empty());
         // Skip the rest of an unreadable partition so that it does not block the others.
         let HintPage { hints, more } = page.unwrap_or_else(|_| {
             cx.env_mut().counters.unreadable += 1;
@@ -414,6 +426,10 @@ impl Target {
             HintPage::default()
         });
         let Some((Bound::Included(partition), _)) = self.cursor else { unreachable!("`read_page` set the cursor") };
+        if has_no_rows && self.counts.remove(&partition).is_some() {
+            self.subtract_bytes(0);
+            self.leave_to_anti_entropy(cx, partition);
+        }
         self.cursor = Some(match hints.last() {
             Some((last, _)) if more => (Bound::Included(partition), Some(last.clone())),
             _ => (Bound::Excluded(partition), None),

@@ -8,12 +8,6 @@
 //! an owner that already has the item would reduce the number of copies.
 //!
 //! Either kind would otherwise stop the purge epoch from advancing. A redirected hint keeps its epoch.
-//!
-//! # Limitations
-//!
-//! A corrupt disk *block* hides all hints in it. They are counted, and hold back the purge horizon, until the node is
-//! restarted and rebuilds the column family (`storage/rebuild.rs`). An alert on the number of corrupt column families
-//! prompts the operator to restart.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};

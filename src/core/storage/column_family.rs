@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use quorate_protocol::replica::is_in_hints_family;
 use quorate_protocol::types::PartitionId;
 
 use crate::digest_index::WrittenBuckets;
@@ -47,6 +48,11 @@ impl fmt::Display for CfName {
             Self::Partition(partition) => partition.fmt(f),
         }
     }
+}
+
+/// Returns the column family that stores the row `key` of `partition`.
+pub(crate) fn family_of(partition: PartitionId, key: &[u8]) -> CfName {
+    if is_in_hints_family(key) { CfName::Hints } else { CfName::Partition(partition) }
 }
 
 /// The name and flush state of one RocksDB column family, shared by all threads that write to it.

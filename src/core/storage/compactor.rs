@@ -404,6 +404,7 @@ impl<F: Fn() -> u64> Compactor<F> {
         }
         if usage.replaced > 0 {
             let change = (family, 0_i64.saturating_sub_unsigned(usage.replaced));
+            let _gate = database.swap_gate().begin_write(|name| name == CfName::Hints);
             write_with_replaced(database, WriteBatch::default(), &WriteOptions::default(), &[change])
                 .map_err(|DiskFailure(message)| CompactError::Storage(message))?;
         }

@@ -13,6 +13,7 @@ use rocksdb::properties::BACKGROUND_ERRORS;
 use crate::blob_file::BlobFile;
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::feed::discard_corrupt_feed;
 use crate::meta;
 use crate::meta::MetaStore;
 use crate::rebuild::{encode_names, parse_names};
@@ -39,6 +40,10 @@ impl CorruptionMonitor {
         self.scan_slice(database);
         self.verify_blob_files(database);
         self.record_corrupt_families(database);
+        if self.recorded.contains(&CfName::Feed) {
+            // The database reports a failure to the shards.
+            drop(discard_corrupt_feed(database));
+        }
     }
 
     /// Starts a search for corruption if RocksDB reports a new background error.
@@ -116,9 +121,6 @@ impl CorruptionMonitor {
         if let Err(error) = MetaStore::new(database).apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt)))]) {
             tracing::error!(%error, "failed to record corrupt column families; the next start must find them again");
             return;
-        }
-        if corrupt.contains(&CfName::Feed) {
-            database.discard_feed();
         }
         self.recorded = corrupt;
     }

@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use quorate_protocol::replica::ReadError;
@@ -74,8 +74,6 @@ pub(crate) struct Database {
     /// The column families in which a read has found a corrupt block.
     corrupt_families: Mutex<BTreeSet<CfName>>,
     bad_sectors: BadSectors,
-    /// Whether the next open is certain to discard the `feed` column family.
-    is_feed_discarded: AtomicBool,
     seek_points: SeekPoints,
     stats: Arc<SharedStats>,
 }
@@ -108,7 +106,6 @@ impl Database {
             tick: AtomicU32::new(1),
             corrupt_families: Mutex::default(),
             bad_sectors: BadSectors::default(),
-            is_feed_discarded: AtomicBool::new(false),
             seek_points: SeekPoints::new(),
             stats,
         }
@@ -373,20 +370,12 @@ impl Database {
         if first {
             let outlook = match name {
                 CfName::Partition(_) => "this node restores the affected items from the other owners",
-                CfName::Hints | CfName::Feed => "the next start of this node rebuilds the column family",
+                CfName::Hints => "this node keeps the readable hints, and gives up the others unless the error passes",
+                CfName::Feed => "this node discards its feed logs, and watches use those of the other nodes",
                 CfName::Meta => "this node may need an empty data directory to start again",
             };
             tracing::error!(family = %name, error = message, "a table or blob file is corrupt; {outlook}");
         }
-    }
-
-    /// Stops all writes to the `feed` column family, which has been durably recorded as corrupt.
-    pub(crate) fn discard_feed(&self) {
-        self.is_feed_discarded.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn is_feed_discarded(&self) -> bool {
-        self.is_feed_discarded.load(Ordering::Acquire)
     }
 
     /// Returns the storage stats from which metrics are produced.

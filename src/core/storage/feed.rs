@@ -5,9 +5,9 @@
 //!
 //! # Corruption
 //!
-//! A log that has silently lost its newest rows would look complete, so the column family is never rebuilt: the next
-//! open replaces it with an empty one. Until then it cannot be compacted. It therefore takes no more writes once that
-//! replacement is certain, and watches read only the rows that the shards have in memory.
+//! A log that has silently lost its newest rows would look complete, so the column family is never salvaged, but
+//! replaced with an empty one. The shards continue their logs in it, as if the earlier rows had been trimmed. Rows that
+//! are committed meanwhile are dropped, which is safe because after a crash the next open would replace it again.
 
 use bytes::Bytes;
 use quorate_protocol::replica::{FeedRange, FeedRowId, FeedSeek, FeedWrites, ReadError, StoredFeedRow};
@@ -15,7 +15,7 @@ use rocksdb::{DBRawIterator, ReadOptions, WriteBatch};
 
 use crate::cf_writer::CfWriter;
 use crate::column_family::CfName;
-use crate::database::{Database, is_corruption};
+use crate::database::{Database, DiskFailure, is_corruption};
 
 /// Adds the changes of the feed logs to `batch`.
 pub(crate) fn write_feed(writer: &mut CfWriter<'_>, changes: &FeedWrites, batch: &mut WriteBatch) {
@@ -26,6 +26,18 @@ pub(crate) fn write_feed(writer: &mut CfWriter<'_>, changes: &FeedWrites, batch:
         batch.put_cf(&writer.handle, id.to_key(), record);
     }
     writer.add_replaced(usize::try_from(changes.deleted_bytes).unwrap_or(usize::MAX));
+}
+
+/// Replaces the column family with an empty one if it is corrupt. That must have been recorded durably.
+pub(crate) fn discard_corrupt_feed(database: &Database) -> Result<(), DiskFailure> {
+    let _swap = database.swap_gate().begin_swap(CfName::Feed);
+    if !database.is_corrupt(CfName::Feed) {
+        return Ok(());
+    }
+    let replaced = database.replace_family(CfName::Feed, Vec::new());
+    replaced.map_err(|DiskFailure(message)| database.fail(format!("failed to replace the feed logs: {message}")))?;
+    tracing::error!("discarded the feed logs because they were corrupt; watches use those of the other nodes");
+    database.write_formats(&[CfName::Feed])
 }
 
 /// Finds one row. May block on the disk.

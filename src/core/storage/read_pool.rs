@@ -6,12 +6,12 @@ use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
     DigestCodec, DigestKey, DigestRange, FeedRange, HintRange, ItemKey, ItemRange, KeyRange, Placeholder, ReadError,
-    ReadId, ScanRange, ScrubRange, is_in_hints_family,
+    ReadId, ScanRange, ScrubRange,
 };
 use quorate_protocol::types::PartitionId;
 
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
-use crate::column_family::CfName;
+use crate::column_family::{CfName, family_of};
 use crate::database::Database;
 use crate::digest_index::{read_digest_page, read_scan_page, read_scrub_page};
 use crate::feed::read_feed_page;
@@ -45,9 +45,8 @@ impl ReadTask {
     /// Returns the column family that the task reads.
     pub(crate) fn family(&self) -> CfName {
         match self {
-            Self::Read { key, .. } if is_in_hints_family(key.as_bytes()) => CfName::Hints,
-            Self::Read { partition, .. }
-            | Self::Scan(partition, _)
+            Self::Read { partition, key } => family_of(*partition, key.as_bytes()),
+            Self::Scan(partition, _)
             | Self::Digests(DigestRange { partition, .. })
             | Self::Scrub(ScrubRange { partition, .. })
             | Self::Items(ItemRange { partition, .. })
@@ -122,7 +121,7 @@ impl Job for ReadJob {
 
 /// Reads the record of an item or hint. A corrupt item reads as a [`Placeholder`]. May block on the disk.
 pub(crate) fn lookup(database: &Database, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
-    let name = if is_in_hints_family(key.as_bytes()) { CfName::Hints } else { CfName::Partition(partition) };
+    let name = family_of(partition, key.as_bytes());
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(partition))?;
     match database.db().get_pinned_cf(&handle, key.as_bytes()) {
         Ok(found) => return Ok(found.map(|value| Bytes::copy_from_slice(&value))),

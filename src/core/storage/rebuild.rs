@@ -12,11 +12,10 @@
 //! Version 0.3 uses the same directories. Its copies of partitions may have gaps and lack the indexes. The report of
 //! such a copy stays until the caller has durably recorded the loss ([`crate::Store::clear_rebuild_reports`]).
 //!
-//! # Limitations
+//! Corrupt `hints` and `feed` that the running node has not replaced are replaced here when the database is opened,
+//! because the shards read them as they start.
 //!
-//! `hints` and `feed` are rebuilt only when the database is opened, because all shards write to them and keep state
-//! about their rows. The writes of unreadable hints survive only in the other acknowledged copies. `feed` is replaced
-//! by an empty column family, for the reason given in that module.
+//! # Limitations
 //!
 //! `meta` is not rebuilt: it holds the node's identity, and the directory is unusable without it.
 
@@ -31,7 +30,7 @@ use rocksdb::{WriteBatch, WriteOptions};
 
 use crate::column_family::CfName;
 use crate::database::{Database, DiskFailure};
-use crate::hints::{backed_up_configs, refresh_config_backup};
+use crate::hints::refresh_config_backup;
 use crate::meta;
 use crate::meta::{MetaError, MetaStore};
 use crate::salvage::bad_sectors::read_at_startup;
@@ -128,21 +127,26 @@ impl<'a> Rebuilder<'a> {
     fn stage_hints(&self) -> Result<bool, RebuildError> {
         let reader = SalvageReader::new(self.database, CfName::Hints)?;
         let gaps = reader.find_gaps()?;
+        if self.database.is_corrupt(CfName::Hints) && gaps.spans().is_empty() && reader.is_intact()? {
+            // The previous process stopped before it could record its salvage, or the damage has passed.
+            self.database.forget_corruption(CfName::Hints);
+        }
         if !self.database.is_corrupt(CfName::Hints) {
             return Ok(false);
         }
         let mut copy = StagedCopy::create(&reader, &gaps, CopyMode::Discard, 0)?;
-        copy.complete(&reader, &backed_up_configs(self.database, &reader)?)?;
+        copy.complete(&reader)?;
         self.write_report(CfName::Hints, copy.kept, gaps.spans().len()).map(|()| true)
     }
 
-    /// Replaces a partition of the running node with its complete copy. An error after the commit stops the node,
+    /// Replaces a column family of the running node with its complete copy. An error after the commit stops the node,
     /// because the next open would undo any further writes.
     pub(crate) fn replace(&self, name: CfName, kept: u64) -> Result<(), RebuildError> {
         // If items were discarded, the shard's rows in the copy say so. A gap would make the whole node unverified.
         self.write_report(name, kept, 0)?;
         let replaced = self.commit(name).and_then(|()| self.swap(name)).and_then(|()| self.retire_staged(name));
-        replaced.inspect_err(|error| drop(self.database.fail(format!("failed to replace partition {name}: {error}"))))
+        replaced
+            .inspect_err(|error| drop(self.database.fail(format!("failed to replace column family {name}: {error}"))))
     }
 
     pub(crate) fn write_report(&self, name: CfName, kept: u64, gaps: usize) -> Result<(), RebuildError> {

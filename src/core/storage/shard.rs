@@ -37,7 +37,7 @@ use crate::ItemCacheStats;
 use crate::callbacks::ShardCallbacks;
 use crate::cf_writer::CfWriter;
 use crate::chunks::{ChunkJob, ChunkQueues};
-use crate::column_family::{CfName, ColumnFamily};
+use crate::column_family::{CfName, ColumnFamily, family_of};
 use crate::database::{Database, DiskFailure, is_cache_miss};
 use crate::feed::{load_feed_row, write_feed};
 use crate::flusher::FlusherTask;
@@ -105,6 +105,8 @@ pub struct ShardStorage<'db> {
     hints: Option<CfWriter<'db>>,
     /// The writer for the `feed` column family, from the first write on.
     feed: Option<CfWriter<'db>>,
+    /// Whether `hints` has been replaced since the last call to `take_hint_loss`.
+    has_lost_hints: bool,
     /// Recently used items. The cache is never stale, because only this shard writes to its partitions.
     item_cache: ItemCache,
     /// Read options that use only memtables and the block cache, and fail instead of reading the disk.
@@ -139,6 +141,7 @@ impl ShardHandle {
             unavailable: BTreeSet::new(),
             hints: None,
             feed: None,
+            has_lost_hints: false,
             item_cache: ItemCache::new(self.item_cache_bytes),
             cache_only,
             write_options: WriteOptions::default(),
@@ -158,8 +161,11 @@ impl<'db> ShardStorage<'db> {
         if batch.is_empty() {
             return Ok(self.database.committed());
         }
-        let _gate =
-            self.database.swap_gate().begin_write(|name| batch.mutations.iter().any(|it| family_of(it) == name));
+        let swapping = self
+            .database
+            .swap_gate()
+            .begin_write(|name| batch.mutations.iter().any(|it| family_of(it.partition, &it.key) == name));
+        self.refresh_shared_writers();
         let mut write_batch = WriteBatch::with_capacity_bytes(encoded_bytes(batch));
         // Group the mutations by column family, so that each memtable stays in the CPU cache.
         let mut mutations: Vec<&Mutation> = batch.mutations.iter().collect();
@@ -175,12 +181,16 @@ impl<'db> ShardStorage<'db> {
             writer.write(mutation, &mut write_batch);
         }
         let mut replaced = self.count_replaced(batch);
-        let has_feed = !batch.feed.is_empty() && !self.database.is_feed_discarded();
+        let has_feed = !batch.feed.is_empty() && *swapping != Some(CfName::Feed);
         if has_feed {
             self.feed = self.feed.take().or_else(|| CfWriter::resolve(self.database, CfName::Feed));
             let writer = self.feed.as_mut().ok_or(CommitError::FeedMissing)?;
             write_feed(writer, &batch.feed, &mut write_batch);
             writer.take_replaced(&mut replaced);
+        }
+        if *swapping == Some(CfName::Hints) {
+            // The counts are stored in `hints`. They are only estimates, and not worth waiting for.
+            replaced.clear();
         }
         let written = write_with_replaced(self.database, write_batch, &self.write_options, &replaced);
         let sequence = written.map_err(|DiskFailure(message)| CommitError::Failed { message })?;
@@ -297,9 +307,24 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    /// Returns whether the reads of a partition have to wait for its swap.
-    fn is_paused(&mut self, partition: PartitionId) -> bool {
-        self.writer(partition).is_some_and(|writer| writer.family.salvage().is_paused())
+    /// Releases the handles of `hints` and `feed` if those have been replaced.
+    fn refresh_shared_writers(&mut self) {
+        self.feed.take_if(|writer| writer.family.is_replaced());
+        if self.hints.as_ref().is_some_and(|writer| writer.family.is_replaced()) {
+            self.hints = CfWriter::resolve(self.database, CfName::Hints);
+            self.has_lost_hints = true;
+            self.item_cache.clear();
+        }
+    }
+
+    /// Returns whether the reads of a column family have to wait for its swap.
+    fn is_paused(&mut self, name: CfName) -> bool {
+        self.refresh_shared_writers();
+        let writer = match name {
+            CfName::Partition(partition) => self.writer(partition),
+            _ => self.hints.as_mut(),
+        };
+        writer.is_some_and(|writer| writer.family.salvage().is_paused())
     }
 
     fn read_job(&self, id: ReadId, task: ReadTask) -> ReadJob {
@@ -318,7 +343,7 @@ impl<'db> ShardStorage<'db> {
 
 impl Storage for ShardStorage<'_> {
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup {
-        if !is_in_hints_family(key.as_bytes()) && self.is_paused(partition) {
+        if self.is_paused(family_of(partition, key.as_bytes())) {
             self.start_read(id, ReadTask::Read { partition, key: key.clone() });
             return Lookup::Pending;
         }
@@ -350,7 +375,7 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
-        if self.is_paused(partition) {
+        if self.is_paused(family_of(partition, key.as_bytes())) {
             return None;
         }
         self.item_cache.header(partition, key.as_bytes())
@@ -366,7 +391,8 @@ impl Storage for ShardStorage<'_> {
 
     fn damage(&mut self, partition: PartitionId) -> Option<Damage> {
         // The first call also releases the handle of a replaced column family, and thus its files.
-        if self.is_paused(partition) || !self.database.is_corrupt(CfName::Partition(partition)) {
+        let name = CfName::Partition(partition);
+        if self.is_paused(name) || !self.database.is_corrupt(name) {
             return None;
         }
         let damage = self.writer(partition)?.family.salvage().report();
@@ -383,6 +409,11 @@ impl Storage for ShardStorage<'_> {
         // The shard's next commit reports a failure of this one.
         let commit_rows = || self.commit(&Batch { mutations: rows.to_vec(), ..Batch::default() }).is_ok();
         family.salvage().request_discard(commit_rows)
+    }
+
+    fn take_hint_loss(&mut self) -> bool {
+        self.refresh_shared_writers();
+        std::mem::take(&mut self.has_lost_hints)
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
@@ -418,6 +449,7 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
+        self.refresh_shared_writers();
         let writer = self.hints.as_ref().ok_or_else(|| ReadError("the hints column family is missing".to_owned()))?;
         visit_hints(self.database, &writer.handle, visit)
     }
@@ -427,6 +459,7 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn load_replica_configs(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError> {
+        self.refresh_shared_writers();
         let writer = self.hints.as_ref().ok_or_else(|| ReadError("the hints column family is missing".to_owned()))?;
         for (key, record) in rows_of_kind(self.database, CfName::Hints, &writer.handle, KeyKind::ReplicaConfig)? {
             let partition = key.get(1..).and_then(|rest| <[u8; 2]>::try_from(rest).ok());
@@ -473,10 +506,6 @@ impl fmt::Debug for ShardStorage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardStorage").field("columns", &self.writers.iter().flatten().count()).finish_non_exhaustive()
     }
-}
-
-fn family_of(mutation: &Mutation) -> CfName {
-    if is_in_hints_family(&mutation.key) { CfName::Hints } else { CfName::Partition(mutation.partition) }
 }
 
 /// Returns the approximate size in bytes of `batch` in RocksDB's encoding.

@@ -76,7 +76,7 @@ pub(crate) fn load_replaced(database: &Database) {
 }
 
 /// Commits `batch` like [`Database::write`], and atomically adds each of `changes` to its column family's replaced
-/// bytes. A column family may be listed only once.
+/// bytes. A column family may be listed only once. With any `changes`, this writes to `hints`; see `salvage::gate`.
 pub(crate) fn write_with_replaced(
     database: &Database,
     mut batch: WriteBatch,

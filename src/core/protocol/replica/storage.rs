@@ -267,6 +267,11 @@ pub trait Storage {
         false
     }
 
+    /// Returns whether the storage has given up unreadable hints since the last call. They then read as absent.
+    fn take_hint_loss(&mut self) -> bool {
+        false
+    }
+
     /// Starts listing item keys. The page is passed to `Shard::handle_scan` with `id`.
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange);
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    DigestRange, FeedRange, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, Mutation, ReadId, ScanRange,
-    Storage,
+    DigestRange, FeedRange, HintKind, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
+    ReadId, ScanRange, Storage,
 };
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::PeerIndex;
@@ -99,7 +99,20 @@ impl<'a> ShardContext<'a> {
     }
 
     pub(crate) fn list_hints(&mut self, id: ReadId, range: HintRange) {
+        let listed = (range.target, range.partition);
+        let is_listed = |key: &ItemKey| key.hint_id().is_some_and(|hint| (hint.target, hint.partition) == listed);
+        let is_from_start = range.kind == HintKind::Record && range.after.is_none();
+        if is_from_start && !self.local.items.uncommitted_hints().iter().any(is_listed) {
+            self.local.hints.full_listings.insert(id, listed);
+        }
         self.storage.list_hints(id, range);
+    }
+
+    /// Stops counting the hints that the listing `id` shows to be gone. `page` is `None` if it failed.
+    pub(crate) fn forget_lost_hints(&mut self, id: ReadId, page: Option<&HintPage>) {
+        let lost = self.local.hints.finish_listing(self.env, id, page);
+        self.env.counters.hints_corrupt += lost;
+        self.env.counters.purge_disturbances += u64::from(lost > 0);
     }
 
     pub(crate) fn read_feed(&mut self, id: ReadId, range: FeedRange) {

@@ -3,6 +3,9 @@
 //! A hint is a complete item with its original dots, keyed by its target node. Hints for the same item, target and
 //! purge epoch are merged into one. An accepted hint is never dropped: `handoff` removes it once the target reports
 //! that it is fsynced. A hint that exceeds the limit is rejected and does not count toward W.
+//!
+//! The storage gives up the hints in a corrupt block, and cannot name them. They are counted until a listing of their
+//! target and partition is empty.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use quorate_protocol::latency::LinkStats;
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::replica::{HintPage, ItemKey, ReadId};
-use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::replica::{HintId, HintPage, ItemKey, ReadId};
+use quorate_protocol::types::{Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
 
 use super::hint_usage::HintUsage;
@@ -71,6 +74,10 @@ pub(crate) struct Hints {
     /// The number of stored hints from each purge epoch, including hints whose target node no longer owns the
     /// partition.
     by_epoch: BTreeMap<PurgeEpoch, u64>,
+    /// The same numbers for each target and partition.
+    by_target: BTreeMap<(NodeId, PartitionId), BTreeMap<PurgeEpoch, u64>>,
+    /// The outstanding listings that must find a hint if their target and partition have any.
+    pub(super) full_listings: BTreeMap<ReadId, (NodeId, PartitionId)>,
 }
 
 impl HintTarget {
@@ -207,6 +214,12 @@ impl HintTarget {
     }
 }
 
+fn subtract(counts: &mut BTreeMap<PurgeEpoch, u64>, epoch: PurgeEpoch, removed: u64) {
+    if let Some(count) = counts.remove(&epoch).filter(|count| *count > removed) {
+        counts.insert(epoch, count - removed);
+    }
+}
+
 fn window_of(link: LinkStats) -> Window {
     Window::of_long_link(link).unwrap_or(NEARBY_WINDOW)
 }
@@ -247,14 +260,41 @@ impl Hints {
         self.by_epoch.keys().copied()
     }
 
-    pub(super) fn count_created(&mut self, epoch: PurgeEpoch) {
+    pub(super) fn count_created(&mut self, HintId { target, partition, epoch }: HintId) {
         *self.by_epoch.entry(epoch).or_default() += 1;
+        *self.by_target.entry((target, partition)).or_default().entry(epoch).or_default() += 1;
     }
 
-    pub(super) fn count_removed(&mut self, epoch: PurgeEpoch) {
-        if let Some(count) = self.by_epoch.remove(&epoch).filter(|count| *count > 1) {
-            self.by_epoch.insert(epoch, count - 1);
+    pub(super) fn count_removed(&mut self, HintId { target, partition, epoch }: HintId) {
+        subtract(&mut self.by_epoch, epoch, 1);
+        if let Some(counts) = self.by_target.get_mut(&(target, partition)) {
+            subtract(counts, epoch, 1);
         }
+    }
+
+    /// Handles the result of a listing. If it shows that counted hints are gone, forgets them and returns their number.
+    pub(super) fn finish_listing(&mut self, env: &ShardEnv, id: ReadId, page: Option<&HintPage>) -> u64 {
+        let Some((node, partition)) = self.full_listings.remove(&id) else { return 0 };
+        if !page.is_some_and(|page| page.hints.is_empty()) {
+            return 0;
+        }
+        let lost = self.by_target.remove(&(node, partition)).unwrap_or_default();
+        if lost.is_empty() {
+            return 0;
+        }
+        for (epoch, count) in &lost {
+            subtract(&mut self.by_epoch, *epoch, *count);
+        }
+        // A copy that was read before the loss must not subtract its usage again, so both branches invalidate it.
+        if let Some(peer) = env.hint_target(node, partition) {
+            self.remove(peer, partition, self.usage.get(&(peer, partition)).copied().unwrap_or_default());
+            if let Some(target) = self.targets.get_mut(&peer) {
+                target.cancel_deliveries(|key| key.hint_id().is_some_and(|id| id.partition == partition));
+            }
+        } else {
+            self.orphans.take(node, partition);
+        }
+        lost.values().sum()
     }
 
     /// Adds `usage` to the hint totals of a target and partition.

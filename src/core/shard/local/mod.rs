@@ -168,12 +168,13 @@ impl ShardContext<'_> {
     /// Writes a hint in the current event-loop turn and updates the hint usage. `before` is the size of the record that
     /// it replaces.
     fn store_hint(&mut self, key: &ItemKey, before: Option<usize>, stored: StoredItem) {
-        let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
+        let Some(id @ HintId { target, partition, .. }) = key.hint_id() else { return };
+        self.local.hints.full_listings.retain(|_, listed| *listed != (target, partition));
         self.local.batch.replaced_hint_bytes += before.unwrap_or(0);
         let (before, after) = (before.map(HintUsage::of_record), HintUsage::of_record(stored.record.len()));
         if before.is_none() {
             self.env.counters.hints_stored += 1;
-            self.local.hints.count_created(epoch);
+            self.local.hints.count_created(id);
         }
         if let Some(target) = self.env.hint_target(target, partition) {
             self.local.hints.replace((target, partition), key, (before, after), self.now.instant);
@@ -192,8 +193,8 @@ impl ShardContext<'_> {
 
     /// Deletes a hint in the current event-loop turn and updates the hint usage.
     pub(crate) fn remove_hint(&mut self, key: &ItemKey, record_bytes: usize) {
-        let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
-        self.local.hints.count_removed(epoch);
+        let Some(id @ HintId { target, partition, epoch }) = key.hint_id() else { return };
+        self.local.hints.count_removed(id);
         self.local.batch.replaced_hint_bytes += record_bytes;
         match self.env.hint_target(target, partition) {
             Some(peer) => {
@@ -308,6 +309,10 @@ impl ShardContext<'_> {
     /// Issues the dot (actor ID and counter) that identifies a new version of the item or hint at `key`. `stored` is
     /// the existing local copy, if any.
     pub(crate) fn mint(&mut self, partition: PartitionId, key: &ItemKey, stored: Option<&StoredItem>) -> Dot {
+        // As after the removal of a hint, a later one may have only some of its dots: I1 (dots are unique).
+        if key.is_hint() && self.storage.take_hint_loss() {
+            self.local.issuers.retain(|(_, epoch), _| epoch.is_none());
+        }
         let issuer = self.local.issuers.entry((partition, key.hint_id().map(|hint| hint.epoch)));
         issuer.or_insert_with(|| DotIssuer::new(self.env.rng.next_u64())).next_dot(stored.map(|stored| &stored.item))
     }

@@ -333,11 +333,11 @@ impl LocalState {
 
     /// Counts a row that was found on disk at startup, if it is a hint of this shard.
     pub(crate) fn load_hint(&mut self, env: &ShardEnv, key: &ItemKey, bytes: usize) {
-        let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
+        let Some(id @ HintId { target, partition, .. }) = key.hint_id() else { return };
         if env.other_shard(partition).is_some() {
             return;
         }
-        self.hints.count_created(epoch);
+        self.hints.count_created(id);
         match env.hint_target(target, partition) {
             // The age of hints from an earlier process is measured from startup.
             Some(target) => self.hints.add(target, partition, HintUsage::of_record(bytes), Instant::from_nanos(0)),

@@ -44,6 +44,8 @@ pub(super) struct TestDisk {
     pub(super) scrubbed_bytes: u64,
     /// Whether lookups of key hints fail, so that none is stored.
     pub(super) rejects_key_hints: bool,
+    /// The next result of `take_hint_loss`.
+    pub(super) has_lost_hints: bool,
     /// Keys whose reads fail.
     pub(super) failing_keys: Vec<Bytes>,
     /// The items whose records the storage reports as unreadable.
@@ -202,6 +204,10 @@ impl Storage for TestDisk {
         let keys = self.bad_blocks.iter().filter(|(at, _)| *at == partition);
         let keys: Vec<_> = keys.filter_map(|(_, key)| ItemKey::from_bytes(key.clone())).collect();
         (!keys.is_empty()).then_some(Damage::Items(keys))
+    }
+
+    fn take_hint_loss(&mut self) -> bool {
+        std::mem::take(&mut self.has_lost_hints)
     }
 
     fn invalidate_cache(&mut self) {

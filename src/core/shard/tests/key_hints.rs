@@ -245,3 +245,16 @@ fn endless_bulk_repair_delays_exchanges_for_a_bounded_time_and_verification_not_
         assert!(cluster.now.instant.since(start) >= expected);
     }
 }
+
+#[test]
+fn key_hints_that_the_storage_has_discarded_are_no_longer_counted() {
+    let mut cluster = with_key_hints();
+    miss_writes(&mut cluster, 3);
+    run_for(&mut cluster, Duration::from_secs(5));
+    assert_eq!(pending(&cluster), 3);
+    let (row, _) = cluster.nodes[0].disk.hint_rows().remove(1);
+    cluster.nodes[0].disk.items.retain(|(_, key), _| key != row.as_bytes());
+    cluster.boot(2, false);
+    run_for(&mut cluster, Duration::from_secs(10));
+    assert_eq!(pending(&cluster), 0);
+}

@@ -42,6 +42,21 @@ fn delete(cluster: &mut TestCluster, at: usize, address: &Address, id: u128) {
     cluster.put(at, &delete_request(address, id, &seen)).unwrap_put();
 }
 
+/// Regression test: hints that the storage had discarded were counted, and blocked purging, until a restart.
+#[test]
+fn hint_that_the_storage_has_discarded_does_not_block_purging() {
+    let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
+    cluster.crash(owners[2]);
+    cluster.put(owners[0], &sloppy_put(&k, 1, "old", &Bytes::new())).unwrap_put();
+    cluster.nodes[fallbacks[0]].disk.items.retain(|(_, key), _| key.first() != Some(&(KeyKind::Hint as u8)));
+    cluster.boot(owners[2], false);
+    (0..2).for_each(|_| run_exchanges(&mut cluster));
+    assert_eq!(counters(&cluster, fallbacks[0]).hints_corrupt, 1);
+    delete(&mut cluster, owners[0], &k, 2);
+    cluster.purge();
+    assert!(is_purged(&cluster, &owners, &k));
+}
+
 /// Regression test: a corrupt hint kept the tombstones of its partition on all disks forever.
 #[test]
 fn i8_corrupt_hint_is_quarantined_and_does_not_block_purging() {
@@ -101,6 +116,26 @@ fn i1_fallback_with_corrupt_hint_does_not_reuse_dots() {
         ["first", "second"],
         "the other fallback must deliver the first write"
     );
+}
+
+/// I1 (dots are unique): a new version must not supersede a lost one that its hint no longer has.
+#[test]
+fn i1_fallback_rotates_its_actor_after_the_storage_has_discarded_hints() {
+    let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
+    for at in &owners {
+        cluster.crash(*at);
+    }
+    let put = |cluster: &mut TestCluster, id| {
+        cluster.put(fallbacks[0], &sloppy_put(&k, id, "value", &Bytes::new())).unwrap_put().dot.actor()
+    };
+    let first = put(&mut cluster, 1);
+    let with_first = cluster.nodes[fallbacks[0]].disk.items.clone();
+    assert_eq!(put(&mut cluster, 2), first);
+    // The hint is lost, and another node brings back only the first version.
+    let disk = &mut cluster.nodes[fallbacks[0]].disk;
+    disk.items = with_first;
+    disk.has_lost_hints = true;
+    assert_ne!(put(&mut cluster, 3), first);
 }
 
 /// Regression test for seed 4100001763. The hint target was not an owner when the read of orphaned hints started, but

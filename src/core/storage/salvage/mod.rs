@@ -1,4 +1,4 @@
-//! Salvage: the removal of corrupt table and blob files from a partition while the node runs.
+//! Salvage: the removal of corrupt table and blob files from a partition or from `hints` while the node runs.
 //!
 //! A corrupt file stays in place, also across restarts, because lookups then fail for exactly the keys that it may
 //! hold: I4 (unknown is not absent). `corruption_monitor` only disables the partition's compactions.
@@ -15,6 +15,9 @@
 //!
 //! If the items cannot be named, steps 3 and 4 wait until the shard gives them up (`Storage::discard_damage`). Any error
 //! before the swap leaves the partition unchanged, and leads back to step 1. Damage that has passed is forgotten there.
+//!
+//! Hints cannot be repaired, so `hints` skips step 2, and its unreadable rows are given up after [`HINTS_GRACE_TIME`].
+//! Their writes survive in the other acknowledged copies. The shards correct their counts as their listings run empty.
 //!
 //! # Limitations
 //!
@@ -53,6 +56,8 @@ const RETRY_DELAY: Duration = POLL_INTERVAL.saturating_mul(5);
 const SURVEY_PAUSE_FACTOR: u32 = 20;
 /// The time after which the shard's request to discard damage lapses, unless it is repeated.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which hints must stay unreadable before they are given up.
+const HINTS_GRACE_TIME: Duration = RETRY_DELAY.saturating_mul(2);
 /// Maximum number of items in a report, which the shard can repair before the next one.
 const REPORT_ITEMS_MAX: usize = 1024;
 /// Maximum size of the keys that one survey collects. The next survey continues after them.
@@ -65,8 +70,10 @@ const QUIET_WAITS_MAX: usize = 5;
 /// The state of one column family that the salvage thread shares with the shard.
 #[derive(Debug, Default)]
 pub(crate) struct SalvageState {
-    /// Whether the shard has seen damage. Only the shard sets this, so all of its later commits check `written`.
+    /// Whether the shard has seen the damage, and has thus rewritten the partition's state.
     is_reported: AtomicBool,
+    /// Whether commits must check `written`.
+    records_writes: AtomicBool,
     /// The keys that the shard has written and the current copy lacks, or `None` if there is no copy.
     written: Mutex<Option<BTreeSet<Bytes>>>,
     /// Whether the shard has written since the salvage thread last cleared this.
@@ -95,7 +102,7 @@ impl Progress {
 impl SalvageState {
     /// Records a write for the copy in progress. Call this *after* the commit, or the copy could take the old value.
     pub(crate) fn record_write(&self, key: &[u8]) {
-        if self.is_reported.load(Ordering::Relaxed)
+        if self.records_writes.load(Ordering::Relaxed)
             && log_entry_sequence(key).is_none()
             && let Some(written) = &mut *lock(&self.written)
         {
@@ -186,7 +193,7 @@ fn run(database: &Database, control: &CompactionControl, reads: &JobQueue<ReadJo
         // Releasing the last handle of a replaced column family deletes its files, which a shard should not wait for.
         finished.retain(|job| Arc::strong_count(&job.reader.family) > 1);
         database.bad_sectors().poll(database, Instant::now());
-        for name in corrupt.into_iter().filter(|name| matches!(name, CfName::Partition(_))) {
+        for name in corrupt.into_iter().filter(|name| matches!(name, CfName::Partition(_) | CfName::Hints)) {
             let Ok(mut reader) = SalvageReader::new(database, name) else { continue };
             reader.stopping = Some(stopping);
             let job = jobs.entry(name).or_insert_with(|| SalvageJob::new(reader));
@@ -203,7 +210,7 @@ fn run(database: &Database, control: &CompactionControl, reads: &JobQueue<ReadJo
     }
 }
 
-/// The salvage thread's state for one corrupt partition.
+/// The salvage thread's state for one corrupt column family.
 struct SalvageJob<'db> {
     reader: SalvageReader<'db>,
     gaps: Gaps,
@@ -215,6 +222,7 @@ struct SalvageJob<'db> {
     survey_from: Option<Vec<u8>>,
     /// Whether the last survey covered the whole digest index.
     has_all_names: bool,
+    started_at: Instant,
     next_survey: Instant,
     retry_at: Instant,
 }
@@ -228,6 +236,7 @@ impl<'db> SalvageJob<'db> {
             report_from: None,
             survey_from: None,
             has_all_names: false,
+            started_at: Instant::now(),
             next_survey: Instant::now(),
             retry_at: Instant::now(),
         }
@@ -243,6 +252,10 @@ impl<'db> SalvageJob<'db> {
         if started < self.retry_at {
             return Ok(None);
         }
+        let is_hints = self.reader.family.name() == CfName::Hints;
+        if is_hints && started < self.next_survey {
+            return Ok(None);
+        }
         if started >= self.next_survey || self.has_unnamed_gap_closed()? {
             self.gaps = self.reader.find_gaps()?;
             if self.gaps.spans().is_empty() && self.reader.is_intact()? {
@@ -250,6 +263,10 @@ impl<'db> SalvageJob<'db> {
                 self.progress().damage = None;
                 self.reader.database.forget_corruption(self.reader.family.name());
                 return Ok(None);
+            }
+            if is_hints {
+                self.next_survey = self.started_at + HINTS_GRACE_TIME;
+                return Ok((started >= self.next_survey).then_some(CopyMode::Discard));
             }
             self.find_names()?;
             self.next_survey = Instant::now() + RETRY_DELAY.max(started.elapsed() * SURVEY_PAUSE_FACTOR);
@@ -330,6 +347,9 @@ impl<'db> SalvageJob<'db> {
         let family = &self.reader.family;
         let state = family.salvage();
         *lock(&state.written) = Some(BTreeSet::new());
+        state.records_writes.store(true, Ordering::Relaxed);
+        // The commits that may have missed the flag must end before the copy begins.
+        drop(self.reader.database.swap_gate().begin_swap(family.name()));
         let result = StagedCopy::create(&self.reader, &self.gaps, mode, reserve).and_then(|copy| self.swap(copy));
         self.progress().is_discard_ready = false;
         *lock(&state.written) = None;
@@ -347,8 +367,8 @@ impl<'db> SalvageJob<'db> {
         let name = self.reader.family.name();
         let state = self.reader.family.salvage();
         match copy.mode {
-            CopyMode::Lossless => state.pause(),
-            CopyMode::Discard => self.wait_for_discard_request()?,
+            CopyMode::Discard if name != CfName::Hints => self.wait_for_discard_request()?,
+            CopyMode::Discard | CopyMode::Lossless => state.pause(),
         }
         let paused_at = Instant::now();
         for _ in 0..QUIET_WAITS_MAX {
@@ -360,10 +380,19 @@ impl<'db> SalvageJob<'db> {
         }
         let _swap = database.swap_gate().begin_swap(name);
         self.reader.check_current()?;
-        copy.complete(&self.reader, &[])?;
+        copy.complete(&self.reader)?;
         Rebuilder::new(database).replace(name, copy.kept)?;
         let paused = paused_at.elapsed();
-        tracing::warn!(family = %name, mode = ?copy.mode, items = copy.kept, ?paused, "salvaged a corrupt partition");
+        if name == CfName::Hints {
+            tracing::error!(
+                kept = copy.kept,
+                gaps = self.gaps.spans().len(),
+                ?paused,
+                "gave up the unreadable hints, whose writes the other copies have; the files are in quarantine/hints"
+            );
+        } else {
+            tracing::warn!(family = %name, mode = ?copy.mode, items = copy.kept, ?paused, "salvaged a corrupt partition");
+        }
         Ok(())
     }
 
@@ -390,7 +419,7 @@ impl<'db> SalvageJob<'db> {
             self.next_survey = self.retry_at;
         }
         if !matches!(error, RebuildError::Canceled) {
-            tracing::warn!(family = self.reader.family.as_str(), %error, "cannot salvage a corrupt partition yet");
+            tracing::warn!(family = self.reader.family.as_str(), %error, "cannot salvage a corrupt column family yet");
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +33,7 @@ type Result<T = ()> = std::result::Result<T, RebuildError>;
 
 /// Returns the range of all keys whose first byte is `kind`.
 pub(crate) fn kind_span(kind: u8) -> KeySpan {
-    vec![kind]..vec![kind + 1]
+    vec![kind]..kind.checked_add(1).map_or_else(|| vec![kind; SEARCH_KEY_BYTES], |next| vec![next])
 }
 
 /// The key ranges over which no iterator can pass, in ascending order.
@@ -210,12 +210,12 @@ impl<'db> SalvageReader<'db> {
         self.has_hit_damage(iter).map(|_| end)
     }
 
-    /// Returns the first bytes of the keys that the column family can have, except for the format record.
-    pub(super) fn kinds(&self) -> Range<u8> {
+    /// Returns the first bytes of the keys that the column family can have, except for a partition's format record.
+    pub(super) fn kinds(&self) -> RangeInclusive<u8> {
         match self.family.name() {
-            CfName::Hints => KeyKind::Hint as u8..KeyKind::KeyHint as u8 + 1,
+            CfName::Hints => 0..=u8::MAX,
             // Kinds are control characters; see `MetaStore::put_record`.
-            _ => KeyKind::Item as u8..b' ',
+            _ => KeyKind::Item as u8..=b' ' - 1,
         }
     }
 
@@ -229,7 +229,7 @@ impl<'db> SalvageReader<'db> {
     }
 
     /// Returns whether even the obsolete rows and blobs are readable, which a compaction requires.
-    pub(super) fn is_intact(&self) -> Result<bool> {
+    pub(crate) fn is_intact(&self) -> Result<bool> {
         let mut options = read_options(&(vec![0]..vec![u8::MAX]));
         #[expect(deprecated, reason = "deprecated as an optimization, but it is the only way to read every block")]
         options.set_ignore_range_deletions(true);

@@ -11,12 +11,13 @@
 //!
 //! The files hold blobs inline, and later compactions move them to blob files again.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{DigestCodec, DueIndex, FileRow, KeyKind, Mutation, Placeholder};
+use quorate_protocol::replica::{DigestCodec, DueIndex, FileRow, KeyKind, Placeholder, is_in_hints_family};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::{ItemHeader, Siblings};
 use rocksdb::{DB, SstFileWriter, WriteOptions};
@@ -24,6 +25,7 @@ use rocksdb::{DB, SstFileWriter, WriteOptions};
 use super::reader::{Gaps, RowLookup, SalvageReader, indexed_item, kind_span, read_options, scratch_options};
 use crate::blob_file::BlobFile;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY};
+use crate::hints::backed_up_configs;
 use crate::rebuild::{RebuildError, Rebuilder, io_error, recreate_dir, sync};
 use crate::sampling::disk_stats;
 use crate::space::SpaceUsage;
@@ -98,8 +100,8 @@ impl StagedCopy {
         Ok(copy)
     }
 
-    /// Adds the recent-writes log, the latest writes and `rows`. Nothing may write to the column family meanwhile.
-    pub(crate) fn complete(&mut self, reader: &SalvageReader<'_>, rows: &[Mutation]) -> Result {
+    /// Adds the recent-writes log and the latest writes. Nothing may write to the column family meanwhile.
+    pub(crate) fn complete(&mut self, reader: &SalvageReader<'_>) -> Result {
         let mut out = RunWriter::new(reader, self);
         // The log is small, and is copied in one piece so that trimming leaves no hole in it.
         if out.copy.keeps_log {
@@ -109,8 +111,12 @@ impl StagedCopy {
             }
         }
         out.catch_up()?;
-        let rows: std::collections::BTreeMap<_, _> = rows.iter().map(|row| (&row.key, row.value.as_deref())).collect();
-        rows.into_iter().try_for_each(|(key, value)| out.write(key, value))?;
+        if reader.family.name() == CfName::Hints {
+            out.copy_unrecorded_kinds()?;
+            for config in backed_up_configs(reader.database, reader)? {
+                out.write(&config.key, config.value.as_deref())?;
+            }
+        }
         out.close_file()
     }
 
@@ -180,6 +186,27 @@ impl<'a> RunWriter<'a> {
         }
     }
 
+    /// Copies the readable rows of `hints` that are not written by shards, whatever their kind. They are few.
+    fn copy_unrecorded_kinds(&mut self) -> Result {
+        let reader = self.reader;
+        let mut keys = BTreeSet::new();
+        let mut collect = |key: &[u8]| {
+            keys.insert(key.to_vec());
+            Ok(())
+        };
+        let mut gaps = Gaps::default();
+        for kind in reader.kinds().filter(|kind| !is_in_hints_family(&[*kind])) {
+            gaps.extend(reader.scan(&kind_span(kind), |key, _| collect(key))?);
+        }
+        reader.hidden_keys(gaps.spans(), &self.copy.dir.join("scratch"), collect)?;
+        for key in keys {
+            if let RowLookup::Found(value) = reader.get(&key)? {
+                self.write(&key, Some(&value))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Copies the rows that the shard has written since the last call, and returns their number.
     fn catch_up(&mut self) -> Result<usize> {
         let keys = self.reader.family.salvage().take_written();
@@ -207,10 +234,11 @@ impl Copier<'_> {
         let is_partition = reader.family.name() != CfName::Hints;
         self.sort(FORMAT_KEY, &FORMAT.to_be_bytes())?;
         // Items come last, when it is known which of their index rows are missing.
-        let (items, others): (Vec<u8>, Vec<u8>) = reader.kinds().partition(|kind| *kind == KeyKind::Item as u8);
+        let kinds = reader.kinds().filter(|kind| is_partition || is_in_hints_family(&[*kind]));
+        let (items, others): (Vec<u8>, Vec<u8>) = kinds.partition(|kind| *kind == KeyKind::Item as u8);
         for kind in others.into_iter().chain(items) {
             let is_derived = self.out.copy.mode == CopyMode::Discard && INDEX_KINDS.iter().any(|it| *it as u8 == kind);
-            if is_partition && let Some(state) = STATE_KINDS.into_iter().find(|it| *it as u8 == kind) {
+            if let Some(state) = STATE_KINDS.into_iter().find(|it| *it as u8 == kind) {
                 reader.state_row(state)?.map_or(Ok(()), |value| self.out.write(&[kind], Some(&value)))?;
             } else if kind != KeyKind::LogEntry as u8 && !is_derived {
                 let gaps = reader.scan(&kind_span(kind), |key, value| {
@@ -244,7 +272,14 @@ impl Copier<'_> {
     /// Copies the rows in the gaps whose keys can be found.
     fn copy_hidden(&mut self, scratch: &Path) -> Result {
         let reader = self.reader;
-        let kinds = [KeyKind::Quarantine, KeyKind::LostItem, KeyKind::Hint, KeyKind::KeyHint, KeyKind::ReplicaConfig];
+        let kinds = [
+            KeyKind::Quarantine,
+            KeyKind::LostItem,
+            KeyKind::Hint,
+            KeyKind::QuarantinedHint,
+            KeyKind::KeyHint,
+            KeyKind::ReplicaConfig,
+        ];
         let mut unnamed: Vec<_> = kinds.into_iter().flat_map(|kind| self.gaps.of_kind(kind)).cloned().collect();
         if self.gaps.of_kind(KeyKind::Item).next().is_some() {
             let mut gaps = reader.scan(&kind_span(KeyKind::Digest as u8), |key, _| self.look_up(key))?;

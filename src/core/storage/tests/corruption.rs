@@ -1,7 +1,7 @@
 //! Tests with corrupt table and blob files: RocksDB's behavior, detection and salvage.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -513,6 +513,66 @@ fn corrupt_hints_trigger_a_rebuild_at_the_first_open() {
     );
 }
 
+/// Regression test: only a restart removed a corrupt block of hints.
+#[test]
+fn corrupt_hints_are_salvaged_while_two_shards_write() {
+    let id = HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST };
+    let hint = |n: u64| put(0, &key(n).hint_key(id), &value(n, 1));
+    // The first block also hides rows of other kinds in the older file.
+    for offset in [10, 100_000] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = open(temp_dir.path(), Durability::Os);
+        let unknown_rows: [&[u8]; 5] = [&[0, b'x'], &[1, 1], &[13, 1], b"name", &[255, 1]];
+        let handle = store.database.cf_handle(CfName::Hints).unwrap();
+        for key in unknown_rows {
+            store.database.db().put_cf(&handle, key, b"unknown").unwrap();
+        }
+        drop(handle);
+        flush_family(&store, CfName::Hints);
+        let shard_handles = [0, 1].map(|_| store.shard_handle(callbacks().0));
+        let mut shards = shard_handles.each_ref().map(crate::ShardHandle::storage);
+        store.database.write_formats(&[CfName::Hints]).unwrap();
+        store.put_replica_configs([(ZERO, b"config".to_vec())]).unwrap();
+        shards[0].commit(&batch((0..500).map(hint).collect())).unwrap();
+        flush_family(&store, CfName::Hints);
+        let file = newest_table(&store, "hints");
+        flip_bit(&file, offset);
+        let is_readable = |n: &u64| lookup(&store.database, ZERO, &key(*n).hint_key(id)).is_ok();
+        let mut hints: BTreeSet<u64> = (0..500).filter(is_readable).collect();
+        assert!((480..500).contains(&hints.len()));
+
+        let deadline = Instant::now() + DEADLINE;
+        for n in 500.. {
+            let is_salvaged = store.corrupt_family_count() == 0;
+            assert!(Instant::now() < deadline, "the damage remains");
+            let delivered = hints.pop_last().unwrap();
+            shards[0].commit(&batch(vec![Mutation { value: None, ..hint(delivered) }])).unwrap();
+            shards[1].commit(&batch(vec![hint(2 * n), hint(2 * n + 1)])).unwrap();
+            hints.extend([2 * n, 2 * n + 1]);
+            if is_salvaged {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(3));
+        }
+        assert!(temp_dir.path().join("quarantine/hints").join(file.file_name().unwrap()).exists());
+        assert!(shards.iter_mut().all(|shard| shard.take_hint_loss() && !shard.take_hint_loss()));
+        drop(shards);
+        drop(shard_handles);
+        drop(store);
+
+        let store = open(temp_dir.path(), Durability::Os);
+        assert_eq!(store.rebuild_reports().unwrap(), []);
+        let shard_handle = store.shard_handle(callbacks().0);
+        let mut found = BTreeSet::new();
+        shard_handle.storage().load_hints(&mut |key, _| found.extend([key.clone()])).unwrap();
+        assert!(found == hints.iter().map(|n| key(*n).hint_key(id)).collect());
+        let handle = store.database.cf_handle(CfName::Hints).unwrap();
+        let stored = |key: &[u8]| store.database.db().get_cf(&handle, key).unwrap().unwrap();
+        assert_eq!(stored(&replica_config_key(ZERO)), b"config");
+        assert_eq!(unknown_rows.map(stored), [b"unknown"; 5]);
+    }
+}
+
 /// A function that chooses the offset at which to corrupt a file, or `None` to delete the file.
 type CorruptionOffset = fn(&[u8]) -> Option<usize>;
 
@@ -712,7 +772,7 @@ fn missing_or_truncated_blob_file_is_found_at_open_and_its_items_are_named() {
         }
         let store = open(temp_dir.path(), Durability::Os);
         assert_eq!(store.corrupt_family_count(), 1);
-        let named = RefCell::new(std::collections::BTreeSet::new());
+        let named = RefCell::new(BTreeSet::new());
         wait_for("the reports have rotated through all items", || {
             if let Some(Damage::Items(keys)) = store.shard_handle(callbacks().0).storage().damage(ZERO) {
                 named.borrow_mut().extend(keys);

@@ -107,7 +107,7 @@ fn compactor_frees_the_space_of_trimmed_rows() {
 }
 
 #[test]
-fn corrupt_column_family_stops_growing_and_is_replaced_by_an_empty_one() {
+fn corrupt_column_family_is_replaced_by_an_empty_one_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_prepared(dir.path());
     append(&store, rows(0, 0..200));
@@ -121,17 +121,38 @@ fn corrupt_column_family_stops_growing_and_is_replaced_by_an_empty_one() {
     std::fs::write(&file, bytes).unwrap();
 
     let store = open(dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    let batch = |rows| Batch { feed: FeedWrites { rows, ..FeedWrites::default() }, ..Batch::default() };
+    storage.commit(&batch(rows(0, 200..201))).unwrap();
     let page = read(&store, id(0, 0)..id(0, 200), usize::MAX);
     assert!((50..100).contains(&page.len()) && rows(0, 0..200).starts_with(&page));
-    wait_for("the corruption to be recorded", || store.database.is_feed_discarded());
-    append(&store, rows(0, 200..201));
-    assert_eq!(find(&store, FeedSeek::AtOrAfter(id(0, 200))), None);
+    let recorded = || store.meta().record(crate::meta::CORRUPT_FAMILIES).unwrap();
+    wait_for("the column family is replaced", || recorded().is_some_and(|names| names.is_empty()));
+    storage.commit(&batch(rows(0, 201..202))).unwrap();
+    drop(storage);
+    drop(shard_handle);
     drop(store);
 
+    let store = open(dir.path(), Durability::Os);
+    assert_eq!(find(&store, FeedSeek::AtOrAfter(id(0, 0))), Some(id(0, 201)));
+    assert_eq!(store.rebuild_reports().unwrap(), [], "no item is lost");
+}
+
+#[test]
+fn crash_before_the_replacement_of_a_corrupt_column_family_discards_the_logs() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_prepared(dir.path());
+    append(&store, rows(0, 0..1));
+    store.close().unwrap();
+    let tuning = crate::tuning::Tuning::new(&options(dir.path(), Durability::Os));
+    let sync = Arc::new(crate::database::sync_wal);
+    let database = crate::open::open_database(&dir.path().join("rocksdb"), &tuning, &[], sync, Arc::default()).unwrap();
+    crate::MetaStore::new(&database).apply(&[(crate::meta::CORRUPT_FAMILIES, Some(b"feed\n".to_vec()))]).unwrap();
+    drop(database);
     for expected in [None, Some(id(0, 0))] {
         let store = open(dir.path(), Durability::Os);
         assert_eq!(find(&store, FeedSeek::AtOrBefore(id(0, u64::MAX))), expected);
-        assert_eq!(store.rebuild_reports().unwrap(), [], "no item is lost");
         append(&store, rows(0, 0..1));
     }
 }

@@ -7,6 +7,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, plural};
 use quorate_protocol::wire::{ChunkUsage, NodeComponent, NodeFault, NodeStatus, PeerStatus};
 
+use super::stops::is_outdated;
 use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Severity, StopRemedy};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::member_status::{MemberStatus, full_chunk_dir};
@@ -266,9 +267,12 @@ fn data_problems(status: &NodeStatus) -> Vec<Finding> {
         let summary = format!("{name} has corrupt or unreadable data in {partitions}");
         found.push(Finding::new(FindingKind::DatabaseCorrupt, summary));
     } else if status.health.corrupt_column_families > 0 {
-        // Partitions are repaired while the node runs, but its hints and feed logs are not.
         let finding = Finding::new(FindingKind::DatabaseCorrupt, format!("the database of {name} has corrupt files"));
-        found.push(finding.with_stop(status.node, format!("if this lasts, restart {name}, which rebuilds them")));
+        // Release 0.3 removes corrupt files only when it starts.
+        found.push(match is_outdated(status) {
+            true => finding.with_stop(status.node, format!("restart {name}, which rebuilds them")),
+            false => finding,
+        });
     }
     if replicas.has_lost_items() {
         let named = plural(replicas.lost_items, "item");

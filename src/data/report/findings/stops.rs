@@ -112,7 +112,7 @@ fn name_of(observation: &Observation<'_>, node: NodeId) -> String {
 }
 
 /// Returns whether a node runs release 0.3, which reports no `ReplicaHealth`.
-fn is_outdated(status: &NodeStatus) -> bool {
+pub(super) fn is_outdated(status: &NodeStatus) -> bool {
     status.formats.supported < FormatLevel::V3
 }
 

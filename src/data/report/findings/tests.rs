@@ -274,7 +274,10 @@ fn no_kind_has_a_fixed_remedy_that_stops_a_node_unchecked() {
 #[test]
 fn remedies_together_stop_no_more_nodes_than_the_quorums_allow() {
     let causes: [fn(&mut Sample, usize); 4] = [
-        |it, node| it.status(node).health.corrupt_column_families = 1,
+        |it, node| {
+            it.status(node).formats.supported = FormatLevel::V2;
+            it.status(node).health.corrupt_column_families = 1;
+        },
         |it, node| it.status(node).majority_loss_partitions = 1,
         |it, node| {
             it.status(3).peers.push(peer(node as u128, "unreachable"));
@@ -302,9 +305,10 @@ fn remedies_together_stop_no_more_nodes_than_the_quorums_allow() {
 }
 
 #[test]
-fn lost_items_are_critical_and_corrupt_partitions_need_no_restart() {
+fn lost_items_are_critical_and_corrupt_files_need_no_restart() {
     let mut sample = Sample::new("---", 3);
     sample.status(1).health.corrupt_column_families = 1;
+    assert!(!sample.findings(FindingKind::DatabaseCorrupt)[0].remedies.iter().any(|it| is_disruptive(it)));
     sample.status(1).health.replicas.corrupt_partitions = [PARTITION].into();
     assert!(!sample.findings(FindingKind::DatabaseCorrupt)[0].remedies.iter().any(|it| is_disruptive(it)));
     assert_eq!(sample.findings(FindingKind::DataLoss), []);
