@@ -17,7 +17,7 @@
 //!       p0000 p0001 ..         one column family per local partition
 //!     chunks/                  the chunk directory, unless it is configured elsewhere (see `chunks`)
 //!     rebuild/                 staging area for the copies of corrupt column families
-//!     quarantine/p0007/        corrupt files that a salvage set aside; the operator may inspect or remove them
+//!     quarantine/              corrupt files that a salvage set aside (see `salvage::quarantine`)
 //! ```
 //!
 //! In every column family, key `00` holds the format version as a `u16`. The key kinds from `01` are defined by

@@ -21,6 +21,7 @@ pub struct SharedStats {
     sample: Mutex<StorageStats>,
     fsyncs: Mutex<Histogram<Seconds>>,
     corrupt_families: AtomicU64,
+    quarantine_bytes: AtomicU64,
 }
 
 impl SharedStats {
@@ -29,7 +30,12 @@ impl SharedStats {
     #[must_use]
     pub fn snapshot(&self) -> StorageStats {
         let sample = self.sample().clone();
-        StorageStats { fsync_times: *self.fsyncs(), corrupt: self.corrupt_families.load(Ordering::Relaxed), ..sample }
+        StorageStats {
+            fsync_times: *self.fsyncs(),
+            corrupt: self.corrupt_families.load(Ordering::Relaxed),
+            quarantine_bytes: self.quarantine_bytes.load(Ordering::Relaxed),
+            ..sample
+        }
     }
 
     /// Returns the total size in bytes of all partitions, as of the latest sample.
@@ -58,6 +64,10 @@ impl SharedStats {
     /// Sets the number of column families that have a corrupt block.
     pub(crate) fn set_corrupt_families(&self, families: usize) {
         self.corrupt_families.store(families as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_quarantine_bytes(&self, bytes: u64) {
+        self.quarantine_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Publishes `stats` as the latest sample of RocksDB and disk stats.
@@ -103,6 +113,7 @@ pub struct StorageStats {
     pub log_bytes: u64,
     pub fsync_times: Histogram<Seconds>,
     pub corrupt: u64,
+    pub quarantine_bytes: u64,
     /// The size and free space of the data directory's file system, if known.
     pub disk: Option<DiskStats>,
     pub chunks: ChunkStats,

@@ -594,6 +594,9 @@ const METRICS: &[Metric] = &[
         "Number of column families with a corrupt block that has not been removed yet.",
         |n| n.storage.corrupt as f64,
     ),
+    gauge("quorate_quarantine_bytes", "Total size of the files that were set aside in `quarantine/`.", |n| {
+        n.storage.quarantine_bytes as f64
+    }),
     gauge("quorate_live_bytes", "Uncompressed size of the current item records.", |n| n.status.live_bytes as f64),
     gauge("quorate_obsolete_bytes", "Estimated size of the replaced records that compaction would free.", |n| {
         n.status.obsolete_bytes as f64

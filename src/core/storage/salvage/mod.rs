@@ -13,8 +13,8 @@
 //!
 //! A swap rewrites RocksDB's options file twice and takes about 20 fsyncs, which is why the shard does not run it.
 //!
-//! If the items cannot be named, steps 3 and 4 wait until the shard gives them up (`Storage::discard_damage`). Any error
-//! before the swap leaves the partition unchanged, and leads back to step 1. Damage that has passed is forgotten there.
+//! If the items cannot be named, steps 3 and 4 wait until the shard gives them up (`Storage::discard_damage`). An
+//! error before the swap changes nothing, and leads back to step 1. Damage that has passed is forgotten there.
 //!
 //! Hints cannot be repaired, so `hints` skips step 2, and its unreadable rows are given up after [`HINTS_GRACE_TIME`].
 //! Their writes survive in the other acknowledged copies. The shards correct their counts as their listings run empty.
@@ -27,6 +27,7 @@
 
 pub(crate) mod bad_sectors;
 pub(crate) mod gate;
+mod quarantine;
 pub(crate) mod reader;
 pub(crate) mod stage;
 
@@ -47,6 +48,7 @@ use crate::database::Database;
 use crate::job_pool::{Job, JobQueue};
 use crate::read_pool::{JOBS_MAX, ReadJob};
 use crate::rebuild::{RebuildError, Rebuilder, remove_dir};
+use crate::sampling::disk_stats;
 
 /// The pause between two rounds of the salvage thread. Shards poll at the same rate.
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1_000 });
@@ -58,6 +60,8 @@ const SURVEY_PAUSE_FACTOR: u32 = 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which hints must stay unreadable before they are given up.
 const HINTS_GRACE_TIME: Duration = RETRY_DELAY.saturating_mul(2);
+/// The pause between two checks of the quarantine directory.
+const PRUNE_INTERVAL: Duration = POLL_INTERVAL.saturating_mul(10);
 /// Maximum number of items in a report, which the shard can repair before the next one.
 const REPORT_ITEMS_MAX: usize = 1024;
 /// Maximum size of the keys that one survey collects. The next survey continues after them.
@@ -187,7 +191,12 @@ impl Drop for SalvageThread {
 fn run(database: &Database, control: &CompactionControl, reads: &JobQueue<ReadJob>, stopping: &AtomicBool) {
     let mut jobs: BTreeMap<CfName, SalvageJob<'_>> = BTreeMap::new();
     let mut finished: Vec<SalvageJob<'_>> = Vec::new();
+    let mut next_prune = Instant::now();
     while !stopping.load(Ordering::SeqCst) {
+        if Instant::now() >= next_prune {
+            prune_quarantine(database, control.disk_reserve());
+            next_prune = Instant::now() + PRUNE_INTERVAL;
+        }
         let corrupt = database.corrupt_families();
         jobs.retain(|name, job| corrupt.contains(name) && job.reader.check_current().is_ok());
         // Releasing the last handle of a replaced column family deletes its files, which a shard should not wait for.
@@ -207,6 +216,16 @@ fn run(database: &Database, control: &CompactionControl, reads: &JobQueue<ReadJo
             }
         }
         thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+fn prune_quarantine(database: &Database, reserve: u64) {
+    let path = database.db().path();
+    // The compactor starts to hurry at the same level.
+    let needs_space = disk_stats(path).is_some_and(|disk| disk.free_bytes / 2 < reserve);
+    match quarantine::prune(&quarantine::root(path), needs_space) {
+        Ok(bytes) => database.stats().set_quarantine_bytes(bytes),
+        Err(error) => tracing::warn!(%error, "failed to measure or remove the files in quarantine/"),
     }
 }
 
@@ -391,7 +410,8 @@ impl<'db> SalvageJob<'db> {
                 "gave up the unreadable hints, whose writes the other copies have; the files are in quarantine/hints"
             );
         } else {
-            tracing::warn!(family = %name, mode = ?copy.mode, items = copy.kept, ?paused, "salvaged a corrupt partition");
+            let mode = copy.mode;
+            tracing::warn!(family = %name, ?mode, items = copy.kept, ?paused, "salvaged a corrupt partition");
         }
         Ok(())
     }

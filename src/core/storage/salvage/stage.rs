@@ -12,8 +12,8 @@
 //! The files hold blobs inline, and later compactions move them to blob files again.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
@@ -22,11 +22,11 @@ use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::{ItemHeader, Siblings};
 use rocksdb::{DB, SstFileWriter, WriteOptions};
 
+use super::quarantine;
 use super::reader::{Gaps, RowLookup, SalvageReader, indexed_item, kind_span, read_options, scratch_options};
-use crate::blob_file::BlobFile;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY};
 use crate::hints::backed_up_configs;
-use crate::rebuild::{RebuildError, Rebuilder, io_error, recreate_dir, sync};
+use crate::rebuild::{RebuildError, Rebuilder, io_error, recreate_dir};
 use crate::sampling::disk_stats;
 use crate::space::SpaceUsage;
 
@@ -94,7 +94,7 @@ impl StagedCopy {
         if !copier.gaps.spans().iter().all(|gap| known.overlaps(gap)) {
             return Err(RebuildError::NewDamage);
         }
-        quarantine(reader, mode)?;
+        quarantine::add_files(reader, mode)?;
         copier.finish()?;
         fs::remove_dir_all(&scratch).map_err(io_error(&scratch))?;
         Ok(copy)
@@ -352,31 +352,4 @@ pub(crate) fn derived_rows(
     let due_row = |index: DueIndex| Some((index.row_key(index.position(due)?, key), Bytes::new()));
     rows.extend(DueIndex::ALL.into_iter().filter_map(due_row));
     rows
-}
-
-/// Hard-links the corrupt files into `quarantine/`, or all files if the copy lacks some of their data.
-fn quarantine(reader: &SalvageReader<'_>, mode: CopyMode) -> Result {
-    let database = reader.database.db().path();
-    let mut tables = reader.tables()?;
-    let errors = reader.errors.borrow();
-    let blobs = match mode {
-        CopyMode::Discard => BlobFile::list(reader.database, reader.family.name()),
-        CopyMode::Lossless => {
-            tables.retain(|file| errors.contains_key(&file.name));
-            reader.corrupt_blobs()?
-        }
-    };
-    let root = database.with_file_name("quarantine");
-    let dir = root.join(reader.family.as_str());
-    fs::create_dir_all(&dir).map_err(io_error(&dir))?;
-    for file in tables.iter().map(|file| database.join(&file.name)).chain(blobs.into_iter().map(|file| file.path)) {
-        match fs::hard_link(&file, dir.join(file.file_name().unwrap_or_default())) {
-            // Either an earlier attempt linked the file, or the missing file is the corruption.
-            Err(error) if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {}
-            linked => linked.map_err(io_error(&file))?,
-        }
-    }
-    let lines: String = errors.values().flat_map(|error| [error.as_str(), "\n"]).collect();
-    fs::write(dir.join("reasons.txt"), lines).map_err(io_error(&dir))?;
-    sync(&dir).and_then(|()| sync(&root))
 }

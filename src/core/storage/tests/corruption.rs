@@ -245,7 +245,7 @@ fn corrupt_block_stays_across_restarts_until_its_items_are_overwritten() {
     let _other_storage = other_shard.storage();
     assert_eq!(salvage(&store, &mut items), None);
     assert!(!rows_of(&store, KeyKind::LogEntry).is_empty());
-    assert!(temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap()).exists());
+    assert!(temp_dir.path().join("quarantine/p0000.repaired").join(file.file_name().unwrap()).exists());
     wait_for("the space is freed", || !file.exists() && !temp_dir.path().join("rebuild/p0000.part").exists());
 }
 
@@ -780,7 +780,10 @@ fn missing_or_truncated_blob_file_is_found_at_open_and_its_items_are_named() {
             named.borrow().len() == items.len() / 2
         });
         assert_eq!(salvage(&store, &mut items), None);
-        assert_eq!(temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap()).exists(), length.is_some());
+        assert_eq!(
+            temp_dir.path().join("quarantine/p0000.repaired").join(file.file_name().unwrap()).exists(),
+            length.is_some()
+        );
     }
 }
 
@@ -811,4 +814,21 @@ fn corrupt_blob_of_an_overwritten_record_is_found_after_a_failed_compaction() {
     drop((snapshot, handle));
     wait_for("the corruption is recorded", || store.meta().record(CORRUPT_FAMILIES).unwrap().is_some());
     assert_eq!(salvage(&store, &mut rows_of(&store, KeyKind::Item)), None);
+}
+
+/// Regression test: quarantined files stayed forever.
+#[test]
+fn old_quarantined_files_are_removed_unless_data_was_given_up() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    drop(open(temp_dir.path(), Durability::Os));
+    let dirs = ["p0000", "p0000.repaired"].map(|name| temp_dir.path().join("quarantine").join(name));
+    for dir in &dirs {
+        fs::create_dir_all(dir).unwrap();
+        fs::write(dir.join("000007.sst"), GARBAGE).unwrap();
+        fs::File::open(dir).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    let store = open(temp_dir.path(), Durability::Os);
+    wait_for("the repaired files are removed", || !dirs[1].exists());
+    wait_for("the others are measured", || store.stats().snapshot().quarantine_bytes == GARBAGE.len() as u64);
+    assert!(dirs[0].join("000007.sst").exists());
 }
