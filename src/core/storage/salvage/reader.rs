@@ -166,11 +166,10 @@ impl<'db> SalvageReader<'db> {
 
     /// Visits the rows of `span` in order, except for those in the returned gaps.
     pub(crate) fn scan(&self, span: &KeySpan, mut visit: impl FnMut(&[u8], &[u8]) -> Result) -> Result<Gaps> {
-        let mut iter = self.database.iter_total_order(&self.handle, read_options(span));
         let mut gaps = Gaps::default();
         let mut from = span.start.clone();
         while from < span.end {
-            iter.seek(&from);
+            let mut iter = self.iter_from(&from, &span.end);
             while let Some((key, value)) = iter.item() {
                 self.count_row()?;
                 visit(key, value)?;
@@ -185,6 +184,13 @@ impl<'db> SalvageReader<'db> {
             gaps.0.push(std::mem::replace(&mut from, end.clone())..end);
         }
         Ok(gaps)
+    }
+
+    /// Returns a new iterator at `from`. One that has failed repeats its error for the last intact block that it read.
+    fn iter_from(&self, from: &[u8], limit: &[u8]) -> DBRawIterator<'db> {
+        let mut iter = self.database.iter_total_order(&self.handle, read_options(&(from.to_vec()..limit.to_vec())));
+        iter.seek(from);
+        iter
     }
 
     /// Seeks ever further beyond `start` until that succeeds, and then iterates back to the damage. The gap may include
@@ -207,7 +213,37 @@ impl<'db> SalvageReader<'db> {
             key.clone_into(&mut end);
             iter.prev();
         }
-        self.has_hit_damage(iter).map(|_| end)
+        self.has_hit_damage(iter)?;
+        // In a partition, the digest index names such an item, and each new iterator has to sort the memtable.
+        if self.family.name() != CfName::Hints {
+            return Ok(end);
+        }
+        Ok(self.find_key_before(start, &end)?.unwrap_or(end))
+    }
+
+    /// Bisects for the first readable key between `start` and `end`. Iterating back never returns the first key after a
+    /// corrupt block, because RocksDB looks for newer records of it in that block.
+    fn find_key_before(&self, start: &[u8], end: &[u8]) -> Result<Option<Vec<u8>>> {
+        let mut bound = end.to_vec();
+        bound.resize(SEARCH_KEY_BYTES, 0);
+        let bits = 0..8 * SEARCH_KEY_BYTES;
+        let is_in_gap = |target: &Vec<u8>| **target > *start && **target < *end;
+        // One seek settles the frequent case that the damage extends up to `end`.
+        let last = bits.clone().rev().find_map(|bit| lower_bit(&bound, bit)).filter(is_in_gap);
+        let Some(last) = last else { return Ok(None) };
+        if self.has_hit_damage(&self.iter_from(&last, end))? {
+            return Ok(None);
+        }
+        let mut first = None;
+        for bit in bits {
+            let Some(target) = lower_bit(&bound, bit).filter(is_in_gap) else { continue };
+            let iter = self.iter_from(&target, end);
+            if !self.has_hit_damage(&iter)? {
+                first = iter.key().map(<[u8]>::to_vec);
+                bound = target;
+            }
+        }
+        Ok(first)
     }
 
     /// Returns the first bytes of the keys that the column family can have, except for a partition's format record.
@@ -321,6 +357,19 @@ impl<'db> SalvageReader<'db> {
             Err(_) => Ok(None),
         }
     }
+}
+
+/// Returns the highest key of the same length that first differs from `key` at `bit`, if it is lower than `key`.
+fn lower_bit(key: &[u8], bit: usize) -> Option<Vec<u8>> {
+    let mut lower = key.to_vec();
+    let (byte, rest) = lower.get_mut(bit / 8..)?.split_first_mut()?;
+    let mask = 0x80_u8 >> (bit % 8);
+    if *byte & mask == 0 {
+        return None;
+    }
+    *byte = (*byte & !mask) | (mask - 1);
+    rest.fill(u8::MAX);
+    Some(lower)
 }
 
 /// Returns the key of the item that a digest index row describes, or `None` for any other row.

@@ -565,7 +565,8 @@ fn corrupt_hints_are_salvaged_while_two_shards_write() {
         let shard_handle = store.shard_handle(callbacks().0);
         let mut found = BTreeSet::new();
         shard_handle.storage().load_hints(&mut |key, _| found.extend([key.clone()])).unwrap();
-        assert!(found == hints.iter().map(|n| key(*n).hint_key(id)).collect());
+        let expected: BTreeSet<_> = hints.iter().map(|n| key(*n).hint_key(id)).collect();
+        assert_eq!(&found ^ &expected, BTreeSet::new(), "found {} of {}", found.len(), expected.len());
         let handle = store.database.cf_handle(CfName::Hints).unwrap();
         let stored = |key: &[u8]| store.database.db().get_cf(&handle, key).unwrap().unwrap();
         assert_eq!(stored(&replica_config_key(ZERO)), b"config");
