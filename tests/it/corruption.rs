@@ -12,6 +12,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 use crate::findings::{CORRUPT_DATABASE, wait_for_agreement};
 use crate::formats::admin;
 use crate::rebalance::{REBALANCE_TIMEOUT, change, progress};
+use crate::resource_faults::{load_shim, set_rule};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
@@ -145,10 +146,15 @@ pub(crate) fn write_rows(cluster: &TestCluster) {
     }
 }
 
+/// Returns the contents and the path of the largest SST file of a stopped node.
+fn largest_table(cluster: &TestCluster, node: &str) -> (Vec<u8>, PathBuf) {
+    let files = tables(cluster, node).into_iter().map(|path| (fs::read(&path).expect("failed to read a file"), path));
+    files.max_by_key(|(content, _)| content.len()).expect("the node has no SST file")
+}
+
 /// Flips a bit at `percent` of the largest SST file of a stopped node.
 pub(crate) fn flip_bit(cluster: &TestCluster, node: &str, percent: usize) {
-    let files = tables(cluster, node).into_iter().map(|path| (fs::read(&path).expect("failed to read a file"), path));
-    let (mut content, path) = files.max_by_key(|(content, _)| content.len()).expect("the node has no SST file");
+    let (mut content, path) = largest_table(cluster, node);
     let at = (content.len() - 1) * percent / 100;
     content[at] ^= 1;
     fs::write(path, content).expect("failed to write the file");
@@ -220,6 +226,24 @@ fn one_accept_loss_ends_unnamed_damage_on_two_owners() {
     for node in 0..3 {
         assert_eq!(cluster.status(node)["node"]["unverified"], false);
     }
+    wait_for_rows(&cluster.http(0), 3);
+}
+
+/// Regression test: the replay of the write-ahead log opened the table files, so every start failed.
+#[test]
+#[ignore = "system"]
+fn node_starts_after_a_crash_although_a_table_file_has_bad_sectors() {
+    let mut cluster = cluster_with_rows();
+    load_shim(&mut cluster);
+    stop(&mut cluster, 0);
+    let (_, table) = largest_table(&cluster, "n1");
+    cluster.start_node(0);
+    cluster.wait_ready(&[0]);
+    cluster.nodes[0].kill();
+    set_rule(&cluster, 0, Some(&format!("fail read rocksdb/{}", table.file_name().unwrap().display())));
+    cluster.start_node(0);
+    cluster.wait_ready(&[0]);
+    wait_until_salvaged(&cluster, 0);
     wait_for_rows(&cluster.http(0), 3);
 }
 

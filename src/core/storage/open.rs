@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{PartitionId, plural};
-use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
+use rocksdb::{ColumnFamilyDescriptor, DB, Options, ReadOptions};
 
 use crate::blob_file::BlobFile;
 use crate::chunks::ChunkDirError;
@@ -127,9 +127,7 @@ pub(crate) fn recovery_advice(database: &Path) -> String {
 pub fn peek_meta_record(store: &StoreOptions, name: &str) -> Result<Option<Vec<u8>>, OpenError> {
     let path = store.path.join(DATABASE_DIRECTORY);
     format_file::check(&path)?;
-    let mut options = Tuning::new(store).db_options();
-    // Otherwise RocksDB skips corrupt log records; see `replay_wal_strictly`.
-    options.set_paranoid_checks(true);
+    let options = Tuning::new(store).replay_options();
     if !existing_families(&options, &path)?.contains(&CfName::Meta) {
         return Ok(None);
     }
@@ -298,27 +296,14 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
     if !has_files(path, "log")? {
         return Ok(());
     }
-    let mut options = tuning.db_options();
-    options.set_paranoid_checks(true);
     let family_options = tuning.cf_options();
     let descriptors = names.iter().map(|name| {
         let mut family = family_options.get(*name).clone();
         family.set_disable_auto_compactions(true);
         ColumnFamilyDescriptor::new(name.to_string(), family)
     });
-    match DB::open_cf_descriptors(&options, path, descriptors) {
-        Ok(db) => {
-            drop(db);
-            Ok(())
-        }
-        // A table file with a corrupt footer fails the strict open. The regular open tolerates it, and its column
-        // family is then salvaged.
-        Err(error) if error.kind() == ErrorKind::Corruption && error.to_string().contains(".sst") => {
-            tracing::error!(error = error.into_string(), "cannot open a corrupt table file");
-            Ok(())
-        }
-        Err(error) => Err(OpenError::from_rocksdb(path, error)),
-    }
+    let replayed = DB::open_cf_descriptors(&tuning.replay_options(), path, descriptors);
+    replayed.map(drop).map_err(|error| OpenError::from_rocksdb(path, error))
 }
 
 /// Returns whether `path` contains a non-empty file with the given extension.

@@ -61,7 +61,7 @@ fn flush(store: &Store, partition: u16) {
     flush_family(store, CfName::Partition(PartitionId::new(partition)));
 }
 
-fn flush_family(store: &Store, name: CfName) {
+pub(super) fn flush_family(store: &Store, name: CfName) {
     let handle = store.database.cf_handle(name).unwrap();
     let mut options = FlushOptions::default();
     options.set_wait(true);
@@ -69,7 +69,7 @@ fn flush_family(store: &Store, name: CfName) {
 }
 
 /// Returns the path of a column family's newest table file.
-fn newest_table(store: &Store, family: &str) -> PathBuf {
+pub(super) fn newest_table(store: &Store, family: &str) -> PathBuf {
     let files = store.database.db().live_files().unwrap();
     let mut files: Vec<_> = files.into_iter().filter(|file| file.column_family_name == family).collect();
     files.sort_by(|a, b| a.name.cmp(&b.name));
@@ -103,7 +103,7 @@ fn two_generations(temp_dir: &Path) -> PathBuf {
     file
 }
 
-fn flip_bit(file: &Path, at: u64) {
+pub(super) fn flip_bit(file: &Path, at: u64) {
     let file = fs::File::options().read(true).write(true).open(file).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();

@@ -118,3 +118,25 @@ fn corruption_before_a_flush_of_another_partition_fails_every_open() {
         }
     }
 }
+
+/// Regression test: the table file failed the strict replay. The next replay skipped the corrupt record and applied
+/// later ones, which also hid the loss from the watermark.
+#[test]
+fn replay_stops_at_a_corrupt_record_even_if_a_table_file_cannot_be_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    boot_store(&mut open(dir.path(), Durability::Os));
+    let store = written_store(dir.path());
+    // RocksDB resumes at the next block of 32 KiB.
+    let padding = put(0, &item_key("t", 1, b""), &vec![0; 40_000]);
+    store.shard_handle(callbacks().0).storage().commit(&batch(vec![padding])).unwrap();
+    commit(&store, 0, "later");
+    store.database.sync().unwrap();
+    let table = corruption::newest_table(&store, "p0001");
+    drop(store);
+    corruption::flip_bit(&table, fs::metadata(&table).unwrap().len() - 1);
+    flip_bit(dir.path(), "first synced");
+
+    let mut store = open(dir.path(), Durability::Os);
+    assert_eq!(crate::read_pool::lookup(&store.database, PartitionId::new(0), &item_key("t", 0, b"later")), Ok(None));
+    assert!(boot_store(&mut store).moved);
+}
