@@ -3,7 +3,7 @@
 //! When a read finds a corrupt column family, the monitor persists its name and disables its compactions. For a failed
 //! flush or compaction, RocksDB reports only a count of background errors. The monitor then reads every column family,
 //! one slice per tick, to find the corrupt one. It verifies the blob files separately, because a compaction also moves
-//! the blobs of overwritten records, which a scan skips.
+//! the blobs of overwritten records, which a scan skips. It also rebuilds a corrupt `meta`.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,9 +14,9 @@ use crate::blob_file::BlobFile;
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::feed::discard_corrupt_feed;
-use crate::meta;
 use crate::meta::MetaStore;
 use crate::rebuild::{encode_names, parse_names};
+use crate::{meta, meta_backup};
 
 /// A background task that locates corrupt column families and records them for the next start.
 #[derive(Debug, Default)]
@@ -43,6 +43,13 @@ impl CorruptionMonitor {
         if self.recorded.contains(&CfName::Feed) {
             // The database reports a failure to the shards.
             drop(discard_corrupt_feed(database));
+        }
+        if round.is_multiple_of(ROUNDS_PER_POLL) && database.check_failure().is_ok() {
+            // The database reports a failure to the shards.
+            drop(meta_backup::refresh(database));
+            if let Err(error) = meta_backup::rebuild_if_corrupt(database) {
+                tracing::warn!(%error, "cannot rebuild the column family of the node's metadata yet");
+            }
         }
     }
 

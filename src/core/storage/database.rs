@@ -30,6 +30,7 @@ use rocksdb::{
 
 use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY};
 use crate::directory::mark_unsynced;
+use crate::meta_backup::MetaCache;
 use crate::range::SeekPoints;
 use crate::salvage::bad_sectors::BadSectors;
 use crate::salvage::gate::SwapGate;
@@ -62,6 +63,7 @@ pub(crate) struct Database {
     family_options: CfOptions,
     sync: SyncFn,
     watermark: SyncWatermark,
+    meta_cache: MetaCache,
     /// Serializes commits, so that nothing is appended to the write-ahead log after a failed write. Recovery would miss
     /// any commit beyond that point.
     commit_lock: Mutex<()>,
@@ -99,6 +101,7 @@ impl Database {
             family_options,
             sync,
             watermark,
+            meta_cache: MetaCache::default(),
             commit_lock: Mutex::default(),
             committed: AtomicU64::new(0),
             failure: OnceLock::new(),
@@ -123,6 +126,14 @@ impl Database {
     /// Returns the fsync function, for reuse when the database is reopened.
     pub(crate) fn sync_fn(&self) -> SyncFn {
         Arc::clone(&self.sync)
+    }
+
+    pub(crate) fn watermark(&self) -> &SyncWatermark {
+        &self.watermark
+    }
+
+    pub(crate) fn meta_cache(&self) -> &MetaCache {
+        &self.meta_cache
     }
 
     /// Returns the RocksDB options for the column family `name`.
@@ -246,7 +257,7 @@ impl Database {
     fn drop_from_disk(&self, name: CfName) -> Result<(), DiskFailure> {
         // RocksDB may forget the sequence numbers of a dropped family. If those were the latest, the next open would be
         // below the sync watermark.
-        self.write_formats(&[CfName::Meta])?;
+        self.write_formats(&[if name == CfName::Meta { CfName::Hints } else { CfName::Meta }])?;
         self.sync()?;
         self.db().drop_cf(&name.to_string()).map_err(|error| DiskFailure(error.into_string()))
     }
@@ -372,7 +383,7 @@ impl Database {
                 CfName::Partition(_) => "this node restores the affected items from the other owners",
                 CfName::Hints => "this node keeps the readable hints, and gives up the others unless the error passes",
                 CfName::Feed => "this node discards its feed logs, and watches use those of the other nodes",
-                CfName::Meta => "this node may need an empty data directory to start again",
+                CfName::Meta => "this node rebuilds the column family, unless its backup is unusable too",
             };
             tracing::error!(family = %name, error = message, "a table or blob file is corrupt; {outlook}");
         }

@@ -14,12 +14,19 @@ use crate::database::Database;
 use crate::rebuild::RebuildError;
 use crate::salvage::reader::{RowLookup, SalvageReader};
 
-/// Backs up the replica configurations that were stored without a backup, as version 0.3 does.
+/// Backs up the replica configurations that were stored without a backup, as version 0.3 does, and deletes the
+/// backups of those that no longer exist. Nothing else may write a configuration meanwhile.
 pub(crate) fn refresh_config_backup(database: &Database) -> Result<(), RebuildError> {
     let backup = SalvageReader::new(database, CfName::Meta)?;
+    let hints = SalvageReader::new(database, CfName::Hints)?;
     let meta = CfWriter::resolve(database, CfName::Meta).ok_or(RebuildError::Canceled)?;
     let mut batch = WriteBatch::default();
-    for (key, config) in SalvageReader::new(database, CfName::Hints)?.rows(KeyKind::ReplicaConfig)?.0 {
+    for (key, _) in backup.rows(KeyKind::ReplicaConfig)?.0 {
+        if hints.get(&key)? == RowLookup::Absent {
+            batch.delete_cf(&meta.handle, key);
+        }
+    }
+    for (key, config) in hints.rows(KeyKind::ReplicaConfig)?.0 {
         if backup.get(&key)? != RowLookup::Found(config.to_vec()) {
             batch.put_cf(&meta.handle, key, config);
         }
@@ -31,15 +38,16 @@ pub(crate) fn refresh_config_backup(database: &Database) -> Result<(), RebuildEr
     Ok(())
 }
 
-/// Returns the replica configurations that have a backup, from `hints` if they are readable there.
+/// Returns the replica configurations that have a backup, from `hints` if they are readable there. A backup
+/// that may be outdated is not used.
 pub(crate) fn backed_up_configs(database: &Database, hints: &SalvageReader<'_>) -> Result<Vec<Mutation>, RebuildError> {
     let mut configs = Vec::new();
     for (key, backup) in SalvageReader::new(database, CfName::Meta)?.rows(KeyKind::ReplicaConfig)?.0 {
         let Some(partition) = key.last_chunk().map(|id| PartitionId::new(u16::from_be_bytes(*id))) else { continue };
         let value = match hints.get(&key)? {
             RowLookup::Found(config) => Some(config.into()),
-            RowLookup::Absent => None,
-            RowLookup::Corrupt => Some(backup),
+            RowLookup::Corrupt if database.watermark().has_current_backups() => Some(backup),
+            RowLookup::Absent | RowLookup::Corrupt => None,
         };
         configs.push(Mutation { partition, key, value });
     }

@@ -21,7 +21,8 @@
 //! ```
 //!
 //! In every column family, key `00` holds the format version as a `u16`. The key kinds from `01` are defined by
-//! `quorate_protocol::replica::ItemKey`. In `hints`, `00 | name` holds the replaced bytes of the column family `name`.
+//! `quorate_protocol::replica::ItemKey`. In `hints`, `00 | name` holds the replaced bytes of the column family `name`,
+//! and `00 ff` the meta backup.
 //!
 //! # Threads
 //!
@@ -65,6 +66,7 @@
 //! | `database` | State shared by all threads: the commit sequence, the fsync and the failure state |
 //! | `tuning`, `column_family` | RocksDB options, and the names and format versions of column families |
 //! | `meta`, `hints` | The `meta` and `hints` column families |
+//! | `meta_backup` | The records of `meta` in memory, their backup, and the rebuild of a corrupt `meta` |
 //! | `feed` | The `feed` column family |
 //! | `shard`, `callbacks` | A shard's access to storage, and its completion callbacks |
 //! | `cf_writer` | Writes to one column family, and trimming of recent-writes logs |
@@ -103,6 +105,7 @@ mod item_cache;
 mod job_pool;
 mod live_files;
 mod meta;
+mod meta_backup;
 mod open;
 mod options;
 mod range;

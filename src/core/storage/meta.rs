@@ -19,19 +19,19 @@
 //! node that has closed its feed logs.
 //!
 //! Every write is fsynced before it returns, regardless of the durability setting, because these records are rarely
-//! written and must not be lost.
+//! written and must not be lost. For the same reason, they have a backup (see `meta_backup`).
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
-use rocksdb::{ErrorKind, WriteBatch, WriteOptions};
+use rocksdb::ErrorKind;
 
 use crate::column_family::CfName;
 use crate::database::{Database, DiskFailure};
-use crate::format_file;
 use crate::open::recovery_advice;
+use crate::{format_file, meta_backup};
 
 /// An error from reading or writing a record of the node's local metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -141,6 +141,9 @@ impl<'store> MetaStore<'store> {
 
     /// Returns the opaque metadata record `name`, or `None` if it does not exist.
     pub fn record(&self, name: &'static str) -> Result<Option<Bytes>, MetaError> {
+        if let Some(records) = self.database.meta_cache().records() {
+            return Ok(records.get(name.as_bytes()).map(|value| Bytes::copy_from_slice(value)));
+        }
         let unreadable = |message| MetaError::Unreadable { record: name, message };
         let handle = self.database.cf_handle(CfName::Meta).ok_or_else(|| unreadable(MISSING_CF_MESSAGE.to_owned()))?;
         let found = self.database.db().get_pinned_cf(&handle, name);
@@ -169,18 +172,9 @@ impl<'store> MetaStore<'store> {
     }
 
     fn write(self, changes: &[MetaChange]) -> Result<(), DiskFailure> {
-        let missing_cf = || DiskFailure(MISSING_CF_MESSAGE.to_owned());
-        let handle = self.database.cf_handle(CfName::Meta).ok_or_else(missing_cf)?;
-        let family = self.database.family(CfName::Meta).ok_or_else(missing_cf)?;
-        let mut batch = WriteBatch::default();
-        for (name, value) in changes {
-            match value {
-                Some(value) => batch.put_cf(&handle, name, value),
-                None => batch.delete_cf(&handle, name),
-            }
-        }
-        self.database.write(batch, &WriteOptions::default())?;
-        family.mark_dirty(self.database.tick());
+        let gate = self.database.swap_gate().begin_backed_up_write();
+        self.database.commit(|| meta_backup::write(self.database, changes))?;
+        drop(gate);
         self.database.sync().map(|_| ())
     }
 }
@@ -220,4 +214,4 @@ pub(crate) const CORRUPT_FAMILIES: &str = "corrupt";
 pub(crate) const REBUILT: &str = "rebuilt";
 const CLUSTER_SPEC: &str = "cluster-spec";
 const IDENTITY_FORMAT: u8 = 1;
-const MISSING_CF_MESSAGE: &str = "the meta column family is missing";
+pub(crate) const MISSING_CF_MESSAGE: &str = "the meta column family is missing";

@@ -15,6 +15,7 @@ use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::{DATABASE_DIRECTORY, DirectoryError};
 use crate::format_file::{self, FORMAT_MAX};
 use crate::meta::{self, MetaError, MetaStore};
+use crate::meta_backup;
 use crate::options::StoreOptions;
 use crate::rebuild::{RebuildError, Rebuilder};
 use crate::salvage::bad_sectors::read_at_startup;
@@ -123,7 +124,8 @@ pub(crate) fn recovery_advice(database: &Path) -> String {
 
 /// Reads a record of the `meta` column family without changing any file. Opening a store rewrites several.
 ///
-/// This takes no lock and repairs nothing, so it can fail for a directory that [`crate::Store::open`] accepts.
+/// This takes no lock, repairs nothing and ignores the meta backup, so it can fail for a directory that
+/// [`crate::Store::open`] accepts.
 pub fn peek_meta_record(store: &StoreOptions, name: &str) -> Result<Option<Vec<u8>>, OpenError> {
     let path = store.path.join(DATABASE_DIRECTORY);
     format_file::check(&path)?;
@@ -166,10 +168,18 @@ pub(crate) fn open_database(
     let (watermark, synced) =
         SyncWatermark::open(path).map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
     let database = Database::new(db, names, family_options, sync, watermark, stats);
+    let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
+    read_at_startup(&database, || meta_backup::load(&database)).map_err(failed)?;
     disable_recorded_compactions(&database);
     check_watermark(&database, synced)?;
-    handle_corrupt_families(&database)?;
+    // Another format has different keys, so never rebuild a database that this version does not understand.
+    if check_format(&database, CfName::Meta)? {
+        handle_corrupt_families(&database).map_err(failed)?;
+    }
     check_formats(&database)?;
+    meta_backup::refresh(&database).map_err(|error| failed(error.into()))?;
+    database.watermark().mark_backups_current();
+    read_at_startup(&database, || meta_backup::rebuild_if_corrupt(&database)).map_err(failed)?;
     // Only the cluster's level may keep an earlier release out, and that level is not known here.
     format_file::raise(path, FormatLevel::V1)?;
     load_replaced(&database);
@@ -200,20 +210,14 @@ fn check_watermark(database: &Database, synced: Option<u64>) -> Result<(), OpenE
 }
 
 /// Marks the column families with obvious damage, and runs the rebuilds that must precede the start of the shards.
-fn handle_corrupt_families(database: &Database) -> Result<(), OpenError> {
-    // Another format has different keys, so never rebuild a database that this version does not understand.
-    if !check_format(database, CfName::Meta)? {
-        return Ok(());
-    }
-    let path = database.db().path();
-    let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
+fn handle_corrupt_families(database: &Database) -> Result<(), RebuildError> {
     for name in database.families().iter().map(|family| family.name()) {
-        read_at_startup(database, || SalvageReader::new(database, name)?.get(FORMAT_KEY)).map_err(failed)?;
+        read_at_startup(database, || SalvageReader::new(database, name)?.get(FORMAT_KEY))?;
         if let Some(file) = BlobFile::list(database, name).iter().find(|file| file.is_incomplete(database)) {
             database.record_corruption(name, &format!("{} is missing or truncated", file.path.display()));
         }
     }
-    Rebuilder::new(database).run().map_err(failed)
+    Rebuilder::new(database).run()
 }
 
 fn check_formats(database: &Database) -> Result<(), OpenError> {
@@ -235,6 +239,10 @@ fn check_formats(database: &Database) -> Result<(), OpenError> {
 /// Returns `true` if the column family has the supported format version, and `false` if it is new and empty. Anything
 /// else is an error.
 fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
+    if name == CfName::Meta && database.is_corrupt(name) && database.meta_cache().records().is_some() {
+        // The rebuild writes the record again. The `FORMAT` file has already been checked.
+        return Ok(true);
+    }
     let (path, family) = (database.db().path().to_owned(), name.to_string());
     let (record, empty) = match format_record(database, name) {
         Ok(found) => found,

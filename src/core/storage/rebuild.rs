@@ -15,9 +15,7 @@
 //! Corrupt `hints` and `feed` that the running node has not replaced are replaced here when the database is opened,
 //! because the shards read them as they start.
 //!
-//! # Limitations
-//!
-//! `meta` is not rebuilt: it holds the node's identity, and the directory is unusable without it.
+//! `meta` needs no staged copy; see `meta_backup`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -113,7 +111,7 @@ impl<'a> Rebuilder<'a> {
             meta.apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&recorded)))])?;
             tracing::error!("discarded the feed logs because they were corrupt; watches use those of the other nodes");
         }
-        for name in recorded.into_iter().filter(|name| *name != CfName::Meta) {
+        for name in recorded {
             database.record_corruption(name, "the previous process found the corruption");
         }
         if read_at_startup(database, || self.stage_hints())? {

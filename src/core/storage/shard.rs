@@ -161,10 +161,11 @@ impl<'db> ShardStorage<'db> {
         if batch.is_empty() {
             return Ok(self.database.committed());
         }
-        let swapping = self
-            .database
-            .swap_gate()
-            .begin_write(|name| batch.mutations.iter().any(|it| family_of(it.partition, &it.key) == name));
+        let is_config = |mutation: &Mutation| mutation.key.first() == Some(&(KeyKind::ReplicaConfig as u8));
+        let swapping = self.database.swap_gate().begin_write(|name| match name {
+            CfName::Meta => batch.mutations.iter().any(is_config),
+            _ => batch.mutations.iter().any(|it| family_of(it.partition, &it.key) == name),
+        });
         self.refresh_shared_writers();
         let mut write_batch = WriteBatch::with_capacity_bytes(encoded_bytes(batch));
         // Group the mutations by column family, so that each memtable stays in the CPU cache.
@@ -172,7 +173,7 @@ impl<'db> ShardStorage<'db> {
         mutations.sort_by_key(|mutation| mutation.partition);
         let mut config_backup = None;
         for mutation in mutations {
-            if mutation.key.first() == Some(&(KeyKind::ReplicaConfig as u8))
+            if is_config(mutation)
                 && let Some(meta) = CfWriter::resolve(self.database, CfName::Meta)
             {
                 config_backup.insert(meta).write(mutation, &mut write_batch);

@@ -207,7 +207,7 @@ impl Store {
             let missing_cf = || failed(DiskFailure(format!("column family {name} is missing")));
             CfWriter::resolve(&self.database, name).ok_or_else(missing_cf)
         };
-        let _gate = self.database.swap_gate().begin_write(|name| name == CfName::Hints);
+        let _gate = self.database.swap_gate().begin_backed_up_write();
         // `meta` has the backup; see `hints`.
         let writers = [resolve(CfName::Hints)?, resolve(CfName::Meta)?];
         let mut batch = WriteBatch::default();

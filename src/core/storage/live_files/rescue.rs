@@ -17,11 +17,10 @@ use std::time::{Duration, Instant};
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::{CURRENT_FILE, DataFile, FileChange, LiveFiles, if_found, liveness};
-use crate::column_family::CfName;
 use crate::database::sync_wal;
 use crate::dir_identity::identity_of;
 use crate::directory::{DIRECTORY_MODE, is_empty, sync_dir_entry};
-use crate::{flusher, meta};
+use crate::{flusher, meta, meta_backup};
 
 /// The time that the other program gets to finish, so that it does not also remove the copies.
 const SETTLE_TIME: Duration = Duration::from_millis(300);
@@ -66,8 +65,9 @@ impl LiveFiles {
         // all earlier write-ahead logs obsolete.
         File::options().append(true).create(true).open(&self.lock_path)?;
         let identity = identity_of(&self.lock_path, &self.path)?;
-        let handle = self.database.cf_handle(CfName::Meta).ok_or(io::ErrorKind::NotFound)?;
-        self.database.db().put_cf(&handle, meta::DIR_IDENTITY, identity).map_err(io::Error::other)?;
+        let gate = self.database.swap_gate().begin_backed_up_write();
+        meta_backup::write(&self.database, &[(meta::DIR_IDENTITY, Some(identity))]).map_err(io::Error::other)?;
+        drop(gate);
         self.flush_memtables()?;
         sync_dir_entry(&self.path).and(restored)
     }

@@ -39,6 +39,11 @@ impl SwapGate {
         }
     }
 
+    /// Like [`Self::begin_write`], for a write to `meta` and `hints`, each of which has backups of the other's rows.
+    pub(crate) fn begin_backed_up_write(&self) -> RwLockReadGuard<'_, Option<CfName>> {
+        self.begin_write(|name| matches!(name, CfName::Meta | CfName::Hints))
+    }
+
     /// Waits for the writes in progress, and makes later ones to `name` wait for the guard.
     pub(crate) fn begin_swap(&self, name: CfName) -> SwapGuard<'_> {
         let swap = lock(&self.swap);

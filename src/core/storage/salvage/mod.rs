@@ -27,7 +27,7 @@
 
 pub(crate) mod bad_sectors;
 pub(crate) mod gate;
-mod quarantine;
+pub(crate) mod quarantine;
 pub(crate) mod reader;
 pub(crate) mod stage;
 

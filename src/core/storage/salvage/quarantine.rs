@@ -27,7 +27,7 @@ pub(super) fn root(database: &Path) -> PathBuf {
 }
 
 /// Hard-links the corrupt files into `quarantine/`, or all files if the copy lacks some of their data.
-pub(super) fn add_files(reader: &SalvageReader<'_>, mode: CopyMode) -> Result<(), RebuildError> {
+pub(crate) fn add_files(reader: &SalvageReader<'_>, mode: CopyMode) -> Result<(), RebuildError> {
     let database = reader.database.db().path();
     let mut tables = reader.tables()?;
     let errors = reader.errors.borrow();

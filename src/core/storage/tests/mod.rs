@@ -7,6 +7,7 @@ mod compaction;
 mod corruption;
 mod durable;
 mod feed;
+mod flipped_bits;
 mod item_cache;
 mod log_trim;
 mod model;

@@ -1,0 +1,158 @@
+//! One flipped bit in each kind of file of a data directory, and the backup of `meta`.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::replica::{HintId, Storage, replica_config_key};
+use quorate_protocol::types::BootGeneration;
+
+use super::corruption::{flip_bit, flush_family, newest_table};
+use super::*;
+use crate::column_family::CfName;
+use crate::read_pool::lookup;
+
+const ZERO: PartitionId = PartitionId::new(0);
+
+/// A function that chooses an offset in the contents of a file.
+type Offset = fn(&[u8]) -> usize;
+
+/// Returns the rows of `written_store`, each with its column family and partition. The last one is only in the log.
+fn rows() -> [(&'static str, u16, ItemKey); 4] {
+    let key = item_key("t", 1, b"");
+    let hint = key.hint_key(HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST });
+    [("hints", 0, hint), ("p0000", 0, key.clone()), ("p0001", 1, key), ("p0001", 1, item_key("t", 2, b""))]
+}
+
+fn commit(store: &Store, mutation: Mutation) {
+    store.shard_handle(callbacks().0).storage().commit(&batch(vec![mutation])).unwrap();
+}
+
+fn compact(store: &Store, name: CfName) {
+    store.database.db().compact_range_cf(&store.database.cf_handle(name).unwrap(), None::<&[u8]>, None::<&[u8]>);
+}
+
+/// Returns a booted store with one table file in each column family.
+fn written_store(path: &Path) -> Store {
+    let mut store = open(path, Durability::Os);
+    boot_store(&mut store);
+    store.meta_writer().raise_format(FormatLevel::V3).unwrap();
+    store.meta().put_record("epoch", b"current").unwrap();
+    store.put_replica_configs([(ZERO, b"config".to_vec())]).unwrap();
+    let [flushed @ .., logged] = rows().map(|(_, partition, key)| put(partition, &key, b"value"));
+    flushed.into_iter().for_each(|mutation| commit(&store, mutation));
+    for family in store.database.families() {
+        compact(&store, family.name());
+    }
+    commit(&store, logged);
+    store.database.sync().unwrap();
+    store
+}
+
+/// Asserts that the second boot finds all that `written_store` wrote, except for the rows of the `corrupt` file.
+fn assert_survives(path: &Path, corrupt: &str) {
+    let mut store = Store::open(options(path, Durability::Os)).unwrap();
+    let boot = boot_store(&mut store);
+    assert_eq!((boot.generation, boot.moved), (BootGeneration::new(2), false));
+    assert_eq!(store.meta().record("epoch").unwrap().unwrap(), "current");
+    let mut configs = Vec::new();
+    let shard_handle = store.shard_handle(callbacks().0);
+    shard_handle.storage().load_replica_configs(&mut |_, config| configs.push(config.clone())).unwrap();
+    assert_eq!(configs, ["config"]);
+    for (_, partition, key) in rows().into_iter().filter(|(family, ..)| *family != corrupt) {
+        assert_eq!(lookup(&store.database, PartitionId::new(partition), &key), Ok(Some("value".into())));
+    }
+    // A partition needs its shard and its peers.
+    assert_eq!(store.corrupt_family_count(), usize::from(corrupt == "p0000"));
+    assert_eq!(fs::read_to_string(path.join("rocksdb/FORMAT")).unwrap(), "11\n");
+}
+
+/// Returns the last file whose path in the data directory starts with `prefix`.
+fn find_file(path: &Path, prefix: &str) -> PathBuf {
+    let prefix = path.join(prefix);
+    let files = fs::read_dir(prefix.parent().unwrap()).unwrap().map(|entry| entry.unwrap().path());
+    let is_match = |file: &PathBuf| file.to_str().unwrap().starts_with(prefix.to_str().unwrap());
+    if prefix.exists() { prefix } else { files.filter(is_match).max().unwrap() }
+}
+
+/// Crashes a store, flips a bit of a file or of a column family's table file, and opens the store again.
+fn check_flipped_bit(target: &str, offset: Offset) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = written_store(dir.path());
+    let table = CfName::parse(target).map(|_| newest_table(&store, target));
+    drop(store);
+    let file = table.unwrap_or_else(|| find_file(dir.path(), target));
+    let at = offset(&fs::read(&file).unwrap());
+    println!("{target}, offset {at}");
+    flip_bit(&file, at as u64);
+    assert_survives(dir.path(), target);
+}
+
+#[test]
+fn store_survives_a_flipped_bit_in_a_table_file_of_any_column_family() {
+    let data_block: Offset = |_| 5;
+    // The index precedes the properties.
+    let index: Offset = |file| file.windows(8).position(|bytes| bytes == b"rocksdb.").unwrap() - 10;
+    let footer: Offset = |file| file.len() - 1;
+    for family in ["meta", "hints", "feed", "p0000"] {
+        for offset in [data_block, index, footer] {
+            check_flipped_bit(family, offset);
+        }
+    }
+}
+
+#[test]
+fn meta_that_fails_a_compaction_is_rebuilt_while_a_shard_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = written_store(dir.path());
+    let file = newest_table(&store, "meta");
+    flip_bit(&file, 5);
+    store.meta().put_record("epoch", b"current").unwrap();
+    compact(&store, CfName::Meta);
+    wait_for("the corrupt file is removed", || {
+        commit(&store, Mutation { partition: ZERO, key: replica_config_key(ZERO), value: Some("config".into()) });
+        assert!(store.meta().identity().unwrap().is_some());
+        !file.exists()
+    });
+    assert!(dir.path().join("quarantine/meta").join(file.file_name().unwrap()).exists());
+    drop(store);
+    assert_survives(dir.path(), "meta");
+}
+
+#[test]
+fn crash_during_a_rebuild_of_meta_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    written_store(dir.path()).database.drop_family(CfName::Meta).unwrap();
+    assert_survives(dir.path(), "meta");
+}
+
+#[test]
+fn backup_of_meta_is_not_used_until_it_is_refreshed_after_a_rollback() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = written_store(dir.path());
+    // Release 0.3 writes only the record, and the first two words of the sync watermark.
+    store.database.db().put_cf(&store.database.cf_handle(CfName::Meta).unwrap(), "epoch", "newer").unwrap();
+    flush_family(&store, CfName::Meta);
+    let file = newest_table(&store, "meta");
+    let sequence = store.latest_sequence();
+    drop(store);
+    let watermark = fs::File::options().write(true).open(dir.path().join("rocksdb/SYNCED")).unwrap();
+    watermark.write_all_at([sequence, !sequence].map(u64::to_be_bytes).as_flattened(), 0).unwrap();
+    let epoch = || {
+        let store = Store::open(options(dir.path(), Durability::Os)).map_err(|error| error.to_string())?;
+        store.meta().record("epoch").map_err(|error| error.to_string())
+    };
+
+    flip_bit(&file, 5);
+    for _ in 0..2 {
+        assert!(epoch().unwrap_err().contains("can-stop"));
+    }
+    flip_bit(&file, 5);
+    let store = open(dir.path(), Durability::Os);
+    compact(&store, CfName::Meta);
+    let file = newest_table(&store, "meta");
+    drop(store);
+    flip_bit(&file, 5);
+    assert_eq!(epoch(), Ok(Some("newer".into())));
+}
