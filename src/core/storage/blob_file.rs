@@ -83,7 +83,7 @@ fn verify(file: &[u8]) -> Option<()> {
 }
 
 /// Returns the CRC-32C of `bytes` in the form that RocksDB stores.
-fn masked_crc(bytes: &[u8]) -> [u8; 4] {
+pub(crate) fn masked_crc(bytes: &[u8]) -> [u8; 4] {
     let crc = u32::try_from(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("the CRC has 32 bits");
     crc.rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }

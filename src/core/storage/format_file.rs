@@ -5,17 +5,22 @@
 //!
 //! The number in the file rises with the cluster's format level, which keeps older releases out of the directory. The
 //! format records stay as they are while the layout of keys does.
+//!
+//! A flipped bit can turn the number into that of a future release. The file therefore has a copy, which is used if the
+//! file is unacceptable and differs from it in one bit. The copy is raised first, so it hides no real newer format.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::Path;
 
 use quorate_protocol::formats::FormatLevel;
 
+use crate::bit_errors::{differ_in_one_bit, replace_file};
 use crate::column_family::FORMAT;
+use crate::live_files::if_found;
 use crate::open::OpenError;
 
 const FORMAT_FILE: &str = "FORMAT";
+const COPY_FILE: &str = "FORMAT.copy";
 /// The highest storage format that this build opens.
 pub(crate) const FORMAT_MAX: u16 = storage_format(FormatLevel::LATEST);
 
@@ -30,14 +35,23 @@ const fn storage_format(level: FormatLevel) -> u16 {
 /// Returns the format in the file, if the file exists. Fails if this build does not support that format.
 pub(crate) fn check(database: &Path) -> Result<Option<u16>, OpenError> {
     let path = database.join(FORMAT_FILE);
-    let bytes = match fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(OpenError::File { path, source }),
+    let Some(bytes) = if_found(fs::read(&path)).map_err(|source| OpenError::File { path, source })? else {
+        return Ok(None);
     };
+    parse(database, &bytes).map(Some).or_else(|error| match fs::read(database.join(COPY_FILE)) {
+        Ok(copy) if differ_in_one_bit(&copy, &bytes) => {
+            let format = parse(database, &copy).map_err(|_| error)?;
+            tracing::error!(format, "the {FORMAT_FILE} file has a flipped bit, so its copy is used; check the disk");
+            Ok(Some(format))
+        }
+        Ok(_) | Err(_) => Err(error),
+    })
+}
+
+fn parse(database: &Path, bytes: &[u8]) -> Result<u16, OpenError> {
     let path = database.to_owned();
-    match String::from_utf8_lossy(&bytes).trim().parse() {
-        Ok(found @ FORMAT..=FORMAT_MAX) => Ok(Some(found)),
+    match String::from_utf8_lossy(bytes).trim().parse() {
+        Ok(found @ FORMAT..=FORMAT_MAX) => Ok(found),
         Ok(found) if found < FORMAT => Err(OpenError::FormatOutdated { path, found }),
         Ok(found) => Err(OpenError::FormatNewer { path, found }),
         Err(_) => Err(OpenError::Corrupt { path, message: format!("the {FORMAT_FILE} file does not hold a number") }),
@@ -47,15 +61,12 @@ pub(crate) fn check(database: &Path) -> Result<Option<u16>, OpenError> {
 /// Atomically and durably raises the file to at least the format of `level`, or creates it. The caller must have
 /// checked the formats of the column families.
 pub(crate) fn raise(database: &Path, level: FormatLevel) -> Result<(), OpenError> {
-    let path = database.join(FORMAT_FILE);
-    let failed = |source| OpenError::File { path: path.clone(), source };
-    let format = storage_format(level);
-    if check(database)? < Some(format) {
-        let staged = path.with_extension("new");
-        File::create(&staged)
-            .and_then(|mut file| writeln!(file, "{format}").and_then(|()| file.sync_all()))
-            .and_then(|()| fs::rename(&staged, &path))
-            .map_err(failed)?;
+    let failed = |source| OpenError::File { path: database.join(FORMAT_FILE), source };
+    let text = format!("{}\n", check(database)?.unwrap_or_default().max(storage_format(level)));
+    for path in [COPY_FILE, FORMAT_FILE].map(|name| database.join(name)) {
+        if !fs::read(&path).is_ok_and(|bytes| bytes == text.as_bytes()) {
+            replace_file(&path, text.as_bytes()).map_err(failed)?;
+        }
     }
     // Even a file with the right number may come from a process that crashed before this fsync.
     File::open(database).and_then(|directory| directory.sync_all()).map_err(failed)

@@ -63,6 +63,7 @@
 //! | `store`, `options` | [`Store`], an open data directory with its threads, and [`StoreOptions`] |
 //! | `directory`, `dir_identity` | The directory and its lock, and detection of a copied directory |
 //! | `open`, `boot` | Opening and validation of the database, and the boot generation |
+//! | `bit_errors` | Correction of a flipped bit in RocksDB's manifest |
 //! | `database` | State shared by all threads: the commit sequence, the fsync and the failure state |
 //! | `tuning`, `column_family` | RocksDB options, and the names and format versions of column families |
 //! | `meta`, `hints` | The `meta` and `hints` column families |
@@ -84,6 +85,7 @@
 //! | `blob_file` | Listing and verification of the files that hold large records |
 //! | `sampling`, `stats` | Background sampling of RocksDB and disk stats |
 
+mod bit_errors;
 mod blob_file;
 mod boot;
 mod callbacks;

@@ -7,6 +7,7 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{PartitionId, plural};
 use rocksdb::{ColumnFamilyDescriptor, DB, Options, ReadOptions};
 
+use crate::bit_errors::correct_manifest;
 use crate::blob_file::BlobFile;
 use crate::chunks::ChunkDirError;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
@@ -150,6 +151,7 @@ pub(crate) fn open_database(
     stats: Arc<SharedStats>,
 ) -> Result<Database, OpenError> {
     format_file::check(path)?;
+    correct_manifest(path).map_err(|source| OpenError::File { path: path.to_owned(), source })?;
     let options = tuning.db_options();
     let mut names = existing_families(&options, path)?;
     names.extend([CfName::Meta, CfName::Hints]);

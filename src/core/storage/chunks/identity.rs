@@ -3,7 +3,7 @@
 //! Anti-entropy compares rows, so it would not notice a chunk directory that is unmounted, emptied or outdated. The
 //! file `identity` in the directory and the record `chunk-dir` in the database therefore share two random numbers:
 //!
-//! - The *ID* never changes. A directory with another ID, or with none, is refused.
+//! - The *ID* never changes. A directory with another ID, or with none, is refused. One flipped bit is corrected.
 //! - The *stamp* changes whenever the store is opened or closed. If the stamps differ, the two directories are from
 //!   different times. If the inodes of the file or of the data directory differ from the recorded ones, one of the two
 //!   is a copy. In both cases, every row must have its file.
@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use quorate_protocol::types::plural;
 
 use super::files::{QUARANTINE_PREFIX, is_dropped_name};
+use crate::bit_errors::differ_in_one_bit;
 use crate::column_family::CfName;
 use crate::dir_identity::file_identity;
 use crate::directory::{DIRECTORY_MODE, is_empty, sync_dir_entry};
@@ -179,7 +180,8 @@ impl ChunkDirectory {
         contents.retain(|byte| *byte != 0);
         let record = Record::load(meta)?;
         let (id, stamp) = contents.split_at_checked(DIGITS).unwrap_or((&contents, &[]));
-        if !id.is_empty() && record.as_ref().is_none_or(|record| record.id != id) {
+        if !id.is_empty() && record.as_ref().is_none_or(|record| record.id != id && !differ_in_one_bit(&record.id, id))
+        {
             return Err(ChunkDirError::Foreign { path });
         }
         let inode = existing.as_ref().map(inode_of).transpose().map_err(unusable)?;

@@ -46,7 +46,7 @@ const PAUSE_FACTOR: u32 = 100;
 const TAIL_BYTES: usize = 4096;
 /// The length of a record header in a write-ahead log or manifest. No header consists of zeros.
 const HEADER_BYTES: usize = 7;
-const CURRENT_FILE: &str = "CURRENT";
+pub(crate) const CURRENT_FILE: &str = "CURRENT";
 
 /// A handle to the thread that watches the live files. Dropping it waits for a last check, and for any rescue.
 #[derive(Debug)]

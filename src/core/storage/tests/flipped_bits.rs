@@ -1,5 +1,6 @@
 //! One flipped bit in each kind of file of a data directory, and the backup of `meta`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 
@@ -10,6 +11,7 @@ use quorate_protocol::types::BootGeneration;
 
 use super::corruption::{flip_bit, flush_family, newest_table};
 use super::*;
+use crate::OpenError;
 use crate::column_family::CfName;
 use crate::read_pool::lookup;
 
@@ -99,6 +101,55 @@ fn store_survives_a_flipped_bit_in_a_table_file_of_any_column_family() {
         for offset in [data_block, index, footer] {
             check_flipped_bit(family, offset);
         }
+    }
+}
+
+#[test]
+fn store_survives_a_flipped_bit_in_any_other_file() {
+    let cases: [(&str, Offset); 14] = [
+        ("rocksdb/OPTIONS", |file| file.len() / 2),
+        ("rocksdb/IDENTITY", |_| 0),
+        ("rocksdb/SYNCED", |_| 0),
+        ("rocksdb/SYNCED", |_| 15),
+        ("rocksdb/SYNCED", |file| file.len() - 1),
+        // The first flip yields the number of a future format.
+        ("rocksdb/FORMAT", |_| 1),
+        ("rocksdb/FORMAT", |_| 2),
+        ("rocksdb/CURRENT", |_| 0),
+        ("rocksdb/CURRENT", |file| file.len() - 2),
+        ("rocksdb/MANIFEST", |_| 0),
+        ("rocksdb/MANIFEST", |file| file.len() / 2),
+        // RocksDB takes a record whose length exceeds the file for a torn write, and silently drops it.
+        ("rocksdb/MANIFEST", |file| last_record(file) + 5),
+        ("chunks/identity", |_| 0),
+        ("chunks/identity", |_| 20),
+    ];
+    for (file, offset) in cases {
+        check_flipped_bit(file, offset);
+    }
+}
+
+/// Returns the offset of the last record of a manifest that has one block.
+fn last_record(file: &[u8]) -> usize {
+    let next = |at: &usize| Some(at + 7 + usize::from(u16::from_le_bytes([*file.get(at + 4)?, file[at + 5]])));
+    std::iter::successors(Some(0), next).filter(|at| *at < file.len()).last().unwrap()
+}
+
+#[test]
+fn larger_damage_to_the_manifest_is_refused_without_changing_a_file() {
+    for target in ["rocksdb/MANIFEST", "rocksdb/CURRENT"] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(written_store(dir.path()));
+        let file = find_file(dir.path(), target);
+        [10, 11].into_iter().for_each(|at| flip_bit(&file, at));
+        let files = || -> BTreeMap<_, _> {
+            let paths = fs::read_dir(dir.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+            paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+        };
+        let before = files();
+        let error = Store::open(options(dir.path(), Durability::Os)).unwrap_err();
+        assert!(matches!(error, OpenError::Corrupt { .. }) && error.to_string().contains("can-stop"), "{error}");
+        assert!(files() == before, "the damage to {target} changed the files");
     }
 }
 
