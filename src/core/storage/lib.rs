@@ -22,7 +22,7 @@
 //!
 //! In every column family, key `00` holds the format version as a `u16`. The key kinds from `01` are defined by
 //! `quorate_protocol::replica::ItemKey`. In `hints`, `00 | name` holds the replaced bytes of the column family `name`,
-//! and `00 ff` the meta backup.
+//! and `00 ff ..` the meta backup.
 //!
 //! # Threads
 //!

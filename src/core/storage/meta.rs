@@ -142,7 +142,7 @@ impl<'store> MetaStore<'store> {
     /// Returns the opaque metadata record `name`, or `None` if it does not exist.
     pub fn record(&self, name: &'static str) -> Result<Option<Bytes>, MetaError> {
         if let Some(records) = self.database.meta_cache().records() {
-            return Ok(records.get(name.as_bytes()).map(|value| Bytes::copy_from_slice(value)));
+            return Ok(records.get(name.as_bytes()).cloned());
         }
         let unreadable = |message| MetaError::Unreadable { record: name, message };
         let handle = self.database.cf_handle(CfName::Meta).ok_or_else(|| unreadable(MISSING_CF_MESSAGE.to_owned()))?;

@@ -1,8 +1,9 @@
 //! The meta backup, with which a node survives a corrupt file of the `meta` column family.
 //!
-//! The records are loaded when the database is opened, and are then read from memory. Each write also stores all of
-//! them as one row of `hints`, in the same batch. That row is thus either complete or missing. If `meta` is unreadable
-//! at startup, the records come from the backup. A corrupt `meta` is rebuilt from memory, also while the node runs:
+//! The records are loaded when the database is opened, and are then read from memory. Each write also stores its
+//! records in `hints`, in the same batch, with a list of all names that shows whether the backup is complete. If `meta`
+//! is unreadable at startup, the records come from there. A corrupt `meta` is rebuilt from memory, also while the node
+//! runs:
 //!
 //! ```text
 //!   1 back up   write the backup, fsync it, and quarantine the files
@@ -26,7 +27,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 use quorate_protocol::replica::KeyKind;
-use quorate_protocol::wire::{decode_control, encode_control};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use crate::cf_writer::CfWriter;
@@ -39,17 +39,17 @@ use crate::salvage::quarantine;
 use crate::salvage::reader::{RowLookup, SalvageReader};
 use crate::salvage::stage::CopyMode;
 
-/// The key of the backup in `hints`.
+/// The key in `hints` of the list of names, and the prefix of the records.
 const BACKUP_KEY: &[u8] = &[0, 0xff];
 
-type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+type Records = BTreeMap<Bytes, Bytes>;
 
 /// The records of `meta` in memory, and the state of their backup.
 #[derive(Debug, Default)]
 pub(crate) struct MetaCache {
     /// All records, or `None` if some are unknown.
     records: Mutex<Option<Arc<Records>>>,
-    /// The `hints` column family to which this process last wrote the backup.
+    /// The `hints` column family to which this process has written all records.
     backed_up_to: Mutex<Weak<ColumnFamily>>,
 }
 
@@ -58,6 +58,10 @@ impl MetaCache {
     pub(crate) fn records(&self) -> Option<Arc<Records>> {
         lock(&self.records).clone()
     }
+
+    fn is_backed_up_to(&self, hints: &Arc<ColumnFamily>) -> bool {
+        lock(&self.backed_up_to).ptr_eq(&Arc::downgrade(hints))
+    }
 }
 
 /// Loads the records from `meta`, or from the backup if that is necessary and safe. Writes nothing.
@@ -65,15 +69,12 @@ pub(crate) fn load(database: &Database) -> Result<(), RebuildError> {
     let meta = SalvageReader::new(database, CfName::Meta)?;
     let mut records = Records::new();
     let gaps = meta.scan(&(vec![b'a']..vec![b'z' + 1]), |name, value| {
-        records.insert(name.to_vec(), value.to_vec());
+        records.insert(Bytes::copy_from_slice(name), Bytes::copy_from_slice(value));
         Ok(())
     })?;
     let is_readable = gaps.spans().is_empty();
     let is_formatted = meta.get(FORMAT_KEY)? != RowLookup::Absent;
-    let backup = match SalvageReader::new(database, CfName::Hints)?.get(BACKUP_KEY)? {
-        RowLookup::Found(row) if database.watermark().has_current_backups() => decode_control(&row, "meta backup").ok(),
-        RowLookup::Found(_) | RowLookup::Absent | RowLookup::Corrupt => None,
-    };
+    let backup = read_backup(database)?;
     let records = if is_readable && (is_formatted || backup.is_none()) {
         Some(records)
     } else if backup.is_some() {
@@ -88,10 +89,26 @@ pub(crate) fn load(database: &Database) -> Result<(), RebuildError> {
     Ok(())
 }
 
-/// Writes `changes` together with the backup. The caller must exclude swaps and other commits. An error is fatal.
+/// Returns the backup if it is complete and current.
+fn read_backup(database: &Database) -> Result<Option<Records>, RebuildError> {
+    let hints = SalvageReader::new(database, CfName::Hints)?;
+    let names = match hints.get(BACKUP_KEY)? {
+        RowLookup::Found(names) if database.watermark().has_current_backups() => names,
+        RowLookup::Found(_) | RowLookup::Absent | RowLookup::Corrupt => return Ok(None),
+    };
+    let mut records = Records::new();
+    for name in names.split(|byte| *byte == b'\n').filter(|name| !name.is_empty()) {
+        let RowLookup::Found(value) = hints.get(&[BACKUP_KEY, name].concat())? else { return Ok(None) };
+        records.insert(Bytes::copy_from_slice(name), value.into());
+    }
+    Ok(Some(records))
+}
+
+/// Writes `changes` together with their backup. The caller must exclude swaps and other commits. An error is fatal.
 pub(crate) fn write(database: &Database, changes: &[MetaChange]) -> Result<(), String> {
     let cache = database.meta_cache();
     let meta = CfWriter::resolve(database, CfName::Meta).ok_or(MISSING_CF_MESSAGE)?;
+    let hints = CfWriter::resolve(database, CfName::Hints).ok_or("the hints column family is missing")?;
     let mut records = cache.records().map(Arc::unwrap_or_clone);
     let mut batch = WriteBatch::default();
     for (name, value) in changes {
@@ -101,14 +118,20 @@ pub(crate) fn write(database: &Database, changes: &[MetaChange]) -> Result<(), S
         }
         let Some(records) = &mut records else { continue };
         match value {
-            Some(value) => records.insert(name.as_bytes().to_vec(), value.clone()),
+            Some(value) => records.insert(Bytes::from_static(name.as_bytes()), Bytes::copy_from_slice(value)),
             None => records.remove(name.as_bytes()),
         };
     }
-    let hints = CfWriter::resolve(database, CfName::Hints).ok_or("the hints column family is missing")?;
-    match &records {
-        Some(records) => batch.put_cf(&hints.handle, BACKUP_KEY, encode_control(records)),
-        None => batch.delete_cf(&hints.handle, BACKUP_KEY),
+    if let Some(records) = &records {
+        // Disk epochs are written every few seconds, and the cluster metadata can have megabytes.
+        let is_backed_up = cache.is_backed_up_to(&hints.family);
+        let is_changed = |name: &[u8]| changes.iter().any(|(changed, _)| changed.as_bytes() == name);
+        for (name, value) in records.iter().filter(|(name, _)| !is_backed_up || is_changed(name)) {
+            batch.put_cf(&hints.handle, [BACKUP_KEY, name].concat(), value);
+        }
+        batch.put_cf(&hints.handle, BACKUP_KEY, records.keys().map(|name| &name[..]).collect::<Vec<_>>().join(&b'\n'));
+    } else {
+        batch.delete_cf(&hints.handle, BACKUP_KEY);
     }
     database.db().write(batch).map_err(rocksdb::Error::into_string)?;
     *lock(&cache.records) = records.map(Arc::new);
@@ -120,11 +143,9 @@ pub(crate) fn write(database: &Database, changes: &[MetaChange]) -> Result<(), S
     Ok(())
 }
 
-/// Writes the backup, unless this process has already written it to the current `hints` column family.
+/// Writes the whole backup, unless this process has already written it to the current `hints` column family.
 pub(crate) fn refresh(database: &Database) -> Result<(), DiskFailure> {
-    let cache = database.meta_cache();
-    let backed_up_to = lock(&cache.backed_up_to).clone();
-    if database.family(CfName::Hints).is_some_and(|hints| !backed_up_to.ptr_eq(&Arc::downgrade(&hints))) {
+    if database.family(CfName::Hints).is_some_and(|hints| !database.meta_cache().is_backed_up_to(&hints)) {
         let _gate = database.swap_gate().begin_backed_up_write();
         database.commit(|| write(database, &[]))?;
     }
@@ -142,6 +163,8 @@ pub(crate) fn rebuild_if_corrupt(database: &Database) -> Result<(), RebuildError
     // `hints` may be corrupt too, and need these.
     let (configs, _) = reader.rows(KeyKind::ReplicaConfig)?;
     quarantine::add_files(&reader, CopyMode::Discard)?;
+    // The earlier backup may be in a corrupt block too.
+    *lock(&database.meta_cache().backed_up_to) = Weak::new();
     database.commit(|| write(database, &[]))?;
     database.sync()?;
     database.sync_watermark()?;

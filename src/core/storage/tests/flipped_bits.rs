@@ -207,3 +207,37 @@ fn backup_of_meta_is_not_used_until_it_is_refreshed_after_a_rollback() {
     flip_bit(&file, 5);
     assert_eq!(epoch(), Ok(Some("newer".into())));
 }
+
+#[test]
+fn small_write_to_meta_does_not_back_up_the_other_records_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = written_store(dir.path());
+    store.meta().put_record("metadata", &vec![7; 1 << 20]).unwrap();
+    let log_bytes = || {
+        let files = fs::read_dir(dir.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+        let logs = files.filter(|file| file.extension().is_some_and(|extension| extension == "log"));
+        logs.map(|file| file.metadata().map_or(0, |metadata| metadata.len())).sum::<u64>()
+    };
+    let before = log_bytes();
+    (0..8).for_each(|_| store.meta().put_record("epoch", b"next").unwrap());
+    assert!(log_bytes() < before + (1 << 20));
+}
+
+#[test]
+fn meta_is_written_and_backed_up_while_hints_are_swapped() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = written_store(dir.path());
+    let file = newest_table(&store, "hints");
+    flip_bit(&file, 5);
+    store.meta().put_record("epoch", b"current").unwrap();
+    compact(&store, CfName::Hints);
+    wait_for("the corrupt file is removed", || {
+        store.meta().put_record("epoch", b"current").unwrap();
+        !file.exists()
+    });
+    compact(&store, CfName::Meta);
+    let file = newest_table(&store, "meta");
+    drop(store);
+    flip_bit(&file, 5);
+    assert_survives(dir.path(), "hints");
+}
