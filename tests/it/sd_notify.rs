@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::DEADLINE;
+use crate::readiness::wait_for_readyz;
 use crate::resource_faults::{load_shim, set_rule};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::process::Signal;
@@ -193,6 +194,29 @@ fn node_that_stops_after_a_disk_fault_notifies_systemd() {
     fs::remove_file(cluster.path("n1/rocksdb/CURRENT")).expect("failed to remove the file");
     systemd.recv_until("STOPPING=1");
     assert_eq!(cluster.nodes[0].wait().code(), Some(1));
+}
+
+/// Regression test: the node passed all checks while its APIs answered nothing.
+#[test]
+#[ignore = "system"]
+fn stalled_http_threads_are_reported_and_stop_the_watchdog_pings() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::SMALL });
+    let mut systemd = FakeSystemd::attach(&mut cluster, 0);
+    load_shim(&mut cluster);
+    cluster.launch();
+    set_rule(&cluster, 0, Some("hang poll http-0"));
+    wait_for_readyz(&cluster.http(0), "HTTP worker 0 has not responded");
+    set_rule(&cluster, 0, None);
+    set_rule(&cluster, 0, Some("hang poll http"));
+    crate::wait_for("the pings stop", || match systemd.recv_until("STATUS=unhealthy: the HTTP thread") {
+        message if message.contains("WATCHDOG=1") => Err(message),
+        _ => Ok(()),
+    });
+    let status = cluster.quorate().args(["status", "--check"]).run().expect_code(1).text();
+    assert!(status.contains("the HTTP thread has not responded"), "{status}");
+
+    set_rule(&cluster, 0, None);
+    cluster.wait_all_ready();
 }
 
 #[test]

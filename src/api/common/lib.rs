@@ -18,6 +18,7 @@
 //! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
 //! | `task` | Spawning of tasks behind a trait object, and their supervision |
+//! | `poll_counter` | The progress of a thread, for the health check |
 //! | `identity` | The client identity, to which quotas apply |
 //! | [`sigv4`] | Verification of AWS Signature Version 4 |
 //! | `client_certificates` | The client certificates that are in use |
@@ -38,6 +39,7 @@ mod item_store;
 mod limits;
 mod listener;
 mod log_limit;
+mod poll_counter;
 mod shard_client;
 pub mod sigv4;
 mod stats;
@@ -58,6 +60,7 @@ pub use listener::tls::{CertificateStatus, tls_source};
 pub use listener::workers::{Worker, WorkerThreads, Workers};
 pub use listener::{BoundSocket, ListenerOptions, Router, Service, TlsSource};
 pub use log_limit::RateLimitedLog;
+pub use poll_counter::PollCounter;
 pub use quorate_config::memory_plan::BufferKind;
 pub use quorate_transport::memory_budget::{MemoryCharge, Priority};
 pub use shard_client::{RetryPolicy, ShardClient, is_malformed_reply};

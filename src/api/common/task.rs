@@ -8,6 +8,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 
+use crate::poll_counter::counted;
+
 /// The delay before a task starts again, which keeps a repeated panic from flooding the log.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
@@ -73,5 +75,5 @@ async fn catch_panic(mut task: BoxFuture<'static, ()>) -> std::thread::Result<()
 }
 
 fn spawn_boxed(task: BoxFuture<'static, ()>) -> JoinHandle<()> {
-    tokio::spawn(task)
+    tokio::spawn(counted(task))
 }

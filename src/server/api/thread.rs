@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::{
-    Backend as _, BoundSocket, BufferKind, Listener, ListenerOptions, Service, TlsSource, WorkerThreads,
+    Backend as _, BoundSocket, BufferKind, Listener, ListenerOptions, PollCounter, Service, TlsSource, WorkerThreads,
     spawn_permanent, spawn_restarting, spawn_transient, tls_source,
 };
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
@@ -102,8 +102,10 @@ impl HttpThread {
             Box::new(move |member| node.gossip().and_then(|it| it.member_state(member)) == Some(MemberState::Alive));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (done_tx, done_rx) = oneshot::channel::<()>();
+        let counter = PollCounter::default();
+        shared.health.watch_http_threads(counter.clone(), threads.poll_counters());
         std::thread::Builder::new().name("http".to_owned()).spawn(move || {
-            runtime.block_on(async {
+            counter.block_on(&runtime, async {
                 let spawn_on_worker =
                     |task: BoxFuture<'static, ()>| threads.workers().least_loaded().runtime().spawn(task);
                 let node = shared.clone();

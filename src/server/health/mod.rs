@@ -9,7 +9,7 @@
 //!
 //! # Limitations
 //!
-//! The HTTP threads are not watched. The shards and the control thread are watched only once the node is a member.
+//! The shards and the control thread are watched only once the node is a member.
 
 mod disk_probe;
 
@@ -17,9 +17,10 @@ use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use quorate_frontend::PollCounter;
 use quorate_protocol::wire::{NodeComponent, NodeFault};
 use quorate_storage::chunk_dir_path;
 use rustix::io::Errno;
@@ -73,9 +74,18 @@ pub(crate) struct SharedHealth {
     state: Mutex<HealthState>,
     /// The number of iterations of the control thread's loop.
     pub(crate) control_turns: AtomicU64,
+    /// The names and counters of the HTTP thread and its workers.
+    http_threads: OnceLock<Vec<(String, PollCounter)>>,
 }
 
 impl SharedHealth {
+    /// Adds the HTTP thread and its workers to the health check.
+    pub(crate) fn watch_http_threads(&self, thread: PollCounter, workers: &[PollCounter]) {
+        let workers = workers.iter().enumerate().map(|(number, it)| (format!("HTTP worker {number}"), it.clone()));
+        let threads = workers.chain([("the HTTP thread".to_owned(), thread)]).collect();
+        self.http_threads.set(threads).expect("a node starts its HTTP threads once");
+    }
+
     pub(crate) fn state(&self) -> HealthState {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -132,6 +142,7 @@ pub(crate) struct HealthCheck {
     database: [StallTimer; 3],
     shards: Vec<StallTimer>,
     control: StallTimer,
+    http_threads: Vec<StallTimer>,
     descriptors: StallTimer,
     table_files: StallTimer,
     last_read_error: StallTimer,
@@ -171,9 +182,7 @@ impl HealthCheck {
         self.check_table_files(shared, &mut state);
         let is_host_healthy = state.faults.is_empty();
         self.check_storage(shared, &mut state);
-        if shared.gossip().is_some() {
-            self.check_threads(shared, &mut state);
-        }
+        self.check_threads(shared, &mut state);
         let is_stalled = |component| is_host_healthy && state.has_fault(component);
         let threads = self.thread_restart.time_while(is_stalled(NodeComponent::Threads));
         let database = self.database_restart.time_while(is_stalled(NodeComponent::DataDisk));
@@ -233,9 +242,22 @@ impl HealthCheck {
         }
     }
 
-    fn check_threads(&mut self, shared: &NodeShared, state: &mut HealthState) {
-        let control = self.control.sample(Some(shared.health.control_turns.load(Ordering::Relaxed)));
-        let mut stalled = control.map(|time| ("the control thread".to_owned(), time));
+    /// Samples all threads, and returns one that is stalled. Of several, it is the one for which the others may wait.
+    fn stalled_thread(&mut self, shared: &NodeShared) -> Option<(String, Duration)> {
+        let mut stalled = None;
+        let http_threads = shared.health.http_threads.get().map_or(&[][..], Vec::as_slice);
+        self.http_threads.resize(http_threads.len(), StallTimer::default());
+        for ((name, polls), timer) in http_threads.iter().zip(&mut self.http_threads) {
+            if let Some(time) = timer.sample(Some(polls.get())) {
+                stalled = Some((name.clone(), time));
+            }
+        }
+        if shared.gossip().is_none() {
+            return stalled;
+        }
+        if let Some(time) = self.control.sample(Some(shared.health.control_turns.load(Ordering::Relaxed))) {
+            stalled = Some(("the control thread".to_owned(), time));
+        }
         for (number, (inbox, timer)) in shared.inboxes.iter().zip(&mut self.shards).enumerate() {
             if let Some(time) = timer.sample(Some(inbox.status_cache().turns.load(Ordering::Relaxed))) {
                 stalled = Some((format!("shard {number}"), time));
@@ -245,12 +267,15 @@ impl HealthCheck {
                 inbox.push(ShardInput::Report(oneshot::channel().0));
             }
         }
+        stalled
+    }
+
+    fn check_threads(&mut self, shared: &NodeShared, state: &mut HealthState) {
+        let Some((thread, time)) = self.stalled_thread(shared) else { return };
         // An idle thread's timer starts before the thread blocks, so a shorter stall of the database explains it too.
         let waits_for_disk =
             state.has_fault(NodeComponent::DataDisk) || self.database.iter().any(|it| it.elapsed >= STALL_MIN / 2);
-        if let Some((thread, time)) = stalled
-            && !waits_for_disk
-        {
+        if !waits_for_disk {
             state.add(NodeComponent::Threads, format!("{thread} has not responded"), time);
         }
     }

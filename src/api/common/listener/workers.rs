@@ -5,6 +5,7 @@
 
 use std::io;
 use std::num::NonZeroUsize;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -12,10 +13,13 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
+use crate::poll_counter::{PollCounter, counted};
+
 /// The owner of the worker threads. Dropping it cancels their tasks and waits for the threads to exit.
 #[derive(Debug)]
 pub struct WorkerThreads {
     workers: Workers,
+    counters: Vec<PollCounter>,
     threads: Vec<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
@@ -32,14 +36,21 @@ impl WorkerThreads {
     pub fn start(count: NonZeroUsize) -> io::Result<Self> {
         let mut handles = Vec::new();
         let mut threads = Vec::new();
-        for number in 0..count.get() {
+        let counters: Vec<_> = (0..count.get()).map(|_| PollCounter::default()).collect();
+        for (number, counter) in counters.iter().cloned().enumerate() {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             handles.push(Arc::new(runtime.handle().clone()));
             let (stop_tx, stop_rx) = oneshot::channel();
             let builder = std::thread::Builder::new().name(format!("http-{number}"));
-            threads.push((stop_tx, builder.spawn(move || runtime.block_on(stop_rx).unwrap_or_default())?));
+            threads.push((stop_tx, builder.spawn(move || counter.block_on(&runtime, stop_rx).unwrap_or_default())?));
         }
-        Ok(Self { workers: Workers(handles.into()), threads })
+        Ok(Self { workers: Workers(handles.into()), counters, threads })
+    }
+
+    /// Returns the counter of each thread.
+    #[must_use]
+    pub fn poll_counters(&self) -> &[PollCounter] {
+        &self.counters
     }
 
     /// Returns a handle to the threads.
@@ -77,9 +88,12 @@ impl Worker {
 
     /// Runs `task` on the worker, and cancels it if the returned future is dropped. Returns `None` if the worker has
     /// stopped. A panic of the task continues in the caller.
-    pub(super) async fn run<T: Send + 'static>(self, task: impl Future<Output = T> + Send + 'static) -> Option<T> {
+    pub(super) async fn run<T: Send + 'static>(
+        self,
+        task: Pin<Box<impl Future<Output = T> + Send + ?Sized + 'static>>,
+    ) -> Option<T> {
         let mut tasks = JoinSet::new();
-        tasks.spawn_on(task, &self.0);
+        tasks.spawn_on(counted(task), &self.0);
         match tasks.join_next().await? {
             Ok(output) => Some(output),
             Err(error) => std::panic::resume_unwind(error.try_into_panic().ok()?),

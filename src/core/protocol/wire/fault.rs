@@ -16,7 +16,7 @@ pub enum NodeComponent {
     DatabaseReads,
     /// The supply of file descriptors.
     Descriptors,
-    /// The shard threads and the control thread.
+    /// The shard threads, the control thread and the HTTP threads.
     Threads,
 }
 
