@@ -25,6 +25,7 @@ use quorate_report::member_status::MemberStatus;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::member_queries;
+use crate::health::STALL_MIN;
 use crate::state::NodeShared;
 
 /// The pause between rounds is the sum of these: 3 s for a small cluster, and 26 s for 100 nodes with 4,096 partitions.
@@ -80,6 +81,14 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
         }
         *shared.findings.0.lock().unwrap_or_else(PoisonError::into_inner) = counts;
     }
+}
+
+/// Returns whether most members are known to have no write stall, while this node's has lasted for `duration`.
+pub(crate) fn is_write_stall_local(shared: &NodeShared, duration: Duration) -> bool {
+    let Some((view, counts)) = shared.view().zip(shared.findings.get()) else { return false };
+    let stalled = counts.iter().find(|it| it.first.kind == FindingKind::WriteStall).map_or(0, |it| it.count);
+    // Fetched findings can be two rounds old, and would then lack the stalls that began together with this one.
+    duration > STALL_MIN + 2 * pause(&view) && 2 * u64::from(stalled) < view.roster.members().len() as u64
 }
 
 /// Returns whether the node has just started and still lacks links, so that it would take running members for down.

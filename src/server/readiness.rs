@@ -19,11 +19,12 @@ use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::PeerStatus;
+use quorate_protocol::wire::{NodeComponent, PeerStatus};
 use quorate_shard::DiskLevel;
 use quorate_transport::Link;
 
 use crate::cluster::membership::state_name;
+use crate::findings::is_write_stall_local;
 use crate::node::startup_phase::NodePhase;
 use crate::state::NodeShared;
 
@@ -86,9 +87,7 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     if state.draining.load(Ordering::Relaxed) {
         return Err("it is shutting down".to_owned());
     }
-    if let Some(fault) = shared.health.state().essential_fault() {
-        return Err(fault.to_string());
-    }
+    check_health(shared)?;
     let view = shared.view().ok_or_else(|| state.waiting_reason(&shared.config))?;
     let since = state.connecting_since.get().ok_or("its shards are starting")?;
     check_data(shared, &view, peers)?;
@@ -111,6 +110,16 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     }
     state.was_ready.store(true, Ordering::Relaxed);
     Ok(())
+}
+
+/// Checks for essential faults. Replicas receive the same writes, so a write stall counts only if most members have
+/// none. Otherwise a burst of writes would take all nodes out of service.
+fn check_health(shared: &NodeShared) -> Result<(), String> {
+    let fault = shared.health.state().faults.into_iter().find(|fault| match fault.component {
+        NodeComponent::Compactions => is_write_stall_local(shared, fault.duration),
+        component => component.is_essential(),
+    });
+    fault.map_or(Ok(()), |fault| Err(fault.to_string()))
 }
 
 /// Checks that all of the node's partitions count toward read quorums, as far as the running members allow.

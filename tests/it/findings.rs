@@ -51,7 +51,7 @@ const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, Nod
 /// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. A unit test has this kind.
 const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
 /// `resource_faults.rs` provokes these kinds.
-const RESOURCE_FAULTS: &[FindingKind] = &[NodeUnhealthy, DatabaseReadErrors];
+const RESOURCE_FAULTS: &[FindingKind] = &[NodeUnhealthy, WriteStall, DatabaseReadErrors];
 /// `losses.rs` provokes these kinds.
 pub(crate) const LOST_CHUNK: &[FindingKind] = &[DataLoss, DatabaseCorrupt];
 /// `settings.rs` provokes this kind, which needs several cores.

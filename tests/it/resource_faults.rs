@@ -13,6 +13,7 @@ use self::Fault::{DirectoryVanishes, FileVanishes, Io, NoDescriptors, PowerCut};
 use self::Reaction::{Exits, Ignores, Reports, Unready};
 use crate::access_web::s3_client;
 use crate::chunk_files::LoopDisk;
+use crate::readiness::wait_for_readyz;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
 use crate::support::command::shell;
 use crate::support::http::{HttpClient, HttpResponse};
@@ -360,6 +361,45 @@ fn node_stops_while_its_configuration_and_certificates_hang() {
     cluster.nodes[0].wait_for_log("the certificate files do not respond");
     cluster.nodes[0].signal(Signal::TERM);
     assert!(cluster.nodes[0].wait().success());
+}
+
+/// Blocks the flushes of a node, and writes through it until RocksDB has no memtable left.
+fn stall_writes(cluster: &TestCluster, node: usize) {
+    set_rule(cluster, node, Some("hang write .sst"));
+    let http = cluster.http(node);
+    wait_for("RocksDB stops writes", || {
+        drop(http.try_request("PUT", "/v1/kv/t/k?w=3&timeout_ms=500", &[], &vec![0; 500_000]));
+        check(http.metric("quorate_writes_stopped") > 0.0, "it accepts writes")
+    });
+}
+
+/// Regression test: a write stall was reported as a hung disk, and made all nodes unready that shared it.
+#[test]
+#[ignore = "system"]
+fn write_stall_is_named_and_takes_out_only_a_minority() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { partitions: 4, ..ClusterOptions::SMALL });
+    load_shim(&mut cluster);
+    cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_STORAGE_WRITE_BUFFERS", "16 MiB"));
+    cluster.launch();
+    cluster.quorate().args(["table", "create", "t", "--conflicts", "lww"]).run().expect_code(0);
+    stall_writes(&cluster, 0);
+    wait_for_readyz(&cluster.http(0), " for ").expect_error(503, "not_ready", &["RocksDB has stalled writes"]);
+
+    stall_writes(&cluster, 1);
+    wait_for_slowly("both stalls are named", || {
+        let status = cluster.quorate().args(["status"]).run().text();
+        check(status.matches("RocksDB has stalled writes").count() == 2 && !status.contains("not responded"), status)
+    });
+    for node in 0..2 {
+        wait_for("the node is ready", || ok(Ok(cluster.http(node).get("/readyz"))));
+        cluster.http(node).get("/healthz").expect(200);
+    }
+
+    (0..2).for_each(|node| set_rule(&cluster, node, None));
+    wait_for_slowly("the stalls end", || {
+        let status = cluster.quorate().args(["status", "--check"]).run();
+        check(status.code == Some(0), status)
+    });
 }
 
 /// Defines the tests of each row. `make` finds a test's tier on the line before its `fn`.

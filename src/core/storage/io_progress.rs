@@ -15,6 +15,10 @@ pub struct IoProgress {
     pub read_errors: AtomicU64,
     /// Whether such a read still fails, and most other table files cannot be read either.
     pub are_tables_unreadable: AtomicBool,
+    /// Whether RocksDB has stopped all writes.
+    pub(crate) are_writes_stopped: AtomicBool,
+    /// Whether RocksDB stops or delays writes, and is running a flush or compaction that can end this.
+    pub is_catching_up: AtomicBool,
 }
 
 /// The numbers of started and finished operations of one kind. Counting needs no lock and no clock.

@@ -3,11 +3,12 @@
 use std::fs::{self, DirEntry};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use rocksdb::BoundColumnFamily;
 use rocksdb::properties::{
-    BACKGROUND_ERRORS, BLOCK_CACHE_CAPACITY, BLOCK_CACHE_USAGE, ESTIMATE_NUM_KEYS, ESTIMATE_PENDING_COMPACTION_BYTES,
-    IS_WRITE_STOPPED, NUM_RUNNING_COMPACTIONS, NUM_RUNNING_FLUSHES,
+    ACTUAL_DELAYED_WRITE_RATE, BACKGROUND_ERRORS, BLOCK_CACHE_CAPACITY, BLOCK_CACHE_USAGE, ESTIMATE_NUM_KEYS,
+    ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, NUM_RUNNING_COMPACTIONS, NUM_RUNNING_FLUSHES,
 };
 
 use crate::column_family::CfName;
@@ -24,7 +25,6 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
     let mut stats = StorageStats {
         compactions: db_property(NUM_RUNNING_COMPACTIONS),
         flushes: db_property(NUM_RUNNING_FLUSHES),
-        writes_stopped: db_property(IS_WRITE_STOPPED) > 0,
         background_errors: db_property(BACKGROUND_ERRORS),
         log_files: log_files as u64,
         log_bytes,
@@ -53,6 +53,17 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
         stats.cache_capacity_bytes = cf_property(BLOCK_CACHE_CAPACITY);
     }
     stats
+}
+
+/// Publishes whether RocksDB is stalling writes. The flusher thread cannot do this, because a stall can block it.
+pub(crate) fn sample_write_stall(database: &Database) {
+    let is_set = |name| database.db().property_int_value(name).ok().flatten().unwrap_or_default() > 0;
+    let is_stopped = is_set(IS_WRITE_STOPPED);
+    let is_stalled = is_stopped || is_set(ACTUAL_DELAYED_WRITE_RATE);
+    let is_catching_up = is_stalled && (is_set(NUM_RUNNING_FLUSHES) || is_set(NUM_RUNNING_COMPACTIONS));
+    let io = &database.stats().io;
+    io.are_writes_stopped.store(is_stopped, Ordering::Relaxed);
+    io.is_catching_up.store(is_catching_up, Ordering::Relaxed);
 }
 
 /// Returns the numbers of write delays and write stops of a column family since the database was opened.

@@ -31,6 +31,7 @@ impl SharedStats {
     pub fn snapshot(&self) -> StorageStats {
         let sample = self.sample().clone();
         StorageStats {
+            writes_stopped: self.io.are_writes_stopped.load(Ordering::Relaxed),
             fsync_times: *self.fsyncs(),
             corrupt: self.corrupt_families.load(Ordering::Relaxed),
             quarantine_bytes: self.quarantine_bytes.load(Ordering::Relaxed),

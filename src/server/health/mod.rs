@@ -7,6 +7,9 @@
 //! only if it is stalled although its disks respond, as in a deadlock. A restart does not repair a disk, which all
 //! nodes may share, and the next process would hang before it could report the cause.
 //!
+//! A *write stall*, in which RocksDB holds back writes until its flushes and compactions catch up, explains a stalled
+//! write or thread. It causes no restart either, which would discard the running compaction.
+//!
 //! # Limitations
 //!
 //! The shards and the control thread are watched only once the node is a member.
@@ -33,12 +36,12 @@ use crate::state::NodeShared;
 /// The interval between samples. Times are counted in samples, so a suspended process does not wake up unhealthy.
 const TICK: Duration = Duration::from_millis(500);
 /// The duration from which a stall is a fault. With the pause of a [`DiskProbe`], detection takes up to 11 seconds.
-const STALL_MIN: Duration = Duration::from_secs(8);
+pub(crate) const STALL_MIN: Duration = Duration::from_secs(8);
 /// The duration from which errors are a fault. It spans two tests of a [`DiskProbe`].
 const FAILURE_MIN: Duration = Duration::from_secs(3);
 /// The time after which a stalled thread needs a restart. A hung disk that explains the stall shows up earlier.
 const THREAD_RESTART_AFTER: Duration = Duration::from_secs(8);
-/// The same for a stalled database. RocksDB stops writes on purpose while compactions catch up, which can take minutes.
+/// The same for a stalled operation of the database. It is long, because one bad sector can be the cause.
 const DATABASE_RESTART_AFTER: Duration = Duration::from_mins(15);
 /// The time for which a failed read of the database is reported, as for the chunk directory.
 const READ_ERROR_AGE_MAX: Duration = Duration::from_mins(10);
@@ -64,6 +67,14 @@ impl HealthState {
     fn add(&mut self, component: NodeComponent, description: String, duration: Duration) {
         if !self.has_fault(component) {
             self.faults.push(NodeFault { component, description, duration });
+        }
+    }
+
+    /// Adds a write stall, unless a fault of the disk is its cause.
+    fn add_write_stall(&mut self, duration: Duration) {
+        if !self.has_fault(NodeComponent::DataDisk) {
+            let description = "flushes or compactions are behind, and RocksDB has stalled writes".to_owned();
+            self.add(NodeComponent::Compactions, description, duration);
         }
     }
 }
@@ -140,6 +151,8 @@ struct WatchedDisk {
 pub(crate) struct HealthCheck {
     disks: Vec<WatchedDisk>,
     database: [StallTimer; 3],
+    /// The time since RocksDB was last seen catching up.
+    caught_up: StallTimer,
     shards: Vec<StallTimer>,
     control: StallTimer,
     http_threads: Vec<StallTimer>,
@@ -223,9 +236,15 @@ impl HealthCheck {
     /// Checks the store's own operations, which can hang in one file or sector while the probes succeed.
     fn check_storage(&mut self, shared: &NodeShared, state: &mut HealthState) {
         let io = &shared.storage_stats.io;
-        let kinds = [("a write", &io.writes), ("an fsync", &io.fsyncs), ("a read", &io.reads)];
-        for ((operation, progress), timer) in kinds.into_iter().zip(&mut self.database) {
-            if let Some(time) = timer.sample(progress.finished_if_busy()) {
+        self.caught_up.time_while(!io.is_catching_up.load(Ordering::Relaxed));
+        let is_write_stall = self.is_write_stall();
+        let kinds =
+            [("an fsync", &io.fsyncs, false), ("a read", &io.reads, false), ("a write", &io.writes, is_write_stall)];
+        for ((operation, progress, is_held_back), timer) in kinds.into_iter().zip(&mut self.database) {
+            let Some(time) = timer.sample(progress.finished_if_busy()) else { continue };
+            if is_held_back {
+                state.add_write_stall(time);
+            } else {
                 state.add(NodeComponent::DataDisk, format!("the data disk has not responded to {operation}"), time);
             }
         }
@@ -240,6 +259,11 @@ impl HealthCheck {
         if is_recent {
             state.add(NodeComponent::DatabaseReads, "the data disk has had read errors".to_owned(), time);
         }
+    }
+
+    /// Returns whether RocksDB is catching up. This bridges the pause between two of its jobs.
+    fn is_write_stall(&self) -> bool {
+        self.caught_up.elapsed < FAILURE_MIN
     }
 
     /// Samples all threads, and returns one that is stalled. Of several, it is the one for which the others may wait.
@@ -275,7 +299,10 @@ impl HealthCheck {
         // An idle thread's timer starts before the thread blocks, so a shorter stall of the database explains it too.
         let waits_for_disk =
             state.has_fault(NodeComponent::DataDisk) || self.database.iter().any(|it| it.elapsed >= STALL_MIN / 2);
-        if !waits_for_disk {
+        if self.is_write_stall() {
+            // A shard can wait behind many delayed writes, none of which takes long enough for a fault.
+            state.add_write_stall(time);
+        } else if !waits_for_disk {
             state.add(NodeComponent::Threads, format!("{thread} has not responded"), time);
         }
     }

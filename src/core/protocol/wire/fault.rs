@@ -18,11 +18,14 @@ pub enum NodeComponent {
     Descriptors,
     /// The shard threads, the control thread and the HTTP threads.
     Threads,
+    /// The flushes and compactions of the database. RocksDB stalls writes while they are behind.
+    Compactions,
 }
 
 impl NodeComponent {
     /// All components.
-    pub const ALL: [Self; 5] = [Self::DataDisk, Self::ChunkDisk, Self::DatabaseReads, Self::Descriptors, Self::Threads];
+    pub const ALL: [Self; 6] =
+        [Self::DataDisk, Self::ChunkDisk, Self::DatabaseReads, Self::Descriptors, Self::Threads, Self::Compactions];
 
     /// Returns the name in metric labels.
     #[must_use]
@@ -33,13 +36,14 @@ impl NodeComponent {
             Self::DatabaseReads => "database_reads",
             Self::Descriptors => "descriptors",
             Self::Threads => "threads",
+            Self::Compactions => "compactions",
         }
     }
 
     /// Returns whether a fault makes the node unhealthy. Otherwise the node serves with the copies of other owners.
     #[must_use]
     pub const fn is_essential(self) -> bool {
-        matches!(self, Self::DataDisk | Self::Descriptors | Self::Threads)
+        matches!(self, Self::DataDisk | Self::Descriptors | Self::Threads | Self::Compactions)
     }
 }
 

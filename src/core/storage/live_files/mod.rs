@@ -7,6 +7,8 @@
 //!
 //! After a loss, the thread fails the database, which stops the node, and saves the data (see [`rescue`]).
 //!
+//! The thread never writes to the database, so it also samples whether RocksDB is stalling writes.
+//!
 //! # Limitations
 //!
 //! A table or blob file that changes in place is corrupt, which is left to `corruption_monitor`. A truncation that
@@ -31,6 +33,7 @@ use rocksdb::properties::MIN_LOG_NUMBER_TO_KEEP;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
 use crate::database::Database;
+use crate::sampling::sample_write_stall;
 use crate::space::blob_usage;
 use crate::sync_watermark::WATERMARK_FILE;
 
@@ -231,6 +234,7 @@ impl LiveFiles {
             if !(is_due || has_moved || is_stopping) {
                 continue;
             }
+            sample_write_stall(&self.database);
             checked_at = Instant::now();
             match self.find_loss() {
                 Ok(None) => {}

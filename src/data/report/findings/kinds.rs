@@ -68,6 +68,12 @@ kinds! {
     NodeUnhealthy = "node_unhealthy", Critical,
         "the node fails its readiness probes, requests through it can fail, and its partitions have one replica less",
         ["check the disk with `dmesg` and `iostat -xz 5 3`; the node recovers by itself once the disk works"];
+    WriteStall = "write_stall", Critical,
+        "requests that need the node wait or time out; it is unready if most members have no stall",
+        [
+            "lower the write rate, and wait; do not restart the node, which would discard the running compaction",
+            "check with `iostat -xz 5 3` whether the disk is saturated; if so, use a faster one or add a node",
+        ];
     NodeIsolated = "node_isolated", Critical,
         "requests that the node coordinates for those partitions can fail, although it responds",
         ["repair the links that link_down reports; until then, send requests to other nodes"];

@@ -177,6 +177,7 @@ fn fault_finding(name: &str, fault: &NodeFault) -> Finding {
         ]),
         NodeComponent::Threads => Finding::new(FindingKind::NodeUnhealthy, summary)
             .with_remedies(&["check the host's CPU and memory; if the stall lasts, the node's supervisor restarts it"]),
+        NodeComponent::Compactions => Finding::new(FindingKind::WriteStall, summary),
         NodeComponent::ChunkDisk => {
             Finding { severity: Severity::Critical, ..Finding::new(FindingKind::ChunkDirFailing, summary) }
         }
