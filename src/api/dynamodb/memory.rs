@@ -4,10 +4,11 @@
 //! The charge for the response begins before it is encoded, and lasts until it is sent. These are estimates, because
 //! the allocator keeps no account per request.
 //!
-//! The fair share of a principal has two exceptions. Each principal can use [`RESERVED_BYTES`], even while a request
-//! of another overdraws the budget. And one request at a time may read beyond its principal's share. A request keeps
+//! The fair share of a principal has three exceptions. Each principal can use [`RESERVED_BYTES`], even while a request
+//! of another overdraws the budget. One request at a time may read beyond its principal's share. A request keeps
 //! its charges while it asks for more, so several requests could otherwise block each other, and a large one could
-//! block itself. This overdraft does not cover the response, which outlasts the request.
+//! block itself. A response outlasts its request, so it may exceed the share only while the budget is otherwise nearly
+//! idle. It is then no longer idle for any other, until that response is sent.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -21,6 +22,8 @@ use crate::error::from_failure;
 
 /// The memory that a principal can use beyond its fair share. It fits a write of the largest item, or a page.
 const RESERVED_BYTES: usize = 8 << 20;
+/// The ratio of the budget to the most that other requests may hold while a response exceeds its principal's share.
+const IDLE_DIVISOR: usize = 8;
 /// The bytes by which a response may exceed its reservation, so that small ones need none. The connection limit bounds
 /// their total.
 const RESPONSE_SLACK_BYTES: usize = 32 << 10;
@@ -36,7 +39,8 @@ const NESTING_BYTES: usize = 320;
 #[derive(Debug, Clone)]
 pub(crate) struct RequestBudget {
     shares: HttpMemoryBudget,
-    /// The largest estimate for one request. Without a limit, 16 MiB of nested maps would take a gigabyte.
+    /// The largest estimate for one request, and the largest response. Without a limit, 16 MiB of nested maps would
+    /// take a gigabyte.
     request_bytes_max: usize,
     /// The permit of the one request whose reads may exceed the share of its principal.
     overdraft: Arc<Semaphore>,
@@ -140,17 +144,28 @@ impl StoreAccounting for RequestMemory {
 
 impl ResponseQuota for RequestMemory {
     fn reserve(&self, bytes: usize) -> Result<(), Error> {
+        let RequestBudget { shares, request_bytes_max, .. } = &self.budget;
+        if bytes > *request_bytes_max {
+            return Err(Error::validation(format!(
+                "the response would exceed this node's limit of {} MiB of JSON; request fewer items or attributes at \
+                 once, or raise storage.memory",
+                request_bytes_max >> 20
+            )));
+        }
         if bytes > RESPONSE_SLACK_BYTES
             && let Some(held) = self.lock().as_mut()
             && bytes > held.response_bytes + RESPONSE_SLACK_BYTES
         {
             let added = bytes - held.response_bytes;
-            if held.charge.bytes() < RESERVED_BYTES {
+            let is_idle = |_, all: usize| all.saturating_sub(held.charge.bytes()) <= shares.limit() / IDLE_DIVISOR;
+            if let Some(charge) = shares.try_charge_if(&self.client, added, is_idle) {
+                held.charge.merge(charge);
+            } else if held.charge.bytes() < RESERVED_BYTES {
                 held.charge.merge(self.budget.charge(&self.client, added).map_err(from_failure)?);
             } else {
                 // In a small pool, the request's own reads can fill its share, and would do so on every retry.
                 let read_bytes = held.charge.bytes() - held.response_bytes;
-                self.budget.shares.extend(&self.client, &mut held.charge, added, read_bytes).map_err(from_failure)?;
+                shares.extend(&self.client, &mut held.charge, added, read_bytes).map_err(from_failure)?;
             }
             held.response_bytes = bytes;
         }
@@ -284,8 +299,8 @@ mod tests {
         second.response_quota().reserve(RESERVED_BYTES).unwrap();
     }
 
-    #[test]
-    fn own_reads_do_not_block_a_response_in_a_small_pool() {
+    /// Returns the budget of a node with the least memory.
+    fn small_budget() -> RequestBudget {
         let mut plan = quorate_config::memory_plan::MemoryPlan::largest();
         for pool in &mut plan.pools {
             pool.bytes = 64 << 20;
@@ -293,12 +308,47 @@ mod tests {
         }
         let memory = quorate_frontend::NodeMemory::new(plan);
         let shares = memory.budget(quorate_frontend::BufferKind::DynamoDbRequests, Arc::default());
-        let budget = RequestBudget::new(shares, 56 << 20);
+        RequestBudget::new(shares, 56 << 20)
+    }
+
+    /// Regression test: a response that outgrew the share of its principal was throttled on every retry.
+    #[test]
+    fn largest_response_fits_an_idle_node_and_a_larger_one_is_invalid() {
+        for budget in [small_budget(), budget(BUDGET_BYTES)] {
+            let guard = RequestMemory::reserve(&budget, &ClientIdentity::UnixUser(1), b"{}").unwrap();
+            for bytes in (0..=budget.request_bytes_max).step_by(1 << 20) {
+                guard.0.charge_read(&guard.0.client, 64 << 10).unwrap();
+                guard.response_quota().reserve(bytes).unwrap();
+            }
+            let error = guard.response_quota().reserve(budget.request_bytes_max + 1).unwrap_err();
+            assert_eq!(error.kind, quorate_dynamodb::ErrorKind::Validation);
+        }
+    }
+
+    #[test]
+    fn one_response_at_a_time_exceeds_its_share_until_it_is_sent() {
+        let budget = small_budget();
+        let [first, second] =
+            [1, 2].map(|user| RequestMemory::reserve(&budget, &ClientIdentity::UnixUser(user), b"{}").unwrap());
+        first.response_quota().reserve(40 << 20).unwrap();
+        first.response_quota().reserve(50 << 20).unwrap();
+        let unread = first.into_response(vec![0; 50 << 20]);
+        second.response_quota().reserve(20 << 20).unwrap();
+        let error = second.response_quota().reserve(50 << 20).unwrap_err();
+        assert_eq!(error.kind, quorate_dynamodb::ErrorKind::Throttling);
+        drop(unread);
+        second.response_quota().reserve(50 << 20).unwrap();
+    }
+
+    #[test]
+    fn own_reads_do_not_block_a_response_in_a_small_pool() {
+        let budget = small_budget();
+        let _other = budget.shares.charge_without_limit(&ClientIdentity::UnixUser(2), 16 << 20);
         let client = ClientIdentity::UnixUser(1);
         let guard = RequestMemory::reserve(&budget, &client, b"{}").unwrap();
         guard.0.charge_read(&client, 40 << 20).unwrap();
-        guard.response_quota().reserve(32 << 20).unwrap();
-        guard.response_quota().reserve(33 << 20).unwrap_err();
+        guard.response_quota().reserve(24 << 20).unwrap();
+        guard.response_quota().reserve(25 << 20).unwrap_err();
     }
 
     #[test]

@@ -45,6 +45,7 @@ pub trait Requester: Send + Sync {
 /// A limit on the memory of one response. The JSON of an item can take forty times its size.
 pub trait ResponseQuota: Send + Sync {
     /// Reserves memory for a response of `bytes` in total, including earlier reservations, or fails with `Throttling`.
+    /// Fails with `Validation` if the response can never fit.
     ///
     /// It is called before items are encoded, and before a write that returns one is applied.
     fn reserve(&self, bytes: usize) -> Result<(), Error>;
