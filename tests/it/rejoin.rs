@@ -291,7 +291,26 @@ fn member_with_another_replication_factor_gets_no_session() {
     for node in 0..2 {
         wait_for("the handshake to fail", || {
             let status = cluster.status(node).to_string();
-            if status.contains("created separately") { Ok(()) } else { Err(status) }
+            if status.contains("those of one are forged") { Ok(()) } else { Err(status) }
         });
     }
+}
+
+/// Regression test: the hints spoke of separately created clusters, and advised emptying the unwanted one.
+#[test]
+#[ignore = "system"]
+fn status_names_the_node_that_rejoined_with_forged_ring_parameters() {
+    // n2 claims that there is one replica, and n3 is a member of the real cluster.
+    let mut cluster = start_with_seeds(3, 2);
+    (0..2).for_each(|node| create_on(&cluster, node, &[0, 1], 1));
+    cluster.grant_app(2);
+    cluster.wait_ready(&[0, 1]);
+    restart_empty(&mut cluster, 0);
+    cluster.nodes[0].wait_for_log("quarantined until");
+    cluster.nodes[1].kill();
+    create_on(&cluster, 2, &[0, 2], 3);
+    let cause = format!("has rejoined through node {}, whose ring parameters are forged", member(&cluster, 1).id);
+    let status = admin(&cluster, "status --json").run().json()["findings"].to_string();
+    assert!(status.contains(&cause), "{status}");
+    assert!(status.contains("keep the data of all others") && !status.contains("belongs to"), "{status}");
 }

@@ -224,11 +224,6 @@ fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, Se
     {
         return Err(SessionError::ClusterMismatch { ours, theirs });
     }
-    if ours.hash_seed.zip(theirs.hash_seed).is_some_and(|(ours, theirs)| ours != theirs)
-        || ours.parameters.zip(theirs.parameters).is_some_and(|(ours, theirs)| ours != theirs)
-    {
-        return Err(SessionError::ParameterMismatch);
-    }
     let certified = match identity.role {
         Role::Node(node) => Some(node),
         Role::Client(_) | Role::Admin(_) => None,
@@ -236,7 +231,23 @@ fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, Se
     if theirs.node != certified {
         return Err(SessionError::IdentityMismatch { hello: theirs.node, certificate: identity.role.clone() });
     }
+    // The error can name the peer, so its ID must have been verified.
+    check_ring_parameters(ours, theirs)?;
     Ok(version)
+}
+
+/// Checks that two members have the same ring parameters.
+fn check_ring_parameters(ours: &Hello, theirs: &Hello) -> Result<(), SessionError> {
+    let has_other_seed = ours.hash_seed.zip(theirs.hash_seed).is_some_and(|(ours, theirs)| ours != theirs);
+    if !has_other_seed && ours.parameters.zip(theirs.parameters).is_none_or(|(ours, theirs)| ours == theirs) {
+        return Ok(());
+    }
+    let rejoin = |hello: &Hello| hello.node.zip(hello.rejoin_sources.first().copied());
+    Err(match rejoin(ours).xor(rejoin(theirs)) {
+        Some((node, seed)) => SessionError::UnconfirmedParameters { node, seed },
+        None if has_other_seed => SessionError::HashSeedMismatch,
+        None => SessionError::ParameterMismatch,
+    })
 }
 
 fn check_expected(expected: Option<NodeId>, identity: &Identity) -> Result<(), SessionError> {

@@ -55,12 +55,22 @@ pub enum SessionError {
     /// The cluster IDs differ, because an address or a data directory belongs to another cluster.
     #[error("the peer belongs to cluster {theirs}, this process to {ours}; check the address and the data directory")]
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
-    /// The nodes have different ring parameters, so each would reject the metadata of the other.
+    /// The nodes have different hash seeds, so each would reject the metadata of the other.
+    #[error("the two nodes belong to clusters that were created separately; check the address and the data directory")]
+    HashSeedMismatch,
+    /// The nodes have the same random hash seed, but other ring parameters, which no command can change.
     #[error(
-        "the two nodes belong to clusters that were created separately; check the address, or empty the data \
-         directories of the unwanted cluster"
+        "the two nodes have the same hash seed, but different partition or replica counts, so those of one are forged; \
+         compare them with the other members, and keep all data directories"
     )]
     ParameterMismatch,
+    /// The nodes have different ring parameters, and `node` has only the word of `seed` for its own.
+    #[error(
+        "the ring parameters differ: node {node} has rejoined with those of node {seed}, which no majority has \
+         confirmed; if the latter was removed or is not a member, delete it from `seeds`, and restart only the \
+         rejoined node with its data directory moved aside"
+    )]
+    UnconfirmedParameters { node: NodeId, seed: NodeId },
     /// The node ID in the peer's handshake message differs from the node ID in the peer's certificate.
     #[error("the peer identifies as {}, but its certificate belongs to {certificate}", describe_node(*.hello))]
     IdentityMismatch { hello: Option<NodeId>, certificate: Role },
@@ -110,7 +120,9 @@ impl SessionError {
             Self::VersionMismatch { .. }
             | Self::Formats(_)
             | Self::ClusterMismatch { .. }
+            | Self::HashSeedMismatch
             | Self::ParameterMismatch
+            | Self::UnconfirmedParameters { .. }
             | Self::IdentityMismatch { .. }
             | Self::UnexpectedNode { .. } => Some(CloseCode::HelloMismatch),
             Self::Peer(_) | Self::Unauthorized(_) | Self::CertificateExpired(_) => Some(CloseCode::Unauthorized),

@@ -17,6 +17,8 @@ pub struct MemberReport {
     /// The partition count, replication factor and hash seed of the member's cluster, or `None` if it has not joined
     /// one.
     pub parameters: Option<RingParameters>,
+    /// A node from which the member has its parameters, if it is quarantined. Only `quorate status` asks for it.
+    pub rejoin_source: Option<NodeId>,
 }
 
 impl MemberReport {
@@ -31,6 +33,14 @@ impl MemberReport {
     #[must_use]
     pub fn is_same_cluster(&self, layout: &Layout) -> bool {
         self.parameters == Some(layout.parameters())
+    }
+
+    /// Returns whether this member has the hash seed of `layout`, but other ring parameters. No command can change
+    /// them, so those of one side are forged.
+    #[must_use]
+    pub fn has_conflicting_parameters(&self, layout: &Layout) -> bool {
+        let ours = layout.parameters();
+        self.parameters.is_some_and(|theirs| theirs.hash_seed == ours.hash_seed && theirs != ours)
     }
 }
 

@@ -50,6 +50,8 @@ enum NonMemberReason {
     NotJoined,
     /// The node belongs to another cluster.
     OtherCluster,
+    /// The node or the member that supplied the layout has forged ring parameters.
+    ConflictingParameters,
 }
 
 /// The cluster-wide progress of a rebalance.
@@ -95,6 +97,9 @@ impl ChangeProgress {
             match (&reports.moves, reports.parameters) {
                 (None, _) => progress.unresponsive.push(*node),
                 (Some(_), None) => progress.non_members.push((*node, NonMemberReason::NotJoined)),
+                (Some(_), Some(_)) if reports.has_conflicting_parameters(layout) => {
+                    progress.non_members.push((*node, NonMemberReason::ConflictingParameters));
+                }
                 (Some(_), Some(_)) if !reports.is_same_cluster(layout) => {
                     progress.non_members.push((*node, NonMemberReason::OtherCluster));
                 }

@@ -182,7 +182,10 @@ impl AuthPolicy for RosterAuthorizer {
                 if let Some(removal) = registry.removal(*node) {
                     return Err(format!("node {node} is no longer a member: {}", removal.by));
                 }
-                Err(format!("node {node} is not a cluster member; an administrator must add it first"))
+                Err(format!(
+                    "node {node} is not a cluster member; an administrator must add it first, unless the refusing node \
+                     has just rejoined through a seed that forged the members; `quorate status` then names that seed"
+                ))
             }
             (Role::Node(_), Some(_)) => Ok(()),
         }

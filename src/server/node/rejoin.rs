@@ -195,7 +195,11 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     let base = base.ok_or("no reachable member remembers an earlier disk of this node")?;
     // Clusters under one CA have the same ID, but each has its own random hash seed.
     if let Some(other) = states.iter().find(|state| state.reply.spec.parameters != base.reply.spec.parameters) {
-        return Err(format!("{} and {} belong to different clusters; correct `seeds`", base.address, other.address));
+        return Err(format!(
+            "{} and {} belong to different clusters, or one has forged its ring parameters; delete any node that is \
+             not a member from `seeds`",
+            base.address, other.address
+        ));
     }
     if let Some(removal) = members.iter().find_map(|state| state.metadata.registry().removal(me)) {
         return Err(format!("this node is no longer a member: {}; give it a new certificate", removal.by));

@@ -186,9 +186,10 @@ impl Survey {
             };
             self.rows.push(MemberStatus { name: None, node: None, address, zone: String::new(), status: Err(reason) });
         }
-        // A node with the data directory of another cluster must not make the members look foreign.
-        let support =
-            |view: &ViewReply| self.reports.values().filter(|it| it.parameters == Some(view.parameters)).count();
+        // A node with the data directory of another cluster must not make the members look foreign. Neither must a
+        // quarantined node, which only repeats what its seed has claimed.
+        let confirmed = || self.reports.values().filter(|report| report.rejoin_source.is_none());
+        let support = |view: &ViewReply| confirmed().filter(|it| it.parameters == Some(view.parameters)).count();
         let best = rings.into_iter().max_by_key(|(view, _)| (support(view), view.layout));
         self.ring = self.ring.take().or(best);
     }
@@ -204,9 +205,14 @@ async fn query_node(
     let (moves, ring) = tokio::join!(control.moves(), control.ring());
     // A node that has not joined a cluster has no ring.
     let ring = ring.ok();
+    let rejoin_source = control.hello().rejoin_sources.first().copied();
     control.close().await;
-    let report =
-        MemberReport { status: None, moves: moves.ok(), parameters: ring.as_ref().map(|(view, _)| view.parameters) };
+    let report = MemberReport {
+        status: None,
+        moves: moves.ok(),
+        parameters: ring.as_ref().map(|(view, _)| view.parameters),
+        rejoin_source,
+    };
     Ok(NodeReplies { status, ring, report })
 }
 

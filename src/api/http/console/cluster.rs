@@ -169,7 +169,10 @@ mod tests {
                 waits_for: vec![id],
             });
             let moves = Some(NodeMoves { layout: layout.id(), copies: copies.collect() });
-            snapshot.reports.insert(id, MemberReport { status: Some(status()), moves, parameters: Some(parameters) });
+            snapshot.reports.insert(
+                id,
+                MemberReport { status: Some(status()), moves, parameters: Some(parameters), rejoin_source: None },
+            );
             snapshot.details.entry(id).or_default();
             snapshot.members.push(member(n, Ok(status())));
         }

@@ -87,7 +87,8 @@ async fn poll(monitor: &dyn Monitor, view: Arc<View>, metadata: Arc<ClusterMetad
         let status = reply.map(|(status, moves, details)| {
             // A link comes up only between members of the same cluster.
             let parameters = Some(view.layout.parameters());
-            *report = MemberReport { status: Some(status.clone()), moves: Some(moves), parameters };
+            *report =
+                MemberReport { status: Some(status.clone()), moves: Some(moves), parameters, rejoin_source: None };
             snapshot.details.insert(id, details);
             status
         });

@@ -26,6 +26,12 @@ const PEER_FINDINGS_MAX: usize = 4;
 /// This restart needs no stop check, because a node with an empty data directory is part of no quorum.
 const SET_SEEDS: &str = "if it has lost its disk, set `seeds` in its configuration and restart it, so that it rejoins";
 const AWAIT_REJOIN: &str = "if it has lost its disk, wait until it rejoins through its seeds; its /readyz says why not";
+const ADD_AGAIN: &str = "otherwise `quorate cluster progress` prints the command that adds it again";
+const COMPARE_MEMBERS: &str = "keep all data directories, and run `quorate status` with all members in the profile";
+/// This restart needs no stop check either, because a node with other ring parameters has no link to a member.
+const FORGED_SEED_REMEDIES: &[&str] =
+    &["delete that seed from `seeds` on all nodes; then start only the rejoined node again, with its data directory \
+     moved aside; keep the data of all others"];
 const SHARD_PORT_REMEDIES: &[&str] =
     &["unless a node has just started, open both UDP ports; `quorate status` lists all that must be reachable"];
 
@@ -62,7 +68,7 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
             }
             (_, Some(status)) if status.health.is_unhealthy() => own_problems(status),
             (_, Some(status)) => [own_problems(status), peer_problems(status, &down, &mut pairs)].concat(),
-            (Ok(status), None) => vec![not_serving(member, status)],
+            (Ok(status), None) => vec![not_serving(observation, member, status)],
             (Err(_), None) if member.node.is_some_and(|node| cut_off.contains(&node)) => Vec::new(),
             (Err(reason), None) => vec![not_responding(observation, member, reason, &alive)],
         };
@@ -90,15 +96,27 @@ const fn rejoin_advice(status: &NodeStatus) -> &'static str {
     if status.health.has_seeds { AWAIT_REJOIN } else { SET_SEEDS }
 }
 
-/// Describes a member that responds, but with an empty data directory or that of another cluster.
-fn not_serving(member: &MemberStatus, status: &NodeStatus) -> Finding {
-    let (problem, remedy) = match status.cluster {
-        None => ("has an empty data directory", rejoin_advice(status)),
-        Some(_) => ("belongs to another cluster", "check that it was started with the right data directory"),
+/// Describes a member that responds, but with an empty data directory or with other ring parameters.
+fn not_serving(observation: &Observation<'_>, member: &MemberStatus, status: &NodeStatus) -> Finding {
+    let finding = |problem: &str, remedies: &[&str]| {
+        let summary = format!("{} ({}) {problem}", member.label(), member.address);
+        Finding::new(FindingKind::NodeDown, summary).with_remedies(remedies)
     };
-    let summary = format!("{} ({}) {problem}", member.label(), member.address);
-    Finding::new(FindingKind::NodeDown, summary)
-        .with_remedies(&[remedy, "otherwise `quorate cluster progress` prints the command that adds it again"])
+    if status.cluster.is_none() {
+        return finding("has an empty data directory", &[rejoin_advice(status), ADD_AGAIN]);
+    }
+    let report = observation.reports.get(&status.node);
+    if let Some(seed) = report.and_then(|report| report.rejoin_source) {
+        let row = observation.members.iter().find(|other| other.node == Some(seed));
+        let seed = row.map_or_else(|| format!("node {seed}"), |row| format!("{} ({})", row.label(), row.address));
+        let problem = format!("has rejoined through {seed}, whose ring parameters are forged or of another cluster");
+        return finding(&problem, FORGED_SEED_REMEDIES);
+    }
+    if report.zip(observation.cluster).is_some_and(|(report, (_, ours))| report.has_conflicting_parameters(ours.layout))
+    {
+        return finding("has another partition or replica count, so those of one side are forged", &[COMPARE_MEMBERS]);
+    }
+    finding("belongs to another cluster", &["check that it was started with the right data directory", ADD_AGAIN])
 }
 
 fn not_responding(

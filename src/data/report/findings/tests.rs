@@ -44,7 +44,8 @@ impl Sample {
                 waits_for: Vec::new(),
             });
             let moves = Some(NodeMoves { layout: layout.id(), copies: copies.collect() });
-            reports.insert(*id, MemberReport { status: None, moves, parameters: Some(parameters) });
+            reports
+                .insert(*id, MemberReport { status: None, moves, parameters: Some(parameters), rejoin_source: None });
             let mut status = NodeStatus { node: *id, name: name.clone(), ..status() };
             status.formats.supported = FormatLevel::LATEST;
             members.push(member(id.as_u128(), Ok(status)));

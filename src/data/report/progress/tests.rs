@@ -46,7 +46,10 @@ fn reports_for(layout: &Layout, nodes: impl Iterator<Item = u128>) -> BTreeMap<N
     let reports = |id: u128| {
         let copies = layout.owned_by(NodeId::new(id)).map(copy).collect();
         let moves = Some(NodeMoves { layout: layout.id(), copies });
-        (NodeId::new(id), MemberReport { status: None, moves, parameters: Some(layout.parameters()) })
+        (
+            NodeId::new(id),
+            MemberReport { status: None, moves, parameters: Some(layout.parameters()), rejoin_source: None },
+        )
     };
     nodes.map(reports).collect()
 }

@@ -179,6 +179,9 @@ fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberRe
     let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();
     let reason = match reason {
         NonMemberReason::NotJoined => "has an empty data directory; unless it rejoins through its seeds, add it",
+        NonMemberReason::ConflictingParameters => {
+            return format!("{name} has other ring parameters; keep its data, and see `quorate status` for the cause");
+        }
         NonMemberReason::OtherCluster => {
             "belongs to another cluster; only if that cluster can spare its data, which `quorate cluster can-stop` \
              checks there, restart it with an empty data directory, and add it"

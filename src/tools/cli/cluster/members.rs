@@ -39,7 +39,7 @@ pub(super) async fn query_all(
 async fn query(control: &AdminClient) -> Option<MemberReport> {
     let status = control.status().await.ok()?;
     let parameters = control.state().await.ok()?.spec.map(|spec| spec.parameters);
-    Some(MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters })
+    Some(MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters, rejoin_source: None })
 }
 
 /// Sends the new cluster metadata `desired` directly to every member, which is faster than gossip. A member applies the
