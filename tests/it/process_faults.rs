@@ -18,7 +18,7 @@ use crate::wait_for;
 
 const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL };
 
-fn open_fifo(cluster: &TestCluster, name: &str, access: OFlags) -> File {
+pub(crate) fn open_fifo(cluster: &TestCluster, name: &str, access: OFlags) -> File {
     let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let open = || rustix::fs::open(cluster.path(name), flags, Mode::empty()).map_err(|error| error.to_string());
     wait_for("the pipe has a reader", open).into()

@@ -1,16 +1,20 @@
 //! Tests of the `Type=notify` protocol, with a real server process and a fake systemd socket.
 
 use std::fs;
+use std::io::Write as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
+use rustix::fs::OFlags;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::DEADLINE;
+use crate::process_faults::open_fifo;
 use crate::readiness::wait_for_readyz;
 use crate::resource_faults::{load_shim, set_rule};
 use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::command::shell;
 use crate::support::process::Signal;
 
 /// The watchdog timeout. The server pings four times per timeout.
@@ -217,6 +221,23 @@ fn stalled_http_threads_are_reported_and_stop_the_watchdog_pings() {
 
     set_rule(&cluster, 0, None);
     cluster.wait_all_ready();
+}
+
+/// Regression test: systemd reported the result `protocol` for a clean exit, and started the node again.
+#[test]
+#[ignore = "system"]
+fn node_that_is_stopped_during_startup_still_completes_the_protocol() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+    let mut systemd = FakeSystemd::attach(&mut cluster, 0);
+    shell("rm n1.toml && mkfifo n1.toml", &cluster.path("")).expect_code(0);
+    cluster.nodes[0].start();
+    let mut pipe = open_fifo(&cluster, "n1.toml", OFlags::WRONLY);
+    cluster.nodes[0].signal(Signal::TERM);
+    pipe.write_all(cluster.config(0).as_bytes()).unwrap();
+    drop(pipe);
+    systemd.recv_until("STOPPING=1");
+    assert!(systemd.position("READY=1").is_some(), "{:#?}", systemd.messages);
+    assert!(cluster.nodes[0].wait().success());
 }
 
 #[test]

@@ -74,6 +74,8 @@ fn run_supervised(
     let drain_time = options.config.drain_time;
     let node = Node::start(options)?;
     if signals.wait_for_stop(PENDING_SIGNAL_WAIT) {
+        // systemd takes an exit before `READY=1` for a failure, and would start the node again.
+        supervisor.ready(node.shared.health.clone());
         supervisor.stopping();
         node.stop();
         return node.join();
