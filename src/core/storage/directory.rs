@@ -42,8 +42,14 @@ pub enum DirectoryError {
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
     path: PathBuf,
-    /// The locked file. Dropping it releases the lock.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDirectory {
+    fn drop(&mut self) {
+        // A child process that is being spawned shares the descriptor, so closing it might not release the lock.
+        drop(self.lock.unlock());
+    }
 }
 
 impl DataDirectory {
@@ -72,7 +78,7 @@ impl DataDirectory {
         if created {
             sync_dir_entry(path).map_err(failed)?;
         }
-        Ok(Self { path: path.to_owned(), _lock: lock })
+        Ok(Self { path: path.to_owned(), lock })
     }
 
     /// Returns the path of the data directory.

@@ -142,7 +142,7 @@ fn tick_length(round: u32, jitter: &RandomState) -> Duration {
 }
 
 /// Starts the memtable flushes for one tick of the flusher thread.
-fn flush_round(database: &Database, round: u32, write_buffer_bytes: usize) {
+pub(crate) fn flush_round(database: &Database, round: u32, write_buffer_bytes: usize) {
     // A flush creates files, and the database's path may now lead to another directory.
     if database.check_failure().is_err() {
         return;

@@ -143,11 +143,18 @@ pub(super) struct ChunkDirectory {
     path: PathBuf,
     configured: Option<PathBuf>,
     id: Vec<u8>,
-    /// The identity file. Dropping it releases the lock.
+    /// The locked identity file.
     file: File,
     inode: String,
     /// The file system identity of the data directory.
     data_identity: Vec<u8>,
+}
+
+impl Drop for ChunkDirectory {
+    fn drop(&mut self) {
+        // See `DataDirectory`.
+        drop(self.file.unlock());
+    }
 }
 
 impl ChunkDirectory {
