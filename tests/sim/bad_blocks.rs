@@ -7,6 +7,8 @@
 //! - For good, on one node, and together with their index rows, so that they cannot be named.
 //!
 //! Only the last one makes a node degraded, so all other checkers apply in full. None of them needs an administrator.
+//!
+//! The fault also makes the storage of a running node give up some of its hints, or its feed logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,6 +122,9 @@ pub(crate) fn inject(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
     if sim.options.data_loss_owners_max() == 0 {
         return;
     }
+    if sim.nemesis_rng.chance(400_000) && discard_hints_or_feed(sim, node_idx) {
+        return;
+    }
     if has_damage(sim) || sim.nodes.iter().any(SimNode::is_degraded) {
         return remedies::follow(sim, node_idx, duration_ns);
     }
@@ -158,6 +163,30 @@ pub(crate) fn inject(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
         process::stop(sim, node_idx, "restarted by an operator");
         sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
     }
+}
+
+/// Discards some hints of a running node that has any, or else the feed logs of `node_idx` if they are watched. Returns
+/// whether it did.
+fn discard_hints_or_feed(sim: &mut SimCluster, node_idx: u16) -> bool {
+    let has_hints =
+        |node: &SimNode| node.running && node.disk.stored_hints().chain(node.disk.stored_key_hints()).next().is_some();
+    let holder = (0..sim.options.nodes).find(|at| has_hints(&sim.nodes[usize::from(*at)]));
+    if let Some(holder) = holder
+        && degraded::try_degrade(sim, holder)
+    {
+        sim.log(|| format!("n{} discards hints", holder + 1));
+        sim.nodes[usize::from(holder)].disk.discard_hints(&mut sim.disk_rng);
+        sim.stats.hint_discards += 1;
+        return true;
+    }
+    if sim.options.feed.watchers == 0 {
+        return false;
+    }
+    sim.log(|| format!("n{} discards its feed logs", node_idx + 1));
+    sim.nodes[usize::from(node_idx)].disk.discard_feed();
+    sim.feed_history.record_loss(node_idx, sim.now + MS);
+    sim.stats.feed_discards += 1;
+    true
 }
 
 /// Makes about half of the items unreadable for good, each on one of `nodes`.

@@ -43,6 +43,9 @@ const LOG_TRIM_BATCH: u64 = 16;
 const SHORT_PAGE_ITEMS: usize = 8;
 const SHORT_PAGE_BYTES: u64 = 2048;
 
+/// The probability that the storage fails to discard damage after it has agreed to, in parts per million.
+const FAILED_SWAP_CHANCE: u32 = 150_000;
+
 /// The number of recent batches that exist only in the write-ahead log.
 const UNDO_BATCHES_MAX: usize = 64;
 
@@ -71,6 +74,10 @@ pub(crate) struct SimDisk {
     durable: PartitionData,
     pub(crate) files: SimFiles,
     pub(crate) bad_blocks: BadBlocks,
+    /// The number of hints of both kinds that the storage has given up, and that the running process may still count.
+    pub(crate) discarded_hints: u64,
+    /// The shards that have learned of the latest of those losses.
+    informed_shards: BTreeSet<u16>,
     /// The partitions for which storage exists. Creating or dropping one is immediately durable.
     created_partitions: BTreeSet<PartitionId>,
     /// The partitions in which a fault has ever changed or removed an item without a write.
@@ -298,6 +305,7 @@ impl SimDisk {
     /// Opens the store for a new process, which makes all committed batches durable. Returns the new boot generation.
     pub(crate) fn open(&mut self) -> BootGeneration {
         self.boot_generation += 1;
+        self.discarded_hints = 0;
         self.undo_log.clear();
         self.cached.clear();
         self.make_durable(self.sequence);
@@ -548,6 +556,28 @@ impl SimDisk {
         self.committed.values().flat_map(|map| rows_of_kind(map, KeyKind::KeyHint))
     }
 
+    /// Removes about half of the fsynced hints of both kinds, as the salvage of a running node does.
+    pub(crate) fn discard_hints(&mut self, rng: &mut SimRng) {
+        let mut lost = Vec::new();
+        for (partition, map) in &self.durable {
+            let rows = rows_of_kind(map, KeyKind::Hint).chain(rows_of_kind(map, KeyKind::KeyHint));
+            let flushed = rows.filter(|(key, value)| self.row(*partition, key) == Some(value));
+            lost.extend(flushed.map(|(key, _)| (*partition, key.clone())));
+        }
+        lost.retain(|_| rng.chance(500_000));
+        for (partition, key) in &lost {
+            self.retain(*partition, |other| other != key);
+        }
+        self.cached.clear();
+        self.discarded_hints += lost.len() as u64;
+        self.informed_shards.clear();
+    }
+
+    /// Removes all feed logs, as a running node does if they are corrupt.
+    pub(crate) fn discard_feed(&mut self) {
+        self.retain(FEED_PARTITION, |_| false);
+    }
+
     /// Removes all key hints, as the rebuild of a corrupt column family may. Returns their number.
     pub(crate) fn lose_key_hints(&mut self) -> u64 {
         let count = self.stored_key_hints().count() as u64;
@@ -759,6 +789,7 @@ fn apply(image: &mut PartitionData, mutations: &[Mutation]) {
 
 /// The storage interface through which a shard reads its node's simulated disk during one event-loop iteration.
 pub(crate) struct ShardDisk<'a> {
+    pub(crate) shard: u16,
     pub(crate) disk: &'a mut SimDisk,
     pub(crate) rng: &'a mut SimRng,
     /// The asynchronous reads started during this event-loop turn.
@@ -807,15 +838,24 @@ impl Storage for ShardDisk<'_> {
     }
 
     fn discard_damage(&mut self, partition: PartitionId, rows: &[Mutation]) -> bool {
-        let Some(mut lost) = self.disk.bad_blocks.discard(partition) else { return false };
-        let index_row = |key| DigestCodec::default().encode(partition, &ListedItem::absent(key)).key;
-        lost.extend(lost.clone().into_iter().map(index_row));
-        lost.insert(Bytes::from_static(&[KeyKind::Tree as u8]));
+        // The swap can fail after the rows are committed, which leaves the damage in place.
+        let mut lost = BTreeSet::new();
+        if !self.rng.chance(FAILED_SWAP_CHANCE) {
+            let Some(items) = self.disk.bad_blocks.discard(partition) else { return false };
+            let index_row = |key| DigestCodec::default().encode(partition, &ListedItem::absent(key)).key;
+            lost.extend(items.iter().cloned().map(index_row));
+            lost.extend(items);
+            lost.insert(Bytes::from_static(&[KeyKind::Tree as u8]));
+        }
         lost.extend(rows.iter().map(|row| row.key.clone()));
         self.disk.retain(partition, |key| !lost.contains(key));
         apply(&mut self.disk.committed, rows);
         apply(&mut self.disk.durable, rows);
         true
+    }
+
+    fn take_hint_loss(&mut self) -> bool {
+        self.disk.discarded_hints > 0 && self.disk.informed_shards.insert(self.shard)
     }
 
     fn invalidate_cache(&mut self) {

@@ -105,8 +105,14 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
         };
         let mut reads = Vec::new();
         let bug = sim.options.bug.filter(|bug| *bug == SimBug::UseStaleTree);
-        let mut shard_disk =
-            ShardDisk { disk: &mut node.disk, rng: &mut sim.disk_rng, reads: &mut reads, async_read_chance, bug };
+        let mut shard_disk = ShardDisk {
+            shard,
+            disk: &mut node.disk,
+            rng: &mut sim.disk_rng,
+            reads: &mut reads,
+            async_read_chance,
+            bug,
+        };
         match Shard::new(config, node.view.clone(), seed, &mut shard_disk) {
             Ok(mut new_shard) => {
                 if let Some(shard_bug) = sim.options.bug.and_then(SimBug::shard_bug) {
@@ -211,7 +217,14 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
         };
         let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
         let Some(shard) = &mut sim_shards[usize::from(shard_id.shard)].shard else { return false };
-        let mut shard_disk = ShardDisk { disk, rng: &mut sim.disk_rng, reads: &mut reads, async_read_chance, bug };
+        let mut shard_disk = ShardDisk {
+            shard: shard_id.shard,
+            disk,
+            rng: &mut sim.disk_rng,
+            reads: &mut reads,
+            async_read_chance,
+            bug,
+        };
         let needs_sync = shard.handle_committed(now, sequence, &mut shard_disk);
         if needs_sync {
             request_sync(sim, shard_id, sequence);
@@ -219,7 +232,14 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
         let failed = drain_outputs(sim, shard_id);
         let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
         let Some(shard) = &mut sim_shards[usize::from(shard_id.shard)].shard else { return false };
-        let mut shard_disk = ShardDisk { disk, rng: &mut sim.disk_rng, reads: &mut reads, async_read_chance, bug };
+        let mut shard_disk = ShardDisk {
+            shard: shard_id.shard,
+            disk,
+            rng: &mut sim.disk_rng,
+            reads: &mut reads,
+            async_read_chance,
+            bug,
+        };
         for (peer, correlation) in failed {
             shard.handle_send_failed(now, peer, correlation, &mut shard_disk);
         }
@@ -229,7 +249,14 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
         let (bug, async_read_chance) = (sim.options.bug, sim.options.disk.async_read);
         let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
         let Some(shard) = &mut sim_shards[usize::from(shard_id.shard)].shard else { return false };
-        let mut shard_disk = ShardDisk { disk, rng: &mut sim.disk_rng, reads: &mut reads, async_read_chance, bug };
+        let mut shard_disk = ShardDisk {
+            shard: shard_id.shard,
+            disk,
+            rng: &mut sim.disk_rng,
+            reads: &mut reads,
+            async_read_chance,
+            bug,
+        };
         shard.handle_send_failed(now, peer, correlation, &mut shard_disk);
     }
     schedule_reads(sim, shard_id, reads);
@@ -245,7 +272,8 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
     let SimShard { shard, inbox, waiting, deadlines, last_source_id, .. } =
         &mut sim_shards[usize::from(shard_id.shard)];
     let Some(shard) = shard else { return };
-    let mut shard_disk = ShardDisk { disk, rng: &mut sim.disk_rng, reads, async_read_chance, bug };
+    let mut shard_disk =
+        ShardDisk { shard: shard_id.shard, disk, rng: &mut sim.disk_rng, reads, async_read_chance, bug };
     let count = inbox.len().min(INPUTS_PER_TURN);
     for input in inbox.drain(..count) {
         match input {

@@ -132,6 +132,10 @@ pub struct SimStats {
     pub majority_losses: u64,
     /// The number of times that records became unreadable.
     pub bad_blocks: u64,
+    /// The number of times that a running node gave up hints.
+    pub hint_discards: u64,
+    /// The number of times that one gave up its feed logs.
+    pub feed_discards: u64,
     /// The number of times that the stop check allowed a remedy.
     pub stops_allowed: u64,
     /// The number of times that it refused one.
@@ -313,6 +317,8 @@ impl SimStats {
         self.repaired_nodes += run.repaired_nodes;
         self.accepted_losses += run.accepted_losses;
         self.bad_blocks += run.bad_blocks;
+        self.hint_discards += run.hint_discards;
+        self.feed_discards += run.feed_discards;
         self.stops_allowed += run.stops_allowed;
         self.stops_refused += run.stops_refused;
         self.majority_losses += run.majority_losses;

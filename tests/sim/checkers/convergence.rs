@@ -15,7 +15,7 @@ use super::violation::Checker;
 use crate::chunk_files::orphaned_file;
 use crate::cluster::SimCluster;
 use crate::event::MS;
-use crate::node::{owners_of, shard_of};
+use crate::node::{SimNode, owners_of, shard_of};
 use crate::options::CLOCK_SKEW_MS_MAX_WITH_TTL;
 use crate::report::SimStats;
 
@@ -134,11 +134,12 @@ fn outdated_node(sim: &SimCluster) -> Option<String> {
     })
 }
 
-/// Describes a member that still stores hints or key hints, or returns `None` if there is none.
+/// Describes a member that still stores or counts hints or key hints, or returns `None` if there is none.
 fn undelivered_hints(sim: &SimCluster) -> Option<String> {
     let undelivered = |node_idx: usize| {
-        let disk = &sim.nodes[node_idx].disk;
-        disk.stored_hints().chain(disk.stored_key_hints()).count()
+        let SimNode { disk, shards, .. } = &sim.nodes[node_idx];
+        let counted = shards.iter().flat_map(|it| &it.shard).map(|it| it.hint_usage().0 + it.key_hint_count());
+        (disk.stored_hints().chain(disk.stored_key_hints()).count() as u64).max(counted.sum())
     };
     let node_idx = (0..sim.nodes.len()).find(|node_idx| !sim.nodes[*node_idx].removed && undelivered(*node_idx) > 0)?;
     Some(format!("n{} still has undelivered hints (count: {})", node_idx + 1, undelivered(node_idx)))

@@ -127,18 +127,20 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
 /// stay within the configured size limit (checker 9).
 pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
     for (node, node_idx) in sim.nodes.iter().zip(1..) {
+        // A shard notices discarded hints only when it lists them. `undelivered_hints` checks that it does.
+        let is_explained = |counted, stored| (stored..=stored + node.disk.discarded_hints).contains(&counted);
         let sizes = node.disk.stored_hints().map(|(_, record)| record.len() as u64);
         let (stored, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
         let counted: u64 =
             node.shards.iter().filter_map(|sim_shard| Some(sim_shard.shard.as_ref()?.hint_usage().0)).sum();
-        if node.running && counted != stored {
+        if node.running && !is_explained(counted, stored) {
             let message = format!("n{node_idx} reports a hint count of {counted}, but its disk has {stored}");
             sim.report_violation(Checker::Bounds, message);
             return;
         }
         let stored = node.disk.stored_key_hints().count() as u64;
         let counted: u64 = node.shards.iter().filter_map(|it| Some(it.shard.as_ref()?.key_hint_count())).sum();
-        if node.running && counted != stored {
+        if node.running && !is_explained(counted, stored) {
             let message = format!("n{node_idx} reports a key hint count of {counted}, but its disk has {stored}");
             sim.report_violation(Checker::Bounds, message);
             return;

@@ -491,6 +491,19 @@ fn i38_bad_blocks_on_all_nodes_lose_no_vote() {
 
 #[test]
 #[ignore = "check"]
+fn i39_running_nodes_recover_from_discarded_hints_and_feed_logs() {
+    let faults = Some(FaultSet::of(&[Fault::BadBlocks, Fault::Partition]));
+    let overrides = Overrides { nodes: Some(5), faults, watchers: Some(2), ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..20).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    assert!(stats.hint_discards > 0 && stats.feed_discards > 0, "{stats:?}");
+}
+
+#[test]
+#[ignore = "check"]
 fn i39_operator_who_obeys_the_stop_check_costs_no_quorum() {
     let faults = "BadBlocks,LoseDisk,Crash,PowerLoss,ChangeLayout".parse().ok();
     let overrides = Overrides { faults, ..Overrides::default() };
