@@ -184,7 +184,7 @@ fn discard_hints_or_feed(sim: &mut SimCluster, node_idx: u16) -> bool {
     }
     sim.log(|| format!("n{} discards its feed logs", node_idx + 1));
     sim.nodes[usize::from(node_idx)].disk.discard_feed();
-    sim.feed_history.record_loss(node_idx, sim.now + MS);
+    sim.feed_history.record_discard(node_idx, sim.now);
     sim.stats.feed_discards += 1;
     true
 }

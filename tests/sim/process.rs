@@ -59,6 +59,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let tracker = node.epoch_tracker.as_ref().filter(|_| !trust);
     let verification = tracker.map_or(Verification::Verified, EpochTracker::verification);
     let generation = node.disk.open();
+    sim.feed_history.record_start(node_idx, sim.now);
     node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
     // Key hints would hide the faults of anti-entropy, so a third of the seeds drop all of them and a third drop some.
     node.disk.key_hint_errors = match sim.options.seed % 3 {

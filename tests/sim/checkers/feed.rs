@@ -20,6 +20,7 @@ use quorate_protocol::wire::{GetReply, StoredCopies};
 use super::history::ClockRange;
 use super::registers;
 use crate::cluster::SimCluster;
+use crate::event::MS;
 use crate::node::node_id;
 use crate::options::SimOptions;
 use crate::workload::requests::decode_token;
@@ -44,6 +45,8 @@ pub(crate) struct FeedHistory {
     writes: BTreeMap<usize, Vec<(u64, WrittenState)>>,
     /// For each node, the last time at which its logs may have been lost.
     lost_until: BTreeMap<u16, u64>,
+    /// The nodes that have discarded their logs since they started.
+    discarded_on: BTreeSet<u16>,
     /// Whether a layout has had a single node, whose writes are in no other log.
     has_had_single_node: bool,
     /// The nodes that have not been in any layout yet. Watches learn of them only then, as if they had just joined.
@@ -53,7 +56,13 @@ pub(crate) struct FeedHistory {
 impl FeedHistory {
     pub(crate) fn new(options: &SimOptions) -> Self {
         let future_members = (options.initial_nodes..options.nodes).map(node_id).collect();
-        Self { writes: BTreeMap::new(), lost_until: BTreeMap::new(), has_had_single_node: false, future_members }
+        Self {
+            writes: BTreeMap::new(),
+            lost_until: BTreeMap::new(),
+            discarded_on: BTreeSet::new(),
+            has_had_single_node: false,
+            future_members,
+        }
     }
 
     /// Records an acknowledgment.
@@ -67,6 +76,18 @@ impl FeedHistory {
     pub(crate) fn record_loss(&mut self, node_idx: u16, until: u64) {
         let last = self.lost_until.entry(node_idx).or_default();
         *last = until.max(*last);
+    }
+
+    pub(crate) fn record_discard(&mut self, node_idx: u16, now: u64) {
+        self.record_loss(node_idx, now + MS);
+        self.discarded_on.insert(node_idx);
+    }
+
+    /// Records a start, which resets the discarded logs that are still empty.
+    pub(crate) fn record_start(&mut self, node_idx: u16, now: u64) {
+        if self.discarded_on.remove(&node_idx) {
+            self.record_loss(node_idx, now + MS);
+        }
     }
 }
 
