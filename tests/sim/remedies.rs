@@ -83,8 +83,8 @@ fn report(sim: &SimCluster, node: &SimNode) -> Option<ReplicaHealth> {
 fn find_harm(sim: &SimCluster, sets: &ReplicaSets, stopping: NodeId, item: &ItemHistory) -> Option<String> {
     let key = item.key.as_bytes();
     let is_usable = |node: &SimNode| {
-        let is_damaged = sim.now >= NOTICE_NS && node.disk.bad_blocks.was_unreadable_at(key, sim.now - NOTICE_NS);
-        node.running && node.view.me != stopping && !is_damaged
+        let is_unreadable = sim.now >= NOTICE_NS && node.disk.bad_blocks.was_unreadable_at(key, sim.now - NOTICE_NS);
+        node.running && node.view.me != stopping && !is_unreadable
     };
     let mut affected =
         sets.iter().filter(|(id, owners)| *id == item.partition && owners.contains(&stopping)).peekable();

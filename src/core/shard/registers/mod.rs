@@ -196,7 +196,7 @@ impl RegisterCoordinator {
     }
 
     pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, step_id: u64) {
-        self.resume(cx, monitor, step_id, |proposer, cx| proposer.handle_durable(cx));
+        self.resume(cx, monitor, step_id, Proposer::handle_durable);
     }
 
     pub(crate) fn handle_peer_down(

@@ -69,17 +69,17 @@ pub(super) fn prune(root: &Path, needs_space: bool) -> io::Result<u64> {
         }
     }
     dirs.sort();
-    let mut room = if needs_space { 0 } else { REPAIRED_BYTES_MAX };
+    let mut allowed_bytes = if needs_space { 0 } else { REPAIRED_BYTES_MAX };
     let mut total = 0;
     for (modified, dir) in dirs.into_iter().rev() {
         let bytes = fs::read_dir(&dir)?.map(|file| Ok(file?.metadata()?.len())).sum::<io::Result<u64>>()?;
         if dir.to_string_lossy().ends_with(REPAIRED_SUFFIX) {
-            if bytes > room || modified + REPAIRED_AGE_MAX < SystemTime::now() {
+            if bytes > allowed_bytes || modified + REPAIRED_AGE_MAX < SystemTime::now() {
                 fs::remove_dir_all(&dir)?;
                 tracing::info!(path = %dir.display(), bytes, "removed quarantined files whose data has been repaired");
                 continue;
             }
-            room -= bytes;
+            allowed_bytes -= bytes;
         }
         total += bytes;
     }

@@ -43,7 +43,9 @@ fn written_store(path: &Path) -> Store {
     store.meta().put_record("epoch", b"current").unwrap();
     store.put_replica_configs([(ZERO, b"config".to_vec())]).unwrap();
     let [flushed @ .., logged] = rows().map(|(_, partition, key)| put(partition, &key, b"value"));
-    flushed.into_iter().for_each(|mutation| commit(&store, mutation));
+    for mutation in flushed {
+        commit(&store, mutation);
+    }
     for family in store.database.families() {
         compact(&store, family.name());
     }
@@ -141,7 +143,8 @@ fn larger_damage_to_the_manifest_is_refused_without_changing_a_file() {
         let dir = tempfile::tempdir().unwrap();
         drop(written_store(dir.path()));
         let file = find_file(dir.path(), target);
-        [10, 11].into_iter().for_each(|at| flip_bit(&file, at));
+        flip_bit(&file, 10);
+        flip_bit(&file, 11);
         let files = || -> BTreeMap<_, _> {
             let paths = fs::read_dir(dir.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
             paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
