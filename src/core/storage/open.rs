@@ -172,6 +172,13 @@ pub(crate) fn open_database(
     let database = Database::new(db, names, family_options, sync, watermark, stats);
     let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
     read_at_startup(&database, || meta_backup::load(&database)).map_err(failed)?;
+    // After a crash in a swap of `hints`, the backup is in the staged copy. Writes must not hide a rollback, however.
+    if database.meta_cache().records().is_none()
+        && synced.is_some_and(|synced| synced <= database.db().latest_sequence_number())
+        && Rebuilder::new(&database).restore_staged_hints().map_err(failed)?
+    {
+        read_at_startup(&database, || meta_backup::load(&database)).map_err(failed)?;
+    }
     disable_recorded_compactions(&database);
     check_watermark(&database, synced)?;
     // Another format has different keys, so never rebuild a database that this version does not understand.

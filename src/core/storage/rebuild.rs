@@ -121,6 +121,14 @@ impl<'a> Rebuilder<'a> {
         read_at_startup(database, || refresh_config_backup(database))
     }
 
+    /// Swaps in the committed copy of `hints`, and returns whether there is one. [`Self::run`] still resumes that swap.
+    pub(crate) fn restore_staged_hints(&self) -> Result<bool, RebuildError> {
+        if !self.staged_families()?.contains(&CfName::Hints) {
+            return Ok(false);
+        }
+        self.swap(CfName::Hints).map(|()| true)
+    }
+
     /// Reads all hints, as the shards are about to. Returns whether they are corrupt and have been staged.
     fn stage_hints(&self) -> Result<bool, RebuildError> {
         let reader = SalvageReader::new(self.database, CfName::Hints)?;

@@ -14,6 +14,9 @@ use super::*;
 use crate::OpenError;
 use crate::column_family::CfName;
 use crate::read_pool::lookup;
+use crate::rebuild::Rebuilder;
+use crate::salvage::reader::{Gaps, SalvageReader};
+use crate::salvage::stage::{CopyMode, StagedCopy};
 
 const ZERO: PartitionId = PartitionId::new(0);
 
@@ -178,6 +181,24 @@ fn meta_that_fails_a_compaction_is_rebuilt_while_a_shard_writes() {
 fn crash_during_a_rebuild_of_meta_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     written_store(dir.path()).database.drop_family(CfName::Meta).unwrap();
+    assert_survives(dir.path(), "meta");
+}
+
+#[test]
+fn backup_of_meta_survives_a_crash_during_a_swap_of_hints() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = written_store(dir.path());
+    let reader = SalvageReader::new(&store.database, CfName::Hints).unwrap();
+    let mut copy = StagedCopy::create(&reader, &Gaps::default(), CopyMode::Discard, 0).unwrap();
+    copy.complete(&reader).unwrap();
+    drop(reader);
+    let rebuilder = Rebuilder::new(&store.database);
+    rebuilder.write_report(CfName::Hints, copy.kept, 0).unwrap();
+    rebuilder.commit(CfName::Hints).unwrap();
+    store.database.drop_family(CfName::Hints).unwrap();
+    let file = newest_table(&store, "meta");
+    drop(store);
+    flip_bit(&file, 5);
     assert_survives(dir.path(), "meta");
 }
 
