@@ -153,6 +153,8 @@ pub(crate) struct HealthCheck {
     database: [StallTimer; 3],
     /// The time since RocksDB was last seen catching up.
     caught_up: StallTimer,
+    /// The time for which the data disk still counts as slow, because one of its tests has spanned two samples.
+    slow_disk_for: Duration,
     shards: Vec<StallTimer>,
     control: StallTimer,
     http_threads: Vec<StallTimer>,
@@ -195,7 +197,9 @@ impl HealthCheck {
         self.check_table_files(shared, &mut state);
         let is_host_healthy = state.faults.is_empty();
         self.check_storage(shared, &mut state);
-        self.check_threads(shared, &mut state);
+        if let Some((thread, time)) = self.stalled_thread(shared) {
+            self.explain_stall(&thread, time, &mut state);
+        }
         let is_stalled = |component| is_host_healthy && state.has_fault(component);
         let threads = self.thread_restart.time_while(is_stalled(NodeComponent::Threads));
         let database = self.database_restart.time_while(is_stalled(NodeComponent::DataDisk));
@@ -211,10 +215,14 @@ impl HealthCheck {
     }
 
     fn check_disks(&mut self, state: &mut HealthState) {
+        self.slow_disk_for = self.slow_disk_for.saturating_sub(TICK);
         for WatchedDisk { component, name, probe, stalled, failing } in &mut self.disks {
             let probe = probe.state();
             if let Some(time) = stalled.sample(probe.running) {
                 state.add(*component, format!("{name} has not responded"), time);
+            }
+            if *component == NodeComponent::DataDisk && stalled.elapsed >= TICK {
+                self.slow_disk_for = STALL_MIN;
             }
             let time = failing.time_while(probe.error.is_some());
             if let Some(error) = probe.error
@@ -294,14 +302,17 @@ impl HealthCheck {
         stalled
     }
 
-    fn check_threads(&mut self, shared: &NodeShared, state: &mut HealthState) {
-        let Some((thread, time)) = self.stalled_thread(shared) else { return };
+    /// Adds the fault that has stalled `thread` for `time`.
+    fn explain_stall(&self, thread: &str, time: Duration, state: &mut HealthState) {
         // An idle thread's timer starts before the thread blocks, so a shorter stall of the database explains it too.
         let waits_for_disk =
             state.has_fault(NodeComponent::DataDisk) || self.database.iter().any(|it| it.elapsed >= STALL_MIN / 2);
         if self.is_write_stall() {
             // A shard can wait behind many delayed writes, none of which takes long enough for a fault.
             state.add_write_stall(time);
+        } else if !waits_for_disk && !self.slow_disk_for.is_zero() {
+            // One turn can wait for many fsyncs, none of which takes long enough for a fault.
+            state.add(NodeComponent::DataDisk, format!("the data disk is slow, and has held up {thread}"), time);
         } else if !waits_for_disk {
             state.add(NodeComponent::Threads, format!("{thread} has not responded"), time);
         }
@@ -315,6 +326,18 @@ fn is_fd_exhaustion(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression test: a repair on a disk with slow fsyncs looked like a deadlock, and the node asked for a restart.
+    #[test]
+    fn stalled_thread_is_blamed_on_the_disk_only_while_that_is_slow() {
+        for (slow_disk_for, component) in [(TICK, NodeComponent::DataDisk), (Duration::ZERO, NodeComponent::Threads)] {
+            let mut check = HealthCheck { slow_disk_for, ..HealthCheck::default() };
+            check.caught_up.elapsed = STALL_MIN;
+            let mut state = HealthState::default();
+            check.explain_stall("the control thread", STALL_MIN, &mut state);
+            assert_eq!(state.faults.iter().map(|fault| fault.component).collect::<Vec<_>>(), [component]);
+        }
+    }
 
     #[test]
     fn only_pending_work_without_any_progress_is_a_stall() {
