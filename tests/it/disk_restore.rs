@@ -309,23 +309,37 @@ fn restored_disk_hides_no_writes_after_isolated_restarts() {
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 
-#[test]
-#[ignore = "system"]
-fn flipped_bit_in_the_write_ahead_log_leaves_the_node_unverified() {
+/// Inverts the bits of `mask` in a write that only n2 and n3 have, in the log of n3. Then starts n1 and n3.
+fn restart_with_corrupt_log(mask: u8) -> (TestCluster, Acknowledged) {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let mut acked = Acknowledged::new();
     write_without_n1(&mut cluster, 100..103, &mut acked);
     cluster.nodes[2].kill();
     cluster.nodes[1].kill();
-    let files = fs::read_dir(cluster.path("n3/rocksdb")).unwrap().map(|entry| entry.unwrap().path());
-    let log = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).max().unwrap();
-    let mut bytes = fs::read(&log).unwrap();
+    let files = fs::read_dir(cluster.path("n3/rocksdb")).expect("failed to list the files").flatten();
+    let logs = files.map(|entry| entry.path()).filter(|file| file.extension().is_some_and(|end| end == "log"));
+    let log = logs.max().expect("the node has a log");
+    let mut bytes = fs::read(&log).expect("failed to read the log");
     let offset = bytes.windows(9).position(|window| window == b"value 100").expect("the write is in the log");
-    bytes[offset] ^= 1;
-    fs::write(log, bytes).unwrap();
-
+    bytes[offset] ^= mask;
+    fs::write(log, bytes).expect("failed to write the log");
     cluster.start_node(0);
     cluster.start_node(2);
+    (cluster, acked)
+}
+
+#[test]
+#[ignore = "system"]
+fn flipped_bit_in_the_write_ahead_log_costs_no_quorum() {
+    let (cluster, acked) = restart_with_corrupt_log(1);
+    cluster.wait_ready(&[0, 2]);
+    assert_all_readable(&cluster.http(2), &acked);
+}
+
+#[test]
+#[ignore = "system"]
+fn corrupt_write_ahead_log_leaves_the_node_unverified() {
+    let (mut cluster, acked) = restart_with_corrupt_log(u8::MAX);
     cluster.wait_ready(&[0]);
     let http = cluster.http(2);
     http.get("/readyz").expect_error(503, "not_ready", &["may have lost acknowledged writes"]);

@@ -1,22 +1,25 @@
-//! Corrects a flipped bit in the files without which RocksDB cannot open the database: `CURRENT` and the manifest.
+//! Corrects a flipped bit in the files that all partitions share: `CURRENT`, the manifest and the write-ahead log.
 //!
-//! A manifest consists of blocks of records, each with a CRC32C. At these sizes, two valid records of the same length
-//! differ in at least four bits, so a search finds exactly the flipped one. RocksDB itself would refuse the manifest.
-//! If the bit is in a record's length, it would instead see a torn write, ignore the rest, and delete the files that
-//! the rest lists.
+//! The last two are *logs*: blocks of records, each with a CRC32C. At these sizes, two valid records of the same length
+//! differ in at least four bits, so a search finds exactly the flipped one. RocksDB itself would refuse the log, or
+//! take the record for a torn write and ignore the rest.
 //!
 //! # Limitations
 //!
-//! Larger damage is left to RocksDB.
+//! Larger damage is only detected (see `sync_watermark`). The search mistakes it for one bit with a chance of one in
+//! 500,000 per KiB of the record. It therefore leaves the unsynced end of the write-ahead log alone, which any power
+//! loss can tear.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
 use crate::blob_file::masked_crc;
 use crate::live_files::{CURRENT_FILE, if_found};
 
-/// The size of a block of the manifest. No record crosses its end.
+/// The types of the records that begin a write batch, whose first field is its sequence number.
+const BATCH_START_TYPES: [u8; 2] = [1, 2];
+/// The size of a block of a log. No record crosses its end.
 const BLOCK_BYTES: usize = 32 * 1024;
 /// The size of a record's checksum, length and type.
 const HEADER_BYTES: usize = 4 + 2 + 1;
@@ -35,8 +38,9 @@ pub(crate) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
     fs::rename(&staged, path)
 }
 
-/// Corrects one flipped bit in `CURRENT`, and in each record of the manifest. Changes nothing else.
-pub(crate) fn correct_manifest(database: &Path) -> io::Result<()> {
+/// Corrects one flipped bit in `CURRENT`, in each record of the manifest, and in each record of the write-ahead log up
+/// to the sequence number `synced`. Changes nothing else.
+pub(crate) fn correct_shared_files(database: &Path, synced: u64) -> io::Result<()> {
     let current_path = database.join(CURRENT_FILE);
     let Some(current) = if_found(fs::read(&current_path))? else { return Ok(()) };
     let mut names = Vec::new();
@@ -44,50 +48,89 @@ pub(crate) fn correct_manifest(database: &Path) -> io::Result<()> {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name.strip_prefix("MANIFEST-").is_some_and(|number| number.parse::<u64>().is_ok()) {
             names.push(name);
+        } else if name.strip_suffix(".log").is_some_and(|number| number.parse::<u64>().is_ok()) {
+            let mut sequence = 0;
+            correct_log(&database.join(name), |record| {
+                sequence = batch_sequence(record).unwrap_or(sequence);
+                sequence <= synced
+            })?;
         }
     }
     let line = |name: &str| format!("{name}\n").into_bytes();
     let name = match (names.iter().find(|name| line(name) == current), names.as_slice()) {
         (Some(name), _) => name,
         (None, [only]) if differ_in_one_bit(&line(only), &current) => {
-            write_corrected(&current_path, &line(only))?;
+            log_correction(&current_path);
+            replace_file(&current_path, &line(only))?;
             only
         }
         (None, _) => return Ok(()),
     };
-    let path = database.join(name);
-    let mut manifest = fs::read(&path)?;
-    if correct_records(&mut manifest) { write_corrected(&path, &manifest) } else { Ok(()) }
+    correct_log(&database.join(name), |_| true)
 }
 
-fn write_corrected(path: &Path, contents: &[u8]) -> io::Result<()> {
+fn log_correction(path: &Path) {
     tracing::error!(path = %path.display(), "correcting a flipped bit; check the disk");
-    replace_file(path, contents)
 }
 
-/// Corrects the records up to the first one that is torn or beyond repair. Returns whether it has changed any.
-fn correct_records(manifest: &mut [u8]) -> bool {
-    let mut is_changed = false;
-    for mut rest in manifest.chunks_mut(BLOCK_BYTES) {
+/// Returns the sequence number of the write batch that begins with this record.
+fn batch_sequence(record: &[u8]) -> Option<u64> {
+    let ([.., kind], payload) = record.split_first_chunk::<HEADER_BYTES>()?;
+    BATCH_START_TYPES.contains(kind).then_some(u64::from_le_bytes(*payload.first_chunk()?))
+}
+
+/// Replaces a log with a corrected copy if it has flipped bits. A write in place could tear the intact records.
+fn correct_log(path: &Path, is_synced: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
+    let corrections = find_corrections(File::open(path)?, is_synced)?;
+    if corrections.is_empty() {
+        return Ok(());
+    }
+    log_correction(path);
+    let staged = path.with_extension("new");
+    fs::copy(path, &staged)?;
+    let mut file = File::options().write(true).open(&staged)?;
+    for (offset, byte) in corrections {
+        file.seek(SeekFrom::Start(offset as u64))?;
+        file.write_all(&[byte])?;
+    }
+    file.sync_all()?;
+    fs::rename(&staged, path)
+}
+
+/// Returns the offset and the correct value of each wrong byte, up to the first record that is torn, beyond repair or
+/// rejected by `is_synced`.
+fn find_corrections(mut log: impl Read, mut is_synced: impl FnMut(&[u8]) -> bool) -> io::Result<Vec<(usize, u8)>> {
+    let mut corrections = Vec::new();
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let mut block_end = 0;
+    while log.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
+        block_end += block.len();
+        let mut rest = block.as_mut_slice();
         while rest.len() >= HEADER_BYTES {
-            let valid = valid_length(rest);
-            let Some(length) = valid.or_else(|| correct_record(rest)) else { return is_changed };
-            is_changed |= valid.is_none();
+            let mut length = valid_length(rest);
+            let mut corrected_at = None;
+            if length.is_none() {
+                corrected_at = correct_record(rest);
+                length = valid_length(rest);
+            }
+            let Some(length) = length.filter(|length| is_synced(&rest[..*length])) else { return Ok(corrections) };
+            corrections.extend(corrected_at.map(|at| (block_end - rest.len() + at, rest[at])));
             rest = &mut rest[length..];
         }
+        block.clear();
     }
-    is_changed
+    Ok(corrections)
 }
 
-/// Flips the bit that makes the first record of `bytes` valid, if there is one, and returns the record's length.
+/// Flips the bit that makes the first record of `bytes` valid, if there is one, and returns the offset of its byte.
 fn correct_record(bytes: &mut [u8]) -> Option<usize> {
     (0..bytes.len() * 8).find_map(|bit| {
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let length = valid_length(bytes);
-        if length.is_none() {
-            bytes[bit / 8] ^= 1 << (bit % 8);
+        if valid_length(bytes).is_some() {
+            return Some(bit / 8);
         }
-        length
+        bytes[bit / 8] ^= 1 << (bit % 8);
+        None
     })
 }
 
@@ -116,10 +159,10 @@ mod tests {
         for bit in BLOCK_BYTES * 8..manifest.len() * 8 {
             let mut corrupt = manifest.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
-            assert!(correct_records(&mut corrupt) && corrupt == manifest, "bit {bit}");
+            assert_eq!(find_corrections(&corrupt[..], |_| true).unwrap(), [(bit / 8, manifest[bit / 8])]);
         }
         for length in BLOCK_BYTES..=manifest.len() {
-            assert!(!correct_records(&mut manifest[..length].to_vec()), "length {length}");
+            assert_eq!(find_corrections(&manifest[..length], |_| true).unwrap(), [], "length {length}");
         }
     }
 }

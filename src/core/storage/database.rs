@@ -308,6 +308,13 @@ impl Database {
     /// Fsyncs the file that records how far the write-ahead log is durable, so that this position survives a power
     /// loss.
     pub(crate) fn sync_watermark(&self) -> Result<(), DiskFailure> {
+        // After a failed fsync, the page cache can have bytes that the disk lacks.
+        if self.check_failure().is_ok()
+            && let Err(error) = self.watermark.advance_manifest(self.db().path())
+        {
+            // The health check reports a failing disk, and the earlier prefix stays valid.
+            tracing::debug!(%error, "failed to record the manifest in the sync watermark; will retry");
+        }
         self.watermark.sync().map_err(|error| self.fail(format!("failed to fsync the sync watermark: {error}")))
     }
 

@@ -7,7 +7,7 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{PartitionId, plural};
 use rocksdb::{ColumnFamilyDescriptor, DB, Options, ReadOptions};
 
-use crate::bit_errors::correct_manifest;
+use crate::bit_errors::correct_shared_files;
 use crate::blob_file::BlobFile;
 use crate::chunks::ChunkDirError;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
@@ -23,7 +23,7 @@ use crate::salvage::bad_sectors::read_at_startup;
 use crate::salvage::reader::SalvageReader;
 use crate::space::load_replaced;
 use crate::stats::SharedStats;
-use crate::sync_watermark::{SyncWatermark, WATERMARK_FILE};
+use crate::sync_watermark::{StoredWatermark, SyncWatermark, WATERMARK_FILE};
 use crate::tuning::Tuning;
 
 /// An error from opening the database in a data directory. The stored data is unchanged.
@@ -151,7 +151,8 @@ pub(crate) fn open_database(
     stats: Arc<SharedStats>,
 ) -> Result<Database, OpenError> {
     format_file::check(path)?;
-    correct_manifest(path).map_err(|source| OpenError::File { path: path.to_owned(), source })?;
+    let stored = check_shared_files(path)?;
+    let synced = stored.sequence;
     let options = tuning.db_options();
     let mut names = existing_families(&options, path)?;
     names.extend([CfName::Meta, CfName::Hints]);
@@ -167,8 +168,8 @@ pub(crate) fn open_database(
     let descriptors: Vec<_> = names.iter().map(descriptor).collect();
     let db =
         DB::open_cf_descriptors(&options, path, descriptors).map_err(|error| OpenError::from_rocksdb(path, error))?;
-    let (watermark, synced) =
-        SyncWatermark::open(path).map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
+    let watermark = SyncWatermark::open(path, stored)
+        .map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
     let database = Database::new(db, names, family_options, sync, watermark, stats);
     let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
     read_at_startup(&database, || meta_backup::load(&database)).map_err(failed)?;
@@ -192,7 +193,20 @@ pub(crate) fn open_database(
     // Only the cluster's level may keep an earlier release out, and that level is not known here.
     format_file::raise(path, FormatLevel::V1)?;
     load_replaced(&database);
+    database.sync_watermark().map_err(|error| failed(error.into()))?;
     Ok(database)
+}
+
+/// Corrects and verifies the files that RocksDB reads first, before it can draw conclusions from their damage.
+fn check_shared_files(path: &Path) -> Result<StoredWatermark, OpenError> {
+    let failed = |source| OpenError::File { path: path.to_owned(), source };
+    let stored = StoredWatermark::read(path).map_err(failed)?;
+    correct_shared_files(path, stored.sequence.unwrap_or(0)).map_err(failed)?;
+    if stored.is_manifest_corrupt(path).map_err(failed)? {
+        let message = "fsynced records of the MANIFEST file are corrupt or missing".to_owned();
+        return Err(OpenError::Corrupt { path: path.to_owned(), message });
+    }
+    Ok(stored)
 }
 
 /// Detects lost writes: marks the data directory as rolled back unless RocksDB recovered up to `synced`, the last

@@ -370,6 +370,9 @@ impl Store {
         self.chunks.renew_stamp();
         // The data is already durable in the log. Flushing only saves the next boot from replaying it.
         flusher::flush_all(&self.database);
+        if let Err(DiskFailure(error)) = self.database.sync_watermark() {
+            tracing::warn!(error, "the next start cannot verify the last flushes");
+        }
         Ok(())
     }
 

@@ -111,11 +111,12 @@ fn store_survives_a_flipped_bit_in_a_table_file_of_any_column_family() {
 
 #[test]
 fn store_survives_a_flipped_bit_in_any_other_file() {
-    let cases: [(&str, Offset); 14] = [
+    let cases: [(&str, Offset); 15] = [
         ("rocksdb/OPTIONS", |file| file.len() / 2),
         ("rocksdb/IDENTITY", |_| 0),
         ("rocksdb/SYNCED", |_| 0),
         ("rocksdb/SYNCED", |_| 15),
+        ("rocksdb/SYNCED", |_| 23),
         ("rocksdb/SYNCED", |file| file.len() - 1),
         // The first flip yields the number of a future format.
         ("rocksdb/FORMAT", |_| 1),
@@ -142,12 +143,25 @@ fn last_record(file: &[u8]) -> usize {
 
 #[test]
 fn larger_damage_to_the_manifest_is_refused_without_changing_a_file() {
-    for target in ["rocksdb/MANIFEST", "rocksdb/CURRENT"] {
+    type Damage = fn(&mut Vec<u8>);
+    // RocksDB takes the last three for a torn write, and deletes the files that the lost records list.
+    let cases: [(&str, Damage); 5] = [
+        ("rocksdb/CURRENT", |file| file[10] ^= 3),
+        ("rocksdb/MANIFEST", |file| file[10] ^= 3),
+        ("rocksdb/MANIFEST", |file| {
+            let length = last_record(file) + 5;
+            file[length] ^= 3;
+        }),
+        ("rocksdb/MANIFEST", |file| file.truncate(last_record(file))),
+        ("rocksdb/MANIFEST", |file| file.truncate(file.len() / 2)),
+    ];
+    for (target, damage) in cases {
         let dir = tempfile::tempdir().unwrap();
-        drop(written_store(dir.path()));
+        written_store(dir.path()).close().unwrap();
         let file = find_file(dir.path(), target);
-        flip_bit(&file, 10);
-        flip_bit(&file, 11);
+        let mut contents = fs::read(&file).unwrap();
+        damage(&mut contents);
+        fs::write(file, contents).unwrap();
         let files = || -> BTreeMap<_, _> {
             let paths = fs::read_dir(dir.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
             paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()

@@ -35,9 +35,9 @@ fn find_in_log(path: &Path, value: &str) -> (PathBuf, Vec<u8>, usize) {
     files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).find_map(search).unwrap()
 }
 
-fn flip_bit(path: &Path, value: &str) {
+fn invert_byte(path: &Path, value: &str) {
     let (file, mut bytes, offset) = find_in_log(path, value);
-    bytes[offset] ^= 1;
+    bytes[offset] ^= u8::MAX;
     fs::write(file, bytes).unwrap();
 }
 
@@ -57,7 +57,7 @@ fn boots_as_restored(path: &Path) -> bool {
 
 #[test]
 fn loss_of_fsynced_writes_is_reported_until_a_boot_finishes() {
-    for corrupt in [flip_bit, truncate, delete_log] {
+    for corrupt in [invert_byte, truncate, delete_log] {
         for value in ["first synced", "last synced"] {
             let dir = tempfile::tempdir().unwrap();
             // This moves the node's identity out of the log.
@@ -72,9 +72,26 @@ fn loss_of_fsynced_writes_is_reported_until_a_boot_finishes() {
     }
 }
 
+/// A torn record has many wrong bits, so one that seems to correct it may be a coincidence.
+#[test]
+fn flipped_bits_are_corrected_only_in_fsynced_records() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(written_store(dir.path()));
+    let values = ["first synced", "last synced", "torn tail"];
+    for value in values {
+        let (file, _, offset) = find_in_log(dir.path(), value);
+        corruption::flip_bit(&file, offset as u64);
+    }
+    let mut store = open(dir.path(), Durability::Os);
+    let keys = values.map(|value| item_key("t", 0, value.as_bytes()));
+    let found = keys.map(|key| crate::read_pool::lookup(&store.database, PartitionId::new(0), &key).unwrap());
+    assert_eq!(found, [Some(values[0].into()), Some(values[1].into()), None]);
+    assert!(!boot_store(&mut store).moved);
+}
+
 #[test]
 fn corruption_of_the_unsynced_tail_is_not_reported() {
-    for corrupt in [flip_bit, truncate] {
+    for corrupt in [invert_byte, truncate] {
         let dir = tempfile::tempdir().unwrap();
         drop(written_store(dir.path()));
         corrupt(dir.path(), "torn tail");
@@ -104,7 +121,7 @@ fn crash_after_dropping_the_last_written_partition_is_not_reported() {
 /// A later flush of another partition keeps the sequence number high, so the watermark alone would miss this.
 #[test]
 fn corruption_before_a_flush_of_another_partition_fails_every_open() {
-    for corrupt in [flip_bit, truncate, delete_log] {
+    for corrupt in [invert_byte, truncate, delete_log] {
         let dir = tempfile::tempdir().unwrap();
         let store = written_store(dir.path());
         commit(&store, 1, "flushed");
@@ -134,7 +151,7 @@ fn replay_stops_at_a_corrupt_record_even_if_a_table_file_cannot_be_opened() {
     let table = corruption::newest_table(&store, "p0001");
     drop(store);
     corruption::flip_bit(&table, fs::metadata(&table).unwrap().len() - 1);
-    flip_bit(dir.path(), "first synced");
+    invert_byte(dir.path(), "first synced");
 
     let mut store = open(dir.path(), Durability::Os);
     assert_eq!(crate::read_pool::lookup(&store.database, PartitionId::new(0), &item_key("t", 0, b"later")), Ok(None));
