@@ -79,18 +79,14 @@ pub(super) struct LogEnd {
 /// The slots that a range read has found.
 #[derive(Debug)]
 pub(super) struct SlotPage {
-    /// The slots with their numbers. There can be gaps, because a range read is not a snapshot.
+    /// The slots with their numbers. A range read is not a snapshot, so there can be gaps, and a read that a trim
+    /// overtakes can find no slot at all.
     pub(super) slots: Vec<(u64, Slot)>,
     /// Whether the read has reached the end of the log.
     pub(super) is_last: bool,
 }
 
 impl SlotPage {
-    /// Returns whether the log had nothing from the first slot on. If that slot were trimmed, a later one would exist.
-    pub(super) const fn is_past_end(&self) -> bool {
-        self.is_last && self.slots.is_empty()
-    }
-
     /// Removes the slots after the first gap.
     pub(super) fn cut_at_gap(&mut self, first: u64) {
         let whole = self.slots.iter().zip(first..=u64::MAX).take_while(|((number, _), expected)| number == expected);

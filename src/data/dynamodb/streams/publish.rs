@@ -89,7 +89,8 @@ async fn search<S: Store>(
     let mut pages = 0_u64;
     loop {
         let mut page = log.read(&table.store, next, SEARCH_SLOTS).await?;
-        if page.is_past_end() {
+        // This skips no slot. If `next` is trimmed, the batcher notices that after its write, and has us search again.
+        if page.is_last && page.slots.is_empty() {
             return Ok(Some(next));
         }
         let is_unchecked = table.has_bug(InjectedBug::NoTrimCheck) || table.has_bug(InjectedBug::TrimCheckOnlyAtTheEnd);

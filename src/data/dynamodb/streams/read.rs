@@ -286,7 +286,7 @@ impl Request for GetRecords {
         let log = stream.log(name, shard);
         // The first slot may have no record left, and the second may be empty.
         let mut found = log.read(store, position.slot, (limit + 2).min(RECORDS_MAX)).await?;
-        let is_checked = !found.is_past_end() && !database.has_bug(InjectedBug::ReaderIgnoresTrimPoint);
+        let is_checked = !database.has_bug(InjectedBug::ReaderIgnoresTrimPoint);
         if is_checked && position.slot < log.trim_point(store).await? {
             return Err(trimmed());
         }

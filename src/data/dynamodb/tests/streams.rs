@@ -231,10 +231,10 @@ fn iterators_and_limits_address_each_record_of_a_shared_slot() {
     for expected in records.chunks(3) {
         assert_eq!(fixture.page(&mut iterator, 3).unwrap(), expected);
     }
-    // An empty shard costs one range read.
+    // An empty shard costs one range read, and a read of the trim point.
     fixture.requests();
     assert!(fixture.page(&mut iterator, 3).unwrap().is_empty());
-    assert_eq!(fixture.cluster.take_requests().len(), 1);
+    assert_eq!(fixture.cluster.take_requests().len(), 2);
 }
 
 #[test]
@@ -506,6 +506,26 @@ fn old_records_are_trimmed_only_by_an_agreed_clock() {
     // An idle log keeps only an empty slot and the marks.
     fixture.sweep(65);
     assert_eq!((fixture.records(), fixture.stored_items()), (Vec::new(), 2));
+}
+
+/// Regression test: the range listed the last slot, its get found it trimmed, and the empty page passed for the end.
+#[test]
+fn read_that_a_trim_overtakes_reports_trimmed_data() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    fixture.increment(0, "a").unwrap();
+    let request = json!({"ShardIterator": fixture.iterator("TRIM_HORIZON")});
+    cluster.state().are_owners_divided = true;
+    cluster.set_hook(|request| {
+        (request.node == 2 && request.kind == RequestKind::Range).then_some(Fault::DelayReply(3 * RETENTION))
+    });
+    let trim = async {
+        cluster.sleep(Duration::from_secs(1)).await;
+        cluster.state().are_owners_divided = false;
+        fixture.rounds(fixture.sweeper(), 130).await;
+    };
+    let (page, ()) = cluster.run(join(cluster.nodes[2].call("GetRecords", request), trim));
+    assert_eq!(kind(page), ErrorKind::TrimmedDataAccess);
 }
 
 #[test]
