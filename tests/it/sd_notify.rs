@@ -242,6 +242,20 @@ fn node_that_is_stopped_during_startup_still_completes_the_protocol() {
 
 #[test]
 #[ignore = "system"]
+fn node_that_is_stopped_before_its_name_resolves_completes_the_protocol() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+    let mut systemd = FakeSystemd::attach(&mut cluster, 0);
+    cluster.nodes[0].set_env("QUORATE_LISTEN", "absent.invalid:7000");
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_for_log("waiting: ");
+    cluster.nodes[0].signal(Signal::TERM);
+    systemd.recv_until("STOPPING=1");
+    assert!(systemd.position("READY=1").is_some(), "{:#?}", systemd.messages);
+    assert!(cluster.nodes[0].wait().success());
+}
+
+#[test]
+#[ignore = "system"]
 fn abstract_socket_receives_readiness_and_startup_errors() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let name = format!("quorate-it-{}", std::process::id());

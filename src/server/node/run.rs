@@ -63,6 +63,14 @@ pub fn run(
     result
 }
 
+/// Reports to systemd that a signal has stopped the process before it called [`run`].
+pub fn cancel_start() -> Result<(), NodeError> {
+    let supervisor = Supervisor::from_env()?;
+    supervisor.start_canceled();
+    supervisor.shutdown();
+    Ok(())
+}
+
 fn run_supervised(
     options: NodeOptions,
     mut signals: Signals,
@@ -74,9 +82,7 @@ fn run_supervised(
     let drain_time = options.config.drain_time;
     let node = Node::start(options)?;
     if signals.wait_for_stop(PENDING_SIGNAL_WAIT) {
-        // systemd takes an exit before `READY=1` for a failure, and would start the node again.
-        supervisor.ready(node.shared.health.clone());
-        supervisor.stopping();
+        supervisor.start_canceled();
         node.stop();
         return node.join();
     }

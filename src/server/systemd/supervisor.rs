@@ -34,6 +34,8 @@ enum SupervisorEvent {
     Phase(NodePhase),
     /// The node has started, and the watchdog pings begin.
     Ready(Arc<SharedHealth>),
+    /// A stop was requested before the node had started.
+    StartCanceled,
     Reloading,
     /// A configuration reload finished with the given summary.
     Reloaded(String),
@@ -80,6 +82,12 @@ impl Supervisor {
     /// Notifies systemd that the node has started, even if it is not a member yet, and begins the watchdog pings.
     pub(crate) fn ready(&self, health: Arc<SharedHealth>) {
         self.send(SupervisorEvent::Ready(health));
+    }
+
+    /// Notifies systemd that the node is stopping before it has served.
+    pub(crate) fn start_canceled(&self) {
+        self.send(SupervisorEvent::StartCanceled);
+        self.stopping();
     }
 
     /// Notifies systemd that a configuration reload has begun.
@@ -197,6 +205,8 @@ impl SupervisorWorker {
                 self.notifier.send(&Notification::ready().with_status(&self.phase));
                 self.health = Some(health);
             }
+            // systemd takes an exit before `READY=1` for a failure, and would start the node again.
+            SupervisorEvent::StartCanceled => self.notifier.send(&Notification::ready()),
             SupervisorEvent::Reloading => self.notifier.send(&Notification::reloading().with_status(&"reloading")),
             SupervisorEvent::Reloaded(report) => self.notifier.send(&Notification::ready().with_status(&report)),
             SupervisorEvent::Failed(reason) => self.notifier.send(&Notification::status(&reason)),

@@ -66,7 +66,7 @@ fn is_permanent(error: &anyhow::Error) -> bool {
 
 fn run_node(args: &ServerArgs, mut signals: Signals) -> anyhow::Result<()> {
     let Some(LoadedConfig { config, overridden }) = load_when_resolved(args.config.as_deref(), &mut signals)? else {
-        return Ok(());
+        return Ok(quorate_server::node::run::cancel_start()?);
     };
     let log = log::init(Some(&config.name), config.log.level.as_str(), config.log.format);
     if args.config.is_some() && !overridden.is_empty() {
