@@ -716,6 +716,11 @@ impl Shard {
         self.local.hints_mut().orphans_mut().take_reports()
     }
 
+    /// Returns the latest item since the last call whose copies were too large to merge.
+    pub fn take_oversized_item(&mut self) -> Option<quorate_protocol::types::Address> {
+        self.env.oversized_item.take()
+    }
+
     /// Injects a bug, so that a test can show that a checker detects it.
     #[cfg(any(test, feature = "fault-injection"))]
     pub fn inject_bug(&mut self, bug: InjectedBug) {

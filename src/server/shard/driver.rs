@@ -479,6 +479,14 @@ impl<'db> ShardDriver<'db> {
         for orphan in self.shard.take_orphan_hints() {
             super::orphan_log::log(self.shard.view(), &orphan);
         }
+        if let Some(item) = self.shard.take_oversized_item() {
+            let hash = quorate_protocol::ring::KeyHash::of(&item, self.shard.view().layout.parameters().hash_seed);
+            tracing::error!(
+                table = %item.table().as_bytes().escape_ascii(),
+                hash = format!("{:016x}", hash.to_bits()),
+                "an item's siblings are too large to merge; its partition cannot move until it is replaced or deleted"
+            );
+        }
         Ok(())
     }
 

@@ -573,6 +573,7 @@ impl AntiEntropy {
         let their_item = theirs.as_ref().map(|theirs| theirs.item.clone());
         let joined = theirs.and_then(|theirs| cx.joined(address, ours.as_ref(), theirs));
         if joined.as_ref().is_some_and(|joined| !joined.item.fits_record()) {
+            cx.env_mut().oversized_item = Some(address.clone());
             return self.skip_unavailable(cx, exchange_id, key);
         }
         let is_identical = ours.as_ref().map(|ours| &ours.item) == their_item.as_ref();

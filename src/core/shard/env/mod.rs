@@ -124,6 +124,8 @@ pub(crate) struct ShardEnv {
     pub(crate) throttle: Throttle,
     pub(crate) bulk_repairs: BulkRepairs,
     pub(crate) contention: Contention,
+    /// The latest item whose copies were too large to merge, until `Shard::take_oversized_item` returns it.
+    pub(crate) oversized_item: Option<Address>,
     #[cfg(any(test, feature = "fault-injection"))]
     pub(crate) injected_bug: Option<InjectedBug>,
     /// Whether the shard is shutting down and rejects new client requests.
@@ -162,6 +164,7 @@ impl ShardEnv {
             throttle: Throttle::default(),
             bulk_repairs: BulkRepairs::default(),
             contention: Contention::default(),
+            oversized_item: None,
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: None,
             stopping: false,

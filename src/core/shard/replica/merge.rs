@@ -211,6 +211,7 @@ impl ReplicaWriter {
         let logged = theirs.item.register().is_none().then(|| cx.log_acknowledged(key, ours.as_ref(), &theirs.item));
         if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {
             if !joined.item.fits_record() {
+                cx.env_mut().oversized_item = Some(address.clone());
                 return cx.env_mut().reply_failure(source, header.correlation, &record_limit_failure());
             }
             let after = joined.record.len();

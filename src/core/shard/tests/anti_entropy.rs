@@ -398,4 +398,12 @@ fn merge_beyond_the_record_limits_keeps_both_copies_and_stops_no_other_item() {
     run_exchanges(&mut cluster);
     assert_eq!([0, 1].map(|at| cluster.stored_item(at, &k).versions().len()), [count; 2]);
     assert!(others.iter().all(|other| !cluster.stored_item(2, other).is_empty()));
+
+    // The item is named, and the remedy works.
+    assert_eq!(cluster.nodes[1].shard.as_mut().unwrap().take_oversized_item(), Some(k.clone()));
+    for at in 0..2 {
+        cluster.put(at, &super::overwrite::overwrite_request(&k, 100 + at as u128, "small")).unwrap_put();
+    }
+    run_exchanges(&mut cluster);
+    assert_eq!([0, 1, 2].map(|at| cluster.stored_item(at, &k).versions().len()), [1; 3]);
 }
