@@ -2,6 +2,7 @@
 //! database.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use crate::resource_faults::{load_shim, set_rule};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
+use crate::watch::Watcher;
 use crate::{wait_for, wait_for_slowly, wait_for_within};
 
 const ITEMS: usize = 400;
@@ -408,16 +410,12 @@ fn corrupt_hint_records(path: &Path) -> usize {
     rows.len()
 }
 
-/// Returns the SST files of the hints column family. Other files can contain the prefix of a hint key by chance,
-/// because the member list stores node IDs after arbitrary bytes.
-fn hint_table_files(path: &Path) -> Vec<PathBuf> {
+/// Returns the SST files of a column family.
+fn table_files(path: &Path, family: &str) -> Vec<PathBuf> {
     let db =
-        DB::open_cf_for_read_only(&Options::default(), path, ["hints"], false).expect("failed to open the database");
-    let files = db
-        .live_files()
-        .expect("failed to list the SST files")
-        .into_iter()
-        .filter(|file| file.column_family_name == "hints");
+        DB::open_cf_for_read_only(&Options::default(), path, [family], false).expect("failed to open the database");
+    let files = db.live_files().expect("failed to list the SST files").into_iter();
+    let files = files.filter(|file| file.column_family_name == family);
     files.map(|file| path.join(file.name.trim_start_matches('/'))).collect()
 }
 
@@ -455,7 +453,7 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
             let target_ids: Vec<_> =
                 status["nodes"].as_array().expect("nodes is an array").iter().map(|node| id(&node["id"])).collect();
             let mut corrupted = 0;
-            for path in hint_table_files(&data) {
+            for path in table_files(&data, "hints") {
                 let mut content = fs::read(&path).expect("failed to read the SST file");
                 let hint = target_ids.iter().find_map(|target_id| find_offsets(&content, target_id).first().copied());
                 if let Some(at) = hint {
@@ -521,4 +519,45 @@ fn corrupt_or_orphaned_hint_does_not_block_purging() {
 #[ignore = "system"]
 fn corrupt_hint_block_prevents_neither_startup_nor_purging() {
     check_undeliverable_hint(HintCorruption::Block);
+}
+
+#[test]
+#[ignore = "system"]
+fn running_node_replaces_corrupt_hints_and_feed_logs_under_a_watch() {
+    let mut cluster = TestCluster::start(ClusterOptions { partitions: 4, ..ClusterOptions::DURABLE });
+    let mut watcher = Watcher::start(&cluster, "client.toml", "kept");
+    let write = |cluster: &TestCluster, keys: std::ops::Range<usize>| {
+        for key in keys {
+            cluster.http(0).put(&item_path("kept", &format!("{key:03}").repeat(100)), None, b"value").expect(200);
+        }
+    };
+    watcher.stop(Signal::TERM);
+    stop(&mut cluster, 2);
+    write(&cluster, 0..100);
+    wait_for("n1 has several blocks of key hints", || {
+        let hints = cluster.http(0).metric("quorate_hints_pending");
+        if hints >= 50.0 { Ok(()) } else { Err(hints.to_string()) }
+    });
+    stop(&mut cluster, 0);
+    let files = ["hints", "feed"].map(|family| table_files(&cluster.path("n1/rocksdb"), family)).concat();
+    cluster.start_node(0);
+    cluster.wait_ready(&[0]);
+    write(&cluster, 100..110);
+    for path in files {
+        let file = fs::File::options().write(true).open(path).expect("failed to open the SST file");
+        let middle = file.metadata().expect("failed to read the size").len() / 2;
+        (0..middle).step_by(100).for_each(|at| file.write_all_at(&[0xA5; 8], at).expect("failed to write the file"));
+    }
+    // The watch reads the old rows, and the return of n3 those of the hints.
+    cluster.start_node(2);
+    watcher.resume();
+    cluster.nodes[0].wait_for_log("discarded the feed logs");
+    cluster.nodes[0].wait_for_log("gave up the unreadable hints");
+    write(&cluster, 110..120);
+    assert_eq!(watcher.wait_for_mirror(&cluster, "client.toml"), 120);
+    wait_for_slowly("no hint or damage is left", || {
+        let left = ["quorate_hints_pending", "quorate_corrupt_column_families"].map(|it| cluster.http(0).metric(it));
+        if left.iter().sum::<f64>() == 0.0 { Ok(()) } else { Err(format!("{left:?}")) }
+    });
+    cluster.assert_running(&[0, 1, 2]);
 }

@@ -40,7 +40,7 @@ impl Watcher {
         watcher
     }
 
-    fn resume(&mut self) {
+    pub(crate) fn resume(&mut self) {
         self.process.start();
         self.process.wait_for_log("\"snapshot\":false");
     }
@@ -87,7 +87,7 @@ impl Watcher {
         });
     }
 
-    fn stop(&mut self, signal: Signal) {
+    pub(crate) fn stop(&mut self, signal: Signal) {
         self.process.signal(signal);
         assert_eq!(self.process.wait().code(), (signal != Signal::KILL).then_some(0));
     }
