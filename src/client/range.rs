@@ -117,7 +117,7 @@ impl<'a> Range<'a> {
             Some(cursor) => request.after(cursor).map_err(ClientError::Cursor)?,
             None => request,
         };
-        let ItemsPage { items, last_key } = read_page(&ClientItemStore::new(shared, timeout), request).await?;
+        let ItemsPage { items, last_key, .. } = read_page(&ClientItemStore::new(shared, timeout), request).await?;
         let item = |(sort, reply)| RangeItem { sort, versions: to_versions_unchecked(reply) };
         Ok(Page { items: items.into_iter().map(item).collect(), next: last_key.map(Cursor::after) })
     }

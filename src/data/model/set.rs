@@ -104,7 +104,7 @@ pub async fn read<I: ItemStore<Error: From<CursorError>>>(
     let range =
         RangeRequest { until: RANGE_END.into(), limit, consistency: quorum.read(), ..RangeRequest::from(first) };
     let range = if let Some(after) = after { range.after(after)? } else { range };
-    let ItemsPage { items, last_key } = read_page(items, range).await?;
+    let ItemsPage { items, last_key, .. } = read_page(items, range).await?;
     let found = items
         .into_iter()
         .filter_map(|(sort, reply)| Some((decode_value(&sort, &reply.versions.first()?.value)?, Cursor::after(sort))));

@@ -137,7 +137,7 @@ impl ItemAction {
         let consistency = quorum.read();
         let range =
             RangeRequest { after_first, limit, consistency, without_values: true, ..RangeRequest::from(first.clone()) };
-        let ItemsPage { items, last_key } = read_page(store, range).await?;
+        let ItemsPage { items, last_key, .. } = read_page(store, range).await?;
         // Nodes never return a sort key that is too long.
         let items: Vec<_> =
             items.into_iter().filter_map(|(sort, item)| Some((with_sort(&first, sort)?, item))).collect();

@@ -197,8 +197,8 @@ async fn key_items(request: &DataRequest, address: &Address, link: &Link) -> Res
         range = range.after(&cursor)?;
     }
     Ok(match read_page(&request.store(), range).await {
-        Ok(ItemsPage { items, last_key: None }) if items.is_empty() => None,
-        Ok(ItemsPage { items, last_key }) => {
+        Ok(ItemsPage { items, last_key: None, .. }) if items.is_empty() => None,
+        Ok(ItemsPage { items, last_key, .. }) => {
             let with_address = |(sort, item)| {
                 let address = path::address(address.table().as_bytes().clone(), address.key().clone(), sort)?;
                 Ok(ScanItem { address, item })

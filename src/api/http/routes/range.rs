@@ -74,7 +74,7 @@ async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
         parts.uri.query(),
         state.request_timeout,
     )?;
-    let ItemsPage { items, last_key } = read_page(&state.store(client, timeout), request).await?;
+    let ItemsPage { items, last_key, .. } = read_page(&state.store(client, timeout), request).await?;
     let charge = state.reply_memory.charge(client, items.iter().map(|(_, reply)| response_bytes(reply, true)).sum())?;
     let next = last_key.map(|last_key| Cursor::after(last_key).to_string());
     Ok(page_response(&PageJson { items: items.into_iter().map(item_json).collect(), next }, charge))

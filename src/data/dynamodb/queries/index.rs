@@ -113,6 +113,7 @@ impl<'a, S: Store> IndexRead<'a, S> {
                 address.set_sort(sort).map(|()| address).map_err(|_| invalid_sort_key())
             };
             let found = read_page(&self.table.store, request).await.map_err(|error| Error::from_store::<S>(&error))?;
+            self.deadline = self.deadline.after(found.reread_time);
             let entries = found.items.into_iter().map(|(sort, reply)| Ok((at(sort)?, reply)));
             let entries = entries.collect::<Result<_, Error>>()?;
             cursor = self.add(entries).await?;

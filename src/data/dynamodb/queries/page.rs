@@ -26,6 +26,9 @@ use crate::{Error, Requester, Store};
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
 /// The time after which a page takes no further batch of items, well before its request would time out.
+///
+/// A query does not count the time for rows that need a round of their own. Applications take a short page for the
+/// last one, whereas SDKs retry after a timeout, and the retry finds those rows repaired.
 pub(super) const PAGE_TIME: Duration = Duration::from_secs(2);
 /// The only attribute of a cursor that holds a stored key. Its value is a list, which no key attribute can be.
 const STORED_KEY_ATTRIBUTE: &str = "QuorateStoredKey";

@@ -111,10 +111,11 @@ async fn fill<S: Store>(
 ) -> Result<Option<Item>, Error> {
     let store = &session.store;
     let table = leased.definition();
-    let deadline = store.instant().after(PAGE_TIME);
+    let mut deadline = store.instant().after(PAGE_TIME);
     while let Some(request) = range.request(table.storage(), page.items_left(), page.bytes_left()) {
         let mut address = request.first.clone();
         let found = read_page(store, request).await.map_err(|error| Error::from_store::<S>(&error))?;
+        deadline = deadline.after(found.reread_time);
         if found.items.is_empty() && session.database.has_bug(InjectedBug::QueryEndsAtEmptyRange) {
             break;
         }

@@ -323,6 +323,20 @@ fn deleted_items_do_not_shorten_a_page() {
 }
 
 #[test]
+fn rows_that_need_rounds_do_not_end_a_query_early() {
+    let things = Things::new(Some("N"));
+    (0..100).for_each(|number| things.delete(&key("a", number)));
+    things.put(&key("a", 100));
+    things.cluster.state().are_owners_divided = true;
+    let table = things.table.storage().as_bytes().clone();
+    things.cluster.set_hook(move |request| {
+        let is_point_read = request.table == table && request.kind == RequestKind::Get;
+        is_point_read.then_some(Fault::DelayReply(Duration::from_millis(500)))
+    });
+    assert_eq!(things.call("Query", &json!({"Limit": 1})).unwrap()["Count"], 1);
+}
+
+#[test]
 fn slow_page_ends_at_a_deleted_item_and_the_next_one_continues() {
     for partition in ["a".to_owned(), "a".repeat(2_048)] {
         let things = Things::new(Some("N"));

@@ -76,7 +76,7 @@ where
             range = range.after(after)?;
         }
         loop {
-            let ItemsPage { items, last_key } = read_page(&self.items, range.clone()).await?;
+            let ItemsPage { items, last_key, .. } = read_page(&self.items, range.clone()).await?;
             let is_truncated = items.iter().filter_map(parse_cell).any(|cell| !page.push(cell));
             let Some(last_key) = last_key.filter(|_| !is_truncated) else {
                 let (cells, end) = page.finish(is_truncated);
@@ -190,7 +190,7 @@ where
     /// Lists one page of a wide-column row's cells without their values. Also returns the request for the next page, if
     /// any.
     async fn read_key_page(&self, range: RangeRequest) -> Result<(Vec<KeyedReply>, Option<RangeRequest>), I::Error> {
-        let ItemsPage { mut items, last_key } = read_page(&self.items, range.clone()).await?;
+        let ItemsPage { mut items, last_key, .. } = read_page(&self.items, range.clone()).await?;
         items.retain(|item| parse_cell(item).is_some());
         Ok((items, last_key.map(|last_key| range.after(&Cursor::after(last_key))).transpose()?))
     }
