@@ -5,7 +5,10 @@ use serde_json::json;
 
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::command::CommandOutput;
+use crate::support::s3::S3Client;
 use crate::support::workload::address;
+use crate::upgrade::enable_all_apis;
+use crate::wait_for;
 
 const ITEM: &str = "/v1/kv/t.cas/k";
 
@@ -83,4 +86,45 @@ fn table_is_listed_exported_dropped_and_restored() {
         client.tables().change(address("u.cas", "k").table(), None, Some(settings)).await
     });
     assert!(refused.is_err_and(|error| error.to_string().contains("linearizable")));
+}
+
+/// Regression test: each of these reads ran a `Prepare` and an `Accept` for every item, also for the deleted ones.
+#[test]
+#[ignore = "system"]
+fn scans_and_listings_rewrite_no_item_after_all_nodes_were_killed() {
+    const ITEMS: u32 = 100;
+    let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
+    enable_all_apis(&mut cluster);
+    cluster.launch();
+    let dynamodb = cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
+    let s3 = S3Client::new(cluster.s3_address(0), &cluster.access("key add app --json").expect_code(0).json());
+    let http = cluster.http(0);
+    dynamodb.create_table("things");
+    s3.request("PUT", "/things", None, &[]).expect(200);
+    for id in 0..ITEMS {
+        dynamodb.call("PutItem", json!({"TableName": "things", "Item": {"id": {"S": id.to_string()}}})).unwrap();
+        s3.request("PUT", &format!("/things/{id}"), None, b"value").expect(200);
+        http.put(&format!("{ITEM}/{id}"), None, b"value").expect(200);
+        http.request("DELETE", &format!("{ITEM}/{id}"), &[], &[]).expect(200);
+    }
+    (0..3).for_each(|node| cluster.nodes[node].kill());
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.wait_all_writable();
+    cluster.nodes[2].kill();
+
+    assert_eq!(dynamodb.call("Scan", json!({"TableName": "things"})).unwrap()["Count"], ITEMS);
+    let listing = s3.request("GET", "/things", None, &[]).expect(200).body;
+    assert_eq!(String::from_utf8_lossy(&listing).matches("<Key>").count(), ITEMS as usize);
+    assert_eq!(cluster.http(0).get("/v1/range/t.cas/k").expect(200).json()["items"], json!([]));
+    let rounds = |path: &str| -> f64 {
+        (0..2).map(|node| cluster.http(node).metric(&format!("quorate_cas_rounds_total{{path=\"{path}\"}}"))).sum()
+    };
+    // The metrics lag, so wait until they include these reads.
+    let before = rounds("peek");
+    (0..2 * ITEMS).for_each(|id| drop(cluster.http(0).get(&format!("/v1/kv/t.cas/{id}")).expect(404)));
+    wait_for("the reads are counted", || {
+        (rounds("peek") >= before + f64::from(2 * ITEMS)).then_some(()).ok_or_else(String::new)
+    });
+    // The sweeper writes its own state.
+    assert!(rounds("prepare") + rounds("accept") < f64::from(ITEMS / 4));
 }

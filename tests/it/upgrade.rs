@@ -210,7 +210,7 @@ fn is_not_load(name: &str) -> bool {
     !name.starts_with("load")
 }
 
-fn enable_all_apis(cluster: &mut TestCluster) {
+pub(crate) fn enable_all_apis(cluster: &mut TestCluster) {
     cluster.enable_dynamodb();
     for node in 0..3 {
         let s3 = cluster.s3_address(node).to_string();

@@ -67,7 +67,9 @@ pub(crate) fn send(
         ))
     });
     if sim.register_requests.started > 0 {
-        registers::check_sent(sim, shard_id.node, parse_frame(&bytes));
+        let frame = parse_frame(&bytes);
+        sim.proposals.reads.record_sent(shard_id.node, partition, &frame);
+        registers::check_sent(sim, shard_id.node, frame);
     }
     let shards = sim.nodes[usize::from(to)].shards.len();
     let to_shard = u16::try_from(partition.as_index() % shards).expect("at most 4 shards");

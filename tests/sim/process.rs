@@ -61,13 +61,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let generation = node.disk.open();
     sim.feed_history.record_start(node_idx, sim.now);
     node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
-    // Key hints would hide the faults of anti-entropy, so a third of the seeds drop all of them and a third drop some.
-    node.disk.key_hint_errors = match sim.options.seed % 3 {
-        _ if sim.options.sites.is_scripted() => 0,
-        0 => 0,
-        1 => 200_000,
-        _ => 1_000_000,
-    };
+    node.disk.key_hint_errors = key_hint_errors(&sim.options);
     if node.disk.key_hint_errors > 0 {
         sim.stats.key_hints_lost += node.disk.lose_key_hints();
     }
@@ -118,6 +112,9 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             Ok(mut new_shard) => {
                 if let Some(shard_bug) = sim.options.bug.and_then(SimBug::shard_bug) {
                     new_shard.inject_bug(shard_bug);
+                }
+                if node.supported_level < quorate_protocol::formats::FormatLevel::V3 {
+                    new_shard.propose_unmarked();
                 }
                 // A stored Merkle tree describes only the expected contents, so finding corruption takes a scrub.
                 if sim.phase != RunPhase::Load {
@@ -598,4 +595,15 @@ fn request_deadline(arrived: Instant, frame: &Frame) -> u64 {
         ms => ms.min(BUDGET_MS_MAX),
     };
     arrived.after(Duration::from_millis(u64::from(ms))).as_nanos()
+}
+
+/// Returns the chance that a key hint is dropped, in parts per million. Key hints would hide the faults of
+/// anti-entropy, so a third of the seeds drop all of them and a third drop some.
+fn key_hint_errors(options: &crate::options::SimOptions) -> u32 {
+    match options.seed % 3 {
+        _ if options.sites.is_scripted() => 0,
+        0 => 0,
+        1 => 200_000,
+        _ => 1_000_000,
+    }
 }

@@ -118,6 +118,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
             PurgeOutput::Apply(state) => {
                 sim.trace(|| Some(format!("n{} applies {state:?}", node_idx + 1)));
                 sim.push_input_all(node_idx, || ShardInput::Purge(state));
+                sim.proposals.reads.horizons.insert(node_idx, state.unwrap_or_default().horizon);
                 deletes::handle_purge_state(sim, node_idx, state.unwrap_or_default());
             }
             PurgeOutput::Send(to, gossip) => {

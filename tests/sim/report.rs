@@ -46,6 +46,10 @@ pub struct SimStats {
     pub register_replies: u64,
     /// The number of conditional writes that were answered from a receipt.
     pub register_replays: u64,
+    /// The number of proposals that changed nothing, which reads and failed conditions cause.
+    pub register_rewrites: u64,
+    /// The number of reads of final proposals whose proposer was gone, which had to write nothing.
+    pub final_reads: u64,
     /// The number of conditional writes that needed a new write ID.
     pub register_renumbers: u64,
     /// The number of conditional writes that a resolve canceled.
@@ -276,6 +280,8 @@ impl SimStats {
         self.register_histories_cut_short += run.register_histories_cut_short;
         self.register_replies += run.register_replies;
         self.register_replays += run.register_replays;
+        self.register_rewrites += run.register_rewrites;
+        self.final_reads += run.final_reads;
         self.register_renumbers += run.register_renumbers;
         self.register_cancellations += run.register_cancellations;
         self.registers_purged_under_load += run.registers_purged_under_load;

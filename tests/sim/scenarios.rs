@@ -495,7 +495,16 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
 /// Adjusts the simulation options so that a bug injected into linearizable items is likely to be detected.
 fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
+        InjectedBug::ReuseOldBallot | InjectedBug::AlwaysAskProposer => with_aging_registers(options, &[Fault::Crash]),
+        InjectedBug::TakeUnmarkedForOpen => with_aging_registers(options, &[Fault::RollBack, Fault::Crash]),
+        // The horizon passes a row while the range waits for its digests.
+        InjectedBug::TakeHorizonLast => {
+            with_aging_registers(options, &[Fault::Crash]);
+            options.network.latency_us_max = 30_000;
+            options.gossip.speed = 1;
+        }
         InjectedBug::AcceptBelowPromise
+        | InjectedBug::ReuseSealedBallot
         | InjectedBug::KeepOwnBase
         | InjectedBug::ReuseForeignBallot
         | InjectedBug::FailOnOwnCopy
@@ -578,6 +587,22 @@ fn with_registers(options: &mut SimOptions, kinds: &[Fault]) {
     options.remove_ordinary_clients();
     let registers = &mut options.load.registers;
     (registers.clients, registers.active_items, registers.routed, registers.stalled) = (8, 1, 0, 200_000);
+}
+
+/// Spreads the register clients over so many items that the purge horizon passes their values.
+fn with_aging_registers(options: &mut SimOptions, kinds: &[Fault]) {
+    with_registers(options, kinds);
+    options.purge_tick_ms = 80;
+    options.nemesis.interval_ms = 6_000;
+    options.load.think_us_max = 1_000_000;
+    let registers = &mut options.load.registers;
+    registers.operations = 2_000;
+    registers.duration_ms_max = 60_000;
+    registers.active_items = 150;
+    registers.reads = 500_000;
+    registers.deletes = 0;
+    registers.expiring = 0;
+    registers.stalled = 0;
 }
 
 /// Makes the register clients mostly read `items` items, and give each request one short attempt.

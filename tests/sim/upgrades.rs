@@ -6,7 +6,7 @@
 //!
 //! # Limitations
 //!
-//! A node of the previous release runs today's code; only the level that it supports differs. `tests/it/upgrade.rs`
+//! A node of the previous release runs today's code; only its level and its proposals differ. `tests/it/upgrade.rs`
 //! runs the real one. At most one node per run returns to an unprepared disk, and none is cloned: see the exception to
 //! I22 (new formats reach only prepared nodes).
 

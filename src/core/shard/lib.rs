@@ -726,6 +726,12 @@ impl Shard {
     pub fn inject_bug(&mut self, bug: InjectedBug) {
         self.env.injected_bug = Some(bug);
     }
+
+    /// Makes a new shard propose and reuse ballots as release 0.3 does.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub fn propose_unmarked(&mut self) {
+        self.env.forced_proposal_kind = Some(quorate_protocol::register::ProposalKind::Unmarked);
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 //! | `dynamodb_writes` | Checks of DynamoDB indexes and TTL against the writes of the table |
 //! | `feed` | Checks of the changes that a watch delivers, and of the mirror that they build |
 //! | `models` | Checks of the calls on records, sets, rows, updates and locks |
+//! | `register_reads` | Checks of the reads of linearizable items that do without the proposer |
 //! | `registers` | Checks of the proposals and votes for linearizable items |
 //! | `violation` | The description of a failed check |
 
@@ -33,5 +34,6 @@ pub(crate) mod feed;
 pub(crate) mod history;
 pub(crate) mod models;
 pub(crate) mod oracle;
+pub(crate) mod register_reads;
 pub(crate) mod registers;
 pub(crate) mod violation;

@@ -16,6 +16,7 @@ use quorate_protocol::version::{Dot, Siblings, Version};
 use quorate_protocol::wire::{Decision, Frame, Kind, PrepareRequest, UpdateRequest};
 
 use super::deletes::is_fenced;
+use super::register_reads::{self, ReadOracle};
 use super::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 
@@ -35,6 +36,7 @@ pub(crate) struct ProposalOracle {
     attempt_deadlines: BTreeMap<(WriteId, u16), u64>,
     /// The last time at which a node proposed a write before the deadline of an attempt that it had received.
     proposed_at: BTreeMap<WriteId, u64>,
+    pub(crate) reads: ReadOracle,
 }
 
 impl ProposalOracle {
@@ -59,11 +61,15 @@ impl ProposalOracle {
     pub(crate) fn has_version(&self, item: usize, version: &Version) -> bool {
         let is_receipt =
             |it: &CallerReceipt| it.write_id == version.write_id && it.revision.as_u64() == version.hlc.to_bits();
-        let mut records = self.items.get(&item).into_iter().flat_map(|item| item.records.values());
-        records.any(|record| match record.hlc() == version.hlc {
+        self.records(item).any(|record| match record.hlc() == version.hlc {
             true => record.versions()[0].value == version.value,
             false => receipts(record).entries().iter().any(is_receipt),
         })
+    }
+
+    /// Returns the proposals of an item that any node has committed, in ascending order.
+    pub(super) fn records(&self, item: usize) -> impl DoubleEndedIterator<Item = &Siblings> {
+        self.items.get(&item).into_iter().flat_map(|item| item.records.values())
     }
 
     /// Records the attempts in a committed record, unless it is a copy of an earlier proposal.
@@ -94,7 +100,7 @@ struct Proposals {
     refused: BTreeSet<WriteId>,
 }
 
-fn receipts(record: &Siblings) -> &CallerReceipts {
+pub(super) fn receipts(record: &Siblings) -> &CallerReceipts {
     record.register().expect("a proposal has a register header").receipts()
 }
 
@@ -157,7 +163,7 @@ fn check_descent(chosen: &Siblings, later: &Siblings) -> Result<(), String> {
     Err(format!("proposal {later} skips the chosen proposal {chosen}: it lacks {lacks}"))
 }
 
-fn report(sim: &mut SimCluster, checker: Checker, item: usize, message: &str) {
+pub(super) fn report(sim: &mut SimCluster, checker: Checker, item: usize, message: &str) {
     sim.report_violation(checker, format!("{:?}: {message}", sim.oracle.items[item].address));
 }
 
@@ -192,6 +198,7 @@ pub(crate) fn check_commit(sim: &mut SimCluster, node_idx: u16, at: usize, write
     if !is_purge {
         sim.proposals.undecided.insert(at);
         sim.proposals.record_attempts(sim.now, node_idx, at, &after);
+        register_reads::check_proposal(sim, node_idx, at, &after);
         check(sim, at, |proposals| proposals.observe(&after));
     }
     if is_within_tolerance(sim)

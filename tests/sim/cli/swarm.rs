@@ -115,8 +115,12 @@ impl fmt::Display for SwarmSummary {
         )?;
         writeln!(
             f,
-            "linearizability checker: histories {} ({} cut short by faults beyond the tolerance), replies {}",
-            stats.register_histories, stats.register_histories_cut_short, stats.register_replies
+            "linearizability checker: histories {} ({} cut short by faults beyond the tolerance), replies {}, \
+             rewrites {}",
+            stats.register_histories,
+            stats.register_histories_cut_short,
+            stats.register_replies,
+            stats.register_rewrites
         )?;
         let calls = Model::ALL.map(|model| format!("{model:?} {}", stats.model_calls[model as usize])).join(", ");
         writeln!(

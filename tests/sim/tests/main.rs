@@ -101,6 +101,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_692_922_680, "the simulator took a corrupt file for intact after its removal had failed"),
     (1_798_692_927_997, "the checker expected a node to drop hints when it got fewer shards"),
     (1_798_706_145_261, "a watch never began if all members that it knew were replaced before they replied"),
+    (1_798_769_367_477, "a read of a stream that a trim had overtaken returned an empty page"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
@@ -475,6 +476,7 @@ fn register_histories_are_linearizable_and_cover_each_feature() {
     assert!(stats.register_histories_cut_short * 10 < stats.register_histories, "{stats:?}");
     let features = [
         stats.register_replays,
+        stats.final_reads,
         stats.register_renumbers,
         stats.register_cancellations,
         stats.registers_purged_under_load,
@@ -858,6 +860,11 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ReportUnknownAsNotApplied), &[Checker::Consensus], 3, 60),
     (SimBug::Shard(InjectedBug::ForgetPurgedRevision), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::ReadWithoutProposer), &[Checker::Linearizability], 21, 800),
+    (SimBug::Shard(InjectedBug::ReuseSealedBallot), &[Checker::Consensus], 0, 60),
+    (SimBug::Shard(InjectedBug::ReuseOldBallot), &[Checker::Consensus], 0, 60),
+    (SimBug::Shard(InjectedBug::TakeHorizonLast), &[Checker::Consensus], 19, 300),
+    (SimBug::Shard(InjectedBug::TakeUnmarkedForOpen), &[Checker::Consensus], 0, 60),
+    (SimBug::Shard(InjectedBug::AlwaysAskProposer), &[Checker::Bounds], 0, 60),
     (SimBug::Shard(InjectedBug::ReadIgnoresFirstPromise), &[Checker::Linearizability], 3, 300),
     (SimBug::DynamoDb(DynamoDbBug::SkipLeaseWait), &[Checker::DynamoDbTables], 2, 60),
     (SimBug::DynamoDb(DynamoDbBug::KeepLease), &[Checker::DynamoDbTables], 2, 60),
@@ -953,11 +960,6 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),
         "`i19_replica_does_not_recover_from_owners_in_a_later_purge_epoch`: \
          a replica must recover and coordinate before it learns of the epoch that purged the item",
-    ),
-    (
-        SimBug::Shard(InjectedBug::ReusePurgedBallot),
-        "`i24_ballot_of_a_purged_tombstone_is_not_reused`: \
-         a coordinator must be cut off just as the other owners purge the item",
     ),
     (
         SimBug::Shard(InjectedBug::ProposeAfterDeadline),

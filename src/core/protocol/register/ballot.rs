@@ -31,18 +31,79 @@ impl Ballot {
     }
 }
 
+/// The position of the [`ProposalKind`] in a counter.
+const KIND_SHIFT: u32 = 62;
+
+/// A proposer's commitment on further proposals under the same ballot, which would skip `Prepare`.
+///
+/// The kinds of one ballot's proposals never descend, so their counters rise.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProposalKind {
+    /// The proposal is from release 0.3, and can get a successor at any age.
+    Unmarked,
+    /// The proposal can get a successor until the purge horizon comes near it.
+    Open,
+    /// Like `Open`, for an item that was created again after a delete, such as a lock. Its tombstones stay open too.
+    Recurring,
+    /// The proposal is the last of its ballot.
+    Sealed,
+}
+
+impl ProposalKind {
+    /// Returns the kind of the proposal that has this dot.
+    #[must_use]
+    pub const fn of(dot: Dot) -> Self {
+        match dot.counter() >> KIND_SHIFT {
+            0 => Self::Unmarked,
+            1 => Self::Open,
+            2 => Self::Recurring,
+            _ => Self::Sealed,
+        }
+    }
+}
+
+/// The facts about a stored proposal that decide whether a read needs its proposer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProposalSummary {
+    /// The ID of the proposer.
+    pub proposer: ActorId,
+    /// The proposer's commitment.
+    pub kind: ProposalKind,
+    /// The timestamp by which the proposal ages. It is at least the cut of the epoch in which it was made.
+    pub purge_at: Hlc,
+}
+
+impl ProposalSummary {
+    /// Returns whether any quorum would show a successor under the same ballot that can still be chosen. `horizon` is
+    /// the purge horizon from before the first copy was read.
+    #[must_use]
+    pub fn is_final(&self, horizon: Hlc) -> bool {
+        match self.kind {
+            ProposalKind::Unmarked => false,
+            ProposalKind::Open | ProposalKind::Recurring => self.purge_at < horizon,
+            ProposalKind::Sealed => true,
+        }
+    }
+}
+
 /// The unique ID of a proposal. Of two proposals for one item, the one with the greater ID supersedes the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposalId {
     /// The ballot under which the proposal was made.
     pub ballot: Ballot,
-    /// The proposer's counter, which orders the proposals of one ballot. It starts at 1.
+    /// The proposer's counter, which orders the proposals of one ballot. Its top two bits are the [`ProposalKind`].
     pub counter: u64,
 }
 
 impl ProposalId {
     /// The ID that stands for an item without a version. It is below the ID of every proposal.
     pub const NONE: Self = Self { ballot: Ballot::NONE, counter: 0 };
+
+    /// Creates an ID from a `sequence` number of the proposer, which must be positive and below 2^62.
+    #[must_use]
+    pub const fn new(ballot: Ballot, kind: ProposalKind, sequence: u64) -> Self {
+        Self { ballot, counter: (kind as u64) << KIND_SHIFT | sequence }
+    }
 
     /// Returns the dot of the proposed version.
     #[must_use]

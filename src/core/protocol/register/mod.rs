@@ -12,7 +12,7 @@ mod operation;
 mod receipts;
 mod state;
 
-pub use ballot::{Ballot, ProposalId};
+pub use ballot::{Ballot, ProposalId, ProposalKind, ProposalSummary};
 pub use operation::{Change, Condition, Outcome, Revision, RevisionError};
 pub use receipts::{CALLERS_MAX, CallerReceipt, CallerReceipts, ReceiptKey};
 pub use state::{Evaluation, RegisterClock, RegisterState};

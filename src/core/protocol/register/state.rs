@@ -179,6 +179,12 @@ impl RegisterState {
         Siblings::proposal(id, Version { hlc: self.revision, ..version }, self.receipts, purge_at)
     }
 
+    /// Returns whether the item has no value.
+    #[must_use]
+    pub const fn is_absent(&self) -> bool {
+        self.value.is_none()
+    }
+
     fn execute(&mut self, request: &UpdateRequest, clock: &RegisterClock) -> Outcome {
         let holds = match request.condition {
             Condition::None => true,

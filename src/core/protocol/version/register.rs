@@ -12,12 +12,16 @@
 
 use bytes::{Buf, BufMut};
 
-use super::record::{count_u16, decode_count, header_of};
+use super::record::{count_u16, decode_count, decode_version, header_of};
 use super::{Dot, RecordError, Siblings, Version};
-use crate::register::{Ballot, CALLERS_MAX, CallerReceipt, CallerReceipts, Outcome, ProposalId, Revision};
-use crate::types::{ActorId, Hlc, WriteId};
+use crate::register::{
+    Ballot, CALLERS_MAX, CallerReceipt, CallerReceipts, Outcome, ProposalId, ProposalKind, ProposalSummary, Revision,
+};
+use crate::types::{Hlc, WriteId};
 
 const FIXED_BYTES: usize = 42;
+/// The offset of `purge_at` in the acceptor state.
+const PURGE_AT_OFFSET: usize = 24;
 const RECEIPT_BYTES: usize = 37;
 
 /// The part of a linearizable item's record that is not in its [`Version`].
@@ -27,7 +31,7 @@ pub struct RegisterHeader {
     promised: Ballot,
     /// The number of the version's ballot. The proposer is the actor of the version's dot.
     ballot_number: Hlc,
-    /// The timestamp that the purge horizon must pass before the version is purged, if it is a tombstone.
+    /// The timestamp that the purge horizon must pass before the version is final, or purged if it is a tombstone.
     purge_at: Hlc,
     receipts: CallerReceipts,
 }
@@ -120,12 +124,19 @@ impl Siblings {
         })
     }
 
-    /// Returns the proposer of the proposal in a linearizable item's record, without decoding or verifying the rest.
+    /// Returns the summary of the proposal that this copy holds, if any.
     #[must_use]
-    pub fn proposer_of_record(record: &[u8]) -> Option<ActorId> {
+    pub fn proposal_summary(&self) -> Option<ProposalSummary> {
+        Some(summarize(self.versions.first()?.dot, self.register()?.purge_at))
+    }
+
+    /// Like [`Self::proposal_summary`] for a linearizable item's record, without decoding or verifying the rest.
+    #[must_use]
+    pub fn proposal_summary_of(record: &[u8]) -> Option<ProposalSummary> {
         // The header starts with the counts of no vector entries and one version.
-        let mut version = header_of(record).ok()?.strip_prefix(&[0, 0, 0, 1])?;
-        Some(Dot::from_bits(version.try_get_u128().ok()?).actor())
+        let mut header = header_of(record).ok()?.strip_prefix(&[0, 0, 0, 1])?;
+        let (version, _) = decode_version(&mut header).ok()?;
+        Some(summarize(version.dot, Hlc::from_bits(header.get(PURGE_AT_OFFSET..)?.try_get_u64().ok()?)))
     }
 
     /// Returns whether this copy has promised no ballot above that of its proposal.
@@ -196,4 +207,8 @@ impl Siblings {
             false => Err(RecordError::Canonical("the acceptor state does not match the versions")),
         }
     }
+}
+
+const fn summarize(dot: Dot, purge_at: Hlc) -> ProposalSummary {
+    ProposalSummary { proposer: dot.actor(), kind: ProposalKind::of(dot), purge_at }
 }

@@ -220,8 +220,16 @@ pub enum InjectedBug {
     ReadWithoutProposer,
     /// Violates I24 (reads settle writes): a copy that has a promise but no version confirms a read.
     ReadIgnoresFirstPromise,
-    /// Violates I24 (reads settle writes): a proposer reuses the ballot of a tombstone that other owners have purged.
-    ReusePurgedBallot,
+    /// Violates I24 (reads settle writes): a proposer reuses the ballot of a sealed proposal.
+    ReuseSealedBallot,
+    /// Violates I24 (reads settle writes): a proposer reuses the ballot of an open proposal at any age.
+    ReuseOldBallot,
+    /// Violates I24 (reads settle writes): a range uses the purge horizon of the time at which it ends.
+    TakeHorizonLast,
+    /// Violates I24 (reads settle writes): a proposal of release 0.3 becomes final with age.
+    TakeUnmarkedForOpen,
+    /// Every read needs the item's proposer, and rewrites the item if that is gone.
+    AlwaysAskProposer,
     /// Violates I24 (reads settle writes): a proposer that resumes after a pause proposes a write that has timed out.
     ProposeAfterDeadline,
     /// Violates I33 (the feed skips nothing): an owner does not log a write that it acknowledges but already has.
@@ -236,7 +244,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 98] = [
+    pub const ALL: [Self; 102] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -329,7 +337,11 @@ impl InjectedBug {
         Self::ExpiryNeedsFirstOwner,
         Self::ReadWithoutProposer,
         Self::ReadIgnoresFirstPromise,
-        Self::ReusePurgedBallot,
+        Self::ReuseSealedBallot,
+        Self::ReuseOldBallot,
+        Self::TakeHorizonLast,
+        Self::TakeUnmarkedForOpen,
+        Self::AlwaysAskProposer,
         Self::ProposeAfterDeadline,
         Self::OnlyChangesLogged,
         Self::UnlinkBeforeFsync,

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use quorate_protocol::latency::PeerRank;
+use quorate_protocol::register::ProposalSummary;
 use quorate_protocol::replica::{ItemKey, TRANSFER_UNVERIFIED};
-use quorate_protocol::types::{ActorId, PartitionId};
+use quorate_protocol::types::{ActorId, Hlc, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use rand_core::Rng;
@@ -26,15 +27,23 @@ impl ShardContext<'_> {
         self.local.proposers.get(&partition).copied()
     }
 
-    /// Returns whether another owner must report `proposer` as its ID before a read may return a proposal of it.
+    /// Returns whether a read of `proposal` needs another owner to report its proposer's ID. `horizon` is the purge
+    /// horizon from before the first copy was read.
     ///
-    /// A proposer skips `Prepare` under its own ballot, so only it knows that there is no later proposal, which could
-    /// still be chosen: I24 (reads settle writes).
-    pub(crate) fn needs_proposer(&self, partition: PartitionId, proposer: ActorId) -> bool {
+    /// A proposer skips `Prepare` under its own ballot. Unless the proposal is final, only it knows that there is no
+    /// later one, which could still be chosen: I24 (reads settle writes).
+    pub(crate) fn needs_proposer(&self, partition: PartitionId, proposal: ProposalSummary, horizon: Hlc) -> bool {
+        let is_foreign = || self.reported_proposer(partition) != Some(proposal.proposer);
         if self.env.has_bug(InjectedBug::ReadWithoutProposer) {
             return false;
         }
-        self.local.proposers.get(&partition) != Some(&proposer)
+        if self.env.has_bug(InjectedBug::AlwaysAskProposer) {
+            return is_foreign();
+        }
+        if self.env.has_bug(InjectedBug::TakeUnmarkedForOpen) && proposal.purge_at < horizon {
+            return false;
+        }
+        !proposal.is_final(horizon) && is_foreign()
     }
 
     /// Returns the other owners that may have the ID `proposer`, and are responsive enough to wait for.

@@ -8,6 +8,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `proposer` | The rounds of one item |
+//! | `ballot_reuse` | The limits on skipping `Prepare`, which let reads do without the proposer |
 //! | `vote_collector` | The collection of votes for one message |
 //! | `acceptor` | This node's votes in the rounds of other owners |
 //! | `request` | Validation of a client request, and its reply |
@@ -21,6 +22,7 @@
 //! - I24 (reads settle writes): a proposal that a later request does not see is never chosen.
 
 mod acceptor;
+mod ballot_reuse;
 mod proposer;
 mod request;
 mod stats;

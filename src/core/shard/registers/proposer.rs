@@ -3,8 +3,8 @@
 //! A round applies its batch to the local copy, and takes the first path that fits:
 //!
 //! ```text
-//!   nothing changed, and the copy is at rest             Peek, which the proposer of that copy must grant
-//!   the copy is at rest on a ballot of this proposer     Accept
+//!   nothing changed, and the copy is at rest             Peek, which needs its proposer unless it is final
+//!   the copy is at rest on an open proposal of its own   Accept
 //!   otherwise, or after a refusal                        Prepare, apply the batch again, Accept
 //! ```
 //!
@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
-use quorate_protocol::replica::{DueIndex, ItemKey, decode_verified};
+use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableOwner, backoff};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
@@ -26,10 +26,11 @@ use quorate_protocol::wire::{
 use rand_core::Rng;
 
 use super::acceptor::{check_may_vote, confirms_read};
+use super::ballot_reuse::{allows_successor, next_kind};
 use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
 use crate::anti_entropy::ExchangePair;
-use crate::env::{Correlation, InjectedBug, Now, ShardEnv, Ticket, remaining_ms};
+use crate::env::{Correlation, InjectedBug, Now, Ticket, remaining_ms};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoreCause, StoredItem, latch_full_error};
 use crate::quorum::QuorumStatus;
 use crate::requests::{RequestMonitor, Verb, clock_skew_error};
@@ -278,7 +279,7 @@ impl Proposer {
             return self.reply(cx, known, &votes);
         }
         let is_ballot_current =
-            || item.is_at_rest() && self.highest_seen <= item.promised() && !may_be_purged(env, item);
+            || item.is_at_rest() && self.highest_seen <= item.promised() && allows_successor(env, item);
         let mut may_reuse_ballot = is_own_ballot && is_ballot_current();
         if env.has_bug(InjectedBug::ReuseForeignBallot) && !item.is_empty() {
             may_reuse_ballot = is_ballot_current();
@@ -292,7 +293,7 @@ impl Proposer {
             self.start_vote(cx.shard, Phase::Peek(known), votes, frame);
         } else if may_reuse_ballot {
             cx.monitor.stats.registers.accept_rounds += 1;
-            self.propose(cx.shard, stored, votes, known.ballot, state);
+            self.propose(cx.shard, stored, votes, known.ballot, item, state);
         } else if !item.is_at_rest() && !is_own_ballot && !std::mem::replace(&mut self.has_yielded, true) {
             // Another coordinator is between its two phases. Outbidding it every time would starve it.
             let vote_time = cx.shared.vote_time.max(VOTE_TIME.0);
@@ -315,9 +316,10 @@ impl Proposer {
         if needs_logging {
             return false;
         }
-        let proposer = item.proposal_id().ballot.proposer;
-        let needs_proposer = !item.versions().is_empty() && cx.needs_proposer(self.partition, proposer);
-        confirms_read(cx.env(), item) && (!needs_proposer || votes.require_proposer(cx, proposer))
+        // The item latch has kept the local copy current, and the others have yet to be read.
+        let horizon = cx.env().purge.horizon;
+        let open = item.proposal_summary().filter(|it| cx.needs_proposer(self.partition, *it, horizon));
+        confirms_read(cx.env(), item) && open.is_none_or(|it| votes.require_proposer(cx, it.proposer))
     }
 
     /// Promises a new ballot locally, and asks the other owners to promise it too.
@@ -368,22 +370,24 @@ impl Proposer {
             return self.back_off(cx);
         }
         match self.evaluate(cx.shard, &base) {
-            Ok(state) => self.propose(cx.shard, stored, votes, *ballot, state),
+            Ok(state) => self.propose(cx.shard, stored, votes, *ballot, &base, state),
             Err(failure) => self.hand_over(cx, &failure),
         }
     }
 
-    /// Accepts `state` locally, and asks all other owners to accept it too.
+    /// Accepts `state`, which was derived from `base`, and asks all other owners to accept it too.
     fn propose(
         &mut self,
         cx: &mut ShardContext<'_>,
         stored: Option<&StoredItem>,
         votes: VoteCollector,
         ballot: Ballot,
+        base: &Siblings,
         state: RegisterState,
     ) {
         self.batch.iter_mut().for_each(RegisterRequest::mark_proposed);
-        let id = ProposalId { ballot, counter: self.step_id };
+        let kind = next_kind(cx.env(), self.address.table(), ballot, base, &state);
+        let id = ProposalId::new(ballot, kind, self.step_id);
         let item = state.into_proposal(&self.address, id, &self.clock(cx));
         let frame = MergeRequest::encode_frame(self.header(cx, Kind::Accept), &self.address, &item);
         let record = frame.slice(frame.len() - item.record_bytes()..);
@@ -602,16 +606,6 @@ fn check_may_coordinate(cx: &ShardContext<'_>, partition: PartitionId) -> Result
         return Err(env.not_an_owner(partition));
     }
     env.check_owner_limit(partition).and_then(|()| check_may_vote(cx, partition))
-}
-
-/// Returns whether `item` is a tombstone that other owners may purge before they can receive a new proposal. They would
-/// forget its ballot, so their empty copies would confirm a read despite that proposal: I24 (reads settle writes).
-fn may_be_purged(env: &ShardEnv, item: &Siblings) -> bool {
-    if env.has_bug(InjectedBug::ReusePurgedBallot) {
-        return false;
-    }
-    let is_old = |purge_at| env.recent_cuts.front().is_some_and(|cut| purge_at < cut.to_bits());
-    item.is_deleted() && DueIndex::Purge.position(item.due_times()).is_some_and(is_old)
 }
 
 fn cannot_coordinate(reason: impl std::fmt::Display) -> Failure {

@@ -23,7 +23,7 @@
 //! expiry time while this node's clock is wrong. Leaving these cases to gets keeps merging, repair and the other
 //! consistency rules in one place (see `read`).
 //!
-//! A linearizable item also needs one unless the owner that proposed it has been counted, so that owner is asked too.
+//! A linearizable item that is not final also needs one unless its proposer is counted, so that owner is asked too.
 //!
 //! Deleted items are compared like any others but are not returned. A page may therefore be empty without being the
 //! last one.
@@ -143,7 +143,9 @@ struct RangeQuery {
     /// The owners that count toward R: this node and each peer that matched the local rows or listed its own keys,
     /// excluding any that may have lost acknowledged writes.
     counted: SlotSet,
-    /// The proposers of linearizable rows that are not known to be among the counted owners.
+    /// The purge horizon at the start. A later one says nothing about copies that were read before it.
+    horizon: Hlc,
+    /// The proposers of linearizable rows that are not final, unless they are among the counted owners.
     missing_proposers: BTreeSet<ActorId>,
     /// The owners that may be one of those proposers.
     proposer_candidates: SlotSet,
@@ -246,6 +248,7 @@ impl RangeCoordinator {
             replied: SlotSet::default(),
             timed_out: SlotSet::default(),
             counted: SlotSet::default(),
+            horizon: cx.env().purge.horizon,
             missing_proposers: BTreeSet::new(),
             proposer_candidates: SlotSet::default(),
             mismatched_keys: BTreeSet::new(),
@@ -612,8 +615,9 @@ impl RangeQuery {
             return;
         }
         let partition = self.range.partition;
-        for proposer in self.page.rows().filter_map(|row| Siblings::proposer_of_record(row.record)) {
-            if cx.needs_proposer(partition, proposer) && self.missing_proposers.insert(proposer) {
+        for proposal in self.page.rows().filter_map(|row| Siblings::proposal_summary_of(row.record)) {
+            let proposer = proposal.proposer;
+            if cx.needs_proposer(partition, proposal, self.horizon) && self.missing_proposers.insert(proposer) {
                 self.proposer_candidates = self.proposer_candidates.union(cx.proposer_candidates(partition, proposer));
             }
         }
@@ -637,8 +641,16 @@ impl RangeQuery {
         if cx.env().has_bug(InjectedBug::RangeIgnoresPromise) {
             is_confirmed = true;
         }
+        let mut horizon = self.horizon;
+        if cx.env().has_bug(InjectedBug::TakeHorizonLast) {
+            horizon = cx.env().purge.horizon;
+        }
+        let lacks_proposer = item.proposal_summary().is_some_and(|proposal| {
+            self.missing_proposers.contains(&proposal.proposer)
+                && cx.needs_proposer(self.range.partition, proposal, horizon)
+        });
         !is_confirmed
-            || self.missing_proposers.contains(&item.proposal_id().ballot.proposer)
+            || lacks_proposer
             || item.versions().iter().any(|version| version.expires_at.is_expired(cx.now().wall_time))
     }
 

@@ -21,6 +21,7 @@ use self::attempts::{RegisterRequest, Sender, random_member};
 use super::item_store::ItemResponse;
 use super::range::is_skipped;
 use super::requests::{choose_grouping, with_sort_key};
+use crate::checkers::register_reads;
 use crate::checkers::registers::is_within_tolerance;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
@@ -171,7 +172,10 @@ impl RegisterWorkload {
 
     fn next_operation(&mut self, sim: &mut SimCluster, client: usize) -> Option<Operation> {
         let (item, request) = match self.audits.pop() {
-            Some((item, None)) => (item, RegisterRequest::Get(sim.oracle.items[item].address.clone())),
+            Some((item, None)) => {
+                register_reads::begin_audit(sim, item);
+                (item, RegisterRequest::Get(sim.oracle.items[item].address.clone()))
+            }
             Some((item, Some(change))) => (item, self.new_update(sim, client, item, Condition::None, change)),
             None if self.has_load(sim) => {
                 let item = self.choose_item(sim);
@@ -352,7 +356,10 @@ impl RegisterWorkload {
     }
 
     /// Records what a read found. `reply` is `None` if a listing omitted the item.
-    fn record_read(&mut self, sim: &SimCluster, client: usize, operation: &Operation, reply: Option<&GetReply>) {
+    fn record_read(&mut self, sim: &mut SimCluster, client: usize, operation: &Operation, reply: Option<&GetReply>) {
+        if let Some(reply) = reply {
+            register_reads::check_read(sim, operation.item, operation.began * 1_000, reply);
+        }
         let Some(history) = self.history(sim, operation.item) else { return };
         let period = operation.began..=sim.now / 1_000;
         let Some(reply) = reply else { return history.omit(period) };
@@ -362,7 +369,7 @@ impl RegisterWorkload {
         self.clients[client].revisions.insert(operation.item, revision);
     }
 
-    fn record_range(&mut self, sim: &SimCluster, client: usize, operation: &Operation, page: &RangeReply) {
+    fn record_range(&mut self, sim: &mut SimCluster, client: usize, operation: &Operation, page: &RangeReply) {
         let RegisterRequest::Range(request) = &operation.request else { unreachable!("only a range returns a page") };
         let sort = sim.oracle.items[operation.item].address.sort();
         match page.items.iter().find(|(returned, _)| returned == sort) {

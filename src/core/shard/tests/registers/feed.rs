@@ -52,6 +52,7 @@ fn i33_replayed_write_is_logged_by_its_quorum() {
 fn vote_for_a_stored_proposal_waits_for_the_fsync_of_its_row() {
     let mut s = Scenario::new(TestCluster::new(3, 3, Durability::Sync));
     s.add(0, &ALL);
+    s.add(0, &ALL);
     s.cluster.deliver_all();
     s.send_add(0, 1);
     let accept =
@@ -62,5 +63,5 @@ fn vote_for_a_stored_proposal_waits_for_the_fsync_of_its_row() {
     assert!(s.cluster.network.is_empty());
     s.cluster.fsync(1);
     assert_eq!(s.cluster.network[0].frame.kind(), Some(Kind::Vote));
-    assert_eq!(logged(&mut s).map(|states| states.len()), [2, 3, 2]);
+    assert_eq!(logged(&mut s).map(|states| states.len()), [3, 4, 3]);
 }

@@ -7,6 +7,7 @@ mod lost_votes;
 mod recovery;
 mod retries;
 mod revision_floor;
+mod rewrites;
 mod rounds;
 mod settling;
 mod sites;
@@ -34,7 +35,7 @@ struct Scenario {
 }
 
 /// Asserts that `script` returns `expected`, and that it returns something else with each of `bugs`. It starts with
-/// three owners of a counter that node 0 has set to 1.
+/// three owners of a counter that node 0 has set to 1, in its second write so that the proposal is open.
 #[track_caller]
 fn check<T: PartialEq + Debug>(bugs: &[InjectedBug], expected: T, script: impl Fn(&mut Scenario) -> T) {
     check_on(|| three_nodes(Durability::Os), bugs, expected, script);
@@ -51,6 +52,7 @@ fn check_on<T: PartialEq + Debug>(
     for bug in [None].into_iter().chain(bugs.iter().copied().map(Some)) {
         let mut scenario = Scenario { bug, ..Scenario::new(cluster()) };
         scenario.cluster.inject_bug(bug);
+        scenario.write(0, &ALL, Condition::None, Change::add(0));
         assert_eq!(scenario.add(0, &ALL), Some(1));
         let found = script(&mut scenario);
         assert_eq!(

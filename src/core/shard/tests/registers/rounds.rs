@@ -63,8 +63,8 @@ fn read_of_an_absent_item_writes_nothing() {
 }
 
 #[test]
-fn second_write_takes_one_round_trip() {
-    check(&[], ([1, 1, 1], [1, 0, 0]), |s| {
+fn third_write_takes_one_round_trip() {
+    check(&[], ([1, 1, 2], [1, 0, 0]), |s| {
         let id = s.send_add(0, 1);
         let is_accept = |packet: &Packet| matches!(packet.frame.kind(), Some(Kind::Accept | Kind::Vote));
         assert_eq!(number(s.run(id, is_accept)), Some(2));
@@ -76,7 +76,7 @@ fn second_write_takes_one_round_trip() {
 
 #[test]
 fn requests_that_wait_for_a_hot_item_share_one_round() {
-    check(&[], [0, 2, 1], |s| {
+    check(&[], [0, 2, 2], |s| {
         let ids: Vec<u64> = (0..300).map(|_| s.send_add(0, 1)).collect();
         assert!(ids.into_iter().map(|id| number(s.finish(id, &ALL)).unwrap()).eq(2..302));
         assert_eq!((shard(&s.cluster, 0).in_flight(), shard(&s.cluster, 0).bytes_in_flight()), (0, 0));
@@ -116,7 +116,7 @@ fn unrouted_requests_go_to_the_first_owner_that_is_up() {
             let id = s.cluster.send_with_header(at, Kind::Update, body.into(), Header::as_unrouted);
             assert!(number(s.finish(id, &ALL)).is_some());
         }
-        assert_eq!(rounds(&s, owners[first]), [0, 2 - first as u64, 1]);
+        assert_eq!(rounds(&s, owners[first]), [0, 1, 2 - first as u64]);
         s.cluster.crash(owners[first]);
     }
 }
@@ -275,7 +275,7 @@ fn ballot_is_not_reused_after_its_record_was_silently_lost() {
 
 #[test]
 fn round_does_not_outlive_its_purge_epoch() {
-    check(&[], [0, 2, 1], |s| {
+    check(&[], [0, 2, 2], |s| {
         s.cluster.budget_ms = 60_000;
         s.cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Vote));
         s.send_add(0, 1);

@@ -4,21 +4,21 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_protocol::purge::QUIET_EPOCHS;
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::Durability;
 use quorate_protocol::wire::{FailureCode, Kind};
 
 use super::rounds::{read_by_range, rounds};
 use super::{ALL, Scenario, check, number};
 use crate::InjectedBug;
-use crate::tests::anti_entropy::{run_exchanges, shard, three_nodes};
+use crate::tests::anti_entropy::{run_exchanges, shard};
 use crate::tests::cluster::{Packet, Response, table_address};
 use crate::tests::purge::restart;
 
 /// A request that returns the counter, through a node and with the frames between the given nodes.
 type Read = fn(&mut Scenario, usize, &[usize]) -> Option<i64>;
 
-const READS: [Read; 3] = [
+pub(super) const READS: [Read; 3] = [
     |s, at, nodes| number(s.read(at, nodes)),
     |s, at, nodes| read_by_range(s, at, nodes).or(Some(0)),
     |s, at, nodes| {
@@ -79,30 +79,67 @@ fn i24_create_that_a_read_has_missed_never_applies() {
     }
 }
 
-/// Node 0 misses the start of the epoch in which the others purge the item.
 #[test]
-fn i24_ballot_of_a_purged_tombstone_is_not_reused() {
-    let next_epoch = |s: &mut Scenario| {
-        assert!(s.cluster.next_epoch());
-        s.cluster.jump_time(Duration::ZERO);
-    };
-    let mut epochs = 0;
-    let mut rehearsal = Scenario::new(three_nodes(Durability::Os));
-    rehearsal.add(0, &ALL);
-    rehearsal.delete();
-    while !rehearsal.stored(0).is_empty() {
-        next_epoch(&mut rehearsal);
-        epochs += 1;
+fn i24_ballot_of_a_sealed_proposal_is_not_reused() {
+    for read in READS {
+        check(&[InjectedBug::ReuseSealedBallot], [Some(1); 2], |s| {
+            s.k = table_address("t.cas", "new");
+            s.add(0, &ALL);
+            s.lose_add(0, 10, &[]);
+            [read(s, 1, &[1, 2]), final_value(s)]
+        });
     }
-    check(&[InjectedBug::ReusePurgedBallot], [Some(0); 2], |s| {
-        s.delete();
-        (1..epochs).for_each(|_| next_epoch(s));
-        s.cluster.nodes[0].drops_gossip = true;
+}
+
+fn next_epoch(s: &mut Scenario) {
+    assert!(s.cluster.next_epoch());
+    s.cluster.jump_time(Duration::ZERO);
+}
+
+/// Runs purge epochs until the next one will bring the horizon past the item.
+fn age_until_nearly_final(s: &mut Scenario) {
+    let purge_at = s.stored(0).proposal_summary().unwrap().purge_at;
+    while s.cluster.purge_state().cut <= purge_at {
         next_epoch(s);
-        assert!(s.stored(1).is_empty() && !s.stored(0).is_empty());
-        s.lose_add(0, 10, &[]);
-        [number(s.read(1, &[1, 2])), final_value(s)]
-    });
+    }
+    (1..QUIET_EPOCHS).for_each(|_| next_epoch(s));
+    assert!(s.cluster.purge_state().horizon <= purge_at);
+}
+
+/// Node 0 misses the start of the epoch in which the others take the value for final, or purge a tombstone.
+#[test]
+fn i24_ballot_of_an_old_proposal_is_not_reused() {
+    for value in [0, 1] {
+        check(&[InjectedBug::ReuseOldBallot], [Some(value); 2], |s| {
+            s.cluster.purge();
+            // The first tombstone is sealed.
+            s.delete();
+            s.add(0, &ALL);
+            if value == 0 {
+                s.delete();
+            }
+            age_until_nearly_final(s);
+            s.cluster.nodes[0].drops_gossip = true;
+            next_epoch(s);
+            assert!(s.stored(0).proposal_summary().unwrap().is_final(s.cluster.purge_state().horizon));
+            s.lose_add(0, 10, &[]);
+            [number(s.read(1, &[1, 2])), final_value(s)]
+        });
+    }
+}
+
+#[test]
+fn i24_proposal_of_release_0_3_is_never_final() {
+    for read in READS {
+        check(&[InjectedBug::TakeUnmarkedForOpen], [Some(1); 2], |s| {
+            s.cluster.nodes[0].shard.as_mut().unwrap().propose_unmarked();
+            s.k = table_address("t.cas", "old");
+            s.add(0, &ALL);
+            s.cluster.purge();
+            s.lose_add(0, 10, &[]);
+            [read(s, 1, &[1, 2]), final_value(s)]
+        });
+    }
 }
 
 #[test]
