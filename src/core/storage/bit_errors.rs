@@ -14,11 +14,17 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
+use bytes::Buf;
+
 use crate::blob_file::masked_crc;
 use crate::live_files::{CURRENT_FILE, if_found};
 
-/// The types of the records that begin a write batch, whose first field is its sequence number.
+/// The types of the records that begin a write batch, whose first fields are its sequence number and row count.
 const BATCH_START_TYPES: [u8; 2] = [1, 2];
+/// The types of the records that end one.
+const BATCH_END_TYPES: [u8; 2] = [1, 4];
+/// The name of a corrected log until it is complete.
+const STAGED_FILE: &str = "corrected.new";
 /// The size of a block of a log. No record crosses its end.
 const BLOCK_BYTES: usize = 32 * 1024;
 /// The size of a record's checksum, length and type.
@@ -49,11 +55,7 @@ pub(crate) fn correct_shared_files(database: &Path, synced: u64) -> io::Result<(
         if name.strip_prefix("MANIFEST-").is_some_and(|number| number.parse::<u64>().is_ok()) {
             names.push(name);
         } else if name.strip_suffix(".log").is_some_and(|number| number.parse::<u64>().is_ok()) {
-            let mut sequence = 0;
-            correct_log(&database.join(name), |record| {
-                sequence = batch_sequence(record).unwrap_or(sequence);
-                sequence <= synced
-            })?;
+            correct_log(&database.join(name), Some(synced))?;
         }
     }
     let line = |name: &str| format!("{name}\n").into_bytes();
@@ -66,41 +68,51 @@ pub(crate) fn correct_shared_files(database: &Path, synced: u64) -> io::Result<(
         }
         (None, _) => return Ok(()),
     };
-    correct_log(&database.join(name), |_| true)
+    correct_log(&database.join(name), None)
 }
 
 fn log_correction(path: &Path) {
     tracing::error!(path = %path.display(), "correcting a flipped bit; check the disk");
 }
 
-/// Returns the sequence number of the write batch that begins with this record.
-fn batch_sequence(record: &[u8]) -> Option<u64> {
-    let ([.., kind], payload) = record.split_first_chunk::<HEADER_BYTES>()?;
-    BATCH_START_TYPES.contains(kind).then_some(u64::from_le_bytes(*payload.first_chunk()?))
+/// Returns the sequence number of the last row of the write batch that begins with this record.
+fn last_sequence(record: &[u8]) -> Option<u64> {
+    let ([.., kind], mut payload) = record.split_first_chunk::<HEADER_BYTES>()?;
+    let end = payload.try_get_u64_le().ok()?.saturating_add(payload.try_get_u32_le().ok()?.into());
+    BATCH_START_TYPES.contains(kind).then_some(end.saturating_sub(1))
 }
 
 /// Replaces a log with a corrected copy if it has flipped bits. A write in place could tear the intact records.
-fn correct_log(path: &Path, is_synced: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
-    let corrections = find_corrections(File::open(path)?, is_synced)?;
+fn correct_log(path: &Path, synced: Option<u64>) -> io::Result<()> {
+    // The log may be obsolete. Otherwise RocksDB reports the error.
+    let corrections = File::open(path).and_then(|log| find_corrections(log, synced)).unwrap_or_else(|error| {
+        tracing::warn!(path = %path.display(), %error, "failed to check a file for flipped bits");
+        Vec::new()
+    });
     if corrections.is_empty() {
         return Ok(());
     }
     log_correction(path);
-    let staged = path.with_extension("new");
-    fs::copy(path, &staged)?;
-    let mut file = File::options().write(true).open(&staged)?;
+    let staged = path.with_file_name(STAGED_FILE);
+    write_corrected(path, &staged, corrections).inspect_err(|_| drop(fs::remove_file(&staged)))
+}
+
+fn write_corrected(path: &Path, staged: &Path, corrections: Vec<(usize, u8)>) -> io::Result<()> {
+    fs::copy(path, staged)?;
+    let mut file = File::options().write(true).open(staged)?;
     for (offset, byte) in corrections {
         file.seek(SeekFrom::Start(offset as u64))?;
         file.write_all(&[byte])?;
     }
     file.sync_all()?;
-    fs::rename(&staged, path)
+    fs::rename(staged, path)
 }
 
-/// Returns the offset and the correct value of each wrong byte, up to the first record that is torn, beyond repair or
-/// rejected by `is_synced`.
-fn find_corrections(mut log: impl Read, mut is_synced: impl FnMut(&[u8]) -> bool) -> io::Result<Vec<(usize, u8)>> {
+/// Returns the offset and the correct value of each wrong byte, up to the first record that is torn or beyond repair.
+/// In a write-ahead log, the search also ends after the sequence number `synced`.
+fn find_corrections(mut log: impl Read, synced: Option<u64>) -> io::Result<Vec<(usize, u8)>> {
     let mut corrections = Vec::new();
+    let mut sequence = 0;
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     let mut block_end = 0;
     while log.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
@@ -113,8 +125,16 @@ fn find_corrections(mut log: impl Read, mut is_synced: impl FnMut(&[u8]) -> bool
                 corrected_at = correct_record(rest);
                 length = valid_length(rest);
             }
-            let Some(length) = length.filter(|length| is_synced(&rest[..*length])) else { return Ok(corrections) };
+            let Some(length) = length else { return Ok(corrections) };
+            sequence = last_sequence(&rest[..length]).unwrap_or(sequence);
+            if synced.is_some_and(|synced| sequence > synced) {
+                return Ok(corrections);
+            }
             corrections.extend(corrected_at.map(|at| (block_end - rest.len() + at, rest[at])));
+            // The next record may be torn, and its search would delay the start by seconds.
+            if synced == Some(sequence) && BATCH_END_TYPES.contains(&rest[HEADER_BYTES - 1]) {
+                return Ok(corrections);
+            }
             rest = &mut rest[length..];
         }
         block.clear();
@@ -159,10 +179,10 @@ mod tests {
         for bit in BLOCK_BYTES * 8..manifest.len() * 8 {
             let mut corrupt = manifest.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(find_corrections(&corrupt[..], |_| true).unwrap(), [(bit / 8, manifest[bit / 8])]);
+            assert_eq!(find_corrections(&corrupt[..], None).unwrap(), [(bit / 8, manifest[bit / 8])]);
         }
         for length in BLOCK_BYTES..=manifest.len() {
-            assert_eq!(find_corrections(&manifest[..length], |_| true).unwrap(), [], "length {length}");
+            assert_eq!(find_corrections(&manifest[..length], None).unwrap(), [], "length {length}");
         }
     }
 }

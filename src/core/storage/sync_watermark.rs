@@ -102,12 +102,13 @@ impl StoredWatermark {
         Ok(Self { sequence, has_current_backups, manifest })
     }
 
-    /// Returns whether the current manifest has lost or changed any fsynced bytes.
+    /// Returns whether the current manifest is an older one, or has lost or changed any fsynced bytes.
     pub(crate) fn is_manifest_corrupt(&self, directory: &Path) -> io::Result<bool> {
         let Some(stored @ [number, length, ..]) = self.manifest else { return Ok(false) };
-        let Some((_, file)) = open_manifest(directory)?.filter(|(current, _)| *current == number) else {
-            return Ok(false);
-        };
+        let Some((current, file)) = open_manifest(directory)? else { return Ok(false) };
+        if current != number {
+            return Ok(current < number);
+        }
         let mut prefix = ManifestPrefix { number, ..ManifestPrefix::default() };
         prefix.extend(&file, length)?;
         Ok(prefix.to_words() != stored)
@@ -145,6 +146,8 @@ impl SyncWatermark {
         let mut prefix = self.manifest.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((number, file)) = open_manifest(directory)? else { return Ok(()) };
         if number != prefix.number {
+            // A power loss must not bring back the previous `CURRENT`.
+            File::open(directory)?.sync_all()?;
             *prefix = ManifestPrefix { number, ..ManifestPrefix::default() };
         }
         let length = file.metadata()?.len();

@@ -174,6 +174,21 @@ fn larger_damage_to_the_manifest_is_refused_without_changing_a_file() {
 }
 
 #[test]
+fn manifest_of_an_earlier_process_is_refused_but_an_unreadable_obsolete_log_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(written_store(dir.path()));
+    let files = ["rocksdb/CURRENT", "rocksdb/MANIFEST"].map(|prefix| find_file(dir.path(), prefix));
+    let earlier = files.map(|file| (fs::read(&file).unwrap(), file));
+    std::os::unix::fs::symlink("/proc/self/mem", dir.path().join("rocksdb/000001.log")).unwrap();
+    let table = newest_table(&open(dir.path(), Durability::Os), "p0001");
+    for (contents, file) in earlier {
+        fs::write(file, contents).unwrap();
+    }
+    let error = Store::open(options(dir.path(), Durability::Os)).unwrap_err();
+    assert!(matches!(error, OpenError::Corrupt { .. }) && table.exists(), "{error}");
+}
+
+#[test]
 fn meta_that_fails_a_compaction_is_rebuilt_while_a_shard_writes() {
     let dir = tempfile::tempdir().unwrap();
     let store = written_store(dir.path());
