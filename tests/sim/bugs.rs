@@ -10,7 +10,7 @@ use core::fmt;
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
-use quorate_protocol::version::DuplicateBug;
+use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
 
 /// A deliberate bug that the simulator injects to prove that a checker detects it.
@@ -21,7 +21,7 @@ pub enum SimBug {
     /// A bug in `PurgeTracker`, which decides when tombstones may be purged.
     Purge(PurgeBug),
     /// A bug in the join of two copies of an item.
-    Duplicate(DuplicateBug),
+    Join(JoinBug),
     /// A bug in the DynamoDB API.
     DynamoDb(DynamoDbBug),
     /// A bug in the reader of the change feed.
@@ -195,8 +195,8 @@ impl SimBug {
     /// Returns all bugs that can be injected.
     pub fn all() -> impl Iterator<Item = Self> {
         let purge_bugs = [PurgeBug::AdmitStaleDisk, PurgeBug::SkipAdmission, PurgeBug::IgnoreDisturbances];
-        let duplicate_bugs = [DuplicateBug::MatchReceiptByBytes, DuplicateBug::KeepNewerDuplicates];
-        let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(duplicate_bugs.map(Self::Duplicate));
+        let join_bugs = [JoinBug::MatchReceiptByBytes, JoinBug::KeepNewerDuplicates];
+        let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(join_bugs.map(Self::Join));
         let in_dynamodb = DynamoDbBug::ALL.iter().copied().map(Self::DynamoDb);
         let in_feed =
             [FeedBug::OneReadPerEntry, FeedBug::NoExpiry, FeedBug::LossForgottenEarly, FeedBug::UnseenNodesNotCounted];
@@ -214,8 +214,8 @@ impl SimBug {
     }
 
     /// Returns the bug to inject into joins, if this is one.
-    pub(crate) const fn duplicate_bug(self) -> Option<DuplicateBug> {
-        if let Self::Duplicate(bug) = self { Some(bug) } else { None }
+    pub(crate) const fn join_bug(self) -> Option<JoinBug> {
+        if let Self::Join(bug) = self { Some(bug) } else { None }
     }
 }
 
@@ -224,7 +224,7 @@ impl fmt::Display for SimBug {
         match self {
             Self::Shard(bug) => write!(f, "{bug:?}"),
             Self::Purge(bug) => write!(f, "{bug:?}"),
-            Self::Duplicate(bug) => write!(f, "{bug:?}"),
+            Self::Join(bug) => write!(f, "{bug:?}"),
             Self::DynamoDb(bug) => write!(f, "{bug:?}"),
             Self::Feed(bug) => write!(f, "{bug:?}"),
             other => write!(f, "{other:?}"),

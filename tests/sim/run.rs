@@ -10,7 +10,7 @@
 //!   Probe      a minority is impaired, and the majority must serve every kind of request (only some seeds)
 //! ```
 
-use quorate_protocol::version::DuplicateBug;
+use quorate_protocol::version::JoinBug;
 
 use crate::bugs::SimBug;
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
@@ -70,7 +70,7 @@ pub(crate) struct Simulation {
 
 impl Simulation {
     pub(crate) fn new(options: SimOptions) -> Self {
-        DuplicateBug::inject(options.bug.and_then(SimBug::duplicate_bug));
+        JoinBug::inject(options.bug.and_then(SimBug::join_bug));
         Self {
             admins: AdminWorkload::new(&options),
             object_workload: ObjectWorkload::new(options.seed),

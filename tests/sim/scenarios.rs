@@ -8,7 +8,7 @@ use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
-use quorate_protocol::version::DuplicateBug;
+use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
 
 use crate::bugs::SimBug;
@@ -76,9 +76,9 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::KeepRemovedValue => with_model(options, Model::Set),
         SimBug::KeepDeletedCell => with_model(options, Model::Row),
         SimBug::IgnoreExistingCells => with_model(options, Model::Column),
-        SimBug::Duplicate(DuplicateBug::MatchReceiptByBytes) => with_repeated_updates(options),
+        SimBug::Join(JoinBug::MatchReceiptByBytes) => with_repeated_updates(options),
         // Only a clock that is ahead can stamp a duplicate above the write that closes its receipt.
-        SimBug::Duplicate(DuplicateBug::KeepNewerDuplicates) => {
+        SimBug::Join(JoinBug::KeepNewerDuplicates) => {
             with_http_clients(options, &[Fault::Isolate, Fault::Freeze], 3);
             options.nemesis.clock_skew_ms_max = 60_000;
         }

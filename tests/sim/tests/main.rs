@@ -19,7 +19,7 @@ use std::{fs, thread};
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
-use quorate_protocol::version::DuplicateBug;
+use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth};
 use quorate_sim::{
@@ -782,8 +782,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ReportUndrained), &[Checker::Deletes], 0, 200),
     (SimBug::Shard(InjectedBug::ResetHintEpoch), &[Checker::Deletes], 3, 200),
     (SimBug::Shard(InjectedBug::AcceptOldFrames), &[Checker::Deletes], 0, 200),
-    (SimBug::Duplicate(DuplicateBug::MatchReceiptByBytes), &[Checker::Siblings], 9, 200),
-    (SimBug::Duplicate(DuplicateBug::KeepNewerDuplicates), &[Checker::Siblings], 3, 200),
+    (SimBug::Join(JoinBug::MatchReceiptByBytes), &[Checker::Siblings], 9, 200),
+    (SimBug::Join(JoinBug::KeepNewerDuplicates), &[Checker::Siblings], 3, 200),
     (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes], 0, 200),
     (SimBug::Purge(PurgeBug::SkipAdmission), &[Checker::Deletes], 8, 200),
     (SimBug::Purge(PurgeBug::IgnoreDisturbances), &[Checker::Deletes], 7, 200),

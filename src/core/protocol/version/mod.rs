@@ -22,9 +22,9 @@
 mod causal_context;
 mod context_token;
 mod dot;
-#[cfg(feature = "fault-injection")]
-mod duplicate_bug;
 mod fingerprint;
+#[cfg(feature = "fault-injection")]
+mod join_bug;
 mod key_rotation;
 mod purge;
 mod receipts;
@@ -37,9 +37,9 @@ mod vector;
 pub use causal_context::CausalContext;
 pub use context_token::{ContextError, TokenKey, TokenKeys, TokenSigner};
 pub use dot::Dot;
-#[cfg(feature = "fault-injection")]
-pub use duplicate_bug::DuplicateBug;
 pub use fingerprint::RequestFingerprint;
+#[cfg(feature = "fault-injection")]
+pub use join_bug::JoinBug;
 pub use key_rotation::KeyRotation;
 pub use purge::DueTimes;
 pub use receipts::{EvictedReceipts, Receipt, Receipts};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
 #[cfg(feature = "fault-injection")]
-use super::duplicate_bug::{DuplicateBug, has_bug};
+use super::join_bug::{JoinBug, has_bug};
 use super::register::RegisterHeader;
 use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
@@ -458,13 +458,13 @@ impl Siblings {
         versions.retain(|version| {
             let Some(closed_at) = receipts.closed_at(version.write_id) else { return true };
             #[cfg(feature = "fault-injection")]
-            if has_bug(DuplicateBug::MatchReceiptByBytes)
+            if has_bug(JoinBug::MatchReceiptByBytes)
                 && receipts.of(version.write_id).all(|receipt| receipt.fingerprint != version.fingerprint())
             {
                 return true;
             }
             #[cfg(feature = "fault-injection")]
-            if has_bug(DuplicateBug::KeepNewerDuplicates) && version.hlc >= closed_at {
+            if has_bug(JoinBug::KeepNewerDuplicates) && version.hlc >= closed_at {
                 return true;
             }
             let stays = version.hlc >= closed_at

@@ -4,19 +4,19 @@ use std::cell::Cell;
 
 thread_local! {
     /// A join has no context that could carry the bug, and a simulation runs on one thread.
-    static INJECTED: Cell<Option<DuplicateBug>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<JoinBug>> = const { Cell::new(None) };
 }
 
 /// A bug that keeps a duplicate although its receipt is closed. Violates I3 (retries are idempotent).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DuplicateBug {
+pub enum JoinBug {
     /// A receipt matches only the attempts that have the same bytes.
     MatchReceiptByBytes,
     /// A duplicate is dropped only if it is older than the write that closed its receipt.
     KeepNewerDuplicates,
 }
 
-impl DuplicateBug {
+impl JoinBug {
     /// Sets the bug of all joins on this thread.
     pub fn inject(bug: Option<Self>) {
         INJECTED.set(bug);
@@ -24,6 +24,6 @@ impl DuplicateBug {
 }
 
 /// Returns whether `bug` is the injected bug of this thread.
-pub(super) fn has_bug(bug: DuplicateBug) -> bool {
+pub(super) fn has_bug(bug: JoinBug) -> bool {
     INJECTED.get() == Some(bug)
 }
