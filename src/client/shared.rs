@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::registers::RegisterSession;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{Hlc, HostPort, WriteId, backoff};
 use quorate_protocol::wire::ViewReply;
@@ -41,6 +42,8 @@ pub(crate) struct ClientInner {
     seeds: Vec<HostPort>,
     pub(crate) timeouts: Timeouts,
     pub(crate) quorums: Quorums,
+    /// The format level that was enabled when the client connected. It may have risen since.
+    pub(crate) format_level: FormatLevel,
     map: RwLock<Arc<ClusterMap>>,
     /// Notified when a connection comes up or a node's shard ports change.
     pub(crate) changed: Arc<Notify>,
@@ -73,6 +76,7 @@ impl ClientInner {
             seeds: options.nodes,
             timeouts: options.timeouts,
             quorums: options.quorums,
+            format_level: fetched.clock.status.formats.cluster.enabled(),
             map: RwLock::new(Arc::new(map)),
             changed,
             refresh_lock: tokio::sync::Mutex::default(),

@@ -46,6 +46,7 @@ impl<'a> Touch<'a> {
             self.address.table().require_ordinary("write quorums")?;
         }
         let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
-        touch(&store, &self.address, self.ttl, self.w.or(self.shared.quorums.write).unwrap_or(0)).await
+        let w = self.w.or(self.shared.quorums.write).unwrap_or(0);
+        touch(&store, &self.address, self.ttl, w, self.shared.format_level).await
     }
 }

@@ -18,6 +18,7 @@ impl Version {
             expires_at: Expiry::NEVER,
             context_hash: 0,
             policy_flipped: false,
+            touch_count: 0,
             replaceable: false,
             preserved_time: None,
             checksum: 0,

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
@@ -77,11 +78,12 @@ pub fn kept_expiry(ends: impl IntoIterator<Item = Option<WallTime>>) -> Expiry {
 
 /// Changes the expiry of all values of an item, and returns their number. An absent item has none, and stays absent.
 ///
-/// `w` is the write quorum in an ordinary table, or 0 for the default. A touch is always strict.
+/// `w` is the write quorum in an ordinary table, or 0 for the default. A touch is always strict. `level` is a format
+/// level that the cluster is known to have enabled.
 ///
 /// # Errors
 /// A touch that fails may still take effect, and is safe to repeat.
-pub async fn touch<S>(store: &S, address: &Address, ttl: Ttl, w: u8) -> Result<u16, S::Error>
+pub async fn touch<S>(store: &S, address: &Address, ttl: Ttl, w: u8, level: FormatLevel) -> Result<u16, S::Error>
 where
     S: RegisterStore + TimedItemStore<Error: From<ExpiryError>>,
 {
@@ -90,10 +92,35 @@ where
         return touch_register(store, address, expires_at).await;
     }
     let quorum = QuorumOptions { r: 0, w, strictness: Strictness::Strict };
-    let send = |expires_at| {
-        let at = (address.clone(), store.new_write_id());
-        store.put(quorum.put(at, WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new()))
-    };
+    if level < FormatLevel::V3 {
+        return level2_touch(store, address, expires_at, quorum).await;
+    }
+    match send_touch(store, address, expires_at, quorum).await {
+        Err(error) if S::failure_code(&error) == Some(FailureCode::Conflict) => Ok(0),
+        result => result,
+    }
+}
+
+async fn send_touch<S: TimedItemStore>(
+    store: &S,
+    address: &Address,
+    expires_at: Expiry,
+    quorum: QuorumOptions,
+) -> Result<u16, S::Error> {
+    let at = (address.clone(), store.new_write_id());
+    let reply = store.put(quorum.put(at, WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new())).await?;
+    // The reply counts no value if the new expiry time has already passed.
+    Ok(reply.versions.max(1))
+}
+
+/// Touches an item in the two steps that format level 2 needs. Later levels accept them too.
+async fn level2_touch<S: TimedItemStore>(
+    store: &S,
+    address: &Address,
+    expires_at: Expiry,
+    quorum: QuorumOptions,
+) -> Result<u16, S::Error> {
+    let send = |expires_at| send_touch(store, address, expires_at, quorum);
     let mut rounds = 0;
     loop {
         // A touch without an expiry prepares the item, so that a concurrent delete wins. A conflict means that there
@@ -104,10 +131,8 @@ where
             return Err(error);
         }
         let error = match send(expires_at).await {
-            // The reply counts no value if the new expiry time has already passed.
-            Ok(reply) => return Ok(reply.versions.max(1)),
             Err(error) if S::failure_code(&error) == Some(FailureCode::Conflict) => error,
-            Err(error) => return Err(error),
+            result => return result,
         };
         // An absent item is the usual cause of a conflict, but not the only one.
         if store.get(quorum.get(address.clone())).await?.versions.is_empty() {

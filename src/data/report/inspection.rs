@@ -210,13 +210,16 @@ pub fn replica_note(replica: &InspectedReplica, merged: &Siblings) -> Option<Str
         }
         Ok(_) => {}
     }
-    let ReplicaLag { missing, replaced, stale_vector } = replica.lag(merged)?;
+    let ReplicaLag { missing, replaced, stale_expiries, stale_vector } = replica.lag(merged)?;
     let mut parts = Vec::new();
     if !missing.is_empty() {
         parts.push(format!("is missing {}", format_dots(&missing)));
     }
     if !replaced.is_empty() {
         parts.push(format!("still has {}, replaced elsewhere", format_dots(&replaced)));
+    }
+    if !stale_expiries.is_empty() {
+        parts.push(format!("has missed a touch of {}", format_dots(&stale_expiries)));
     }
     if stale_vector {
         parts.push("has the same versions but an older version vector".to_owned());

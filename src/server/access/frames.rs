@@ -118,7 +118,7 @@ impl AccessControl {
     }
 
     /// Returns a channel that sends `peer` the encoded frame that `filter` makes of a shard's reply.
-    fn reply_filter(
+    pub(crate) fn reply_filter(
         self: &Arc<Self>,
         peer: &Peer,
         sender: &FrameSender,

@@ -5,9 +5,13 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bytes::Bytes;
 use quorate_protocol::access::{Resource, TableOperation};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatMismatch, SessionFormats};
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, PROTOCOL_VERSION};
+use quorate_protocol::version::ItemHeader;
+use quorate_protocol::wire::{
+    Body as _, Failure, FailureCode, Frame, InspectReply, InspectResult, Kind, PROTOCOL_VERSION,
+};
 use quorate_transport::{CloseCode, ConnectionPurpose, Peer, WeakPeer};
 
 /// The format levels in effect for sessions, and this node's incoming and outgoing sessions with other nodes.
@@ -78,6 +82,19 @@ impl FormatGate {
     fn lock(&self) -> MutexGuard<'_, GateState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Encodes a shard's reply to an `Inspect` request for a client of release 0.3, which cannot decode touch counts.
+pub(crate) fn level2_inspect_reply(mut frame: Frame) -> Bytes {
+    if frame.kind() == Some(Kind::InspectReply) {
+        let mut reply = InspectReply::decode(frame.body).expect("a local shard encoded the reply");
+        if let InspectResult::Header(header) = &reply.result {
+            reply.result = ItemHeader::without_touch_counts(header)
+                .map_or_else(|error| InspectResult::Unreadable(error.to_string()), InspectResult::Header);
+        }
+        frame.body = reply.to_body();
+    }
+    frame.to_bytes()
 }
 
 fn close(peer: &Peer, mismatch: FormatMismatch) {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorate_frontend::{spawn_permanent, spawn_transient};
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::ReadError;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Frame, Hello, Kind};
@@ -29,6 +30,7 @@ use super::poll_guard::poll_guard;
 use super::reachability::Reachability;
 use crate::audit;
 use crate::clock::Clock;
+use crate::cluster::format_gate::level2_inspect_reply;
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::limits::admission::Admission;
 use crate::state::NodeShared;
@@ -251,6 +253,10 @@ impl SessionHandler for ShardSessionHandler {
                         Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),
                         Some(Kind::Scan) if shared.access.needs_scan_guard(&peer.identity().role, &frame) => {
                             ReplyTo::Local(shared.access.scan_guard(peer, sender), permit)
+                        }
+                        Some(Kind::Inspect) if peer.hello().supported_level() < FormatLevel::V3 => {
+                            let filter = shared.access.reply_filter(peer, sender, |_, _, it| level2_inspect_reply(it));
+                            ReplyTo::Local(filter, permit)
                         }
                         Some(Kind::Changes) if peer.node().is_none() => {
                             ReplyTo::Local(poll_guard(&shared, peer, sender, &frame), permit)

@@ -55,5 +55,6 @@ pub(super) async fn touch(
         address.table().require_ordinary("read or write quorums")?;
     }
     let store = state.store(client, timeout).with_shared_timeout().with_accounting(state.reply_charges());
-    Ok(TouchResultJson { touched: expiry::touch(&store, address, ttl, w).await? })
+    let level = state.backend.view().map(|view| view.formats.enabled()).unwrap_or_default();
+    Ok(TouchResultJson { touched: expiry::touch(&store, address, ttl, w, level).await? })
 }

@@ -244,6 +244,7 @@ const fn new_version(write_id: WriteId, value: Bytes, checksum: u64) -> Version 
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        touch_count: 0,
         replaceable: false,
         preserved_time: None,
         checksum,

@@ -66,6 +66,8 @@ pub struct ReplicaLag {
     pub missing: Vec<Dot>,
     /// Versions that the replica still holds although another node has replaced them.
     pub replaced: Vec<Dot>,
+    /// Versions of which the replica has missed a touch.
+    pub stale_expiries: Vec<Dot>,
     /// Whether the replica has the right versions but an outdated version vector.
     pub stale_vector: bool,
 }
@@ -119,7 +121,10 @@ impl InspectedReplica {
         let missing: Vec<Dot> = all.difference(&ours).copied().collect();
         let replaced: Vec<Dot> = ours.difference(&all).copied().collect();
         let stale_vector = missing.is_empty() && replaced.is_empty() && item.context() != join.context();
-        Some(ReplicaLag { missing, replaced, stale_vector })
+        let touch_rank = |item: &Siblings, dot| Some(item.version(dot)?.touch_rank());
+        let is_stale = |dot: &Dot| touch_rank(item, *dot) < touch_rank(join, *dot);
+        let stale_expiries = ours.into_iter().filter(is_stale).collect();
+        Some(ReplicaLag { missing, replaced, stale_expiries, stale_vector })
     }
 }
 
@@ -149,7 +154,7 @@ impl ReplicaReport {
 mod tests {
 
     use super::*;
-    use crate::types::{ActorId, WriteId};
+    use crate::types::{ActorId, Expiry, WallTime, WriteId};
     use crate::version::{CausalContext, Version};
 
     fn dot(counter: u64) -> Dot {
@@ -193,9 +198,12 @@ mod tests {
         let found: Vec<_> = seen.replicas.iter().map(|replica| replica.lag(&join)).collect();
         let behind = |missing: &[u64], replaced: &[u64]| {
             let dots = |counters: &[u64]| counters.iter().map(|counter| dot(*counter)).collect();
-            Some(ReplicaLag { missing: dots(missing), replaced: dots(replaced), stale_vector: false })
+            Some(ReplicaLag { missing: dots(missing), replaced: dots(replaced), ..ReplicaLag::default() })
         };
         assert_eq!(found, [behind(&[], &[]), behind(&[3], &[1, 2]), behind(&[3], &[]), None, None]);
         assert!(!found[0].as_ref().is_some_and(ReplicaLag::is_behind));
+        let mut touched = join.clone();
+        touched.touch(WallTime::default(), Expiry::NEVER);
+        assert_eq!(seen.replicas[0].lag(&touched).unwrap().stale_expiries, [dot(3)]);
     }
 }

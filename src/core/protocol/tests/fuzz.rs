@@ -142,6 +142,7 @@ fn item() -> Siblings {
             expires_at: Expiry::NEVER,
             context_hash: 0,
             policy_flipped: false,
+            touch_count: 0,
             replaceable: false,
             preserved_time: None,
             checksum,
@@ -622,6 +623,20 @@ fn kind_and_failure_numbers_are_pinned() {
 fn write_modes_are_pinned() {
     let modes = [WriteMode::Put, WriteMode::Delete, WriteMode::DeleteCurrent, WriteMode::Replace, WriteMode::Patch];
     assert_pinned("write_modes", &modes.map(|mode| body!(PutRequest { mode, ..put() })));
+}
+
+#[test]
+fn touched_records() {
+    let mut touched = item();
+    touched.touch(Hlc::ZERO.wall_time(), Expiry::NEVER);
+    assert_eq!(Siblings::decode(&touched.to_record()).as_ref(), Ok(&touched));
+    let header = ItemHeader::extract(&touched.to_record()).unwrap();
+    assert_eq!(ItemHeader::without_touch_counts(&header), ItemHeader::extract(&item().to_record()));
+    fuzz("touched_records", &[touched.to_record().to_vec()], |bytes| {
+        if let Ok(item) = Siblings::decode(bytes) {
+            assert_eq!(item.to_record(), bytes, "an accepted record is canonical");
+        }
+    });
 }
 
 #[test]

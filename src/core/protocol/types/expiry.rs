@@ -115,6 +115,18 @@ impl Expiry {
         if self.0 == 0 { None } else { Some(WallTime::from_millis(self.0)) }
     }
 
+    /// Returns a key that orders stored expiries by time, with "never" last.
+    #[must_use]
+    pub const fn rank(self) -> u64 {
+        if self.0 == 0 { u64::MAX } else { self.0 }
+    }
+
+    /// Returns this stored expiry, or one at `floor` if that is later.
+    #[must_use]
+    pub fn at_least(self, floor: WallTime) -> Self {
+        if self.is_expired(floor) { Self(floor.as_millis().min(MILLIS_END - 2)) } else { self }
+    }
+
     /// Returns whether the expiry time has been reached at `now`.
     #[must_use]
     pub const fn is_expired(self, now: WallTime) -> bool {

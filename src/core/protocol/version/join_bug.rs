@@ -1,4 +1,4 @@
-//! Bugs that the simulator can inject into the rule by which a join drops duplicates.
+//! Bugs that the simulator can inject into the join of two copies of an item.
 
 use std::cell::Cell;
 
@@ -7,13 +7,19 @@ thread_local! {
     static INJECTED: Cell<Option<JoinBug>> = const { Cell::new(None) };
 }
 
-/// A bug that keeps a duplicate although its receipt is closed. Violates I3 (retries are idempotent).
+/// A bug that keeps a duplicate although its receipt is closed, or loses a touch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinBug {
     /// A receipt matches only the attempts that have the same bytes.
     MatchReceiptByBytes,
     /// A duplicate is dropped only if it is older than the write that closed its receipt.
     KeepNewerDuplicates,
+    /// An expiry tombstone wins over a value that has been touched since.
+    TombstoneAlwaysWins,
+    /// The later expiry wins regardless of the touch counts.
+    LatestExpiryWins,
+    /// A copy with a dot is taken to have all touches of that version.
+    KnownDotHidesTouch,
 }
 
 impl JoinBug {

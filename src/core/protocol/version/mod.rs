@@ -16,6 +16,8 @@
 //! A missing record does not imply a delete. A delete is a version without a value, a *tombstone*, which is ordinary
 //! data until the purge horizon has passed it ([`Siblings::purge`], `crate::purge`).
 //!
+//! Only the expiry of a version can change ([`Siblings::touch`]), so a known dot does not imply a known version.
+//!
 //! A table may change from siblings to last-writer-wins and back. Each version keeps the policy under which it was
 //! written ([`Version::policy`]), so a join does not depend on the table's current setting.
 

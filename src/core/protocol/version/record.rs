@@ -6,7 +6,7 @@
 //!            version count u16 | per version, 61 bytes:
 //!              actor u64 | counter u64 | hlc u64 | write id u128 | flags u8 | context hash u16 | expires-at u48
 //!              | length u32 | checksum u64
-//!              followed by the preserved write time (u64) if flag 4 is set
+//!              followed by the preserved write time (u64) if flag 4 is set, and the touch count (u64) if flag 16 is
 //!            only if the item has receipts:
 //!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | covered at u64) per receipt
 //!              | (write id u128 | stamp u64) of the evicted receipts, if there are any
@@ -49,6 +49,8 @@ const FLAG_POLICY_FLIPPED: u8 = 2;
 const FLAG_PRESERVED_TIME: u8 = 4;
 /// The flag of an encoded version that is [`Version::replaceable`].
 const FLAG_REPLACEABLE: u8 = 8;
+/// The flag of an encoded version that ends with its [`Version::touch_count`]. Since format level 3.
+const FLAG_TOUCHED: u8 = 16;
 /// The offset of the flags in an encoded version, after the dot, timestamp and write ID.
 const FLAGS_AT: usize = 40;
 /// The width in bits of the expiry time, which shares a `u64` with `context_hash`.
@@ -137,6 +139,9 @@ impl Siblings {
             out.put_u64(version.checksum);
             if let Some(time) = version.preserved_time {
                 out.put_u64(time.to_bits());
+            }
+            if version.touch_count > 0 {
+                out.put_u64(version.touch_count);
             }
         }
         match self.register() {
@@ -242,6 +247,27 @@ impl ItemHeader {
         (0..count).map(|_| decode_version(&mut header).map(|(_, length)| length)).collect()
     }
 
+    /// Removes the touch counts from an encoded item header, so that a client of release 0.3 can display it.
+    ///
+    /// # Errors
+    /// Fails if the header is malformed or its checksum does not match.
+    pub fn without_touch_counts(encoded: &Bytes) -> Result<Bytes, RecordError> {
+        let item = Self::decode(encoded)?.item;
+        let (start, mut rest) = encoded.split_at(PREFIX_BYTES + 4 + item.vector().len() * ENTRY_BYTES);
+        let mut out = start.to_vec();
+        for flags in item.versions().iter().map(flags_of) {
+            out.put_slice(&rest[..FLAGS_AT]);
+            out.put_u8(flags & !FLAG_TOUCHED);
+            out.put_slice(&rest[FLAGS_AT + 1..version_bytes(flags & !FLAG_TOUCHED)]);
+            rest.advance(version_bytes(flags));
+        }
+        out.put_slice(rest);
+        let (prefix, header) = out.split_at_mut(PREFIX_BYTES);
+        prefix[LENGTH_AT].copy_from_slice(&length_u32(header.len()).to_be_bytes());
+        prefix[CHECKSUM_AT].copy_from_slice(&xxh3_64(header).to_be_bytes());
+        Ok(out.into())
+    }
+
     /// Returns the item's causal metadata and versions, with an empty placeholder for each value.
     #[must_use]
     pub fn item(&self) -> &Siblings {
@@ -292,7 +318,7 @@ fn value_expiries(mut versions: &[u8]) -> Option<(usize, impl Iterator<Item = Op
 
 /// Returns the number of bytes that a version with the given flags occupies in an encoded item header.
 const fn version_bytes(flags: u8) -> usize {
-    VERSION_BYTES + if flags & FLAG_PRESERVED_TIME == 0 { 0 } else { size_of::<u64>() }
+    VERSION_BYTES + (flags & (FLAG_PRESERVED_TIME | FLAG_TOUCHED)).count_ones() as usize * size_of::<u64>()
 }
 
 /// Extracts the expiry from the `u64` that it shares with the context hash.
@@ -429,7 +455,11 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     let length = usize::try_from(header.get_u32()).map_err(|_| RecordError::Truncated)?;
     let checksum = header.get_u64();
     let preserved_time = (flags & FLAG_PRESERVED_TIME != 0).then(|| Hlc::from_bits(header.get_u64()));
-    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED | FLAG_PRESERVED_TIME | FLAG_REPLACEABLE) != 0 {
+    let touch_count = (flags & FLAG_TOUCHED != 0).then(|| header.get_u64());
+    if touch_count == Some(0) {
+        return Err(RecordError::Canonical("a touched version has touch count 0"));
+    }
+    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED | FLAG_PRESERVED_TIME | FLAG_REPLACEABLE | FLAG_TOUCHED) != 0 {
         return Err(RecordError::Canonical("unknown version flag"));
     }
     if dot.counter() == 0 {
@@ -449,6 +479,7 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
             write_id,
             tombstone,
             expires_at,
+            touch_count: touch_count.unwrap_or(0),
             context_hash,
             policy_flipped,
             replaceable: flags & FLAG_REPLACEABLE != 0,
@@ -464,7 +495,8 @@ const fn flags_of(version: &Version) -> u8 {
     let tombstone = if version.tombstone { FLAG_TOMBSTONE } else { 0 };
     let preserved_time = if version.preserved_time.is_some() { FLAG_PRESERVED_TIME } else { 0 };
     let replaceable = if version.replaceable { FLAG_REPLACEABLE } else { 0 };
-    tombstone | preserved_time | replaceable | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
+    let touched = if version.touch_count > 0 { FLAG_TOUCHED } else { 0 };
+    tombstone | preserved_time | replaceable | touched | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
 }
 
 fn length_u32(length: usize) -> u32 {

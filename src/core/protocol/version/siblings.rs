@@ -27,6 +27,8 @@ pub struct Version {
     pub tombstone: bool,
     /// The time from which the value is hidden from reads and may be turned into a tombstone.
     pub expires_at: Expiry,
+    /// The number of successive touches that led to `expires_at`. Always 0 in the reply to a client's read.
+    pub touch_count: u64,
     /// A hash of the causal context that the client sent with the write ([`CausalContext::fingerprint`]). It helps to
     /// distinguish a retry from another request with the same write ID.
     pub context_hash: u16,
@@ -57,11 +59,37 @@ impl Version {
             && self.hlc == other.hlc
             && self.write_id == other.write_id
             && self.tombstone == other.tombstone
-            && self.expires_at == other.expires_at
+            && self.touch_rank() == other.touch_rank()
             && self.context_hash == other.context_hash
             && self.policy_flipped == other.policy_flipped
             && self.replaceable == other.replaceable
             && self.preserved_time == other.preserved_time
+    }
+
+    /// Returns the rank of this copy's expiry among the copies of the version. The highest rank wins.
+    #[must_use]
+    pub const fn touch_rank(&self) -> (u64, u64) {
+        (self.touch_count, self.expires_at.rank())
+    }
+
+    /// Returns whether a join prefers this copy of a version to `other`, which has the same dot.
+    fn supersedes(&self, other: &Self) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if has_bug(JoinBug::TombstoneAlwaysWins) && self.tombstone != other.tombstone {
+            return self.tombstone;
+        }
+        #[cfg(feature = "fault-injection")]
+        if has_bug(JoinBug::LatestExpiryWins) && self.expires_at != other.expires_at {
+            return self.expires_at.rank() > other.expires_at.rank();
+        }
+        (self.touch_rank(), self.tombstone) > (other.touch_rank(), other.tombstone)
+    }
+
+    /// Takes the value of `other`, which has the same dot, if this copy came without it.
+    fn fill_value(&mut self, other: &Self) {
+        if self.value.is_empty() && !self.tombstone && self.checksum == other.checksum {
+            self.value = other.value.clone();
+        }
     }
 
     /// Returns the write time that users and data models see.
@@ -286,9 +314,9 @@ impl Siblings {
 
     /// Fills in missing values from the matching versions of another copy, whose checksums must have been verified.
     pub fn fill_values(&mut self, from: &Self) {
-        for version in self.versions.iter_mut().filter(|version| version.value.is_empty()) {
-            if let Some(stored) = from.version(version.dot).filter(|stored| stored.same_metadata(version)) {
-                version.value = stored.value.clone();
+        for version in &mut self.versions {
+            if let Some(stored) = from.version(version.dot) {
+                version.fill_value(stored);
             }
         }
     }
@@ -325,6 +353,18 @@ impl Siblings {
         self.resolve_lww(initial_policy, stamp);
     }
 
+    /// Sets the expiry of all versions that are live at `now`, including those that reads hide. Returns the dot of the
+    /// last one, or `None` if there is none.
+    pub fn touch(&mut self, now: WallTime, expires_at: Expiry) -> Option<Dot> {
+        let mut last = None;
+        for version in self.versions.iter_mut().filter(|version| version.is_live(now)) {
+            version.expires_at = expires_at;
+            version.touch_count = version.touch_count.saturating_add(1);
+            last = Some(version.dot);
+        }
+        last
+    }
+
     /// Removes the versions that `is_replaced` selects, on behalf of a write with the timestamp `stamp`. The caller
     /// must then [`put`](Self::put) that write. It takes over the receipts that those versions have closed.
     ///
@@ -355,9 +395,13 @@ impl Siblings {
     /// last-writer-wins.
     #[must_use]
     pub fn dominates(&self, older: &Self) -> bool {
-        let is_known = |version: &Version| match self.version(version.dot) {
-            Some(ours) => ours.tombstone || !version.tombstone,
-            None => self.vector.covers(version.dot),
+        let is_known = |version: &Version| {
+            let Some(ours) = self.version(version.dot) else { return self.vector.covers(version.dot) };
+            #[cfg(feature = "fault-injection")]
+            if has_bug(JoinBug::KnownDotHidesTouch) {
+                return ours.tombstone || !version.tombstone;
+            }
+            !version.supersedes(ours)
         };
         older.receipts.is_empty()
             && older.register.is_none()
@@ -376,7 +420,8 @@ impl Siblings {
     /// - Of several last-writer-wins versions, the latest is kept.
     /// - A sibling is never dropped for a last-writer-wins write that had not seen it.
     /// - A sibling is dropped if its write ID has a closed receipt.
-    /// - A value that expiry has turned into a tombstone in either copy is a tombstone in the result.
+    /// - Of two copies of a version, the one with the higher [`Version::touch_rank`] is kept. At equal ranks, an expiry
+    ///   tombstone wins over the value.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         if self.register.is_some() || other.register.is_some() {
             return self.join_register(other);
@@ -412,17 +457,15 @@ impl Siblings {
     /// with the same write ID count as different writes. The returned causal context also covers the hidden versions,
     /// so a write with that context replaces them.
     ///
-    /// Concurrent touches leave copies that differ in their expiry. The value then has the latest one.
+    /// Duplicates can differ in their expiry. The value then has the latest one.
     #[must_use]
     pub fn visible(&self, now: WallTime) -> VisibleItem {
         let mut live: Vec<Version> = Vec::with_capacity(self.versions.len());
         for version in self.versions.iter().filter(|version| version.is_live(now)) {
             match live.iter_mut().find(|kept| (kept.write_id, kept.checksum) == (version.write_id, version.checksum)) {
                 None => live.push(version.clone()),
-                Some(kept) if kept.preserved_time.or(version.preserved_time).is_some() => {
-                    let expiries = [kept.expires_at, version.expires_at];
-                    let is_permanent = expiries.contains(&Expiry::NEVER);
-                    kept.expires_at = if is_permanent { Expiry::NEVER } else { expiries[0].max(expiries[1]) };
+                Some(kept) if version.expires_at.rank() > kept.expires_at.rank() => {
+                    kept.expires_at = version.expires_at;
                 }
                 Some(_) => {}
             }
@@ -476,11 +519,14 @@ impl Siblings {
         });
     }
 
-    /// Adds a version to the item. If the item already has a version with that dot, a tombstone left by expiry takes
-    /// precedence over the value.
-    fn insert(&mut self, version: Version) {
+    /// Adds a version to the item, or merges it with the one that has its dot.
+    fn insert(&mut self, mut version: Version) {
         match self.versions.binary_search_by_key(&version.dot, |stored| stored.dot) {
-            Ok(at) if version.tombstone => self.versions[at] = version,
+            Ok(at) if version.supersedes(&self.versions[at]) => {
+                // The winner may come from an item header.
+                version.fill_value(&self.versions[at]);
+                self.versions[at] = version;
+            }
             Ok(_) => {}
             Err(at) => self.versions.insert(at, version),
         }

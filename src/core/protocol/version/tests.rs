@@ -24,6 +24,10 @@ enum Step {
     Chain { replica: usize, slot: usize },
     /// A client writes without a context.
     BlindPut { replica: usize },
+    /// A replica sets the expiry of its values, where 0 means never.
+    Touch { replica: usize, expiry: u64 },
+    /// A replica turns its expired values into tombstones.
+    Expire { replica: usize, cutoff: u64 },
     /// One replica sends its whole item to another.
     Exchange { source: usize, target: usize },
 }
@@ -40,6 +44,14 @@ fn step() -> impl Strategy<Value = Step> {
         (replica.clone(), 0..4_usize).prop_map(|(replica, slot)| Step::Chain { replica, slot }),
         replica.clone().prop_map(|replica| Step::BlindPut { replica }),
         (replica.clone(), replica).prop_map(|(source, target)| Step::Exchange { source, target }),
+    ]
+}
+
+fn step_with_expiry() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        5 => step(),
+        2 => (0..REPLICAS, 0..4_u64).prop_map(|(replica, expiry)| Step::Touch { replica, expiry }),
+        1 => (0..REPLICAS, 1..4_u64).prop_map(|(replica, cutoff)| Step::Expire { replica, cutoff }),
     ]
 }
 
@@ -117,6 +129,12 @@ fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
                     }
                 }
             }
+            Step::Touch { replica, expiry } => {
+                items[replica].touch(WallTime::default(), Expiry::from_millis(expiry).unwrap());
+            }
+            Step::Expire { replica, cutoff } => {
+                items[replica].expire(WallTime::from_millis(cutoff));
+            }
             Step::Exchange { source, target } => {
                 let other = items[source].clone();
                 items[target].join(&other, policy);
@@ -147,7 +165,7 @@ fn assert_laws(a: &Siblings, b: &Siblings, c: &Siblings, policy: ConflictPolicy)
 proptest! {
     #[test]
     fn join_is_commutative_associative_and_idempotent(
-        steps in prop::collection::vec(step(), 1..60),
+        steps in prop::collection::vec(step_with_expiry(), 1..90),
         picks in prop::array::uniform3(any::<prop::sample::Index>()),
     ) {
         for policy in [ConflictPolicy::Siblings, ConflictPolicy::LastWriterWins] {
@@ -161,7 +179,7 @@ proptest! {
 
     #[test]
     fn dominates_holds_exactly_when_join_changes_nothing(
-        steps in prop::collection::vec(step(), 1..60),
+        steps in prop::collection::vec(step_with_expiry(), 1..90),
         picks in prop::array::uniform2(any::<prop::sample::Index>()),
     ) {
         let model = run(&steps, ConflictPolicy::Siblings, true);

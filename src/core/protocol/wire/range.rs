@@ -473,6 +473,7 @@ mod tests {
                 expires_at: Expiry::NEVER,
                 context_hash: 4,
                 policy_flipped: true,
+                touch_count: 0,
                 replaceable: true,
                 preserved_time: None,
                 checksum: 11,

@@ -322,6 +322,7 @@ impl GetReply {
                 expires_at: Expiry::NEVER,
                 context_hash: 0,
                 policy_flipped: false,
+                touch_count: 0,
                 replaceable: false,
                 preserved_time: None,
                 checksum: reader.u64("checksum")?,

@@ -42,6 +42,18 @@ pub enum InjectedBug {
     StampRestoreAtArrival,
     /// A restoring put is stored although the item was written or deleted during the restore.
     RestoreOverLiveVersions,
+    /// A touch copies each value to a new dot, which a concurrent delete does not cover.
+    TouchMintsDot,
+    /// A touch uses only the coordinator's copy.
+    TouchWithoutPreRead,
+    /// A delete or an overwrite leaves the expired versions, which a touch can still extend.
+    DeleteSkipsExpired,
+    /// A coordinator with a slow clock touches a version that expired before the cut.
+    TouchBelowCut,
+    /// A touch stores an expiry below the cut.
+    ExpiryBelowCut,
+    /// Violates I33 (the feed skips nothing): a touch is logged only by its dots.
+    TouchLoggedByDots,
     /// Violates I3 (retries are idempotent): an overwrite that read no quorum of owners replaces newer versions.
     UncheckedFollowsAll,
     /// Violates I3 (retries are idempotent): a sloppy put is stored although no other node answered its pre-read.
@@ -244,7 +256,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 102] = [
+    pub const ALL: [Self; 108] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -260,6 +272,12 @@ impl InjectedBug {
         Self::StampBelowPreRead,
         Self::StampRestoreAtArrival,
         Self::RestoreOverLiveVersions,
+        Self::TouchMintsDot,
+        Self::TouchWithoutPreRead,
+        Self::DeleteSkipsExpired,
+        Self::TouchBelowCut,
+        Self::ExpiryBelowCut,
+        Self::TouchLoggedByDots,
         Self::UncheckedFollowsAll,
         Self::WriteAlone,
         Self::KeepReceiptsOpen,

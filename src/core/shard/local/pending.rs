@@ -108,7 +108,9 @@ impl StoredItem {
 
     /// Returns whether `self` was loaded without its values although `item` retains at least one of them.
     pub(super) fn lacks_value_of(&self, item: &Siblings) -> bool {
-        let is_kept = |ours: &Version| !ours.tombstone && item.version(ours.dot).is_some_and(|kept| !kept.tombstone);
+        // A touched copy from a peer brings its own bytes.
+        let is_unread = |kept: &Version| !kept.tombstone && kept.value.is_empty();
+        let is_kept = |ours: &Version| !ours.tombstone && item.version(ours.dot).is_some_and(is_unread);
         self.is_header_only() && self.item.versions().iter().any(is_kept)
     }
 }

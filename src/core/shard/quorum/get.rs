@@ -215,8 +215,10 @@ impl ReadQuorum {
     pub(crate) fn next_fetch(&mut self) -> Option<(Slot, Vec<Dot>)> {
         let is_in_flight = |dot: &Dot| self.fetches.iter().any(|fetch| !fetch.slow && fetch.dots.contains(dot));
         let unrequested: Vec<Dot> = self.missing_values().filter(|dot| !is_in_flight(dot)).collect();
+        // A replica that has missed a touch may have dropped the value.
         let has = |recorded: &SlotReply, dot: Dot| {
-            recorded.item.as_ref().is_some_and(|item| item.versions().iter().any(|version| version.dot == dot))
+            let listed = recorded.item.as_ref().and_then(|item| item.version(dot));
+            listed.zip(self.merged.version(dot)).is_some_and(|(listed, merged)| listed.same_metadata(merged))
         };
         let is_fetching = |slot: Slot| self.fetches.iter().any(|fetch| fetch.from == slot);
         let from = unrequested.iter().find_map(|dot| {

@@ -88,8 +88,8 @@ impl ReplicaReader {
             }
             ReadDetail::Versions(wanted) => {
                 let subset = stored.item.select(wanted);
-                // If a requested version is missing, send the complete item, which shows that it was replaced.
-                let has_all = wanted.iter().all(|dot| subset.versions().iter().any(|version| version.dot == *dot));
+                // If a requested value is missing, send the complete item, which shows that it was replaced or expired.
+                let has_all = wanted.iter().all(|dot| subset.version(*dot).is_some_and(|version| !version.tombstone));
                 match has_all && subset.versions().len() < stored.item.versions().len() {
                     true => ReadResult::Partial(subset.to_record()),
                     false => ReadResult::Found(stored.record),

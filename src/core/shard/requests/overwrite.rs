@@ -47,6 +47,9 @@ const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// Returns whether a put needs a pre-read. The first attempt of a put with a context or of a sibling usually does not.
 pub(super) fn needs_pre_read(cx: &ShardContext<'_>, put: &PutState, policy: ConflictPolicy) -> bool {
     let request = &put.request;
+    if cx.env().has_bug(InjectedBug::TouchWithoutPreRead) && request.mode == WriteMode::Touch {
+        return false;
+    }
     let needs_receipts = match request.mode {
         // An update closes no receipt. It has no token if it failed to read the record, and must then not write alone.
         WriteMode::Patch => request.token.is_empty(),

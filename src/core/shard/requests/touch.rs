@@ -1,59 +1,49 @@
 //! Touches: puts that change the expiry of an item's live versions and nothing else.
 //!
-//! A version is immutable, so the coordinator replaces each one with a copy that has a new dot. The pre-read is strict,
-//! and the copies are made from its result and the local item in one step. A touch therefore cannot undo a write that
-//! was acknowledged before it began, or that its coordinator has stored since.
-//!
-//! A copy keeps the write ID, the checksum and the write time of its original. To the rest of the system it is a
-//! duplicate from a retry of that write, which has three effects:
-//!
-//! - Reads show the copies from concurrent touches as one value.
-//! - The touch leaves a receipt for the original. A write whose context covers the original closes that receipt, which
-//!   drops the copies. A context thus stays valid across touches.
-//! - Records and cells keep their order.
-//!
-//! As in a restoring put, the timestamp is the lowest that is allowed, so that a concurrent write wins in a
-//! last-writer-wins table.
-//!
-//! A record update closes no other open receipts, because the duplicates of a retried update can differ. Copies cannot,
-//! so a touch *marks* its receipt: the logical part of the stamp is 1, which it never is for a retry.
-//!
-//! # Preparation
-//!
-//! In a table that keeps siblings, a concurrent write or delete through another coordinator drops the copy only if that
-//! coordinator has the receipt. A client therefore first sends a touch without an expiry, which only stores missing
-//! receipts on W owners. A concurrent write then either finds the receipt, or is found by the second pre-read.
+//! After a strict pre-read, the coordinator sets the expiry of each live version and raises its touch count, by which
+//! replicas merge the expiry. The version keeps its dot and timestamp, so a write that replaces it does so with or
+//! without the touch: I8 (deletes are permanent). `src/docs/deletes.md` lists the rules.
 //!
 //! # Limitations
 //!
-//! Neither happens if the messages to and from the other coordinator are delayed for the whole touch. The value then
-//! stays as a sibling of the write or delete.
-//!
-//! The pre-read can miss a write or delete that is sloppy or has a smaller quorum, which then counts as concurrent.
+//! A touch changes only the versions that its coordinator has read. An attempt that missed its quorum stays concurrent
+//! with later touches until they have read it, and can win over them.
 
-use quorate_protocol::types::{ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
-use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, Version};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::types::{Expiry, WallTime};
+use quorate_protocol::version::{Dot, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
-use super::lww::next_timestamp;
+use super::level2_touch::touch_by_copying;
 use super::operation::Operation;
-use super::validate::validate_vector_size;
-use super::write::{above_cut, add_receipt, resolve_expiry};
+use super::write::{add_receipt, resolve_expiry};
+use crate::env::InjectedBug;
 use crate::local::{ShardContext, StoredItem};
 
 /// Runs the checks that are specific to a touch.
-pub(super) fn validate_touch(request: &PutRequest) -> Result<(), Failure> {
+pub(super) fn validate_touch(cx: &ShardContext<'_>, request: &PutRequest) -> Result<(), Failure> {
     let has_extras = !request.value.is_empty() || !request.token.is_empty() || request.preserved_time.is_some();
     if has_extras || request.consistency.is_sloppy() {
         let message = "invalid touch; send a strict quorum, and no value, context or write time";
         return Err(Failure::new(FailureCode::BadInput, message));
     }
+    // A client that assumes format level 2 sends this first, and ignores a conflict.
+    if request.expires_at == Expiry::NEVER && has_touch_counts(cx) {
+        return Err(Failure::new(FailureCode::Conflict, "a touch needs no preparation; send it with an expiry"));
+    }
     Ok(())
 }
 
-/// Replaces the live versions of `item` with copies, and returns the last new dot. A preparation only adds receipts.
+fn has_touch_counts(cx: &ShardContext<'_>) -> bool {
+    if cx.env().has_bug(InjectedBug::TouchMintsDot) {
+        return false;
+    }
+    cx.env().view.formats.enabled() >= FormatLevel::V3
+}
+
+/// Sets the expiry of the live versions of `item`, and returns the dot of one of them.
 ///
-/// Fails with `Conflict` if there is nothing to do. After an error, `item` is unchanged.
+/// Fails with `Conflict` if there is none. After an error, `item` is unchanged.
 pub(super) fn apply_touch(
     cx: &mut ShardContext<'_>,
     operation: &Operation,
@@ -61,73 +51,27 @@ pub(super) fn apply_touch(
     existing: Option<&StoredItem>,
     item: &mut Siblings,
 ) -> Result<Dot, Failure> {
-    let put = operation.request.put();
-    let table = operation.address.table();
-    let initial_policy = cx.env().initial_policy(table);
-    let policy = cx.env().view.policy(table);
-    let now = cx.env().corrected_wall_time(cx.now());
-    let mut originals = item.visible(now).with_policy(policy).live;
-    originals.sort_by_key(Version::precedence);
-    // The next join would drop the copy of such a version.
-    if originals.iter().any(|original| item.receipts().of(original.write_id).any(|it| it.covered_at.is_some())) {
-        let message = "cannot change the expiry: the item has a value from a retried write that another write has \
-            replaced; nothing was written; read the item and write it with the context of that read";
-        return Err(Failure::new(FailureCode::Conflict, message));
+    if !has_touch_counts(cx) {
+        return touch_by_copying(cx, operation, arrival, existing, item);
     }
-    let Some(mut dot) = originals.last().map(|original| original.dot) else {
+    let put = operation.request.put();
+    // The format level may have risen during the pre-read.
+    validate_touch(cx, &put.request)?;
+    let clock = cx.env().corrected_wall_time(cx.now());
+    let requested = resolve_expiry(cx, &put.request, arrival);
+    // Every owner must get the touch before the purge horizon passes either the old expiry or the new one.
+    let cut = cx.env().purge.cut.wall_time();
+    let mut now = clock.max(cut);
+    let mut expires_at = requested.at_least(cut);
+    if cx.env().has_bug(InjectedBug::TouchBelowCut) {
+        now = clock;
+    }
+    if cx.env().has_bug(InjectedBug::ExpiryBelowCut) {
+        expires_at = requested;
+    }
+    let Some(dot) = item.touch(now, expires_at) else {
         return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
     };
-    let is_preparation = put.request.expires_at == Expiry::NEVER;
-    let has_receipt = |original: &Version| item.receipts().of(original.write_id).any(is_marked);
-    if is_preparation && (policy == ConflictPolicy::LastWriterWins || originals.iter().all(has_receipt)) {
-        return Err(Failure::new(FailureCode::Conflict, "the item needs no preparation for a touch"));
-    }
-    validate_vector_size(item)?;
-    let cut = cx.env().purge.cut.wall_time();
-    let mut hlc = next_timestamp(cut, item.hlc(), policy)?;
-    let stamp = Hlc::at(above_cut(cx, now));
-    for original in &originals {
-        let Version { write_id, dot, .. } = *original;
-        let fingerprint = original.fingerprint();
-        // One receipt serves all touches of a value, because a context that covers a copy also covers the original.
-        let first = item.receipts().of(write_id).next().copied();
-        let receipt = first.unwrap_or(Receipt { write_id, fingerprint, dot, stamp, covered_at: None });
-        let marked = Hlc::at(stamp.max(receipt.stamp).wall_time()).tick(WallTime::default());
-        item.add_receipt(Receipt { stamp: marked, ..receipt });
-    }
-    if is_preparation {
-        return Ok(dot);
-    }
-    let expires_at = resolve_expiry(cx, &put.request, arrival);
-    for original in originals {
-        // Reads hide the duplicates of a value, and under last-writer-wins all other versions.
-        let is_shown_as_original = |version: &Version| {
-            policy == ConflictPolicy::LastWriterWins
-                || (version.write_id, version.checksum) == (original.write_id, original.checksum)
-        };
-        item.replace(hlc, |version| version.is_live(now) && is_shown_as_original(version));
-        dot = cx.mint(operation.partition, &operation.key, existing);
-        let preserved_time = Some(original.write_time());
-        let policy_flipped = policy != initial_policy;
-        let copy = Version { dot, hlc, expires_at, policy_flipped, preserved_time, ..original };
-        item.put(&CausalContext::default(), copy, initial_policy);
-        hlc = hlc.tick(cut);
-    }
-    item.drop_duplicates(initial_policy);
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
-}
-
-/// Returns whether a touch was the last to stamp the receipt.
-fn is_marked(receipt: &Receipt) -> bool {
-    receipt.stamp != Hlc::at(receipt.stamp.wall_time())
-}
-
-/// Returns the IDs of the touched writes whose duplicates in `item` all have the value of the original.
-pub(super) fn touched_writes(item: &Siblings) -> Vec<WriteId> {
-    let has_only_copies = |receipt: &&Receipt| {
-        item.versions_of(receipt.write_id).all(|version| version.fingerprint().is_same_value(receipt.fingerprint))
-    };
-    let marked = item.receipts().entries().iter().filter(|receipt| is_marked(receipt));
-    marked.filter(has_only_copies).map(|receipt| receipt.write_id).collect()
 }

@@ -17,9 +17,10 @@ use quorate_protocol::version::{
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
 use super::idempotency::is_new_write;
+use super::level2_touch::touched_writes;
 use super::operation::{CoordinatorRole, Operation, PutStage, PutState};
 use super::replicate::Replicator;
-use super::touch::{apply_touch, touched_writes, validate_touch};
+use super::touch::{apply_touch, validate_touch};
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
 use super::write_order::{WriteOrder, closes_receipt};
 use crate::env::{InjectedBug, Now, Ticket};
@@ -36,7 +37,7 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
     }
     validate_times(cx, request.expires_at, request.preserved_time)?;
     if request.mode == WriteMode::Touch {
-        validate_touch(request)?;
+        validate_touch(cx, request)?;
     }
     if request.token.is_empty() {
         return Ok(CausalContext::default());
@@ -213,6 +214,7 @@ fn add_version(
         write_id: request.write_id,
         tombstone: request.mode.is_delete(),
         expires_at,
+        touch_count: 0,
         context_hash: put.context.fingerprint(),
         policy_flipped: policy != initial_policy,
         replaceable,

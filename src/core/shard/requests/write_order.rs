@@ -129,6 +129,9 @@ impl<'a> WriteOrder<'a> {
 
     /// Returns whether the attempt removes `version` from the item, whatever the timestamps.
     pub(super) fn replaces(&self, version: &Version) -> bool {
+        if self.env.has_bug(InjectedBug::DeleteSkipsExpired) && version.expires_at.is_expired(self.time) {
+            return self.put.context.covers(version.dot);
+        }
         self.put.context.covers(version.dot) || self.put.request.mode.reads_first() && self.follows(version)
     }
 
@@ -201,7 +204,7 @@ impl<'a> WriteOrder<'a> {
 
 /// Returns whether a put closes a receipt whose version has been replaced, or raises the time of a closed one.
 ///
-/// `touched` is the result of [`touched_writes`](super::touch::touched_writes).
+/// `touched` is the result of [`touched_writes`](super::level2_touch::touched_writes).
 pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt, touched: &[WriteId]) -> bool {
     if env.has_bug(InjectedBug::KeepReceiptsOpen) {
         return false;

@@ -63,6 +63,7 @@ struct Fixture {
     removed: BTreeSet<NodeId>,
     /// The values that a strict read shows.
     items: BTreeMap<u16, u64>,
+    expires_at: Expiry,
     are_reads_failing: bool,
     /// The first key whose reads fail at once, and then never end.
     first_hanging_key: u16,
@@ -86,6 +87,7 @@ impl Fixture {
             nodes: BTreeMap::new(),
             removed: BTreeSet::new(),
             items: BTreeMap::new(),
+            expires_at: Expiry::NEVER,
             are_reads_failing: false,
             first_hanging_key: u16::MAX,
             hanging: BTreeSet::new(),
@@ -251,9 +253,10 @@ impl Fixture {
             hlc: Hlc::ZERO,
             write_id: WriteId::new(1),
             tombstone: false,
-            expires_at: Expiry::NEVER,
+            expires_at: self.expires_at,
             context_hash: 0,
             policy_flipped: false,
+            touch_count: 0,
             replaceable: false,
             preserved_time: None,
             checksum: 0,
@@ -319,6 +322,21 @@ fn write_in_three_logs_costs_one_read_and_one_change() {
     fixture.resume();
     fixture.run(3 * SECOND).unwrap();
     assert_eq!(fixture.changes, []);
+}
+
+#[test]
+fn touch_is_delivered_although_the_first_read_precedes_its_quorum() {
+    let mut fixture = Fixture::started();
+    fixture.write(&[1, 2], 7, 1);
+    fixture.run(SECOND).unwrap();
+    let touch = LogEntry { state: LoggedState::Unknown, ..fixture.node(1).entries[0].clone() };
+    fixture.node(1).entries.push(touch.clone());
+    fixture.run(SECOND).unwrap();
+    assert_eq!((fixture.take_changes().len(), fixture.reads), (1, 2));
+    fixture.expires_at = Expiry::from_millis(1).unwrap();
+    fixture.node(2).entries.push(touch);
+    fixture.run(SECOND).unwrap();
+    assert_eq!(fixture.changes, [(7, Some(1))]);
 }
 
 #[test]

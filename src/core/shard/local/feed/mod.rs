@@ -44,6 +44,7 @@ impl ShardContext<'_> {
         let state = if self.is_logged(key) { state_of(ours.map(|ours| &ours.item), item) } else { None };
         if let Some(state) = state {
             self.append_entry(key, state);
+            self.log_touches(key, None, item);
         }
         Logged { has_entry: state.is_some() }
     }
@@ -67,6 +68,8 @@ impl ShardContext<'_> {
             let is_gone = |old: &Version| !old.tombstone && after.version(old.dot).map_or(!is_new, |it| it.tombstone);
             if old.iter().any(is_gone) {
                 self.append_entry(key, FeedState::Unknown);
+            } else if !has_entry {
+                self.log_touches(key, before, after);
             }
             is_new
         };
@@ -75,6 +78,17 @@ impl ShardContext<'_> {
             && let Some(state) = state_of(before, after)
         {
             self.append_entry(key, state);
+        }
+    }
+
+    /// Logs the key alone if `item` has a touch that `known` lacks. A watch skips the dots that it has delivered.
+    fn log_touches(&mut self, key: &ItemKey, known: Option<&Siblings>, item: &Siblings) {
+        if self.env.has_bug(InjectedBug::TouchLoggedByDots) {
+            return;
+        }
+        let known_rank = |dot| known?.version(dot).map(Version::touch_rank);
+        if item.versions().iter().any(|it| it.touch_count > 0 && known_rank(it.dot) != Some(it.touch_rank())) {
+            self.append_entry(key, FeedState::Unknown);
         }
     }
 

@@ -58,7 +58,9 @@ impl ValueId {
     }
 
     fn is_known_to(self, item: &Siblings) -> bool {
-        self.dot.map_or_else(|| item.versions_of(self.write_id).next().is_some(), |dot| item.knows(dot))
+        let Some(dot) = self.dot else { return item.versions_of(self.write_id).next().is_some() };
+        // A touched value can replace its expiry tombstone.
+        item.knows(dot) && item.version(dot).is_none_or(|version| !version.tombstone)
     }
 }
 

@@ -1,18 +1,22 @@
 //! Tests of touches, which change only the expiry of an item (see `requests::touch`).
 
+mod level2;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Consistency, Durability, Expiry, WriteId};
+use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability, Expiry, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{FailureCode, GetReply, PutRequest, WriteMode};
+use quorate_protocol::wire::{FailureCode, GetReply, Kind, LogStart, LoggedState, PutRequest, WriteMode};
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
+use super::anti_entropy::{drop_merges_to, heal_network, run_exchanges, three_nodes};
 use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
-use super::overwrite::overwrite_request;
-use super::purge::isolate;
+use super::feed::states_of;
+use super::known_bugs::shift_clocks;
+use super::purge::{assert_values, is_stored, isolate, restart, run_until_packet};
+use crate::InjectedBug;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -69,7 +73,7 @@ fn context_from_before_touches_still_replaces_the_value() {
         cluster.put(1, &touch(&k, 2, MINUTE)).unwrap_put();
         let token = read(&mut cluster, &k).token;
         cluster.put(2, &touch(&k, 3, MINUTE)).unwrap_put();
-        assert_eq!(cluster.stored_item(0, &k).receipts().entries().len(), 1);
+        assert!(cluster.stored_item(0, &k).receipts().is_empty());
         let write = if key == "put" { put(&k, 4, "new", &token) } else { delete(&k, 4, &token) };
         cluster.put(0, &write).unwrap_put();
         assert_eq!(values(&read(&mut cluster, &k)), expected);
@@ -104,7 +108,7 @@ fn read_after_concurrent_touches_has_the_latest_expiry() {
         for id in sent {
             cluster.wait_response(id).unwrap_put();
         }
-        assert_eq!(cluster.stored_item(0, &k).versions().len(), 3);
+        assert_eq!(cluster.stored_item(0, &k).versions().len(), 1);
         assert_eq!(read(&mut cluster, &k).versions[0].expires_at, expected, "{k:?}");
     }
 }
@@ -119,25 +123,6 @@ fn coordinator_that_missed_a_delete_does_not_bring_the_value_back() {
     heal_network(&mut cluster);
     assert_eq!(cluster.put(2, &touch(&k, 3, MINUTE)).unwrap_failure().code, FailureCode::Conflict);
     assert!(read(&mut cluster, &k).versions.is_empty());
-}
-
-#[test]
-fn concurrent_delete_wins_in_a_last_writer_wins_table_or_after_the_preparation() {
-    let mut cluster = three_nodes(Durability::Os);
-    for (k, is_prepared) in [(table_address("latest", "k"), false), (address("k"), true)] {
-        cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
-        if is_prepared {
-            let prepare = PutRequest { expires_at: Expiry::NEVER, ..touch(&k, 2, MINUTE) };
-            cluster.put(0, &prepare).unwrap_put();
-            assert_eq!(cluster.put(0, &prepare).unwrap_failure().code, FailureCode::Conflict);
-        }
-        cluster.advance(Duration::from_millis(5));
-        let touched = cluster.send_put(1, &touch(&k, 3, MINUTE));
-        let deleted = cluster.send_put(2, &delete(&k, 4, &Bytes::new()));
-        cluster.wait_response(touched).unwrap_put();
-        cluster.wait_response(deleted).unwrap_put();
-        assert!(read(&mut cluster, &k).versions.is_empty(), "{k:?}");
-    }
 }
 
 #[test]
@@ -159,22 +144,110 @@ fn malformed_touch_is_rejected() {
     assert_eq!(cluster.put(0, &sloppy).unwrap_failure().code, FailureCode::BadInput);
 }
 
+fn with_majority(request: PutRequest) -> PutRequest {
+    PutRequest { consistency: Consistency::strict(2), ..request }
+}
+
+/// The coordinator of each write stalls after it has stored its own copy, until a touch is complete.
 #[test]
-fn record_update_drops_the_copy_of_a_concurrent_touch() {
-    let mut cluster = three_nodes(Durability::Os);
-    for (key, is_retried) in [("first", false), ("retried", true)] {
-        let k = address(key);
-        let old = put(&k, 1, "old", &Bytes::new());
-        (if is_retried { cluster.repeat(0, &old) } else { cluster.put(0, &old) }).unwrap_put();
-        cluster.advance(Duration::from_millis(5));
-        let token = read(&mut cluster, &k).token;
-        cluster.put(1, &PutRequest { expires_at: Expiry::NEVER, ..touch(&k, 2, MINUTE) }).unwrap_put();
-        let update = PutRequest { mode: WriteMode::Patch, ..put(&k, timed_id(&cluster, 4), "new", &token) };
-        for id in [cluster.send_put(1, &touch(&k, 3, MINUTE)), cluster.send_put(2, &update)] {
-            cluster.wait_response(id).unwrap_put();
-        }
-        assert_eq!(values(&read(&mut cluster, &k)), ["new"], "{key}");
+fn i8_touch_undoes_no_concurrent_write() {
+    let modes = [WriteMode::DeleteCurrent, WriteMode::Delete, WriteMode::Replace, WriteMode::Patch];
+    for (mode, bug) in modes.into_iter().flat_map(|mode| [(mode, None), (mode, Some(InjectedBug::TouchMintsDot))]) {
+        let mut cluster = three_nodes(Durability::Os);
+        cluster.inject_bug(bug);
+        let k = address("k");
+        let token = cluster.put(0, &put(&k, 1, "old", &Bytes::new())).unwrap_put().token;
+        let token = if mode.reads_first() { Bytes::new() } else { token };
+        let id = timed_id(&cluster, 2);
+        let write = if mode.is_delete() { delete(&k, id, &token) } else { put(&k, id, "new", &token) };
+        let consistency = if mode == WriteMode::Delete { Consistency::sloppy(1) } else { Consistency::strict(2) };
+        let sent = cluster.send_put(0, &PutRequest { mode, consistency, ..write });
+        let stalled = run_until_packet(&mut cluster, Kind::Merge, 1);
+        cluster.network.clear();
+        isolate(&mut cluster, 0);
+        cluster.put(1, &with_majority(touch(&k, 3, MINUTE))).unwrap_put();
+        heal_network(&mut cluster);
+        cluster.deliver(stalled);
+        cluster.wait_response(sent).unwrap_put();
+        assert_eq!(values(&read(&mut cluster, &k)).contains(&"old".to_owned()), bug.is_some(), "{mode:?}");
     }
+}
+
+#[test]
+fn owner_that_missed_a_touch_gets_the_dropped_value_back() {
+    let cases = [("t", 1), ("t", 5_000), ("latest", 5_000), (CHUNKS_TABLE, 5_000)];
+    for ((table, bytes), reader) in cases.into_iter().flat_map(|case| [None, Some(0), Some(2)].map(|at| (case, at))) {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = table_address(table, "k");
+        let value = "v".repeat(bytes);
+        let expires_at = Expiry::relative(MINUTE).unwrap();
+        cluster.put(0, &PutRequest { expires_at, ..put(&k, 1, &value, &Bytes::new()) }).unwrap_put();
+        isolate(&mut cluster, 2);
+        cluster.put(0, &with_majority(touch(&k, 2, 60 * MINUTE))).unwrap_put();
+        cluster.jump_time(10 * MINUTE);
+        assert!(cluster.stored_item(2, &k).versions()[0].tombstone);
+        heal_network(&mut cluster);
+        match reader {
+            Some(at) => assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), [value.as_str()]),
+            None => run_exchanges(&mut cluster),
+        }
+        cluster.deliver_all();
+        isolate(&mut cluster, 2);
+        assert!(values(&cluster.get(2, &k, 1).unwrap_get()) == [value], "{k:?}, {bytes} bytes, {reader:?}");
+        assert_eq!(cluster.nodes[2].disk.files.files.is_empty(), table != CHUNKS_TABLE);
+    }
+}
+
+#[test]
+fn value_that_was_shortened_without_an_owner_stays_gone_after_the_purge() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
+    cluster.crash(2);
+    cluster.put(0, &with_majority(touch(&k, 2, MINUTE))).unwrap_put();
+    cluster.jump_time(10 * MINUTE);
+    assert!(!cluster.try_purge());
+    restart(&mut cluster, 2);
+    cluster.purge();
+    run_exchanges(&mut cluster);
+    assert!((0..3).all(|at| !is_stored(&cluster, at, &k)));
+}
+
+#[test]
+fn slow_clock_neither_touches_nor_sets_an_expiry_before_the_cut() {
+    let mut cluster = three_nodes(Durability::Os);
+    let [expired, permanent] = ["expired", "permanent"].map(address);
+    let expires_at = Expiry::relative(MINUTE).unwrap();
+    let start = cluster.now.wall_time;
+    cluster.put(0, &PutRequest { expires_at, ..put(&expired, 1, "v", &Bytes::new()) }).unwrap_put();
+    cluster.put(0, &put(&permanent, 2, "v", &Bytes::new())).unwrap_put();
+    shift_clocks(&mut cluster, 2);
+    assert!(cluster.next_epoch() && cluster.next_epoch());
+    cluster.now.wall_time = start;
+    assert_values(&mut cluster, &expired, &["v"]);
+    assert_eq!(cluster.put(0, &touch(&expired, 3, MINUTE)).unwrap_failure().code, FailureCode::Conflict);
+    cluster.put(0, &touch(&permanent, 4, MINUTE)).unwrap_put();
+    let cut = cluster.purge_state().cut.wall_time();
+    assert_eq!(read(&mut cluster, &permanent).versions[0].expires_at.time(), Some(cut));
+}
+
+/// A watch reads once for each such entry, so its last read follows the quorum even if its first one does not.
+#[test]
+fn i33_each_owner_logs_the_key_alone_when_a_touch_reaches_it() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    let logged = |cluster: &mut TestCluster| {
+        [0, 1, 2].map(|at| states_of(cluster, at, "t", LogStart::Beginning).contains(&LoggedState::Unknown))
+    };
+    cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
+    drop_merges_to(&mut cluster, 2);
+    let sent = cluster.send_put(0, &with_majority(touch(&k, 2, MINUTE)));
+    run_until_packet(&mut cluster, Kind::Merge, 1);
+    assert_eq!(logged(&mut cluster), [true, false, false]);
+    cluster.wait_response(sent).unwrap_put();
+    assert_eq!(logged(&mut cluster), [true, true, false]);
+    run_exchanges(&mut cluster);
+    assert_eq!(logged(&mut cluster), [true; 3]);
 }
 
 /// A cluster whose messages are reordered and duplicated. Those that no response depends on stay in flight.
@@ -260,11 +333,7 @@ impl ShuffledCluster {
             self.wait(write).unwrap_put();
         }
         let after = values(&self.read(k));
-        // Only a concurrent touch may keep a value that the write has replaced, and only as a sibling.
-        let may_keep = is_concurrent && k.table().as_str() != "latest";
-        let kept = if may_keep { values(&before) } else { Vec::new() };
-        let rest: Vec<_> = after.iter().filter(|value| !kept.contains(value)).cloned().collect();
-        assert_eq!(rest, written, "{k:?}, round {value}");
+        assert_eq!(after, written, "{k:?}, round {value}");
         after
     }
 }
@@ -290,28 +359,4 @@ fn touches_among_random_writes_lose_nothing_and_converge() {
         assert!(live[0] == live[1] && live[1] == live[2], "{k:?}: {live:?}");
         assert_eq!(values(&read(&mut cluster, &k)), last, "{k:?}");
     }
-}
-
-/// n1 and n3 run two overwrites in opposite order, so that each closes the receipt of the other's last write.
-#[test]
-fn touched_value_survives_a_cycle_of_duplicates() {
-    let mut cluster = three_nodes(Durability::Os);
-    let k = address("k");
-    cluster.drop_filter = Box::new(|_| true);
-    let [a, b, earlier] = [(1, "a"), (2, "b"), (3, "earlier")].map(|(unique, value)| PutRequest {
-        consistency: Consistency::sloppy(1),
-        ..overwrite_request(&k, timed_id(&cluster, unique), value)
-    });
-    cluster.repeat(2, &b).unwrap_put();
-    cluster.put(2, &a).unwrap_put();
-    // One more write gives b the later timestamp.
-    cluster.put(0, &earlier).unwrap_put();
-    cluster.repeat(0, &a).unwrap_put();
-    cluster.put(0, &b).unwrap_put();
-
-    isolate(&mut cluster, 2);
-    cluster.put(0, &PutRequest { consistency: Consistency::strict(2), ..touch(&k, 4, MINUTE) }).unwrap_put();
-    heal_network(&mut cluster);
-    run_exchanges(&mut cluster);
-    assert_eq!(values(&read(&mut cluster, &k)), ["b"]);
 }
