@@ -9,7 +9,8 @@
 //! 2. **An acknowledged value is not lost.** A read that begins after A's acknowledgment shows A, unless A may have
 //!    expired or may have been replaced. A put counts as a replacement only if the read accounts for that put in turn.
 //!
-//! In addition, no read shows a value that was never written, has expired, or appears twice.
+//! In addition, no read shows a value that was never written, has expired, or appears twice. An acknowledged touch
+//! changes the expiry in these rules, and nothing else.
 //!
 //! A context *covers* the writes that its reply showed or wrote, and the writes that those replaced. A write that is
 //! never acknowledged may take effect at any later time, or never.
@@ -35,10 +36,14 @@ pub mod models;
 pub mod register;
 #[cfg(test)]
 mod tests;
+mod touches;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
+
+use touches::{PossibleExpiries, Touch};
+pub use touches::{TouchHandle, TouchOutcome};
 
 /// A sentinel time for an event that has not happened. It is later than every real time.
 const NEVER: u64 = u64::MAX;
@@ -187,6 +192,8 @@ pub enum Anomaly {
     Phantom(u64),
     /// The read returned a value that had expired according to the clocks of all nodes.
     Expired(u64),
+    /// The read shows a value with an expiry that no client has set, or that a touch had already changed.
+    WrongExpiry(u64, Option<u64>),
     /// The read shows a value twice.
     Duplicate(u64),
 }
@@ -221,10 +228,6 @@ impl Entry {
     fn context(&self) -> &[usize] {
         self.write.context.as_ref().map_or(&[], |context| &context.writes)
     }
-
-    fn is_expired(&self, wall_clock: u64) -> bool {
-        self.write.expires_at.is_some_and(|expires_at| expires_at <= wall_clock)
-    }
 }
 
 /// A consistency checker for one item, which records the writes that clients sent and validates reads against them.
@@ -232,6 +235,7 @@ impl Entry {
 pub struct ItemHistory {
     policy: Policy,
     entries: Vec<Entry>,
+    touches: Vec<Touch>,
     index_by_value: BTreeMap<u64, usize>,
 }
 
@@ -239,7 +243,7 @@ impl ItemHistory {
     /// Creates the history of an item that has never been written.
     #[must_use]
     pub fn new(policy: Policy) -> Self {
-        Self { policy, entries: Vec::new(), index_by_value: BTreeMap::new() }
+        Self { policy, entries: Vec::new(), touches: Vec::new(), index_by_value: BTreeMap::new() }
     }
 
     /// Records a write that is about to be sent. Its outcome is unknown until [`acknowledge`](Self::acknowledge).
@@ -288,6 +292,7 @@ impl ItemHistory {
 
     /// Checks a read's result for consistency with the item's recorded writes, and returns the read's causal context.
     pub fn check_read(&self, read: &Read) -> Result<Context, Anomaly> {
+        let expiries = PossibleExpiries::new(&self.touches, read);
         let mut shown = Vec::new();
         for &value in &read.values {
             let index = *self.index_by_value.get(&value).ok_or(Anomaly::Phantom(value))?;
@@ -295,7 +300,7 @@ impl ItemHistory {
             if shown.contains(&index) {
                 return Err(Anomaly::Duplicate(value));
             }
-            if entry.is_expired(*read.wall_clocks.start()) {
+            if expiries.has_expired(entry) {
                 return Err(Anomaly::Expired(value));
             }
             if read.quorum == Quorum::Strict
@@ -306,7 +311,7 @@ impl ItemHistory {
             shown.push(index);
         }
         if read.quorum == Quorum::Strict
-            && let Some(lost) = self.find_lost(read, &shown)
+            && let Some(lost) = self.find_lost(read, &shown, &expiries)
         {
             return Err(Anomaly::Lost(lost.summary()));
         }
@@ -355,7 +360,7 @@ impl ItemHistory {
     /// last write must either appear in the read or leave no visible value. Each write in the chain must have taken
     /// effect before it or any later write in the chain was acknowledged. A repeated write can also take effect again
     /// after it was replaced, until its own acknowledgment.
-    fn find_lost(&self, read: &Read, shown: &[usize]) -> Option<&Entry> {
+    fn find_lost(&self, read: &Read, shown: &[usize], expiries: &PossibleExpiries<'_>) -> Option<&Entry> {
         // For each write in a chain, the latest time at which it can have taken effect.
         let mut deadlines = vec![None; self.entries.len()];
         for &index in shown {
@@ -363,7 +368,7 @@ impl ItemHistory {
         }
         let mut overwritten_until = None;
         for (index, entry) in self.entries.iter().enumerate().rev() {
-            if entry.write.value.is_none() || entry.is_expired(*read.wall_clocks.end()) {
+            if entry.write.value.is_none() || expiries.may_have_expired(entry) {
                 deadlines[index] = Some(NEVER);
             }
             let Some(deadline) = deadlines[index].map(|deadline| deadline.min(entry.end())) else { continue };
@@ -406,6 +411,7 @@ impl fmt::Display for Anomaly {
             Self::Lost(write) => write!(f, "{write} is missing, and no write can have replaced it"),
             Self::Phantom(value) => write!(f, "value {value} is shown but was never written"),
             Self::Expired(value) => write!(f, "value {value} is shown after its expiry"),
+            Self::WrongExpiry(value, time) => write!(f, "value {value} is shown with the wrong expiry {time:?}"),
             Self::Duplicate(value) => write!(f, "value {value} is shown twice"),
         }
     }

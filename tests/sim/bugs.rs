@@ -195,7 +195,13 @@ impl SimBug {
     /// Returns all bugs that can be injected.
     pub fn all() -> impl Iterator<Item = Self> {
         let purge_bugs = [PurgeBug::AdmitStaleDisk, PurgeBug::SkipAdmission, PurgeBug::IgnoreDisturbances];
-        let join_bugs = [JoinBug::MatchReceiptByBytes, JoinBug::KeepNewerDuplicates];
+        let join_bugs = [
+            JoinBug::MatchReceiptByBytes,
+            JoinBug::KeepNewerDuplicates,
+            JoinBug::TombstoneAlwaysWins,
+            JoinBug::LatestExpiryWins,
+            JoinBug::KnownDotHidesTouch,
+        ];
         let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(join_bugs.map(Self::Join));
         let in_dynamodb = DynamoDbBug::ALL.iter().copied().map(Self::DynamoDb);
         let in_feed =

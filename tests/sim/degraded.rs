@@ -115,12 +115,20 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
         && (!node.corrupt && !node.disk.files.has_damage() || is_intact())
 }
 
-/// Returns whether W owners have each write of an item that was acknowledged or read.
+/// Returns whether W owners have each write of an item that was acknowledged or read, and each touch.
 fn is_replicated(sim: &SimCluster, item: &ItemHistory) -> bool {
     let records = owners(sim, item).filter_map(|node| node.disk.stored(item.partition, item.key.as_bytes()));
     let copies: Vec<Siblings> = records.filter_map(|record| decode_verified(&item.address, record).ok()).collect();
     let has_quorum = |dot: Dot| copies.iter().filter(|copy| copy.knows(dot)).count() >= usize::from(sim.options.w);
-    item.acked.iter().chain(item.required.iter()).all(|dot| has_quorum(dot) || item.is_forgotten(dot))
+    let mut touched = copies.iter().flat_map(Siblings::versions).filter(|version| version.touch_count > 0);
+    let has_touches = touched.all(|version| {
+        let has_touch = |copy: &&Siblings| {
+            copy.has_replaced(version.dot)
+                || copy.version(version.dot).is_some_and(|it| it.touch_rank() >= version.touch_rank())
+        };
+        copies.iter().filter(has_touch).count() >= usize::from(sim.options.w)
+    });
+    has_touches && item.acked.iter().chain(item.required.iter()).all(|dot| has_quorum(dot) || item.is_forgotten(dot))
 }
 
 /// Returns the owners of an item in the layout of the first remaining member.

@@ -100,6 +100,7 @@ pub use options::{
 pub use report::{DynamoDbStats, FeedStats, RunReport, SimStats};
 pub use sites::options::{SiteOptions, SiteScenario};
 pub use sites::script::SiteStats;
+pub use workload::coverage::RequestCoverage;
 pub use workload::dynamodb::changes::options::{ChangeOptions, Lifetime};
 pub use workload::dynamodb::options::{DynamoDbOptions, DynamoDbScenario};
 pub use workload::feed::options::{FeedOptions, FeedScript};
@@ -131,6 +132,7 @@ pub fn run(seed: u64, overrides: &Overrides) -> RunReport {
         overrides: *overrides,
         options: sim.options,
         stats: sim.stats,
+        coverage: sim.workload.coverage,
         hash,
         violation: sim.violation,
         recent_events: sim.recent_events.into(),

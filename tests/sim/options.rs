@@ -51,6 +51,8 @@ pub struct Overrides {
     pub sites: Option<SiteScenario>,
     /// Whether the values of ordinary tables are stored in chunk files.
     pub chunk_files: bool,
+    /// Whether the ordinary clients include some that touch and restore items.
+    pub touches: bool,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
@@ -133,6 +135,10 @@ pub struct LoadOptions {
     pub rmw_writers: u16,
     /// The number of simulated clients that delete items.
     pub deleters: u16,
+    /// The number of simulated clients that change the expiry of items.
+    pub touchers: u16,
+    /// The number of simulated clients that send restoring puts.
+    pub restorers: u16,
     /// The number of simulated clients that list keys.
     pub scanners: u16,
     /// The number of simulated clients that read ranges. If there are any, many items share a key and differ in their
@@ -498,11 +504,15 @@ const DATAGRAM_RATE_MAX: u64 = 100;
 
 impl SimOptions {
     /// Derives the options of a run from `seed`, and applies `overrides`.
-    ///
-    /// # Panics
-    /// Never panics, because every generated value fits its type.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
+        // Some workloads are added only to runs without overrides, and `touches` must not exclude them.
+        let mut options = Self::without_touches(seed, &Overrides { touches: false, ..*overrides });
+        crate::workload::touches::adjust_options(&mut options, overrides);
+        options
+    }
+
+    fn without_touches(seed: u64, overrides: &Overrides) -> Self {
         let mut rng = SimRng::new(seed, "options");
         // Small clusters find most bugs. Large ones check that nothing relies on the cluster being small.
         let span = rng.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]);
@@ -762,6 +772,8 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         chain_writers,
         rmw_writers: rmw_writers + 1,
         deleters,
+        touchers: 0,
+        restorers: 0,
         scanners,
         range_readers: SimRng::new(seed, "ranges").pick(&[0, 0, 1, 3]),
         ordered_tables: false,

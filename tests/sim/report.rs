@@ -6,6 +6,7 @@ use crate::checkers::excuses::Excuse;
 use crate::checkers::violation::Violation;
 use crate::options::{Overrides, SimOptions};
 use crate::sites::script::SiteStats;
+use crate::workload::coverage::RequestCoverage;
 use crate::workload::models::options::Model;
 
 /// The counters collected during a simulation run.
@@ -76,6 +77,10 @@ pub struct SimStats {
     pub model_client_crashes: u64,
     /// The number of acknowledged writes in the mode of record updates.
     pub patches: u64,
+    /// The number of acknowledged touches.
+    pub touches: u64,
+    /// The number of acknowledged restoring puts.
+    pub restores: u64,
     /// The number of requests that were served next to an impaired minority.
     pub liveness_probes: u64,
     /// The number of successful scans.
@@ -295,6 +300,8 @@ impl SimStats {
         self.http_retries += run.http_retries;
         self.model_client_crashes += run.model_client_crashes;
         self.patches += run.patches;
+        self.touches += run.touches;
+        self.restores += run.restores;
         self.liveness_probes += run.liveness_probes;
         self.scans += run.scans;
         self.ranges += run.ranges;
@@ -347,6 +354,8 @@ pub struct RunReport {
     pub options: SimOptions,
     /// The counters collected during the run.
     pub stats: SimStats,
+    /// The kinds of requests that the clients sent.
+    pub coverage: RequestCoverage,
     /// The hash of all simulation events in order, used to check that a seed replays identically.
     pub hash: u64,
     /// The first violation that a checker reported, or `None` if the run passed.
@@ -375,6 +384,7 @@ impl RunReport {
             watchers,
             sites,
             chunk_files,
+            touches,
             no_excuses,
             bug,
             control,
@@ -394,6 +404,7 @@ impl RunReport {
             (dynamodb, " --dynamodb"),
             (retries, " --retries"),
             (chunk_files, " --chunk-files"),
+            (touches, " --touches"),
             (no_excuses, " --no-excuses"),
             (control, " --control"),
             (no_faults, " --no-faults"),

@@ -82,6 +82,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_http_clients(options, &[Fault::Isolate, Fault::Freeze], 3);
             options.nemesis.clock_skew_ms_max = 60_000;
         }
+        SimBug::Join(_) => with_touches(options),
         SimBug::NewCellOnRetry => with_http_model(options, Model::Column),
         SimBug::NewCallerOnRetry => with_http_model(options, Model::Object),
         SimBug::UpdateAnyRevision => with_model(options, Model::Update),
@@ -393,8 +394,50 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (load.scanners, load.range_readers, load.budget_ms_min, load.budget_ms_max) = (0, 0, 5, 10);
             load.http.iter_mut().for_each(|http| http.id_styles = vec![IdStyle::Random]);
         }
+        _ => touch_scenario(options, shard_bug),
+    }
+}
+
+/// Adjusts the simulation options so that a bug injected into touches or restoring puts is likely to be detected.
+fn touch_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
+    match shard_bug {
+        InjectedBug::TouchMintsDot | InjectedBug::TouchWithoutPreRead => with_touches(options),
+        // A value has expired for the coordinator of its delete, but not for that of a touch.
+        InjectedBug::DeleteSkipsExpired => {
+            with_touches(options);
+            options.nemesis.clock_skew_ms_max = 1_000;
+            options.load.overwrite = 1_000_000;
+        }
+        // A clock jumps back to before the horizon.
+        InjectedBug::TouchBelowCut | InjectedBug::ExpiryBelowCut => {
+            with_purging(options, &[Fault::ClockJump]);
+            options.nemesis.clock_skew_ms_max = 20_000;
+            options.load.touchers = 20;
+            options.load.ttl_ms_max = 10_000;
+            options.load.operations = 1_000;
+        }
+        InjectedBug::TouchLoggedByDots => {
+            with_watchers(options, 3, 3);
+            options.nemesis.clock_skew_ms_max = 0;
+            options.feed.last_writes = 300_000;
+            options.load.touchers = 6;
+            options.load.expiring = 1_000_000;
+        }
+        InjectedBug::StampRestoreAtArrival | InjectedBug::RestoreOverLiveVersions => options.load.restorers = 3,
         _ => purge_scenario(options, shard_bug),
     }
+}
+
+/// Configures three nodes with correct clocks that miss many touches of short-lived values.
+fn with_touches(options: &mut SimOptions) {
+    with_purging(options, &[Fault::Partition]);
+    with_strict_item_requests(options);
+    options.network.loss = 50_000;
+    let load = &mut options.load;
+    load.touchers = 8;
+    load.expiring = 700_000;
+    load.ttl_ms_max = 1_000;
+    load.think_us_max = 300_000;
 }
 
 /// Adjusts the simulation options so that a bug injected into the rules for the purge horizon is likely to be detected.

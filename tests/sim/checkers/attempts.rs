@@ -27,6 +27,8 @@ pub(super) fn check_new_version(
     let needs_answers = sim.write_quorum().min(sim.options.r.into()) > 1;
     let result = if is_overwrite && needs_answers && sim.nodes[usize::from(node_idx)].last_response_at < sent.sent_at {
         Err("no other node has answered its pre-read".to_owned())
+    } else if version.write_id.restore_start().is_some() {
+        check_restore(sim, item, version, after)
     } else if is_overwrite {
         check_timestamp(sim, version, sent)
     } else {
@@ -39,6 +41,19 @@ pub(super) fn check_new_version(
             format!("n{node} added {} (write {}) to {address:?}, but {reason}", version.dot, version.write_id);
         Violation::new(Checker::Siblings, message)
     })
+}
+
+/// Checks that a restoring put has no sibling from an application, and is stamped just above the cut or the item.
+fn check_restore(sim: &SimCluster, item: &ItemHistory, version: &Version, after: &Siblings) -> Result<(), String> {
+    if let Some(other) = after.versions().iter().find(|other| other.write_id.restore_start().is_none()) {
+        return Err(format!("it is a restoring put, and its coordinator had {}", other.dot));
+    }
+    let others = item.versions.iter().filter(|other| other.dot != version.dot);
+    let limit = others.map(|other| other.hlc).fold(sim.purge.cut, Hlc::max).wall_time();
+    match version.hlc.wall_time() > limit {
+        true => Err(format!("it is a restoring put, and stamped after {limit:?}")),
+        false => Ok(()),
+    }
 }
 
 /// Checks that an overwrite has at least its arrival time if it is checked, and otherwise at most the time in its ID.

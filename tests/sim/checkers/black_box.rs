@@ -1,20 +1,24 @@
 //! Passes the requests and replies of the simulated clients to the black-box checker, `quorate_history`.
 //!
-//! Only [`is_within_tolerance`] and the [excuses](super::excuses) inspect the cluster. Context tokens are treated as
-//! opaque. In a violation message, a value is identified by the operation that wrote it, and times are virtual
-//! microseconds.
+//! Only [`is_within_tolerance`], [`was_forwarded`] and the [excuses](super::excuses) inspect the cluster. Context
+//! tokens are treated as opaque. In a violation message, a value is identified by the operation that wrote it, and
+//! times are virtual microseconds.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use bytes::Bytes;
-use quorate_history::{Anomaly, Context, ItemHistory, Policy, Quorum, Read, Write, WriteHandle};
+use quorate_history::{
+    Anomaly, Context, Exception, ItemHistory, Policy, Quorum, Read, TouchHandle, TouchOutcome, Write, WriteHandle,
+};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Strictness, WallTime};
 use quorate_protocol::version::{Version, checksum};
-use quorate_protocol::wire::{Frame, GetReply, Kind, PutReply, RangeReply};
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, GetReply, Kind, PutReply, RangeReply, WriteMode, decode_control,
+};
 
-use super::excuses::{ClientWrite, Excuse, WriteKind};
+use super::excuses::{ClientWrite, Excuse, WriteKind, was_forwarded};
 use super::violation::Checker;
 use crate::cluster::SimCluster;
 use crate::options::SimOptions;
@@ -22,6 +26,7 @@ use crate::workload::models::MODEL_TABLE;
 use crate::workload::range::is_skipped;
 use crate::workload::requests::with_sort_key;
 use crate::workload::sessions::{LWW_TABLE, Operation, OperationKind};
+use crate::workload::touches::stored_expiry;
 
 /// Returns whether the simulation has so far met all the conditions that the strict-quorum guarantees require:
 ///
@@ -72,6 +77,8 @@ struct TrackedItem {
     history: ItemHistory,
     /// The writes, by operation.
     writes: BTreeMap<u64, (WriteHandle, ClientWrite)>,
+    /// The touches, by operation.
+    touches: BTreeMap<u64, (TouchHandle, ClientWrite)>,
     /// The operation that first sent each write, by the checksum of its write ID and value.
     operations: BTreeMap<u64, u64>,
     /// The history checker's model of each causal context token, keyed by client session and token. If a client
@@ -81,18 +88,34 @@ struct TrackedItem {
 
 impl TrackedItem {
     /// Checks a read, with as many excuses as it needs. Returns its context and the last of those excuses.
-    fn check_read(&mut self, sim: &SimCluster, read: &Read) -> Result<(Context, Option<Excuse>), Anomaly> {
-        let mut result = self.history.check_read(read).map(|context| (context, None));
+    fn check_read(
+        &mut self,
+        sim: &SimCluster,
+        read: &Read,
+        expiries: &[Option<u64>],
+    ) -> Result<(Context, Option<Excuse>), Anomaly> {
+        let check = |history: &ItemHistory| {
+            let context = history.check_read(read)?;
+            history.check_expiries(read, expiries).map(|()| context)
+        };
+        for (handle, touch) in self.touches.values() {
+            if touch.is_repeated || was_forwarded(sim, touch.write_id) {
+                self.history.repeat_touch(*handle);
+            }
+        }
+        let mut result = check(&self.history).map(|context| (context, None));
         for &excuse in Excuse::allowed(sim) {
             if result.is_ok() {
                 break;
             }
-            let all: Vec<_> = self.writes.values().map(|(_, write)| *write).collect();
+            // The receipts of touches evict those of puts.
+            let touches = self.touches.values().map(|(_, touch)| *touch);
+            let all: Vec<_> = self.writes.values().map(|(_, write)| *write).chain(touches).collect();
             let exceptions = self.writes.values().flat_map(|(handle, write)| {
                 excuse.exceptions(sim, write, &all).into_iter().map(|exception| (*handle, exception))
             });
             if self.history.allow(exceptions) {
-                result = self.history.check_read(read).map(|context| (context, Some(excuse)));
+                result = check(&self.history).map(|context| (context, Some(excuse)));
             }
         }
         result
@@ -106,6 +129,7 @@ impl ClientHistory {
             policy,
             history: ItemHistory::new(policy),
             writes: BTreeMap::new(),
+            touches: BTreeMap::new(),
             operations: BTreeMap::new(),
             contexts: BTreeMap::new(),
         }))
@@ -135,14 +159,6 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
             .expect("every context token comes from an earlier reply")
             .clone(),
     });
-    item.operations.entry(*checksum).or_insert(id);
-    let handle = item.history.begin_write(Write {
-        began,
-        quorum: quorum(&sim.options, operation),
-        value: (!mode.is_delete()).then_some(id),
-        expires_at: expires_at.time().map(WallTime::as_millis),
-        context,
-    });
     let is_reused = sim.oracle.writes[write_id].sent.len() > 1;
     if is_reused {
         item.writes.values_mut().for_each(|(_, write)| write.is_reused |= write.write_id == *write_id);
@@ -156,6 +172,19 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
         is_repeated: false,
         is_reused,
     };
+    let expires_at = stored_expiry(*expires_at).time().map(WallTime::as_millis);
+    if *mode == WriteMode::Touch {
+        item.touches.insert(id, (item.history.begin_touch(began, expires_at), write));
+        return;
+    }
+    item.operations.entry(*checksum).or_insert(id);
+    let value = (!mode.is_delete()).then_some(id);
+    let handle =
+        item.history.begin_write(Write { began, quorum: quorum(&sim.options, operation), value, expires_at, context });
+    if write_id.restore_start().is_some() && item.policy == Policy::LastWriterWins {
+        // A restoring put asks to be ordered before the writes that it has not seen.
+        item.history.allow([(handle, Exception::OrderedFrom(0))]);
+    }
     item.writes.insert(id, (handle, write));
 }
 
@@ -164,7 +193,8 @@ pub(crate) fn record_attempt(sim: &mut SimCluster, id: u64) {
     let operation = &sim.workload.operations[&id];
     if let OperationKind::Put { item, .. } = operation.kind
         && let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[item].address)
-        && let Some((_, write)) = item.writes.get_mut(&id)
+        && let touch = item.touches.get_mut(&id).map(|(_, touch)| touch)
+        && let Some(write) = item.writes.get_mut(&id).map(|(_, write)| write).or(touch)
     {
         write.is_repeated = operation.attempt > 1 || operation.first_attempt == Attempt::Repeat;
     }
@@ -177,6 +207,15 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
     }
     let (operation, body) = (&sim.workload.operations[&id], frame.body.clone());
     match (&operation.kind, frame.kind()) {
+        (&OperationKind::Put { item, mode: WriteMode::Touch, .. }, kind) => {
+            let is_conflict =
+                || decode_control::<Failure>(&body, "error").is_ok_and(|it| it.code == FailureCode::Conflict);
+            match kind {
+                Some(Kind::PutReply) => end_touch(sim, id, item, TouchOutcome::Acknowledged),
+                Some(Kind::Error) if is_conflict() => end_touch(sim, id, item, TouchOutcome::Absent),
+                _ => {}
+            }
+        }
         (OperationKind::Put { item, .. }, Some(Kind::PutReply)) => {
             let reply = PutReply::decode(body).expect("nodes send well-formed replies");
             if let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[*item].address)
@@ -216,6 +255,17 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
     }
 }
 
+/// Records the reply to the touch `id`. One that has found no value is checked like a read.
+fn end_touch(sim: &mut SimCluster, id: u64, item: usize, outcome: TouchOutcome) {
+    let address = sim.oracle.items[item].address.clone();
+    let wall_clock = sim.clock_range().latest.as_millis();
+    let Some(item) = sim.client_history.items.get_mut(&address) else { return };
+    item.history.end_touch(item.touches[&id].0, outcome, sim.now / 1_000, wall_clock);
+    if outcome == TouchOutcome::Absent {
+        check_read(sim, id, &address, None);
+    }
+}
+
 /// Checks the result of operation `id` for one item. `reply` is `None` if a range omitted the item.
 fn check_read(sim: &mut SimCluster, id: u64, address: &Address, reply: Option<&GetReply>) {
     let operation = &sim.workload.operations[&id];
@@ -244,7 +294,9 @@ pub(crate) fn check_item(
         let values = reply.iter().flat_map(|reply| &reply.versions).map(writer).collect();
         let read = Read { values, ..read };
         sim.stats.black_box_reads += u64::from(quorum == Quorum::Strict);
-        match item.check_read(sim, &read) {
+        let expiry = |version: &Version| version.expires_at.time().map(WallTime::as_millis);
+        let expiries: Vec<_> = reply.iter().flat_map(|reply| &reply.versions).map(expiry).collect();
+        match item.check_read(sim, &read, &expiries) {
             Ok((context, excuse)) => {
                 if let Some(excuse) = excuse {
                     sim.stats.excuses[excuse as usize] += 1;

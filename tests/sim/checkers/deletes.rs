@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::types::Hlc;
-use quorate_protocol::version::Siblings;
+use quorate_protocol::version::{Siblings, Version};
 
 use super::attempts;
 use super::history::{ItemHistory, oldest_stamp};
@@ -56,6 +56,14 @@ pub(crate) fn check_commit(
     }
     let item = &mut sim.oracle.items[at];
     attempts::check_no_duplicate(item, node_idx, &after)?;
+    let cuts = if is_fenced { Hlc::ZERO } else { sim.purge.horizon }..=sim.purge.cut;
+    for version in after.versions().iter().filter(|version| version.touch_count > 0) {
+        item.record_touch(version, &cuts).map_err(|reason| {
+            let Version { dot, expires_at, .. } = version;
+            let message = format!("n{} gave {dot} of {:?} {expires_at:?}, but {reason}", node_idx + 1, item.address);
+            Violation::new(Checker::Deletes, message)
+        })?;
+    }
     item.oldest_stamp = item.oldest_stamp.min(oldest_stamp(&after, sim.purge.horizon));
     if !is_fenced {
         check_extinct(item, node_idx, &after)?;
@@ -78,6 +86,11 @@ pub(crate) fn check_commit(
             let message = format!("n{node} dropped {dot} of {address:?}, which the purge horizon has not passed");
             return Err(Violation::new(Checker::Deletes, message));
         }
+    }
+    let is_set_back = |old: &&Version| after.version(old.dot).is_some_and(|new| new.touch_rank() < old.touch_rank());
+    if let Some(Version { dot, .. }) = before.versions().iter().find(is_set_back) {
+        let message = format!("n{} undid a touch of {dot} in its copy of {:?}", node_idx + 1, item.address);
+        return Err(Violation::new(Checker::Durability, message));
     }
     let has_expired = |dot| after.version(dot).is_some_and(|version| version.tombstone);
     sim.stats.expired += before.versions().iter().filter(|it| !it.tombstone && has_expired(it.dot)).count() as u64;

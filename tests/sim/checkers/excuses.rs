@@ -171,7 +171,7 @@ fn is_stamped_after(version: &ObservedVersion, time: u64, lag: u64) -> bool {
 }
 
 /// Returns whether a write has reached several nodes, so that a forwarding node may have sent a repeat.
-fn was_forwarded(sim: &SimCluster, write_id: WriteId) -> bool {
+pub(super) fn was_forwarded(sim: &SimCluster, write_id: WriteId) -> bool {
     sim.oracle.writes.get(&write_id).is_some_and(|write| write.coordinators.len() > 1)
 }
 

@@ -244,9 +244,17 @@ impl Mirror {
         };
         let is_exact = is_converged && self.possible_losses(sim) == 0;
         let latest_clock = sim.clock_range().latest;
-        let is_relevant = |version: &&Version| is_exact || !version.expires_at.is_expired(latest_clock);
+        // Each owner logs a touch when it gets it. Of three or more, the last two are each followed by a read of it.
+        let has_all_touches = is_exact
+            || is_converged && self.possible_losses(sim) == 1 && sim.options.n >= 3 && !sim.options.has_rebalancing();
+        let is_relevant = |version: &&Version| {
+            let mut duplicates = history.versions.iter().filter(|it| it.write_id == version.write_id);
+            let may_lack_touch = !has_all_touches && duplicates.any(|it| it.may_have_expired(latest_clock));
+            is_exact || !version.expires_at.is_expired(latest_clock) && !may_lack_touch
+        };
+        let content = |it: &Version| (it.value.clone(), has_all_touches.then_some(it.expires_at));
         let values = |reply: &GetReply| -> BTreeSet<_> {
-            reply.versions.iter().filter(is_relevant).map(|it| (it.value.clone(), reply.revision())).collect()
+            reply.versions.iter().filter(is_relevant).map(|it| (content(it), reply.revision())).collect()
         };
         let mirrored = values(reply);
         if mirrored == values(current) {
@@ -260,7 +268,7 @@ impl Mirror {
             !is_exact && has_promised && !promised.contains(&WrittenState::Revision(revision))
         } else {
             let is_promised = |dot| promised.contains(&WrittenState::Dot(dot));
-            let is_missing = |it: &Version| is_promised(it.dot) && !mirrored.contains(&(it.value.clone(), None));
+            let is_missing = |it: &Version| is_promised(it.dot) && !mirrored.contains(&(content(it), None));
             let may_be_hidden = history.versions.iter().any(|it| !is_promised(it.dot) && !seen.covers(it.dot));
             // A change of the policy hides or shows siblings without a write.
             let has_other_policy =
@@ -281,7 +289,7 @@ impl Mirror {
 }
 
 fn describe(reply: &GetReply) -> String {
-    let dots: Vec<_> = reply.versions.iter().map(|version| version.dot.to_string()).collect();
+    let dots: Vec<_> = reply.versions.iter().map(|it| format!("{} {:?}", it.dot, it.expires_at)).collect();
     let revision = reply.revision().map(|revision| format!(" at revision {revision}")).unwrap_or_default();
     format!("the versions [{}]{revision}", dots.join(", "))
 }

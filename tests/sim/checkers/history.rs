@@ -1,6 +1,7 @@
 //! The history of one item: its writes, their causal contexts, and checks that a state is consistent with them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeEpoch;
@@ -64,7 +65,10 @@ pub(crate) struct ObservedVersion {
     /// Whether the version was written under the last-writer-wins policy.
     pub(crate) is_lww: bool,
     pub(crate) replaceable: bool,
+    /// The expiry with which the version was written.
     pub(crate) expires_at: Expiry,
+    /// The touch counts and expiries that touches have given it in any copy.
+    pub(crate) touches: BTreeSet<(u64, Expiry)>,
     pub(crate) fingerprint: RequestFingerprint,
     pub(crate) checksum: u64,
     pub(crate) context: WriteContext,
@@ -73,10 +77,22 @@ pub(crate) struct ObservedVersion {
     pub(crate) replaced_by: Vec<usize>,
     /// Whether the purge horizon has advanced far enough that a replica may keep no trace of this version.
     forgotten: bool,
-    /// The timestamp from which this version counts as deleted or expired, or `Hlc::MAX` if it never does.
+    /// The timestamp from which some copy of this version counts as deleted or expired, or `Hlc::MAX` if none does.
     end: Hlc,
     /// The time from which no node may hold this version, because purging may erase the evidence that it was replaced.
     extinct_at: Option<u64>,
+}
+
+impl ObservedVersion {
+    /// Returns every touch count and expiry that the version has had in any copy.
+    pub(crate) fn expiries(&self) -> impl Iterator<Item = (u64, Expiry)> {
+        self.touches.iter().copied().chain([(0, self.expires_at)])
+    }
+
+    /// Returns whether some copy has expired by `now`. The black-box checker decides which copies a read may use.
+    pub(crate) fn may_have_expired(&self, now: WallTime) -> bool {
+        self.expiries().any(|(_, expiry)| expiry.is_expired(now))
+    }
 }
 
 /// The history of one item, against which the simulator checks replicas and replies: its owners, all of its versions,
@@ -95,8 +111,10 @@ pub(crate) struct ItemHistory {
     pub(crate) index_by_dot: BTreeMap<Dot, usize>,
     /// The timestamps at which any copy has had a receipt closed.
     pub(crate) closing_stamps: BTreeSet<Hlc>,
-    /// The receipts that have been open in any copy, by dot.
-    pub(crate) open_receipts: BTreeMap<Dot, Receipt>,
+    /// The receipts that have been open in any copy.
+    pub(crate) open_receipts: BTreeMap<(Dot, WriteId), Receipt>,
+    /// The expiries of the touches that clients have sent.
+    pub(crate) requested_expiries: BTreeSet<Expiry>,
     /// The writes whose receipt is or was closed in any copy.
     pub(crate) closed_writes: BTreeSet<WriteId>,
     /// The writes that a strict read starting now must reflect.
@@ -152,6 +170,7 @@ impl ItemHistory {
             is_lww,
             replaceable: version.replaceable,
             expires_at: version.expires_at,
+            touches: BTreeSet::new(),
             fingerprint: version.fingerprint(),
             checksum: version.checksum,
             context,
@@ -162,6 +181,31 @@ impl ItemHistory {
         });
     }
 
+    /// Checks and records the expiry of a known version that has been touched. `cuts` contains the cut of the node that
+    /// stores it.
+    pub(crate) fn record_touch(&mut self, version: &Version, cuts: &RangeInclusive<Hlc>) -> Result<(), &'static str> {
+        let observed = &mut self.versions[self.index_by_dot[&version.dot]];
+        if !observed.touches.insert((version.touch_count, version.expires_at)) {
+            return Ok(());
+        }
+        observed.end = observed.end.min(end_of(version));
+        let stamp = |expiry: Expiry| expiry.time().map_or(Hlc::MAX, Hlc::at);
+        let new = stamp(version.expires_at);
+        let may_be_raised = new <= *cuts.end() && self.requested_expiries.iter().any(|it| stamp(*it) < new);
+        if !may_be_raised && !self.requested_expiries.contains(&version.expires_at) {
+            Err("no client has asked for that expiry")
+        } else if new < *cuts.start() {
+            Err("that is below the purge horizon")
+        } else if observed
+            .expiries()
+            .any(|(count, old)| count + 1 == version.touch_count && stamp(old) >= *cuts.start())
+        {
+            Ok(())
+        } else {
+            Err("no copy with the previous touch count was live at the purge horizon")
+        }
+    }
+
     /// Records the receipts of a copy.
     pub(crate) fn record_receipts(&mut self, state: &Siblings, horizon: Hlc) {
         for receipt in state.receipts().entries() {
@@ -169,11 +213,11 @@ impl ItemHistory {
                 self.closing_stamps.insert(stamp);
                 self.closed_writes.insert(receipt.write_id);
             } else {
-                self.open_receipts.entry(receipt.dot).or_insert(*receipt);
+                self.open_receipts.entry((receipt.dot, receipt.write_id)).or_insert(*receipt);
             }
         }
         // One commit can close an old receipt and purge it, so that no record shows it closed.
-        let may_be_closed = |dot: &Dot, receipt: &mut Receipt| {
+        let may_be_closed = |(dot, _): &(Dot, WriteId), receipt: &mut Receipt| {
             receipt.stamp < horizon && state.has_replaced(*dot) && state.receipts().of(receipt.write_id).count() == 0
         };
         self.closed_writes.extend(self.open_receipts.extract_if(.., may_be_closed).map(|(_, it)| it.write_id));
@@ -213,7 +257,7 @@ impl ItemHistory {
             self.versions.iter().filter(|observed| observed.write_id == of.write_id).count() == 1
         };
         let is_live =
-            |observed: &ObservedVersion| !observed.tombstone && !observed.expires_at.is_expired(clock_range.latest);
+            |observed: &ObservedVersion| !observed.tombstone && !observed.may_have_expired(clock_range.latest);
         let is_current = |observed: &ObservedVersion| {
             is_live(observed) && observed.replaced_by.is_empty() && !self.is_forgotten(observed.dot)
         };

@@ -158,6 +158,7 @@ impl Oracle {
             index_by_dot: BTreeMap::new(),
             closing_stamps: BTreeSet::new(),
             open_receipts: BTreeMap::new(),
+            requested_expiries: BTreeSet::new(),
             closed_writes: BTreeSet::new(),
             required: VersionVector::new(),
             acked: VersionVector::new(),
@@ -277,23 +278,23 @@ impl Oracle {
         }
         for version in versions {
             let recorded = item.index_by_dot.get(&version.dot).and_then(|index| item.versions.get(*index));
-            if let Some(end) =
-                recorded.map(|observed| observed.expires_at).filter(|end| end.is_expired(clock_range.earliest))
-            {
+            if version.expires_at.is_expired(clock_range.earliest) {
                 let message = format!(
                     "{reader} returned {} (write {}) of {:?}, although every clock had passed its expiry ({} ms) \
                      before the read began",
                     version.dot,
                     version.write_id,
                     item.address,
-                    end.as_millis()
+                    version.expires_at.as_millis()
                 );
                 return Err(Violation::new(Checker::Deletes, message));
             }
-            let same = recorded.is_some_and(|observed| {
-                (observed.write_id, observed.checksum, observed.expires_at)
-                    == (version.write_id, version.checksum, version.expires_at)
-            });
+            let is_same_write =
+                |it: &ObservedVersion| it.write_id == version.write_id && it.checksum == version.checksum;
+            let has_expiry = |it: &ObservedVersion| it.expiries().any(|(_, expiry)| expiry == version.expires_at);
+            // A read reports the latest expiry among the duplicates of a value.
+            let same = recorded.is_some_and(is_same_write)
+                && recorded.into_iter().chain(&item.versions).any(|it| is_same_write(it) && has_expiry(it));
             if !same || !version.has_valid_checksum(&item.address) {
                 let message = format!(
                     "{reader} returned a value of {:?} (dot {}, write {}) that differs from what the client wrote",
@@ -363,7 +364,7 @@ impl Oracle {
                 .any(|version| version.write_id == observed.write_id && version.checksum == observed.checksum)
         };
         let hidden = |observed: &ObservedVersion| {
-            observed.tombstone || observed.expires_at.is_expired(clock_range.latest) || is_duplicate(observed)
+            observed.tombstone || observed.may_have_expired(clock_range.latest) || is_duplicate(observed)
         };
         let is_hidden_in_context =
             |observed: &&ObservedVersion| context.vector.covers(observed.dot) && hidden(observed);
@@ -478,7 +479,7 @@ impl Oracle {
                 && observed.checksum == version.checksum
                 && observed.hlc == version.hlc
                 && observed.tombstone == is_delete(version)
-                && observed.expires_at == version.expires_at;
+                && (observed.expires_at == version.expires_at || version.touch_count > 0);
             if same && version.has_valid_checksum(&item.address) {
                 return Ok(());
             }
@@ -598,7 +599,7 @@ fn check_replaceable(
 ) -> Result<(), String> {
     let keeps_siblings = version.policy(item.initial_policy) == ConflictPolicy::Siblings;
     let is_missed = |dot: &Dot| state.counter(dot.actor()) < dot.counter() && !item.is_forgotten(*dot);
-    let reason = if keeps_siblings && !mode.reads_first() {
+    let reason = if keeps_siblings && !mode.reads_first() && version.write_id.restore_start().is_none() {
         "has a context".to_owned()
     } else if let Some(missed) = visible.and_then(|visible| visible.iter().find(is_missed)) {
         format!("did not read {missed}, which was visible before it was sent")

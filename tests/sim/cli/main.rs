@@ -99,6 +99,9 @@ struct SimArgs {
     /// Store the values of ordinary tables in chunk files.
     #[arg(long, conflicts_with = "detector")]
     chunk_files: bool,
+    /// Add clients that touch and restore items, and keep the rest of the seed's load.
+    #[arg(long, conflicts_with = "detector")]
+    touches: bool,
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
@@ -146,6 +149,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         watchers,
         sites,
         chunk_files,
+        touches,
         no_excuses,
         bug,
         control,
@@ -165,6 +169,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         watchers,
         sites,
         chunk_files,
+        touches,
         no_excuses,
         bug,
         control,

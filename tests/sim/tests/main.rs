@@ -23,8 +23,8 @@ use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth};
 use quorate_sim::{
-    Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions,
-    SimStats, SiteScenario, run,
+    Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, Overrides, RequestCoverage, RunReport, SimBug,
+    SimOptions, SimStats, SiteScenario, run,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -424,6 +424,10 @@ fn first_100_seeds_cover_each_feature() {
     let count = |holds: &dyn Fn(&RunReport) -> bool| reports.iter().filter(|report| holds(report)).count();
     reached("acknowledged writes", count(&|report| report.stats.puts > 50));
     reached("successful reads", count(&|report| report.stats.gets > 50));
+    let missing = RequestCoverage::missing(&reports.iter().map(|report| &report.coverage).collect::<Vec<_>>());
+    assert!(missing.is_empty(), "no simulated client sends {missing:?}; add them to tests/sim/workload");
+    reached("touches", count(&|report| report.stats.touches > 5));
+    reached("restoring puts", count(&|report| report.stats.restores > 0));
     reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
     reached("clients of the DynamoDB API", count(&|report| report.options.load.dynamodb.clients > 0));
@@ -776,6 +780,18 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::DropEveryDuplicate), &[Checker::Siblings], 60, 400),
     (SimBug::Shard(InjectedBug::StampBelowPreRead), &[Checker::Records], 6, 200),
     (SimBug::NewCallerOnRetry, &[Checker::Objects], 0, 60),
+    // Touches and restoring puts.
+    (SimBug::Shard(InjectedBug::TouchMintsDot), &[Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::TouchWithoutPreRead), &[Checker::BlackBox], 1, 100),
+    (SimBug::Join(JoinBug::TombstoneAlwaysWins), &[Checker::BlackBox, Checker::Durability], 17, 200),
+    (SimBug::Join(JoinBug::LatestExpiryWins), &[Checker::BlackBox, Checker::Durability], 0, 100),
+    (SimBug::Join(JoinBug::KnownDotHidesTouch), &[Checker::BlackBox, Checker::Durability], 0, 100),
+    (SimBug::Shard(InjectedBug::DeleteSkipsExpired), &[Checker::BlackBox], 0, 100),
+    (SimBug::Shard(InjectedBug::TouchBelowCut), &[Checker::Deletes], 0, 200),
+    (SimBug::Shard(InjectedBug::ExpiryBelowCut), &[Checker::Deletes], 0, 100),
+    (SimBug::Shard(InjectedBug::TouchLoggedByDots), &[Checker::Feed], 0, 100),
+    (SimBug::Shard(InjectedBug::StampRestoreAtArrival), &[Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::RestoreOverLiveVersions), &[Checker::Siblings], 0, 60),
     // The eight rules of the purge horizon.
     (SimBug::Shard(InjectedBug::StampBelowCut), &[Checker::Deletes], 1, 200),
     (SimBug::Shard(InjectedBug::ReportUnrepaired), &[Checker::Deletes], 1, 200),
@@ -913,14 +929,6 @@ const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
 /// Injected bugs that no checker has detected, each with the unit test that covers it and the reason.
 /// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
-    (
-        SimBug::Shard(InjectedBug::StampRestoreAtArrival),
-        "`restoring_put_loses_the_join_to_a_write_that_it_has_missed`: the simulator runs no restores",
-    ),
-    (
-        SimBug::Shard(InjectedBug::RestoreOverLiveVersions),
-        "`restoring_put_is_refused_after_a_write_or_a_new_delete`: the simulator runs no restores",
-    ),
     (
         SimBug::Shard(InjectedBug::KeepActorOnMove),
         "`owner_uses_a_new_actor_after_a_move`: \

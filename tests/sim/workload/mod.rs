@@ -6,6 +6,8 @@
 //! | `requests` | Selection and sending of a session's next request, which is reported to the oracle |
 //! | `responses` | Checking of responses, handling of timeouts, and retries of failed writes |
 //! | `http` | The write IDs, clocks and retries of HTTP clients |
+//! | `touches` | Touches and restoring puts |
+//! | `coverage` | The kinds of requests that a run has sent |
 //! | `range` | Range reads and partition listings, and checks of their pages |
 //! | `registers` | Clients of a linearizable table, and their histories |
 //! | `item_store` | The `ItemStore` on which the production code of the data models runs |
@@ -17,6 +19,7 @@
 //! | `liveness` | Probes of a healthy majority next to an impaired minority |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
+pub(crate) mod coverage;
 pub(crate) mod dynamodb;
 pub(crate) mod feed;
 pub(crate) mod http;
@@ -31,3 +34,4 @@ pub(crate) mod registers;
 pub(crate) mod requests;
 pub(crate) mod responses;
 pub(crate) mod sessions;
+pub(crate) mod touches;

@@ -14,6 +14,7 @@ use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, 
 use super::http::{BURST_WRITES, FOLLOW_UP_CHANCE};
 use super::registers::attempts::random_member;
 use super::sessions::{ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, WRITES_PER_KEY_MAX};
+use super::touches::{new_restore_id, new_touch};
 use crate::bugs::SimBug;
 use crate::checkers::black_box;
 use crate::checkers::history::ItemHistory;
@@ -159,7 +160,8 @@ fn next_operation(sim: &mut SimCluster, session_idx: usize, session_kind: Sessio
             sim.workload.sessions[session_idx].next_write = Some((item, WriteMode::Delete));
             OperationKind::Get { item, r: 0 }
         }
-        SessionKind::ReadModifyWriter => {
+        SessionKind::Toucher => new_touch(sim, session_idx, item),
+        SessionKind::ReadModifyWriter | SessionKind::Restorer => {
             sim.workload.sessions[session_idx].next_write = Some((item, WriteMode::Put));
             OperationKind::Get { item, r: 0 }
         }
@@ -204,7 +206,8 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
 }
 
 fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, mode: WriteMode) -> OperationKind {
-    let write_id = choose_write_id(sim, session_idx, item);
+    let is_restore = sim.workload.sessions[session_idx].kind == SessionKind::Restorer && mode == WriteMode::Put;
+    let write_id = if is_restore { new_restore_id(sim) } else { choose_write_id(sim, session_idx, item) };
     let value = match mode {
         WriteMode::Put | WriteMode::Patch | WriteMode::Replace => {
             sim.workload.unique_value(sim.workload.started, &sim.options.load)
@@ -265,7 +268,7 @@ fn choose_write_id(sim: &mut SimCluster, session_idx: usize, item: usize) -> Wri
 
 /// Returns an unused write ID. Coordinators treat IDs with and without a time differently, so runs in which no caller
 /// supplies an ID use the generated form.
-fn new_write_id(sim: &mut SimCluster, session_idx: usize) -> WriteId {
+pub(super) fn new_write_id(sim: &mut SimCluster, session_idx: usize) -> WriteId {
     let session = &sim.workload.sessions[session_idx];
     if let Some(client) = session.http {
         let node_time = sim.nodes[usize::from(session.preferred_node)].clocks(sim.now).wall_time;
@@ -306,8 +309,11 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     };
     let budget_ms = u32::try_from(budget).expect("a time budget is at most a few seconds");
     let id = sim.workload.started;
+    let is_touch_or_restore = matches!(op_kind, OperationKind::Put { mode, write_id, .. }
+        if mode == WriteMode::Touch || write_id.restore_start().is_some());
     let sloppy = match store_request {
         Some(request) => request.strictness == Strictness::Sloppy && !session_kind.uses_objects(),
+        None if is_touch_or_restore => false,
         None => sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.sloppy),
     };
     let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
@@ -315,6 +321,7 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     if let OperationKind::Put { item, mode, write_id, .. } = &op_kind
         && (mode.reads_first() || sim.oracle.items[*item].is_always_lww())
         && !sloppy
+        && !is_touch_or_restore
     {
         sim.oracle.record_overwrite(*write_id);
     }
@@ -454,6 +461,7 @@ pub(crate) fn deliver_request(sim: &mut SimCluster, node: u16, operation: u64, a
     }
     let frame = parse_frame(bytes);
     sim.record_coordinator(node, &frame);
+    sim.workload.coverage.record(&frame);
     let shards = sim.nodes[usize::from(node)].shards.len();
     let is_shard_aware = sim.workload.rng.chance(900_000);
     let shard = if is_shard_aware { shard_for(sim, operation, shards) } else { sim.workload.rng.index(shards) };

@@ -79,7 +79,9 @@ fn handle_get_reply(sim: &mut SimCluster, id: u64, reply: GetReply) {
         sim.oracle.items[item].required.join(&context.vector);
     }
     sim.stats.gets += 1;
-    sim.workload.sessions[operation.session].tokens.insert(item, reply.token.clone());
+    let session = &mut sim.workload.sessions[operation.session];
+    let keeps_values = session.kind == SessionKind::Restorer && !reply.versions.is_empty();
+    session.tokens.insert(item, if keeps_values { Bytes::new() } else { reply.token.clone() });
     sim.workload.deliver_response(operation.session, ItemResponse::Get(reply));
     requests::schedule_next_step(sim, operation.session);
 }
@@ -94,7 +96,10 @@ fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
         sim.oracle.items[item].version(reply.dot).filter(|it| mode == WriteMode::Patch && it.write_id == write_id);
     let checksum = attempt.map_or(checksum, |attempt| attempt.checksum);
     sim.stats.patches += u64::from(mode == WriteMode::Patch);
-    if let Err(violation) = sim.oracle.check_acked_dot(item, reply.dot, write_id, checksum) {
+    sim.stats.restores += u64::from(write_id.restore_start().is_some());
+    if mode == WriteMode::Touch {
+        sim.stats.touches += 1;
+    } else if let Err(violation) = sim.oracle.check_acked_dot(item, reply.dot, write_id, checksum) {
         sim.violation.get_or_insert(violation);
     }
     let address = sim.oracle.items[item].address.clone();

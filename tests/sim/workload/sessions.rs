@@ -14,6 +14,7 @@ use quorate_protocol::types::{Expiry, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::VersionVector;
 use quorate_protocol::wire::{RangeRequest, WriteMode};
 
+use super::coverage::RequestCoverage;
 use super::http::HttpClient;
 use super::item_store::{ItemResponse, StoreRequest};
 use crate::checkers::history::ClockRange;
@@ -35,6 +36,10 @@ pub(crate) enum SessionKind {
     /// A simulated client that deletes items. It either reads the item first to find the versions to delete, or lets
     /// the coordinator find them with a quorum read.
     Deleter,
+    /// A simulated client that changes the expiry of items.
+    Toucher,
+    /// A simulated client that reads an item, and then sends a restoring put that replaces no value.
+    Restorer,
     /// A simulated client that lists the item keys of partitions.
     Scanner,
     /// A simulated client that reads ranges of the items under one key.
@@ -166,6 +171,7 @@ pub(crate) struct Workload {
     pub(crate) sessions: Vec<WorkloadSession>,
     pub(crate) operations: BTreeMap<u64, Operation>,
     pub(crate) started: u64,
+    pub(crate) coverage: RequestCoverage,
     /// The purge epoch in which each operation began.
     pub(crate) start_epochs: BTreeMap<u64, PurgeEpoch>,
     /// The number of operations sent through item stores, which also count toward `started`.
@@ -208,6 +214,8 @@ impl Workload {
             (SessionKind::ChainWriter, load.chain_writers),
             (SessionKind::ReadModifyWriter, load.rmw_writers),
             (SessionKind::Deleter, load.deleters),
+            (SessionKind::Toucher, load.touchers),
+            (SessionKind::Restorer, load.restorers),
             (SessionKind::Scanner, load.scanners),
             (SessionKind::RangeReader, load.range_readers),
             (SessionKind::ObjectClient, load.object_clients),
@@ -228,6 +236,7 @@ impl Workload {
             sessions,
             operations: BTreeMap::new(),
             started: 0,
+            coverage: RequestCoverage::default(),
             start_epochs: BTreeMap::new(),
             started_by_stores: 0,
             audits: VecDeque::new(),
