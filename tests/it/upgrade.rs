@@ -548,7 +548,7 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
     {
         source.command(line).program(&old).run().expect_code(0);
     }
-    for line in ["put session ann", "touch session --ttl 1h", "get session", "inspect session"] {
+    for line in ["put session ann", "touch session --ttl 1h", "get session", "key inspect session"] {
         source.command(line).program(&old).run().expect_code(0);
     }
     assert_eq!(source.run("status --json").json()["format_level"], 3);

@@ -112,7 +112,7 @@ const FIXED_SEEDS: std::ops::Range<u64> = 100..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x4245_9905_2295_0280;
+const OPTIONS_HASH: u64 = 0x70c4_eacf_b8bb_a524;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
