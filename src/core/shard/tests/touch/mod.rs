@@ -188,7 +188,10 @@ fn owner_that_missed_a_touch_gets_the_dropped_value_back() {
         assert!(cluster.stored_item(2, &k).versions()[0].tombstone);
         heal_network(&mut cluster);
         match reader {
-            Some(at) => assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), [value.as_str()]),
+            // With R = 2, the write-back of node 2 has to wait for its own copy.
+            Some(at) => {
+                assert_eq!(values(&cluster.get(at, &k, if at == 2 { 2 } else { 3 }).unwrap_get()), [value.as_str()])
+            }
             None => run_exchanges(&mut cluster),
         }
         cluster.deliver_all();
