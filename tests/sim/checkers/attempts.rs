@@ -34,7 +34,7 @@ pub(super) fn check_new_version(
     } else {
         Ok(())
     };
-    result.and_then(|()| check_closing(sent, before, after)).map_err(|reason| {
+    result.and_then(|()| check_closing(item, sent, before, after)).map_err(|reason| {
         let node = node_idx + 1;
         let address = &item.address;
         let message =
@@ -77,14 +77,17 @@ fn check_timestamp(sim: &SimCluster, version: &Version, sent: &SentWrite) -> Res
 }
 
 /// Checks that a put or delete has closed the receipts that its coordinator had for the versions that it replaces.
-fn check_closing(sent: &SentWrite, before: &Siblings, after: &Siblings) -> Result<(), String> {
+fn check_closing(item: &ItemHistory, sent: &SentWrite, before: &Siblings, after: &Siblings) -> Result<(), String> {
     let must_close = |receipt: &&Receipt| match sent.mode {
         WriteMode::Patch | WriteMode::Touch => false,
         WriteMode::Replace | WriteMode::DeleteCurrent => after.has_replaced(receipt.dot),
         WriteMode::Put | WriteMode::Delete => after.has_replaced(receipt.dot) && sent.context.covers(receipt.dot),
     };
-    // One closed receipt drops all duplicates of a write, including those with receipts of their own.
-    let is_open = |receipt: &&Receipt| after.receipts().of(receipt.write_id).all(|it| it.covered_at.is_none());
+    // One closed receipt drops all duplicates of a write, including those with receipts of their own or of a touch.
+    let is_open = |receipt: &&Receipt| {
+        let writes = item.version(receipt.dot).map(|it| it.write_id).into_iter().chain([receipt.write_id]);
+        writes.flat_map(|write_id| after.receipts().of(write_id)).all(|it| it.covered_at.is_none())
+    };
     let was_known = |receipt: &&Receipt| before.receipts().entries().contains(receipt);
     match after.receipts().entries().iter().filter(is_open).filter(must_close).find(was_known) {
         Some(receipt) => Err(format!("it left the receipt of the replaced version {} open", receipt.dot)),
