@@ -190,7 +190,7 @@ fn owner_that_missed_a_touch_gets_the_dropped_value_back() {
         match reader {
             // With R = 2, the write-back of node 2 has to wait for its own copy.
             Some(at) => {
-                assert_eq!(values(&cluster.get(at, &k, if at == 2 { 2 } else { 3 }).unwrap_get()), [value.as_str()])
+                assert_eq!(values(&cluster.get(at, &k, if at == 2 { 2 } else { 3 }).unwrap_get()), [value.as_str()]);
             }
             None => run_exchanges(&mut cluster),
         }
