@@ -294,7 +294,15 @@ impl AdminClient {
     ///
     /// Returns the resulting settings of all readable tables. Requires `admin` access to the table.
     pub async fn change_table(&self, change: &TableChange) -> Result<Tables, ClientError> {
-        self.call_tables(Kind::ChangeTable, encode_control(change)).await
+        if change.settings.is_some_and(|settings| settings.quorum.is_some()) {
+            self.require_level(FormatLevel::V3, "a table's quorum").await?;
+        }
+        self.call_tables(Kind::ChangeTable, change.encode()).await
+    }
+
+    /// Fails unless the node has enabled `level`. An older node could only call the request for `feature` malformed.
+    async fn require_level(&self, level: FormatLevel, feature: &str) -> Result<(), ClientError> {
+        self.status().await?.formats.cluster.require(level, feature).map_err(ClientError::Local)
     }
 
     async fn call_tables(&self, kind: Kind, body: Bytes) -> Result<Tables, ClientError> {
@@ -326,6 +334,9 @@ impl AdminClient {
     /// Merges a change into the node's cluster settings, and returns the result once it is durable. The node passes the
     /// change on to the other members. Requires an admin certificate.
     pub async fn change_settings(&self, change: &SettingsChange) -> Result<ClusterSettings, ClientError> {
+        for setting in change.settings.values().into_keys().filter(|it| it.level() > FormatLevel::OLDEST) {
+            self.require_level(setting.level(), setting.name()).await?;
+        }
         Ok(self.call_metadata(Kind::ChangeSettings, encode_control(change)).await?.settings().clone())
     }
 

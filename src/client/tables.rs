@@ -14,6 +14,7 @@ use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition, keep_latest};
 use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
+use quorate_protocol::settings::TableDefaults;
 use quorate_protocol::types::{Address, PartitionId, TableName};
 use quorate_protocol::wire::{Kind, RANGE_ITEMS_MAX, TableAdminCheck, TableChange, UsageRequest, decode_usage_reply};
 use tokio::task::JoinHandle;
@@ -140,6 +141,14 @@ impl TableAdmin {
     /// Fails if no member responds.
     pub async fn formats(&self) -> Result<ClusterFormats, ClientError> {
         self.ask_any_member(|member| async move { Ok(member.status().await?.formats.cluster) }).await
+    }
+
+    /// Returns the cluster settings for tables.
+    ///
+    /// # Errors
+    /// Fails if no member responds.
+    pub async fn defaults(&self) -> Result<TableDefaults, ClientError> {
+        self.ask_any_member(|member| async move { Ok(member.status().await?.table_defaults()) }).await
     }
 
     /// Records in the audit log that the client is about to drop a table with [`Self::delete_all`].
@@ -281,13 +290,14 @@ impl TableAdmin {
         let view = self.0.view();
         let tasks = view.roster.members().iter().map(|member| {
             let (client, node, label) = (self.0.clone(), member.id, member.name.clone());
-            let (name, stamp) = (name.as_str().to_owned(), entry.stamp);
+            let name = name.as_str().to_owned();
+            let entry = entry.clone();
             tokio::spawn(async move {
                 let propagated = async {
                     loop {
                         if let Ok(admin) = client.admin(node).await
                             && let Ok(theirs) = admin.tables().await
-                            && theirs.entry(&name).is_some_and(|theirs| theirs.stamp >= stamp)
+                            && theirs.entry(&name) >= Some(&entry)
                         {
                             return;
                         }

@@ -8,9 +8,11 @@ use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Role;
 use quorate_protocol::formats::FormatLevel::{V1, V2, V3};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
-use quorate_protocol::ring::{ClusterMetadata, Layout, Member, RingParameters, Roster};
+use quorate_protocol::ring::{ClusterMetadata, Layout, Member, RingParameters, Roster, TableSettings, Tables};
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::wire::{Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest};
+use quorate_protocol::wire::{
+    Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest, TableChange, decode_control, encode_control,
+};
 use serde_json::json;
 
 use crate::rebalance::change;
@@ -283,4 +285,39 @@ fn older_client_gets_old_encodings_and_loses_only_the_scan_of_all_tables() {
         let metadata = request(&mut control, frame(Kind::Metadata, 1, Bytes::new())).await.unwrap().body;
         assert_eq!(ClusterMetadata::from_record(&metadata).unwrap().formats().prepared(), V2);
     });
+}
+
+#[test]
+#[ignore = "system"]
+fn table_rules_need_level_3_and_survive_a_client_of_release_0_3() {
+    let cluster = start_at_previous_level(1);
+    let run = |line| admin(&cluster, line).run();
+    run("table create t").expect_code(0);
+    run("put k v --table t~2").expect_code(0);
+    let changes = ["table set t --quorum strict", "cluster set table_quorum=strict", "cluster set implicit_tables=on"];
+    for line in changes {
+        run(line).expect_stderr(&["needs format level 3", "quorate cluster enable-formats"]);
+    }
+    run("cluster enable-formats").expect_code(0);
+    wait_for("the names are reserved", || {
+        let tables = call(&cluster, 0, async |admin| admin.tables().await)?;
+        if tables.needs_reservation() { Err(format!("{tables:?}")) } else { Ok(()) }
+    });
+    for line in changes {
+        run(line).expect_code(0);
+    }
+    runtime().block_on(async {
+        let mut old = connect(&cluster, "ops", cluster.address(0), 8).await.unwrap();
+        let mut ask = async |kind, body| request(&mut old, frame(kind, 1, body)).await.unwrap().body;
+        // Like release 0.3, this refuses any appended field.
+        let tables: Tables = decode_control(&ask(Kind::Tables, Bytes::new()).await, "tables").unwrap();
+        let metadata = ClusterMetadata::from_record(&ask(Kind::Metadata, Bytes::new()).await).unwrap();
+        assert!(metadata.settings().is_empty() && *metadata.tables() == tables, "{metadata:?}");
+        let settings = Some(TableSettings { versions: Some(2), ..TableSettings::default() });
+        let change = TableChange { name: "t".to_owned(), expected: tables.entry("t").map(|it| it.stamp), settings };
+        decode_control::<Tables>(&ask(Kind::ChangeTable, encode_control(&change)).await, "tables").unwrap();
+    });
+    assert_prints(admin(&cluster, "table set t --ttl 1h"), "quorum strict, ttl 1h, versions 2");
+    run("put k v --table t~4").expect_stderr(&["use the name t,"]);
+    run("put other v --table t~2").expect_code(0);
 }

@@ -181,6 +181,7 @@ mod slow_peer;
 mod startup_errors;
 mod status_output;
 mod systemd_units;
+mod table_rules;
 mod tables;
 mod ttl;
 mod unknown_outcome;

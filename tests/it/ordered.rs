@@ -143,6 +143,7 @@ fn scans_equal_a_sorted_map_after_a_restore_and_an_import() {
     let source = Site::start(1, 4);
     let mut model = Model::new(&source.cluster);
     source.run("table create pages~32 --conflicts lww");
+    source.run("table create pages~4.cas");
     let repository = Repository::local();
     for _ in 0..2 {
         model.write(150);

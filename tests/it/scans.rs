@@ -55,7 +55,7 @@ fn help_and_errors_lead_to_an_ordered_table() {
     run(&cluster, "put k v --table pages").expect_code(0);
     for command in ["keys", "scan", "row scan"] {
         let refused = run(&cluster, &format!("{command} --table pages --from a")).expect_code(2);
-        refused.expect_stderr(&["pages~16", "quorate table create pages --ordered"]);
+        refused.expect_stderr(&["pages~16", "quorate table create pages~16"]);
         run(&cluster, &format!("{command} --table pages~16 --from b --until a")).expect_code(2);
     }
     for route in ["keys", "scan", "rows"] {
@@ -73,9 +73,10 @@ fn help_and_errors_lead_to_an_ordered_table() {
         admin(line).expect_code(2);
     }
 
-    let created = admin("create pages --ordered").expect_code(0).expect_stderr(&["use the full name pages~16"]);
+    admin("create pages --ordered").expect_code(2).expect_stderr(&["use pages~16 instead of pages"]);
+    let created = admin("create pages~16 --ordered").expect_code(0).expect_stderr(&["also a table pages,"]);
     assert_eq!(created.text(), "pages~16: ordered (16 stripes), conflicts siblings\n");
-    assert!(admin("create jobs.cas --stripes 4").expect_code(0).text().starts_with("jobs~4.cas: ordered (4 stripes)"));
+    assert!(admin("create jobs~4.cas").expect_code(0).text().starts_with("jobs~4.cas: ordered (4 stripes)"));
     admin("create jobs.cas").expect_code(0).expect_stderr(&["also a table jobs~4.cas"]);
     run(&cluster, "scan --table jobs.cas").expect_code(4).expect_stderr(&["also a table jobs~4.cas"]);
     assert!(admin("list").expect_code(0).text().contains("key (16 stripes)"));
@@ -244,7 +245,7 @@ fn web_pages_keyed_by_reversed_host_are_read_by_domain_and_range() {
     let web = web_pages();
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = runtime();
-    run(&cluster, "table create pages --ordered --admin ops").expect_code(0);
+    run(&cluster, "table create pages~16 --admin ops").expect_code(0);
     let client = cluster.client(&runtime);
     let stored = stream::iter(&web).map(Ok).try_for_each_concurrent(32, |(key, links)| store_page(&client, key, links));
     runtime.block_on(stored).expect("failed to store a page");

@@ -113,23 +113,23 @@ fn updates_keep_the_expiry_and_a_touch_changes_only_that() {
 
     for ttl in ["10d", "never"] {
         run(&format!("record put ann user=ann --table sessions --ttl {ttl}")).expect_code(0);
-        run(&format!("put ann a --table sessions.cas --ttl {ttl}")).expect_code(0);
-        let before = [expiry("sessions", "ann"), expiry("sessions.cas", "ann")];
+        run(&format!("put ann a --table tokens.cas --ttl {ttl}")).expect_code(0);
+        let before = [expiry("sessions", "ann"), expiry("tokens.cas", "ann")];
         assert_eq!(before[0][0].is_null(), ttl == "never");
         run("record set ann seen:=1 --table sessions").expect_code(0);
         send("PATCH", "/v1/record/sessions/ann", r#"{"remove": ["seen"]}"#).expect(200);
         let batch = json!([{"update_record": {"table": "sessions", "key": "ann", "set": {"seen": 2}}}]);
         assert!(send("POST", "/v1/batch", &batch.to_string()).json()[0]["stored"].is_object());
-        let update = client.update(address("sessions.cas", "ann"), |_| Edit::Put("b".into()));
+        let update = client.update(address("tokens.cas", "ann"), |_| Edit::Put("b".into()));
         runtime.block_on(update).expect("the request failed");
-        assert_eq!([expiry("sessions", "ann"), expiry("sessions.cas", "ann")], before);
+        assert_eq!([expiry("sessions", "ann"), expiry("tokens.cas", "ann")], before);
     }
 
     run("put bob a --table sessions").expect_code(0);
     run("put bob b --table sessions --sibling --ttl 10d").expect_code(0);
     let end = expiry("sessions", "bob").into_iter().max_by_key(Json::to_string).expect("the item exists");
     let end_text = end.as_str().expect("expected a timestamp");
-    for (table, key, count) in [("sessions", "ann", 1), ("sessions", "bob", 2), ("sessions.cas", "ann", 1)] {
+    for (table, key, count) in [("sessions", "ann", 1), ("sessions", "bob", 2), ("tokens.cas", "ann", 1)] {
         let values = versions(table, key, "value");
         let touched = send("PATCH", &format!("/v1/kv/{table}/{key}?expires_at={end_text}"), "").expect(200);
         assert_eq!(touched.json(), json!({"touched": count}));

@@ -572,6 +572,11 @@ fn settings_change_schema() -> Json {
         "type": "object",
         "properties": {
             "conflicts": {"type": ["string", "null"], "enum": ["siblings", "lww", null]},
+            "quorum": {
+                "description": "strict makes every request strict. default follows the cluster setting table_quorum.",
+                "type": ["string", "null"],
+                "enum": ["strict", "sloppy", "default", null],
+            },
             "ttl_ms": {
                 "description": "The default time to live in milliseconds. Null removes it.",
                 "type": ["integer", "null"],

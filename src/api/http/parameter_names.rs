@@ -93,7 +93,7 @@ const W: ParamSpec = ParamSpec {
 const QUORUM: ParamSpec = ParamSpec {
     name: "quorum",
     description: "strict: only the key's owners count toward the quorum. sloppy (default): fallback nodes may replace \
-         unreachable owners.",
+         unreachable owners, unless the table is strict.",
     value_type: ParamType::Quorum,
 };
 const TIMEOUT: ParamSpec = ParamSpec {

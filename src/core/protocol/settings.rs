@@ -16,8 +16,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::formats::FormatLevel;
+use crate::ring::Tables;
 use crate::types::limits::{REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
-use crate::types::{Hlc, WallTime};
+use crate::types::{Hlc, Strictness, TableName, WallTime};
 use crate::wire::encode_control;
 
 const PURGE_AFTER_DEFAULT_MS: u64 = 3_600_000;
@@ -37,6 +39,10 @@ pub enum Setting {
     ValueBytesMax,
     /// The minimum time for which tombstones are kept and retries are recognized, in milliseconds.
     PurgeAfter,
+    /// The quorum of the applications' tables that have none of their own: 0 for sloppy, and 1 for strict.
+    TableQuorum,
+    /// Whether a table without settings accepts values: 0 for on, and 1 for off.
+    ImplicitTables,
 }
 
 /// The values of some settings, each in the unit of its [`Setting`].
@@ -80,7 +86,14 @@ pub struct UnstoredSetting {
 
 impl Setting {
     /// All settings.
-    pub const ALL: [Self; 4] = [Self::ReadQuorum, Self::WriteQuorum, Self::ValueBytesMax, Self::PurgeAfter];
+    pub const ALL: [Self; 6] = [
+        Self::ReadQuorum,
+        Self::WriteQuorum,
+        Self::ValueBytesMax,
+        Self::PurgeAfter,
+        Self::TableQuorum,
+        Self::ImplicitTables,
+    ];
 
     /// Returns the name in commands and configuration files.
     #[must_use]
@@ -90,6 +103,17 @@ impl Setting {
             Self::WriteQuorum => "write_quorum",
             Self::ValueBytesMax => "value_bytes_max",
             Self::PurgeAfter => "purge_after",
+            Self::TableQuorum => "table_quorum",
+            Self::ImplicitTables => "implicit_tables",
+        }
+    }
+
+    /// Returns the format level that a cluster needs to store the setting.
+    #[must_use]
+    pub const fn level(self) -> FormatLevel {
+        match self {
+            Self::ReadQuorum | Self::WriteQuorum | Self::ValueBytesMax | Self::PurgeAfter => FormatLevel::V2,
+            Self::TableQuorum | Self::ImplicitTables => FormatLevel::V3,
         }
     }
 
@@ -101,11 +125,12 @@ impl Setting {
 
     /// Returns the consequence of a value that is too low.
     #[must_use]
-    pub const fn consequence(self) -> Consequence {
+    pub const fn consequence(self) -> Option<Consequence> {
         match self {
-            Self::ReadQuorum | Self::WriteQuorum => Consequence::StaleReads,
-            Self::ValueBytesMax => Consequence::OversizedValues,
-            Self::PurgeAfter => Consequence::RepeatedWrites,
+            Self::ReadQuorum | Self::WriteQuorum | Self::TableQuorum => Some(Consequence::StaleReads),
+            Self::ValueBytesMax => Some(Consequence::OversizedValues),
+            Self::PurgeAfter => Some(Consequence::RepeatedWrites),
+            Self::ImplicitTables => None,
         }
     }
 
@@ -121,6 +146,8 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum => &[],
             Self::ValueBytesMax => &[(1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")],
             Self::PurgeAfter => &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")],
+            Self::TableQuorum => return if value == 0 { "sloppy" } else { "strict" }.to_owned(),
+            Self::ImplicitTables => return if value == 0 { "on" } else { "off" }.to_owned(),
         };
         let (size, unit) = units.iter().find(|(size, _)| value.is_multiple_of(*size)).unwrap_or(&(1, ""));
         format!("{}{unit}", value / size)
@@ -133,6 +160,7 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum => u64::from(replicas / 2 + 1),
             Self::ValueBytesMax => VALUE_BYTES_MAX_DEFAULT as u64,
             Self::PurgeAfter => PURGE_AFTER_DEFAULT_MS,
+            Self::TableQuorum | Self::ImplicitTables => 0,
         }
     }
 
@@ -145,6 +173,7 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum => 1..=REPLICAS_MAX as u64,
             Self::ValueBytesMax => 1..=VALUE_BYTES_MAX as u64,
             Self::PurgeAfter => PURGE_AFTER_MS,
+            Self::TableQuorum | Self::ImplicitTables => 0..=1,
         }
     }
 }
@@ -231,6 +260,13 @@ impl ClusterSettings {
         Self(change.0.iter().filter(is_newer).map(|(setting, entry)| (*setting, *entry)).collect())
     }
 
+    /// Returns the entries that the formats of `level` can hold.
+    pub(crate) fn at(&self, level: FormatLevel) -> Self {
+        let mut entries = self.0.clone();
+        entries.retain(|setting, _| setting.level() <= level);
+        Self(entries)
+    }
+
     /// Returns whether no setting is stored.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -246,11 +282,12 @@ impl ClusterSettings {
     /// Returns the value of every setting in a cluster with this replication factor.
     #[must_use]
     pub fn effective(&self, replicas: u8) -> EffectiveSettings {
-        let values = Setting::ALL.map(|setting| match self.0.get(&setting) {
-            Some(entry) => setting.capped(entry.value, replicas),
-            None => setting.default_value(replicas),
-        });
-        EffectiveSettings { replicas, values }
+        let mut effective = EffectiveSettings { replicas, values: [0; _], tables: TableDefaults::default() };
+        for setting in Setting::ALL {
+            let stored = self.0.get(&setting).map(|entry| setting.capped(entry.value, replicas));
+            effective.set(setting, stored.unwrap_or_else(|| setting.default_value(replicas)));
+        }
+        effective
     }
 
     /// Checks that ignoring the values in a node's configuration changes nothing. Release 0.3 applied each of them
@@ -272,19 +309,55 @@ impl ClusterSettings {
     }
 }
 
+/// The cluster settings for the tables of applications.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TableDefaults {
+    /// Whether `table_quorum` is strict.
+    pub is_strict: bool,
+    /// Whether `implicit_tables` is off.
+    pub requires_create: bool,
+}
+
+impl TableDefaults {
+    /// Returns the quorum of a table, or `None` if the table is linearizable or internal and thus has no such setting.
+    #[must_use]
+    pub fn quorum(self, tables: &Tables, table: &TableName) -> Option<Strictness> {
+        if table.is_linearizable() || table.is_model_table() {
+            return None;
+        }
+        let default = if self.is_strict { Strictness::Strict } else { Strictness::Sloppy };
+        Some(tables.settings(table.as_str()).quorum.unwrap_or(default))
+    }
+}
+
 /// The value of every cluster setting on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EffectiveSettings {
     replicas: u8,
-    /// The values in the order of [`Setting::ALL`].
-    values: [u64; Setting::ALL.len()],
+    /// The values of the settings of format level 2, in the order of [`Setting::ALL`].
+    values: [u64; 4],
+    /// The settings of format level 3, which a status report appends.
+    #[serde(skip)]
+    pub tables: TableDefaults,
 }
 
 impl EffectiveSettings {
     /// Returns the value of a setting.
     #[must_use]
     pub const fn get(&self, setting: Setting) -> u64 {
-        self.values[setting as usize]
+        match setting {
+            Setting::TableQuorum => self.tables.is_strict as u64,
+            Setting::ImplicitTables => self.tables.requires_create as u64,
+            _ => self.values[setting as usize],
+        }
+    }
+
+    const fn set(&mut self, setting: Setting, value: u64) {
+        match setting {
+            Setting::TableQuorum => self.tables.is_strict = value != 0,
+            Setting::ImplicitTables => self.tables.requires_create = value != 0,
+            _ => self.values[setting as usize] = value,
+        }
     }
 
     /// Returns the default R.
@@ -333,7 +406,7 @@ impl EffectiveSettings {
             if setting.is_quorum() && *value > self.replicas.into() {
                 return Err(SettingError::AboveReplicas(*setting, self.replicas));
             }
-            next.values[*setting as usize] = *value;
+            next.set(*setting, *value);
         }
         if values.keys().any(|setting| setting.is_quorum()) && !allowed.contains(&Consequence::StaleReads) {
             next.check_overlap()?;
@@ -359,9 +432,15 @@ impl EffectiveSettings {
             Setting::PurgeAfter => {
                 (self.get(setting), "a retry that comes later than that can write its value again, even after a delete")
             }
+            Setting::TableQuorum => (
+                self.get(setting),
+                "reads of the tables without a quorum of their own can return old or deleted values",
+            ),
+            Setting::ImplicitTables => return None,
         };
+        let consequence = setting.consequence()?;
         let reason = || format!("{setting} {} is below {}: {effect}", setting.format(value), setting.format(least));
-        (value < least).then(|| (setting.consequence(), reason()))
+        (value < least).then(|| (consequence, reason()))
     }
 }
 
@@ -413,7 +492,7 @@ mod tests {
     #[test]
     fn stored_value_overrides_the_default() {
         let settings = stored(&[(ReadQuorum, 4), (WriteQuorum, 7)], 1).effective(5);
-        assert_eq!(Setting::ALL.map(|setting| settings.get(setting)), [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS]);
+        assert_eq!(Setting::ALL.map(|setting| settings.get(setting)), [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS, 0, 0]);
     }
 
     #[test]

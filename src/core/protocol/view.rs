@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use crate::formats::ClusterFormats;
 use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, Roster, TableSettings, Tables};
-use crate::settings::EffectiveSettings;
+use crate::settings::{EffectiveSettings, TableDefaults};
 use crate::types::limits::VALUE_BYTES_MAX_DEFAULT;
-use crate::types::{ClusterId, Expiry, NodeId, TableName, WallTime};
+use crate::types::{ClusterId, Expiry, NodeId, Strictness, TableName, WallTime};
 use crate::version::{ConflictPolicy, TokenKeys};
-use crate::wire::{ClusterSpec, ViewReply};
+use crate::wire::{ClusterSpec, Failure, FailureCode, ViewReply};
 
 /// A small number by which this node refers to a cluster member. It stays the same across layout changes
 /// ([`View::with_new_layout`]).
@@ -60,12 +60,16 @@ pub struct View {
     pub write_quorum: u8,
     /// The maximum size of a value that an application may write, in bytes.
     pub value_bytes_max: usize,
+    /// The cluster settings for the tables of applications.
+    pub table_defaults: TableDefaults,
     /// The format levels, which decide the encodings that this node may write.
     pub formats: ClusterFormats,
     /// The table settings at cluster creation. They are identical on all members and never change.
     initial_tables: Tables,
     /// The latest table settings known to this node.
     tables: Tables,
+    /// The result of [`Tables::reserved_names`], so that checking a write takes one lookup.
+    reserved_names: BTreeMap<String, u32>,
     /// The members in `PeerIndex` order. Entries are never removed.
     nodes: Vec<NodeId>,
     indexes: BTreeMap<NodeId, PeerIndex>,
@@ -99,6 +103,8 @@ impl View {
             write_quorum: quorums.1.clamp(1, n),
             value_bytes_max: VALUE_BYTES_MAX_DEFAULT,
             formats: ClusterFormats::default(),
+            table_defaults: TableDefaults::default(),
+            reserved_names: BTreeMap::new(),
             tables: initial_tables.clone(),
             initial_tables,
             nodes: Vec::new(),
@@ -131,17 +137,19 @@ impl View {
     pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
         let (roster, registry) = (metadata.roster(), metadata.registry().clone());
         let tables = self.tables.clone().join(metadata.tables().clone());
-        Self { roster, registry, tables, formats: metadata.formats(), ..self.clone() }
+        let reserved_names = tables.reserved_names();
+        Self { roster, registry, tables, reserved_names, formats: metadata.formats(), ..self.clone() }
             .with_new_layout(metadata.layout().clone())
     }
 
-    /// Replaces the default quorums and the value size limit.
+    /// Replaces the default quorums, the value size limit and the defaults of tables.
     #[must_use]
     pub fn with_settings(self, settings: &EffectiveSettings) -> Self {
         Self {
             read_quorum: settings.read_quorum(),
             write_quorum: settings.write_quorum(),
             value_bytes_max: settings.value_bytes_max(),
+            table_defaults: settings.tables,
             ..self
         }
     }
@@ -187,6 +195,35 @@ impl View {
     #[must_use]
     pub fn settings(&self, table: &TableName) -> TableSettings {
         if self.tables.is_empty() { TableSettings::default() } else { self.tables.settings(table.as_str()) }
+    }
+
+    /// Returns whether the settings make every request for an ordinary table strict.
+    #[must_use]
+    pub fn is_strict(&self, table: &TableName) -> bool {
+        self.table_defaults.quorum(&self.tables, table) == Some(Strictness::Strict)
+    }
+
+    /// Fails if the table has no settings, and either its name is reserved or implicit tables are off.
+    pub fn check_writable(&self, table: &TableName) -> Result<(), Failure> {
+        let is_refused = match self.table_defaults.requires_create {
+            true => !self.tables.is_configured(table),
+            false if self.reserved_names.is_empty() => false,
+            false => self.reserved_names.get(table.stem()).is_some_and(|bits| bits & table.suffix_bit() != 0),
+        };
+        if !is_refused || table.is_model_table() {
+            return Ok(());
+        }
+        let message = match self.tables.find_similar(table) {
+            Some(similar) => format!(
+                "table {table:?} does not exist, but {similar:?} does; use the name {similar:?}, or run \
+                 `quorate table create {table:?}` for a separate table"
+            ),
+            None => format!(
+                "table {table:?} was not created, and implicit_tables is off; check the name, or run \
+                 `quorate table create {table:?}`"
+            ),
+        };
+        Err(Failure::new(FailureCode::BadInput, message))
     }
 
     /// Returns the latest settings of all tables known to this node.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{Address, ConflictPolicy, Expiry, TableName};
+use quorate_protocol::types::{Address, ConflictPolicy, Expiry, Strictness, TableName};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{Failure, FailureCode, GetReply, RangeRequest, WriteMode};
 
@@ -29,6 +29,8 @@ pub struct SettingsChange {
     pub ttl_ms: Option<Option<u64>>,
     /// The default number of versions per column.
     pub versions: Option<u16>,
+    /// The quorum. `Some(None)` selects the cluster's default.
+    pub quorum: Option<Option<Strictness>>,
 }
 
 impl SettingsChange {
@@ -37,10 +39,14 @@ impl SettingsChange {
         if self.conflicts.is_some() || self.versions.is_some() {
             table.require_ordinary("conflict policies or cell versions")?;
         }
+        if self.quorum.flatten().is_some() {
+            table.require_ordinary("a choice of quorum")?;
+        }
         Ok(TableSettings {
             conflicts: self.conflicts.unwrap_or(current.conflicts),
             ttl_ms: self.ttl_ms.unwrap_or(current.ttl_ms),
             versions: self.versions.or(current.versions),
+            quorum: self.quorum.unwrap_or(current.quorum),
         })
     }
 }
@@ -203,7 +209,12 @@ mod tests {
 
     #[test]
     fn omitted_settings_are_unchanged() {
-        let existing = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
+        let existing = TableSettings {
+            conflicts: ConflictPolicy::LastWriterWins,
+            ttl_ms: Some(5),
+            versions: Some(3),
+            quorum: None,
+        };
         let apply = |table: &'static str, change: SettingsChange| {
             change.apply_to(&TableName::new(table.into()).unwrap(), existing).ok()
         };

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use quorate_model::json::format_time;
 use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{TableSettings, Tables};
-use quorate_protocol::types::{TableName, TableOwner, plural};
+use quorate_protocol::settings::TableDefaults;
+use quorate_protocol::types::{Strictness, TableName, TableOwner, plural};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -13,10 +14,11 @@ use crate::cell::{TableCell, TableColumn};
 use crate::units;
 
 /// The columns of [`table_row`].
-pub const COLUMNS: [TableColumn; 7] = [
+pub const COLUMNS: [TableColumn; 8] = [
     TableColumn::text("TABLE", 0),
     TableColumn::text("ORDER", 1),
     TableColumn::text("CONFLICTS", 0),
+    TableColumn::text("QUORUM", 0),
     TableColumn::text("TTL", 0),
     TableColumn::number("VERSIONS", 2),
     TableColumn::number("ITEMS", 0),
@@ -25,13 +27,30 @@ pub const COLUMNS: [TableColumn; 7] = [
 
 /// Formats the settings and the size of a table.
 #[must_use]
-pub fn table_row(name: &str, settings: &TableSettings, usage: Usage) -> Vec<TableCell> {
+pub fn table_row(all: &Tables, defaults: TableDefaults, name: &str, usage: Usage) -> Vec<TableCell> {
+    let settings = &all.settings(name);
+    let quorum = TableCell::new(quorum_label(all, defaults, name));
     let ttl =
         settings.ttl().map_or_else(TableCell::none, |ttl| TableCell::new(humantime::format_duration(ttl).to_string()));
     let versions = settings.versions.map_or_else(TableCell::none, |versions| TableCell::new(versions.to_string()));
     let (items, size) = (TableCell::new(usage.live_items.to_string()), TableCell::new(units::bytes(usage.bytes)));
     let order = TableCell::new(order_label(name));
-    vec![TableCell::new(name), order, TableCell::new(conflicts_label(name, settings)), ttl, versions, items, size]
+    vec![
+        TableCell::new(name),
+        order,
+        TableCell::new(conflicts_label(name, settings)),
+        quorum,
+        ttl,
+        versions,
+        items,
+        size,
+    ]
+}
+
+/// Returns the quorum that applies to a table. Linearizable tables and those of the data models count only owners.
+fn quorum_label(all: &Tables, defaults: TableDefaults, name: &str) -> &'static str {
+    let table = TableName::new(name.to_owned().into()).ok();
+    table.and_then(|table| defaults.quorum(all, &table)).unwrap_or(Strictness::Strict).as_str()
 }
 
 /// Returns the order of a table's keys: `hash`, or for example `key (16 stripes)`.
@@ -72,6 +91,8 @@ pub fn listed_tables<'a>(all: &'a Tables, usage: &'a BTreeMap<TableName, Usage>)
 pub struct SettingsJson {
     /// `siblings`, `lww`, or `linearizable` for a .cas table.
     conflicts: &'static str,
+    /// `strict` if every request is strict, by the table's setting or the cluster's default. Otherwise `sloppy`.
+    quorum: &'static str,
     /// The number of stripes of an ordered table, which is part of its name. Null if the keys are in hash order.
     stripes: Option<u16>,
     /// The default time to live in milliseconds.
@@ -86,11 +107,12 @@ pub struct SettingsJson {
 impl SettingsJson {
     /// Describes the table `name`, which need not have settings.
     #[must_use]
-    pub fn new(all: &Tables, name: &str) -> Self {
+    pub fn new(all: &Tables, defaults: TableDefaults, name: &str) -> Self {
         let settings = all.settings(name);
         let change = all.entry(name).filter(|entry| entry.settings.is_some() && !entry.author.is_empty());
         Self {
             conflicts: conflicts_label(name, &settings),
+            quorum: quorum_label(all, defaults, name),
             stripes: stripes(name),
             ttl_ms: settings.ttl_ms,
             versions: settings.versions,
@@ -132,9 +154,15 @@ pub struct TableListJson {
 impl TableListJson {
     /// Describes the result of [`listed_tables`].
     #[must_use]
-    pub fn new(all: &Tables, listed: BTreeMap<&str, Usage>, other: Usage, missing_partitions: usize) -> Self {
+    pub fn new(
+        all: &Tables,
+        defaults: TableDefaults,
+        listed: BTreeMap<&str, Usage>,
+        other: Usage,
+        missing_partitions: usize,
+    ) -> Self {
         let table = |(name, usage): (&str, Usage)| {
-            let settings = SettingsJson::new(all, name);
+            let settings = SettingsJson::new(all, defaults, name);
             let deleted_items = usage.items.saturating_sub(usage.live_items);
             (name.to_owned(), TableJson { settings, items: usage.live_items, deleted_items, bytes: usage.bytes })
         };

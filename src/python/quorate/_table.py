@@ -26,6 +26,7 @@ from ._values import (
     KeptExpiry,
     PreparedUpdate,
     Resolution,
+    TableQuorum,
     TableSettings,
     WriteResult,
     decode_key,
@@ -308,13 +309,19 @@ class AsyncTable:
         return AsyncLock(self, to_bytes(key), shared=shared, lease=lease, wait=wait)
 
     async def create(
-        self, *, conflicts: Conflicts | None = None, ttl: Duration | None = None, versions: int | None = None
+        self,
+        *,
+        conflicts: Conflicts | None = None,
+        ttl: Duration | None = None,
+        versions: int | None = None,
+        quorum: TableQuorum | None = None,
     ) -> TableSettings:
         """Gives the table its first settings, or raises `Rejected` if it has different ones. Needs an `admin` grant.
 
-        A table can be used without this. `ttl` and `versions` are the defaults of later writes.
+        A table can be used without this. `ttl` and `versions` are the defaults of later writes. With `quorum="strict"`,
+        the nodes make the requests of all clients strict.
         """
-        return await self._change_settings("PUT", _settings(conflicts, ttl, versions), {})
+        return await self._change_settings("PUT", _settings(conflicts, ttl, versions, quorum), {})
 
     async def configure(
         self,
@@ -322,6 +329,7 @@ class AsyncTable:
         conflicts: Conflicts | None = None,
         ttl: Duration | None = None,
         versions: int | None = None,
+        quorum: TableQuorum | None = None,
         discard_siblings: bool = False,
     ) -> TableSettings:
         """Changes the given settings of a created table, and keeps the others. Needs an `admin` grant.
@@ -330,7 +338,7 @@ class AsyncTable:
         allows it to keep only the latest value.
         """
         query = {"discard_siblings": discard_siblings or None}
-        return await self._change_settings("PATCH", _settings(conflicts, ttl, versions), query)
+        return await self._change_settings("PATCH", _settings(conflicts, ttl, versions, quorum), query)
 
     async def settings(self) -> TableSettings:
         """Returns the table's settings, which are the defaults if it was not created."""
@@ -383,8 +391,9 @@ def _kept_expiry(item: Item) -> Fields:
     return {"expires_at": KeptExpiry("never" if item.expires_at is None else format_time(item.expires_at))}
 
 
-def _settings(conflicts: Conflicts | None, ttl: Duration | None, versions: int | None) -> Fields:
-    settings: Fields = {name: it for name, it in [("conflicts", conflicts), ("versions", versions)] if it is not None}
+def _settings(conflicts: Conflicts | None, ttl: Duration | None, versions: int | None, quorum: str | None) -> Fields:
+    given = {"conflicts": conflicts, "versions": versions, "quorum": quorum}
+    settings: Fields = {name: it for name, it in given.items() if it is not None}
     return settings if ttl is None else settings | {"ttl_ms": None if ttl == NEVER else to_millis(ttl)}
 
 

@@ -15,6 +15,7 @@ Duration: TypeAlias = float | timedelta
 Expiry: TypeAlias = Duration | datetime
 Fields: TypeAlias = dict[str, Any]
 Conflicts: TypeAlias = Literal["siblings", "lww"]
+TableQuorum: TypeAlias = Literal["strict", "sloppy", "default"]
 
 NEVER: Final = math.inf
 """The `ttl` of a permanent value. It overrides the table's TTL."""
@@ -103,12 +104,15 @@ class TableSettings:
     changed_by: str | None
     stripes: int | None = None
     """The number of stripes of an ordered table, which is part of its name, or `None` for any other table."""
+    quorum: str | None = None
+    """`strict` if the nodes make every request strict, and otherwise `sloppy`. A node of release 0.3 reports `None`."""
 
     @classmethod
     def _decode(cls, reply: Fields) -> Self:
         ttl = timedelta(milliseconds=reply["ttl_ms"]) if reply["ttl_ms"] else None
         changed_at = parse_time(reply["changed_at"])
-        return cls(reply["conflicts"], ttl, reply["versions"], changed_at, reply["changed_by"], reply.get("stripes"))
+        optional = reply.get("stripes"), reply.get("quorum")
+        return cls(reply["conflicts"], ttl, reply["versions"], changed_at, reply["changed_by"], *optional)
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,6 +87,7 @@ def test_table_is_created_configured_listed_and_dropped(cluster, connect, table)
         with pytest.raises(quorate.Rejected) as caught:
             change(conflicts="lww")
         assert caught.value.code == "conflict"
+    assert (created.quorum, table.configure(quorum="strict").quorum) == ("sloppy", "strict")
     changed = table.configure(conflicts="lww", ttl=quorate.NEVER, discard_siblings=True)
     assert (changed.conflicts, changed.ttl, changed.versions) == ("lww", None, 3) and table.settings() == changed
     assert table.get("k").value == b"b"

@@ -76,7 +76,8 @@ impl AccessControl {
     /// Returns the body of a `TablesReply` with the tables that `peer` may read.
     pub(crate) fn visible_tables(&self, peer: &Peer, tables: &Tables) -> Bytes {
         let role = &peer.identity().role;
-        tables.filter(|name| self.allows(role, Resource::Table(name.as_bytes()), AccessLevel::Read)).to_record()
+        let visible = tables.filter(|name| self.allows(role, Resource::Table(name.as_bytes()), AccessLevel::Read));
+        visible.to_record_at(peer.hello().supported_level())
     }
 
     /// Returns whether `frame` is a scan that may reach items of the DynamoDB API, which `role` may not read.

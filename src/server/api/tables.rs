@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_pki::Role;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::Tables;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use tokio::sync::{mpsc, oneshot};
@@ -44,6 +45,7 @@ async fn submit(
     }
     let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
     let (reply_tx, reply_rx) = oneshot::channel();
-    commands.send(ControlCommand::ChangeTable(principal.clone(), change, reply_tx)).await.map_err(|_| stopping())?;
+    let command = ControlCommand::ChangeTable(principal.clone(), FormatLevel::LATEST, change, reply_tx);
+    commands.send(command).await.map_err(|_| stopping())?;
     reply_rx.await.map_err(|_| stopping())?
 }

@@ -101,6 +101,7 @@ impl HttpThread {
         let is_alive =
             Box::new(move |member| node.gossip().and_then(|it| it.member_state(member)) == Some(MemberState::Alive));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let commands = cx.commands.clone();
         let (done_tx, done_rx) = oneshot::channel::<()>();
         let counter = PollCounter::default();
         shared.health.watch_http_threads(counter.clone(), threads.poll_counters());
@@ -111,6 +112,9 @@ impl HttpThread {
                 let node = shared.clone();
                 let measure = move || crate::quota::run_measurements(node.clone());
                 spawn_on_worker(Box::pin(async { spawn_restarting(measure) }));
+                let node = shared.clone();
+                let reserve_names = move || crate::node::reserved_names::run(node.clone(), commands.clone());
+                spawn_on_worker(Box::pin(async { spawn_restarting(reserve_names) }));
                 let node = shared.clone();
                 let poll_findings = move || crate::findings::run(node.clone());
                 spawn_on_worker(Box::pin(async { spawn_restarting(poll_findings) }));

@@ -71,7 +71,7 @@ pub(super) fn record_backup(body: &[u8]) -> Option<Vec<Action>> {
 }
 
 pub(super) fn change_table(body: &[u8]) -> Option<Vec<Action>> {
-    let change: TableChange = decode_control(body, "table change").ok()?;
+    let change = TableChange::decode(body).ok()?;
     Some(vec![table(&change.name, change.settings)])
 }
 
@@ -183,7 +183,8 @@ pub(crate) fn table(name: &str, settings: Option<TableSettings>) -> Action {
     let Some(settings) = settings else { return Action::new("table.drop", name) };
     let ttl = settings.ttl().map(|ttl| format!(" ttl={}", humantime::format_duration(ttl))).unwrap_or_default();
     let versions = settings.versions.map(|versions| format!(" versions={versions}")).unwrap_or_default();
-    Action::new("table.set", format!("{name} conflicts={}{ttl}{versions}", settings.conflicts.as_str()))
+    let quorum = settings.quorum.map(|quorum| format!(" quorum={}", quorum.as_str())).unwrap_or_default();
+    Action::new("table.set", format!("{name} conflicts={}{quorum}{ttl}{versions}", settings.conflicts.as_str()))
 }
 
 /// Returns one action per entry, so that the length limit of a target cannot hide any.

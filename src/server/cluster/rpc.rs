@@ -62,8 +62,9 @@ pub(crate) enum ControlCommand {
     EpochCheckReply(NodeId, EpochCheckReply),
     /// Apply new members or a new layout, provided that the current layout has the given ID.
     ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<(), Failure>>),
-    /// Change a table's settings on behalf of a principal. The reply has the settings of all tables.
-    ChangeTable(Role, TableChange, oneshot::Sender<Result<Tables, Failure>>),
+    /// Change a table's settings on behalf of a principal whose client supports this format level. The reply has the
+    /// settings of all tables.
+    ChangeTable(Role, FormatLevel, TableChange, oneshot::Sender<Result<Tables, Failure>>),
     /// Merge and persist a member's cluster metadata. The optional reply is the merged metadata.
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
     /// Merge and persist the cluster metadata with which a member replied to this node's.
@@ -243,16 +244,7 @@ impl ControlHandler {
                 let view = shared.view().ok_or_else(Failure::uninitialized)?;
                 Ok(Some((Kind::TablesReply, shared.access.visible_tables(peer, view.tables()))))
             }
-            Some(Kind::ChangeTable) => {
-                let change: TableChange = decode_control(&frame.body, "table change").map_err(bad_input)?;
-                let command = |reply_tx| ControlCommand::ChangeTable(role.clone(), change, reply_tx);
-                let access = shared.access.clone();
-                let peer = peer.clone();
-                self.submit(responder, command, move |tables| {
-                    Ok((Kind::TablesReply, access.visible_tables(&peer, &tables?)))
-                });
-                Ok(None)
-            }
+            Some(Kind::ChangeTable) => self.handle_change_table(peer, frame, responder).map(|()| None),
             Some(Kind::View) => {
                 let view = shared.view().ok_or_else(Failure::uninitialized)?;
                 Ok(Some((Kind::ViewReply, encode_with_layout(&view.to_reply(), &view.layout))))
@@ -437,6 +429,17 @@ impl ControlHandler {
         let shared = self.0.shared.clone();
         let peer = peer.clone();
         self.submit(responder, command, move |result| result.and_then(|()| metadata_reply(&shared, &peer)));
+    }
+
+    fn handle_change_table(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
+        let change = TableChange::decode(&frame.body).map_err(bad_input)?;
+        let role = peer.identity().role.clone();
+        let level = peer.hello().supported_level();
+        let command = |reply_tx| ControlCommand::ChangeTable(role, level, change, reply_tx);
+        let access = self.0.shared.access.clone();
+        let peer = peer.clone();
+        self.submit(responder, command, move |tables| Ok((Kind::TablesReply, access.visible_tables(&peer, &tables?))));
+        Ok(())
     }
 
     /// Queues a command for the control loop and sends its result to the peer when it completes.

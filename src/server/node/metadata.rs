@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::Role;
-use quorate_protocol::formats::FormatPhase;
+use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings, Tables};
 use quorate_protocol::types::{NodeId, TableName};
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
@@ -61,6 +61,9 @@ impl ControlPlane {
             }
         }
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
+        // An older administrator has received the table settings without their quorums, perhaps from a member that is
+        // ahead of this one.
+        let next = if next.formats().prepared() < ours.formats().prepared() { next.without_tables() } else { next };
         self.merge_metadata(next).await.map_err(unreadable)
     }
 
@@ -71,9 +74,14 @@ impl ControlPlane {
         self.merge_metadata(next).await.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))
     }
 
-    /// Applies a change of a table's settings, unless they were modified concurrently. Returns the settings
-    /// of all tables.
-    pub(super) async fn change_table(&mut self, role: &Role, change: &TableChange) -> Result<Tables, Failure> {
+    /// Applies a change of a table's settings, unless they were modified concurrently. The settings that a client
+    /// at `level` cannot know keep their values.
+    pub(super) async fn change_table(
+        &mut self,
+        role: &Role,
+        level: FormatLevel,
+        mut change: TableChange,
+    ) -> Result<(), Failure> {
         let (Role::Admin(author) | Role::Client(author)) = role else {
             return Err(Failure::new(FailureCode::NotAllowed, "nodes cannot change tables"));
         };
@@ -99,8 +107,18 @@ impl ControlPlane {
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
+        let mut reserved = Tables::default();
+        match &mut change.settings {
+            Some(settings) if level < FormatLevel::V3 => settings.quorum = view.settings(&name).quorum,
+            Some(settings) if settings.quorum.is_some() => {
+                view.formats.require(FormatLevel::V3, "a table's quorum")?;
+                name.require_ordinary("a choice of quorum")?;
+            }
+            Some(_) => {}
+            None => reserved = view.tables().reserve_dropped(&name),
+        }
         if current.and_then(|entry| entry.settings) == change.settings {
-            return Ok(view.tables().clone());
+            return self.publish_tables(&metadata, reserved).await;
         }
         let now = self.shared.clock.now();
         if let Some(error) = self.shared.peer_clocks.excessive_offset_ms(now) {
@@ -119,11 +137,18 @@ impl ControlPlane {
         }
         let next =
             view.tables().change(&name, change.settings, author, now.wall_time).map_err(|error| bad_input(&error))?;
+        self.publish_tables(&metadata, next.join(reserved)).await
+    }
+
+    async fn publish_tables(&mut self, metadata: &ClusterMetadata, change: Tables) -> Result<(), Failure> {
+        if change.entries().all(|(name, entry)| metadata.tables().entry(name) == Some(entry)) {
+            return Ok(());
+        }
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
-        self.merge_metadata(ClusterMetadata::clone(&metadata).with_tables(next)).await.map_err(unreadable)?;
+        self.merge_metadata(metadata.clone().with_tables(change)).await.map_err(unreadable)?;
         // Push the change now instead of waiting for gossip to detect it.
         self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
-        Ok(self.shared.view().map(|view| view.tables().clone()).unwrap_or_default())
+        Ok(())
     }
 
     /// Merges cluster metadata into the local copy, persists the result, and then applies it to the shards, the peer

@@ -51,6 +51,7 @@ mod metadata;
 mod purge;
 mod rejoin;
 pub mod reload;
+pub(crate) mod reserved_names;
 pub(crate) mod revocation;
 pub mod run;
 mod settings;
@@ -310,8 +311,15 @@ impl ControlPlane {
             ControlCommand::ChangeLayout(expected, metadata, reply_tx) => {
                 drop(reply_tx.send(self.change_layout(expected, *metadata).await));
             }
-            ControlCommand::ChangeTable(author, change, reply_tx) => {
-                drop(reply_tx.send(self.change_table(&author, &change).await));
+            ControlCommand::ChangeTable(author, level, change, reply_tx) => {
+                match self.change_table(&author, level, change).await {
+                    Ok(()) => {
+                        let finish =
+                            reserved_names::finish_change(self.shared.clone(), self.cx.commands.clone(), reply_tx);
+                        quorate_frontend::spawn(finish);
+                    }
+                    Err(failure) => drop(reply_tx.send(Err(failure))),
+                }
             }
             ControlCommand::Metadata(metadata, reply_tx) => self.handle_peer_metadata(*metadata, reply_tx).await?,
             ControlCommand::MetadataReply(member, metadata) => {

@@ -22,6 +22,7 @@ impl ControlPlane {
     pub(super) async fn change_settings(&mut self, change: SettingsChange) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         let missing = metadata.settings().missing(&change.settings);
+        missing.values().keys().try_for_each(|setting| metadata.formats().require(setting.level(), setting.name()))?;
         let checked = metadata.effective_settings().check_change(&missing.values(), &change.allowed);
         checked.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         let merged = self.merge_metadata(ClusterMetadata::clone(&metadata).with_settings(missing)).await;
@@ -40,6 +41,8 @@ impl ControlPlane {
             write_quorum = settings.write_quorum(),
             value_bytes_max = settings.value_bytes_max(),
             purge_after = %humantime::format_duration(settings.purge_after()),
+            strict_tables = settings.tables.is_strict,
+            implicit_tables = !settings.tables.requires_create,
             "applying the cluster settings"
         );
         if settings.check_overlap().is_err() {

@@ -40,7 +40,7 @@ pub(crate) async fn run_measurements(shared: Arc<NodeShared>) {
 }
 
 /// Returns whether this node is the first reachable one of `candidates`.
-fn is_responsible(shared: &NodeShared, mut candidates: impl Iterator<Item = NodeId>) -> bool {
+pub(crate) fn is_responsible(shared: &NodeShared, mut candidates: impl Iterator<Item = NodeId>) -> bool {
     let links = shared.links();
     let is_reachable =
         |node: &NodeId| *node == shared.node || links.get(node).is_some_and(quorate_transport::Link::is_up);

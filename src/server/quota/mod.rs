@@ -28,7 +28,7 @@ use quorate_protocol::types::{Address, OBJECTS_TABLE};
 use quorate_protocol::wire::{AccessRule, Failure, Frame, Kind, PutRequest, UpdateRequest, decode_control};
 use tokio::time::sleep;
 
-pub(crate) use self::measure::run_measurements;
+pub(crate) use self::measure::{is_responsible, run_measurements};
 use self::rate_meter::RateMeter;
 use crate::cluster::member_queries;
 use crate::state::NodeShared;

@@ -5,8 +5,9 @@ use std::iter::Sum;
 use std::ops::AddAssign;
 
 use quorate_model::objects::{BucketConfig, BucketName, object_at};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{TableOwner, WallTime};
+use quorate_protocol::types::{Strictness, TableOwner, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSnapshot;
@@ -17,8 +18,10 @@ use crate::restore::{Collection, Selection};
 use crate::segment::IndexEntry;
 use crate::verify::invalid_manifest;
 
-/// The format of a manifest with DynamoDB or ordered tables, which is the highest that this version reads.
-pub(crate) const MANIFEST_FORMAT_MAX: u64 = 2;
+/// The format of a manifest with DynamoDB or ordered tables.
+const TABLE_KINDS_FORMAT: u64 = 2;
+/// The format of a manifest with settings of format level 3, which is the highest that this version reads.
+pub(crate) const MANIFEST_FORMAT_MAX: u64 = 3;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
 /// must not make the manifest exceed the size of a file.
@@ -69,8 +72,21 @@ pub struct BackupManifest {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct TableSummary {
     /// `None` if the table was never configured.
-    pub(crate) settings: Option<TableSettings>,
+    settings: Option<TableSettings>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    quorum: Option<Strictness>,
     pub(crate) counts: ItemCounts,
+}
+
+impl TableSummary {
+    pub(crate) fn settings(&self) -> Option<TableSettings> {
+        self.settings.map(|settings| TableSettings { quorum: self.quorum, ..settings })
+    }
+
+    pub(crate) const fn set_settings(&mut self, settings: TableSettings) {
+        self.settings = Some(settings);
+        self.quorum = settings.quorum;
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,7 +128,11 @@ impl BackupManifest {
     /// Sets the lowest format that the tables need. Any table that is not listed may be ordered.
     pub(crate) fn set_format(&mut self) {
         let has_ordered = self.tables.len() >= LISTED_TABLES_MAX || self.tables.keys().any(|name| name.contains('~'));
-        self.format = (has_ordered || !self.dynamodb_tables.is_empty()).then_some(MANIFEST_FORMAT_MAX);
+        self.format = (has_ordered || !self.dynamodb_tables.is_empty()).then_some(TABLE_KINDS_FORMAT);
+        let mut stored = self.access.iter().flat_map(|access| &access.settings).flat_map(|(_, values)| values.keys());
+        if stored.any(|it| it.level() >= FormatLevel::V3) || self.tables.values().any(|it| it.quorum.is_some()) {
+            self.format = Some(MANIFEST_FORMAT_MAX);
+        }
     }
 
     /// Checks that the backup lists only the tables of applications, and each DynamoDB table once.
@@ -140,7 +160,7 @@ impl BackupManifest {
                 *self.unlisted.get_or_insert_default() += entry.counts();
             }
         } else if self.tables.len() < LISTED_TABLES_MAX {
-            self.tables.insert(table.to_owned(), TableSummary { settings: None, counts: entry.counts() });
+            self.tables.insert(table.to_owned(), TableSummary { counts: entry.counts(), ..TableSummary::default() });
         } else {
             *self.unlisted.get_or_insert_default() += entry.counts();
         }

@@ -481,7 +481,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "Create a last-writer-wins table whose values expire after 12 hours",
             ),
             ("quorate table create metrics --versions 5", "Keep five versions of each cell by default"),
-            ("quorate table create pages --ordered", "Create the table pages~16, whose keys can be scanned in order"),
+            ("quorate table create pages~16", "Create a table with 16 stripes, whose keys can be scanned in order"),
         ],
     ),
     (
@@ -491,6 +491,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "quorate table set carts --conflicts lww",
                 "Switch to last writer wins, with a prompt if siblings would be discarded",
             ),
+            ("quorate table set sessions --quorum strict", "Make the requests of all clients strict"),
             ("quorate table set sessions --ttl 30d", "Set the default TTL for future writes"),
         ],
     ),

@@ -158,8 +158,8 @@ pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<Co
         None => ImportCheckpoint::path_for(path),
     };
     connector.with_client(Some(args.timeout), async |client| {
-        if !args.skip_settings && !summary.tables.is_empty() {
-            settings::restore(client, &summary.tables).await.with_context(not_imported)?;
+        if !args.skip_settings && (!summary.tables.is_empty() || !summary.used_tables.is_empty()) {
+            settings::restore(client, &summary).await.with_context(not_imported)?;
         }
         let run = client.start_restore().await.with_context(not_imported)?;
         let (checkpoint, attempt) = resume_or_start(&checkpoint_path, summary.digest, run.deletes().since)?;

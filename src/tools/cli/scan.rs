@@ -92,7 +92,7 @@ impl BoundsArgs {
         };
         scan.validate().map_err(|error| match error {
             ScanError::NotOrdered(_) => {
-                UsageError(format!("{error}; `quorate table create {} --ordered` creates it", self.table.as_str()))
+                UsageError(format!("{error}; `quorate table create {}` creates it", self.table.ordered_example()))
             }
             _ => UsageError(error.to_string()),
         })?;

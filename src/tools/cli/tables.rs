@@ -11,11 +11,12 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
+use futures_util::future::join_all;
 use quorate_client::{Client, ClientOptions, ItemCounts, TableAdmin, TableChangeResult};
 use quorate_model::tables::{SettingsChange, hides_siblings, require_droppable};
-use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{ConflictPolicy, TableName, plural};
+use quorate_protocol::ring::{TableSettings, Tables};
+use quorate_protocol::types::{ConflictPolicy, Strictness, TableName, plural};
 use quorate_report::tables::{COLUMNS, TableListJson, listed_tables, table_row};
 
 use super::address::parse_table_name;
@@ -27,13 +28,14 @@ use super::output;
 use super::output::Colors;
 use super::text_table::TextTable;
 
-/// The number of stripes of `--ordered`. More spread a table over more nodes, but each page of a scan reads them all.
+/// The suggested number of stripes. More spread a table over more nodes, but each page of a scan reads them all.
 const DEFAULT_STRIPES: u16 = 16;
 
 /// Create, configure, list and drop tables.
 ///
-/// A table can be written to without being created: by default it keeps siblings and has no TTL. Changes require an
-/// administrator certificate or an admin grant on the table. A client sees only the tables that it may read.
+/// A table can be written to without being created, unless the cluster setting `implicit_tables` is off: by default it
+/// keeps siblings and has no TTL. Changes require an administrator certificate or an admin grant on the table. A client
+/// sees only the tables that it may read.
 ///
 /// A table whose name ends in .cas is linearizable. It has no conflicts or rows, so its only setting is the TTL.
 /// A table with a name like pages~16 is ordered by key; see `quorate table create --help`.
@@ -54,21 +56,23 @@ enum TableCommand {
 
 /// Create the settings of a table.
 ///
-/// By default, a table keeps its keys in hash order. With --ordered, it keeps them sorted, so that `quorate keys`,
-/// `quorate scan` and `quorate row scan` can read a prefix or a range of keys without scanning the rest.
+/// By default, a table keeps its keys in hash order. With a name like pages~16, it keeps them sorted, so that
+/// `quorate keys`, `quorate scan` and `quorate row scan` can read a prefix or a range without scanning the rest.
 ///
-/// The name of an ordered table includes its number of stripes: `quorate table create pages --ordered` creates the
-/// table pages~16, and all requests must use that name. pages remains a different table. A stripe is stored in one
+/// The number in the name is that of the table's stripes: a power of two from 1 to 256. A stripe is stored in one
 /// partition, and each page of a scan reads all stripes. Their number cannot be changed later.
+///
+/// All requests must use the full name. Once pages~16 is created, a write that would start the table pages, pages~4 or
+/// pages.cas is refused.
 #[derive(Debug, Args)]
 struct TableCreateArgs {
     /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
-    /// Keep the keys sorted, for scans by prefix and range. Adds the number of stripes to the name, as in pages~16.
+    /// Fail unless the name is that of an ordered table, such as pages~16.
     #[arg(long)]
     ordered: bool,
-    /// Number of stripes of an ordered table: a power of two from 1 to 256. Implies --ordered. Default: 16.
+    /// Fail unless the name has this number of stripes.
     #[arg(long, value_name = "N")]
     stripes: Option<u16>,
     #[command(flatten)]
@@ -78,8 +82,8 @@ struct TableCreateArgs {
 }
 
 impl TableCreateArgs {
-    /// Returns the name of the table, including the stripes that the flags request.
-    fn full_name(&self) -> Result<TableName, UsageError> {
+    /// Returns the name of the table, or fails if it lacks the stripes that the flags request.
+    fn checked_name(&self) -> Result<TableName, UsageError> {
         let name = &self.name;
         match (name.stripes(), self.stripes) {
             (Some(named), Some(requested)) if named != requested => Err(UsageError(format!(
@@ -88,14 +92,20 @@ impl TableCreateArgs {
                 plural(named, "stripe")
             ))),
             (None, stripes) if self.ordered || stripes.is_some() => {
-                name.with_stripes(stripes.unwrap_or(DEFAULT_STRIPES)).map_err(|error| UsageError(error.to_string()))
+                Err(UsageError(match name.with_stripes(stripes.unwrap_or(DEFAULT_STRIPES)) {
+                    Ok(ordered) => format!(
+                        "the name of an ordered table includes its number of stripes; nothing was created; use \
+                         {ordered:?} instead of {name:?}, in this command and in every request"
+                    ),
+                    Err(error) => error.to_string(),
+                }))
             }
             _ => Ok(name.clone()),
         }
     }
 }
 
-/// Change the settings that `quorate table create` gave a table.
+/// Change the settings of a table that was created or has items.
 ///
 /// Settings that are not given are unchanged. If two members accept concurrent changes, the later one wins.
 ///
@@ -158,6 +168,20 @@ struct TableSettingsArgs {
     /// Default number of versions to keep per column of a row.
     #[arg(long, value_name = "N")]
     versions: Option<u16>,
+    /// Kind of quorum that the nodes enforce for all clients.
+    #[arg(long)]
+    quorum: Option<QuorumArg>,
+}
+
+/// A table's `--quorum` argument.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum QuorumArg {
+    /// Every request is strict, and needs a majority of the owners.
+    Strict,
+    /// A request is sloppy unless it asks to be strict.
+    Sloppy,
+    /// Follow the cluster setting `table_quorum`.
+    Default,
 }
 
 /// A table's `--ttl` argument: a duration, or `None` for "never".
@@ -184,11 +208,16 @@ impl TableSettingsArgs {
             conflicts: self.conflicts.map(|ConflictPolicyArg(conflicts)| conflicts),
             ttl_ms: self.ttl.map(|TtlArg(ttl)| ttl.map(millis)),
             versions: self.versions,
+            quorum: self.quorum.map(|quorum| match quorum {
+                QuorumArg::Strict => Some(Strictness::Strict),
+                QuorumArg::Sloppy => Some(Strictness::Sloppy),
+                QuorumArg::Default => None,
+            }),
         }
     }
 
     const fn is_empty(&self) -> bool {
-        self.conflicts.is_none() && self.ttl.is_none() && self.versions.is_none()
+        self.conflicts.is_none() && self.ttl.is_none() && self.versions.is_none() && self.quorum.is_none()
     }
 }
 
@@ -204,7 +233,7 @@ enum TableAction {
 impl TableCommand {
     fn split(self) -> Result<(TableAction, MemberArgs), UsageError> {
         Ok(match self {
-            Self::Create(args) => (TableAction::Create(args.full_name()?, args.requested), args.member),
+            Self::Create(args) => (TableAction::Create(args.checked_name()?, args.requested), args.member),
             Self::Set(TableSetArgs { name, requested, yes, member }) => {
                 (TableAction::Set(name, requested, yes), member)
             }
@@ -217,17 +246,24 @@ impl TableCommand {
 /// Runs `quorate table`.
 ///
 /// # Errors
-/// Fails if a request fails, `create` finds different settings, `set` finds none, or a confirmation is needed without a
-/// terminal.
+/// Fails if a request fails, `create` finds different settings, `set` finds no table, or a confirmation is needed
+/// without a terminal.
 pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (action, member) = args.command.split()?;
     if matches!(&action, TableAction::Set(_, requested, _) if requested.is_empty()) {
-        return Err(UsageError("no setting to change; pass --conflicts, --ttl or --versions".to_owned()).into());
+        return Err(
+            UsageError("no setting to change; pass --quorum, --conflicts, --ttl or --versions".to_owned()).into()
+        );
     }
     if let TableAction::Create(name, requested) | TableAction::Set(name, requested, _) = &action
         && (requested.conflicts.is_some() || requested.versions.is_some())
     {
         name.require_ordinary("--conflicts or --versions")?;
+    }
+    if let TableAction::Create(name, requested) | TableAction::Set(name, requested, _) = &action
+        && requested.quorum.is_some()
+    {
+        name.require_ordinary("--quorum")?;
     }
     let (nodes, credentials, timeout) = member.resolve_any_role(connector)?;
     let mut options = ClientOptions::new(nodes, credentials);
@@ -262,28 +298,18 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
         None if hides_siblings(None, settings) => ensure_no_siblings(&tables, name).await?,
         None => {}
     }
-    let outcome = print_change(name, &settings, &tables.change(name, current, Some(settings)).await?)?;
-    if name.stripes().is_none() {
-        warn_about_similar_names(name, all.iter().map(|(name, ..)| name));
-        return Ok(outcome);
-    }
-    let table = name.as_str();
-    output::print_stderr(&format!(
-        "use the full name {table} in every request, as in `quorate scan --table {table} --from a --until b`"
-    ));
+    let changed = tables.change(name, current, Some(settings)).await?;
+    let outcome = print_change(client, name, requested, &changed).await?;
     // The table that the user has in mind may have items but no settings.
     warn_about_similar_names(name, listed_tables(&all, &tables.usage().await.tables).into_keys());
     Ok(outcome)
 }
 
-/// Prints a warning for each of `others` whose name differs from that of `table` only in its stripes.
+/// Prints a warning for each of `others` whose name differs from that of `table` only in its suffixes.
 pub(super) fn warn_about_similar_names<'a>(table: &TableName, others: impl Iterator<Item = &'a str>) {
-    let without_stripes = |name: &str| match name.split_once('~') {
-        Some((start, rest)) => [start, rest.trim_start_matches(|c: char| c.is_ascii_digit())].concat(),
-        None => name.to_owned(),
-    };
+    let similar: Vec<_> = table.similar_names().collect();
     let name = table.as_str();
-    for other in others.filter(|other| *other != name && without_stripes(other) == without_stripes(name)) {
+    for other in others.filter(|other| similar.iter().any(|it| it.as_str() == *other)) {
         output::print_stderr(&format!("warning: there is also a table {other}, which shares no items with {name}"));
     }
 }
@@ -313,9 +339,8 @@ async fn set(
     tables.check_admin(name).await?;
     let all = tables.all().await?;
     let current = all.entry(name.as_str());
-    let Some(before) = current.and_then(|entry| entry.settings) else {
-        bail!("table {} has no settings; nothing was changed; use `quorate table create` first", name.as_str());
-    };
+    ensure_exists(&tables, &all, name).await?;
+    let before = all.settings(name.as_str());
     let settings = requested.to_change().apply_to(name, before)?;
     let mut siblings = Vec::new();
     if hides_siblings(Some(before), settings) {
@@ -343,7 +368,16 @@ async fn set(
         )?;
         output::print_stderr(&format!("discarded the older siblings of {}", plural(count, "item")));
     }
-    print_change(name, &settings, &changed)
+    print_change(client, name, requested, &changed).await
+}
+
+/// Fails if a table has neither settings nor items, because its name is then probably mistyped.
+async fn ensure_exists(tables: &TableAdmin, all: &Tables, name: &TableName) -> anyhow::Result<()> {
+    if all.is_configured(name) || tables.usage().await.tables.get(name).is_some_and(|usage| usage.live_items > 0) {
+        return Ok(());
+    }
+    let similar = all.find_similar(name).map(|other| format!("the name {other:?}, or ")).unwrap_or_default();
+    bail!("found no settings or items of table {name:?}; nothing was changed; use {similar}`quorate table create`")
 }
 
 async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Result<CommandOutcome> {
@@ -356,6 +390,7 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
     let has_settings = current.is_some_and(|entry| entry.settings.is_some());
     if items == 0 && !has_settings {
         output::print(format!("table {} has no items or settings; nothing to drop\n", name.as_str()).as_bytes())?;
+        warn_about_similar_names(name, all.iter().map(|(name, ..)| name));
         return Ok(CommandOutcome::Success);
     }
     let prompt = format!("dropping table {} deletes {}", name.as_str(), plural(items, "item"));
@@ -386,6 +421,7 @@ async fn delete_all(tables: &TableAdmin, name: &TableName) -> anyhow::Result<u64
 
 async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     let all = client.tables().all().await?;
+    let defaults = client.tables().defaults().await?;
     let usage = client.tables().usage().await;
     if let Some(error) = usage.missing.values().next() {
         let missing = plural(usage.missing.len(), "partition");
@@ -396,12 +432,13 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
         output::print_stderr(&format!("warning: the list does not include {items}, because there are too many tables"));
     }
     if json {
-        let list = TableListJson::new(&all, listed_tables(&all, &usage.tables), usage.other, usage.missing.len());
+        let list =
+            TableListJson::new(&all, defaults, listed_tables(&all, &usage.tables), usage.other, usage.missing.len());
         output::print_json(&serde_json::to_value(list)?)?;
         return Ok(CommandOutcome::Success);
     }
     let rows =
-        listed_tables(&all, &usage.tables).into_iter().map(|(name, usage)| table_row(name, &all.settings(name), usage));
+        listed_tables(&all, &usage.tables).into_iter().map(|(name, usage)| table_row(&all, defaults, name, usage));
     let rows: Vec<_> = rows.collect();
     if rows.is_empty() {
         output::print_stderr("found no table with items or settings");
@@ -412,14 +449,47 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     Ok(CommandOutcome::Success)
 }
 
-fn print_change(
+async fn print_change(
+    client: &Client,
     name: &TableName,
-    settings: &TableSettings,
+    requested: &TableSettingsArgs,
     changed: &TableChangeResult,
 ) -> anyhow::Result<CommandOutcome> {
-    let text = format!("{}: {}\n{}", name.as_str(), describe_settings(name, settings), unreached_note(changed));
+    let settings = changed.tables.settings(name.as_str());
+    let text = format!("{}: {}\n{}", name.as_str(), describe_settings(name, &settings), unreached_note(changed));
     output::print(text.as_bytes())?;
+    let is_strict = match requested.quorum {
+        Some(QuorumArg::Default) => client.tables().defaults().await?.is_strict,
+        quorum => quorum == Some(QuorumArg::Strict),
+    };
+    if is_strict {
+        let hints = if changed.lagging.is_empty() { count_hints(client).await } else { None };
+        output::print(guarantee_note(&changed.lagging, hints).as_bytes())?;
+    }
     Ok(CommandOutcome::Success)
+}
+
+/// Returns the number of hints of all tables, or `None` if a member does not respond.
+async fn count_hints(client: &Client) -> Option<u64> {
+    let count = async |node| Some(client.admin(node).await.ok()?.status().await.ok()?.hints);
+    join_all(client.view().roster.members().iter().map(|member| count(member.id))).await.into_iter().sum()
+}
+
+/// Says when the guarantee of a strict table begins, given the members that lack the setting and the pending hints.
+pub(super) fn guarantee_note(lagging: &[String], hints: Option<u64>) -> String {
+    let start = match lagging {
+        [] => "now".to_owned(),
+        names => format!("once the change has reached {}", names.join(" and ")),
+    };
+    let pending = match hints {
+        Some(0) if lagging.is_empty() => "; the members report none".to_owned(),
+        Some(hints @ 1..) => format!("; the members hold {}, which `quorate status` shows", plural(hints, "hint")),
+        _ => "; `quorate status` shows the hints".to_owned(),
+    };
+    format!(
+        "the guarantee begins {start}: reads see every later write that was acknowledged\n\
+         an earlier write can be missed until its hints are delivered{pending}\n"
+    )
 }
 
 /// Returns a line that lists the members that have not received a settings change, or an empty string.
@@ -442,6 +512,9 @@ pub(super) fn describe_settings(name: &TableName, settings: &TableSettings) -> S
     if let Some(stripes) = name.stripes() {
         text = format!("ordered ({}), {text}", plural(stripes, "stripe"));
     }
+    if let Some(quorum) = settings.quorum {
+        write!(text, ", quorum {}", quorum.as_str()).expect("writing to a String cannot fail");
+    }
     if let Some(ttl) = settings.ttl() {
         write!(text, ", ttl {}", humantime::format_duration(ttl)).expect("writing to a String cannot fail");
     }
@@ -456,10 +529,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn guarantee_waits_for_lagging_members_and_hints() {
+        assert!(guarantee_note(&[], Some(7)).contains("the members hold 7 hints"));
+        let note = guarantee_note(&["n3".to_owned()], Some(0));
+        assert!(note.contains("once the change has reached n3") && !note.contains("none"), "{note}");
+    }
+
+    #[test]
     fn ttl_argument_is_a_duration_or_never() {
-        let existing = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
+        let existing = TableSettings {
+            conflicts: ConflictPolicy::LastWriterWins,
+            ttl_ms: Some(5),
+            versions: Some(3),
+            quorum: None,
+        };
         let ttl_ms = |text: &str| {
-            TableSettingsArgs { conflicts: None, ttl: Some(text.parse().unwrap()), versions: None }.to_change().ttl_ms
+            TableSettingsArgs { conflicts: None, ttl: Some(text.parse().unwrap()), versions: None, quorum: None }
+                .to_change()
+                .ttl_ms
         };
         assert_eq!([ttl_ms("never"), ttl_ms("2h")], [Some(None), Some(Some(7_200_000))]);
         assert!("soon".parse::<TtlArg>().unwrap_err().contains("30d, or never"));

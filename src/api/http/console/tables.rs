@@ -29,7 +29,7 @@ pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
             && backend.may_read(&request.principal, Resource::Table(name.as_bytes()))
     });
     let rows = tables.iter().map(|(name, usage)| {
-        let mut row = Cell::row(table_row(name, &settings.settings(name), *usage));
+        let mut row = Cell::row(table_row(settings, request.view.table_defaults, name, *usage));
         row[0] = Cell::data(name).with_link(Link::to("table").with("table", name));
         row
     });
@@ -83,8 +83,8 @@ pub(super) async fn browse(request: &DataRequest) -> Result<Page, ApiError> {
     }
     if !is_ordered {
         elements.push(Element::note(
-            "A prefix scans all keys of this table. For sorted keys and ranges of them, create an ordered table with \
-             `quorate table create --ordered`.",
+            "A prefix scans all keys of this table. For sorted keys and ranges of them, create an ordered table, whose \
+             name ends like that of pages~16.",
         ));
     }
     elements.push(Element::Command(scan_command(if shows_values { "scan" } else { "keys" }, &scan)));
@@ -94,7 +94,9 @@ pub(super) async fn browse(request: &DataRequest) -> Result<Page, ApiError> {
         Panel::new("", vec![Element::Lookup(name.to_owned())]),
         Panel::new("", elements).with_class(if shows_values { "" } else { "keys" }),
     ];
-    let subtitle = format!("order: {}, conflicts: {}{ttl}", order_label(name), conflicts_label(name, &settings));
+    let quorum = if request.view.is_strict(&table) { ", quorum: strict" } else { "" };
+    let subtitle =
+        format!("order: {}, conflicts: {}{quorum}{ttl}", order_label(name), conflicts_label(name, &settings));
     Ok(Page::new("Tables", name, &subtitle, &panels).with_parent("Tables", Link::to("tables")))
 }
 

@@ -23,9 +23,10 @@ use quorate_frontend::ClientIdentity;
 use quorate_frontend::audit::{Action, AuditOutcome};
 use quorate_model::tables::{ItemAction, SettingsChange, hides_siblings, require_droppable};
 use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::Usage;
-use quorate_protocol::ring::{TableSettings, Tables};
-use quorate_protocol::types::{ConflictPolicy, Hlc, NodeId, TableName};
+use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
+use quorate_protocol::types::{ConflictPolicy, NodeId, Strictness, TableName};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange, UsageRequest};
 use quorate_report::tables::{SettingsJson, TableListJson, listed_tables};
@@ -60,6 +61,15 @@ struct SettingsBody {
     ttl_ms: Option<Option<u64>>,
     #[serde(default, deserialize_with = "deserialize_integer")]
     versions: Option<u16>,
+    quorum: Option<QuorumName>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum QuorumName {
+    Strict,
+    Sloppy,
+    Default,
 }
 
 #[derive(Deserialize)]
@@ -155,16 +165,17 @@ async fn list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let mut listed = listed_tables(view.tables(), &usage.tables);
     listed.retain(|name, _| state.backend.may_read(principal, Resource::Table(name.as_bytes())));
     let other = if state.backend.may_read(principal, Resource::Everything) { usage.other } else { Usage::default() };
-    Ok(response::json(StatusCode::OK, &TableListJson::new(view.tables(), listed, other, usage.missing)))
+    Ok(response::json(
+        StatusCode::OK,
+        &TableListJson::new(view.tables(), view.table_defaults, listed, other, usage.missing),
+    ))
 }
 
 fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let table = path::parse_table(Route::Table, parts.uri.path())?;
     BulkParams::parse(state, parts, &TABLE_READ)?;
-    Ok(response::json(
-        StatusCode::OK,
-        &SettingsJson::new(state.backend.view().ok_or_else(Failure::uninitialized)?.tables(), table.as_str()),
-    ))
+    let view = state.backend.view().ok_or_else(Failure::uninitialized)?;
+    Ok(response::json(StatusCode::OK, &SettingsJson::new(view.tables(), view.table_defaults, table.as_str())))
 }
 
 async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
@@ -189,6 +200,9 @@ async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
     let mut run = BulkRun::new(state, client_identity(parts)?, &params, action);
     if hides_siblings(before, settings) {
         // No sibling may be discarded for settings that are then rejected.
+        if settings.quorum.is_some() {
+            view.formats.require(FormatLevel::V3, "a table's quorum")?;
+        }
         let checked = view.tables().change(&table, Some(settings), "", state.backend.now());
         checked.map_err(|error| ApiError::failed(FailureCode::BadInput, error.to_string()))?;
         if params.discard_siblings {
@@ -209,13 +223,13 @@ async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
     }
     let (tables, lagging) =
         change(state, parts, &view, &table, Some(settings)).await.map_err(|error| run.report(error))?;
-    let table = Some(SettingsJson::new(&tables, name));
+    let table = Some(SettingsJson::new(&tables, view.table_defaults, name));
     Ok(response::json(StatusCode::OK, &TableProgressJson { table, lagging, ..progress }))
 }
 
 fn parse_settings(body: &[u8]) -> Result<SettingsChange, ApiError> {
     let invalid = |reason: &str| {
-        let example = r#"{"conflicts": "siblings", "ttl_ms": 3600000, "versions": 1}"#;
+        let example = r#"{"conflicts": "siblings", "ttl_ms": 3600000, "versions": 1, "quorum": "strict"}"#;
         let text = format!("invalid table settings ({reason:.200}); send an object with any fields of {example}");
         ApiError::failed(FailureCode::BadInput, text)
     };
@@ -223,13 +237,18 @@ fn parse_settings(body: &[u8]) -> Result<SettingsChange, ApiError> {
     if !body.trim_ascii_start().starts_with(b"{") {
         return Err(invalid("not a JSON object"));
     }
-    let SettingsBody { conflicts, ttl_ms, versions } =
+    let SettingsBody { conflicts, ttl_ms, versions, quorum } =
         serde_json::from_slice(body).map_err(|error| invalid(&error.to_string()))?;
     let conflicts = conflicts.map(|name| match name {
         PolicyName::Siblings => ConflictPolicy::Siblings,
         PolicyName::Lww => ConflictPolicy::LastWriterWins,
     });
-    Ok(SettingsChange { conflicts, ttl_ms, versions })
+    let quorum = quorum.map(|name| match name {
+        QuorumName::Strict => Some(Strictness::Strict),
+        QuorumName::Sloppy => Some(Strictness::Sloppy),
+        QuorumName::Default => None,
+    });
+    Ok(SettingsChange { conflicts, ttl_ms, versions, quorum })
 }
 
 async fn drop_table(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
@@ -271,20 +290,20 @@ async fn change(
     let expected = view.tables().entry(name).map(|entry| entry.stamp);
     let change = TableChange { name: name.to_owned(), expected, settings };
     let tables = state.monitor.change_table(principal(client)?, access::source(parts), change).await?;
-    let Some(stamp) = tables.entry(name).map(|entry| entry.stamp) else { return Ok((tables, Vec::new())) };
+    let Some(entry) = tables.entry(name) else { return Ok((tables, Vec::new())) };
     let waits = view.roster.members().iter().map(|member| async move {
-        let confirmed = tokio::time::timeout(PROPAGATION_TIMEOUT, confirm(state, member.id, name, stamp)).await;
+        let confirmed = tokio::time::timeout(PROPAGATION_TIMEOUT, confirm(state, member.id, name, entry)).await;
         confirmed.ok().flatten().is_none().then(|| member.name.clone())
     });
     let lagging = join_all(waits.collect::<Vec<_>>()).await.into_iter().flatten().collect();
     Ok((tables, lagging))
 }
 
-/// Waits until `node` has the settings of a table from `stamp` or later. Returns `None` if it does not reply.
-async fn confirm(state: &AppState, node: NodeId, name: &str, stamp: Hlc) -> Option<()> {
+/// Waits until `node` has this entry of a table or a later one. Returns `None` if it does not reply.
+async fn confirm(state: &AppState, node: NodeId, name: &str, entry: &TableEntry) -> Option<()> {
     loop {
         let reply = state.monitor.query_member(node, MemberQuery::Tables).await.ok()?;
-        if Tables::from_record(&reply.body).ok()?.entry(name).is_some_and(|entry| entry.stamp >= stamp) {
+        if Tables::from_record(&reply.body).ok()?.entry(name) >= Some(entry) {
             return Some(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

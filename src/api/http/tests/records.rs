@@ -69,6 +69,15 @@ fn sloppy_update_writes_a_sibling_when_its_read_fails() {
 }
 
 #[test]
+fn update_reads_again_if_a_strict_table_refuses_its_sibling() {
+    let server = TestServer::open();
+    server.send(&patch(&json!({"set": {"bread": "2"}}))).assert_status(200);
+    server.backend.script(ScriptedReply::FailThen(FailureCode::QuorumNotMet, FailureCode::Conflict));
+    assert_eq!(server.send(&patch(&json!({"set": {"bread": "3"}}))).assert_status(200).json()["versions"], 1);
+    assert_eq!(server.backend.last_request().strictness, Strictness::Strict);
+}
+
+#[test]
 fn rejection_after_an_unconfirmed_attempt_is_not_reported_as_definite() {
     let server = TestServer::open();
     server.backend.script(ScriptedReply::FailThen(FailureCode::QuorumNotMet, FailureCode::TooLarge));

@@ -119,6 +119,12 @@ impl ClusterMetadata {
         Self { access: AccessPolicy::default(), ..self.clone() }
     }
 
+    /// Returns the metadata without any table settings.
+    #[must_use]
+    pub fn without_tables(self) -> Self {
+        Self { tables: Tables::default(), ..self }
+    }
+
     /// Returns the grants, bearer tokens and S3 access keys.
     #[must_use]
     pub const fn access(&self) -> &AccessPolicy {

@@ -9,6 +9,9 @@
 //! race, but cannot block later changes. A dropped table keeps a tombstone entry, so that older settings cannot return.
 //! Tombstones do not count toward the limit on tables with settings.
 //! A table without an entry keeps siblings and has no default TTL.
+//!
+//! Format level 3 adds a table's quorum and its reserved names, which are encoded after all entries. An entry is
+//! greater with them than without, so a reservation needs no new timestamp, and never undoes a concurrent change.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -17,10 +20,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::formats::FormatLevel;
 use crate::types::limits::TTL_MAX;
-use crate::types::{ConflictPolicy, Hlc, TableName, WallTime};
+use crate::types::{ConflictPolicy, Hlc, Strictness, TableName, WallTime};
+use crate::wire::{decode_control, encode_control};
 
-/// A table's conflict policy, default TTL and number of cell versions to keep.
+/// A table's conflict policy, default TTL, number of cell versions to keep, and quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct TableSettings {
     /// The policy for concurrent versions of an item.
@@ -29,6 +34,11 @@ pub struct TableSettings {
     pub ttl_ms: Option<u64>,
     /// The number of versions kept per cell in column families that specify none. `None` means one.
     pub versions: Option<u16>,
+    /// Whether the nodes make every request strict. `None` selects the cluster setting `table_quorum`.
+    ///
+    /// Release 0.3 lacks this field, so each format that has table settings encodes it separately.
+    #[serde(skip)]
+    pub quorum: Option<Strictness>,
 }
 
 /// The latest settings of one table, with the timestamp and author of the change.
@@ -41,6 +51,9 @@ pub struct TableEntry {
     pub settings: Option<TableSettings>,
     /// The name of the administrator or principal who made the change.
     pub author: String,
+    /// The suffix bits of the table's own name and of its reserved names, or 0 before [`Tables::reserve`].
+    #[serde(skip)]
+    reserved: u32,
 }
 
 /// A last-writer-wins map from table name to settings, including entries for dropped tables.
@@ -109,7 +122,7 @@ impl Tables {
     pub fn initial(tables: impl IntoIterator<Item = (String, ConflictPolicy)>) -> Self {
         let entry = |conflicts| {
             let settings = Some(TableSettings { conflicts, ..TableSettings::default() });
-            TableEntry { stamp: Hlc::ZERO, settings, author: String::new() }
+            TableEntry { stamp: Hlc::ZERO, settings, author: String::new(), reserved: 0 }
         };
         Self(tables.into_iter().map(|(name, conflicts)| (name, entry(conflicts))).collect())
     }
@@ -142,6 +155,61 @@ impl Tables {
         self.0.get(name).and_then(|entry| entry.settings).unwrap_or_default()
     }
 
+    /// Returns whether the table has settings.
+    #[must_use]
+    pub fn is_configured(&self, name: &TableName) -> bool {
+        self.entry(name.as_str()).is_some_and(|entry| entry.settings.is_some())
+    }
+
+    /// Returns a configured table whose name differs from `name` only in its suffixes.
+    #[must_use]
+    pub fn find_similar(&self, name: &TableName) -> Option<TableName> {
+        name.similar_names().find(|other| self.is_configured(other))
+    }
+
+    fn configured(&self) -> impl Iterator<Item = (TableName, &TableEntry)> {
+        self.iter().filter_map(|(name, entry, _)| Some((TableName::new(name.to_owned().into()).ok()?, entry)))
+    }
+
+    /// Returns whether a configured table has yet to reserve its similar names.
+    #[must_use]
+    pub fn needs_reservation(&self) -> bool {
+        self.iter().any(|(_, entry, _)| entry.reserved == 0)
+    }
+
+    /// Returns a delta in which each table that has yet to do so reserves the similar names that `is_unused` accepts.
+    #[must_use]
+    pub fn reserve(&self, is_unused: impl Fn(&TableName) -> bool) -> Self {
+        let entries = self.configured().filter(|(_, entry)| entry.reserved == 0).map(|(name, entry)| {
+            let unused = name.similar_names().filter(&is_unused);
+            let reserved = unused.fold(name.suffix_bit(), |bits, other| bits | other.suffix_bit());
+            (name.as_str().to_owned(), TableEntry { reserved, ..entry.clone() })
+        });
+        Self(entries.collect())
+    }
+
+    /// Returns a delta that adds the name of a dropped table to the reservations of the similar tables.
+    #[must_use]
+    pub fn reserve_dropped(&self, dropped: &TableName) -> Self {
+        let entries = dropped.similar_names().filter_map(|name| {
+            let entry = self.entry(name.as_str()).filter(|entry| entry.reserved != 0)?;
+            let reserved = entry.reserved | dropped.suffix_bit();
+            Some((name.as_str().to_owned(), TableEntry { reserved, ..entry.clone() }))
+        });
+        Self(entries.collect())
+    }
+
+    /// Returns the suffix bits of the reserved names that have no settings, by stem.
+    pub(crate) fn reserved_names(&self) -> BTreeMap<String, u32> {
+        let mut stems = BTreeMap::<String, (u32, u32)>::new();
+        for (name, entry) in self.configured() {
+            let (reserved, configured) = stems.entry(name.stem().to_owned()).or_default();
+            *reserved |= entry.reserved;
+            *configured |= name.suffix_bit();
+        }
+        stems.into_iter().map(|(stem, (reserved, configured))| (stem, reserved & !configured)).collect()
+    }
+
     /// Returns whether no table has ever had settings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -170,12 +238,13 @@ impl Tables {
         if needs_slot && self.iter().count() >= Self::CONFIGURED_MAX {
             return Err(TablesError::Full);
         }
+        let reserved = if settings.is_some() { known.map_or(0, |entry| entry.reserved) } else { 0 };
         let known = known.map_or(Hlc::ZERO, |entry| entry.stamp);
         let stamp = known.tick(now);
         if stamp <= known {
             return Err(TablesError::LastStamp);
         }
-        let entry = TableEntry { stamp, settings, author: author.to_owned() };
+        let entry = TableEntry { stamp, settings, author: author.to_owned(), reserved };
         Ok(Self(BTreeMap::from([(name.as_str().to_owned(), entry)])))
     }
 
@@ -201,17 +270,38 @@ impl Tables {
     /// Encodes all table entries for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Bytes {
-        postcard::to_allocvec(self).expect("table entries are always serializable").into()
+        self.to_record_at(FormatLevel::LATEST)
+    }
+
+    /// Encodes all table entries without the fields that `level` lacks.
+    #[must_use]
+    pub fn to_record_at(&self, level: FormatLevel) -> Bytes {
+        let appended: Vec<_> = self.iter().map(|(_, entry, settings)| (settings.quorum, entry.reserved)).collect();
+        if level < FormatLevel::V3 || appended.iter().all(|fields| *fields == (None, 0)) {
+            return encode_control(self);
+        }
+        encode_control(&(self, appended))
     }
 
     /// Decodes and validates table entries that [`Tables::to_record`] encoded.
     pub fn from_record(record: &[u8]) -> Result<Self, TablesError> {
-        let (tables, rest) = postcard::take_from_bytes::<Self>(record).map_err(|_| TablesError::Malformed)?;
+        let (mut tables, rest) = postcard::take_from_bytes::<Self>(record).map_err(|_| TablesError::Malformed)?;
+        if !rest.is_empty() {
+            let appended: Vec<(Option<Strictness>, u32)> =
+                decode_control(rest, "tables").map_err(|_| TablesError::Malformed)?;
+            if appended.is_empty() || appended.len() != tables.iter().count() {
+                return Err(TablesError::Malformed);
+            }
+            let configured = tables.0.values_mut().filter_map(|it| Some((it.settings.as_mut()?, &mut it.reserved)));
+            for ((settings, reserved), fields) in configured.zip(appended) {
+                (settings.quorum, *reserved) = fields;
+            }
+        }
         let is_entry = |(name, entry): (&String, &TableEntry)| {
             let named = TableName::new(name.clone().into()).is_ok() && entry.author.len() <= AUTHOR_BYTES_MAX;
             named && entry.settings.is_none_or(|settings| settings.validate().is_ok())
         };
-        if !rest.is_empty() || !tables.0.iter().all(is_entry) {
+        if !tables.0.iter().all(is_entry) {
             return Err(TablesError::Malformed);
         }
         Ok(tables)

@@ -666,7 +666,8 @@ fn handoff_and_transfer_messages_are_pinned() {
 #[test]
 fn administrative_messages_are_pinned() {
     let (node, timeout, name) = (NodeId::new(4), Duration::from_millis(1_500), || "t".to_owned());
-    let settings = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(2), versions: Some(3) };
+    let settings =
+        TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(2), versions: Some(3), quorum: None };
     let target = wire::ReachTarget { node, address: "kv.example:7400".parse().unwrap(), shard_ports: vec![7401] };
     let copy = wire::PartitionCopy {
         partition: PartitionId::new(3),

@@ -103,6 +103,26 @@ impl TableName {
         Self::new(format!("{base}~{stripes}{suffix}").into())
     }
 
+    /// Returns the name without its suffixes: `pages` for `pages~16.cas`.
+    #[must_use]
+    pub fn stem(&self) -> &str {
+        let name = self.as_str();
+        name.split_once('~').map_or_else(|| name.strip_suffix(CAS_SUFFIX).unwrap_or(name), |(stem, _)| stem)
+    }
+
+    /// Returns the other valid names with the same [stem](Self::stem).
+    pub fn similar_names(&self) -> impl Iterator<Item = Self> {
+        let stem = self.stem();
+        let bases = STRIPE_COUNTS.iter().map(move |count| format!("{stem}~{count}")).chain([stem.to_owned()]);
+        let names = bases.flat_map(|base| [format!("{base}{CAS_SUFFIX}"), base]);
+        names.filter_map(|name| Self::new(name.into()).ok()).filter(move |name| name != self && name.stem() == stem)
+    }
+
+    /// Returns a bit that tells this name from all similar ones. It is part of the format of the table settings.
+    pub(crate) fn suffix_bit(&self) -> u32 {
+        1 << (2 * self.stripes().map_or(0, |stripes| stripes.ilog2() + 1) + u32::from(self.is_linearizable()))
+    }
+
     /// Returns a valid name of an ordered table for messages, if possible one like this name.
     #[must_use]
     pub fn ordered_example(&self) -> String {

@@ -11,7 +11,7 @@ use super::{BackupStatus, NodeFault, ReplicaHealth, WireError};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
-use crate::settings::NodeSettings;
+use crate::settings::{NodeSettings, TableDefaults};
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, HostPort, NodeId, PartitionId};
 use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 
@@ -92,6 +92,27 @@ pub struct TableChange {
     pub expected: Option<Hlc>,
     /// The new settings, or `None` to remove the table's settings.
     pub settings: Option<TableSettings>,
+}
+
+impl TableChange {
+    /// Encodes the request. A quorum is appended, and needs format level 3.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        match self.settings.and_then(|settings| settings.quorum) {
+            Some(quorum) => encode_control(&(self, quorum)),
+            None => encode_control(self),
+        }
+    }
+
+    /// Decodes a request of any supported protocol version.
+    pub fn decode(body: &[u8]) -> Result<Self, WireError> {
+        let what = "table change";
+        let (mut change, appended) = decode_with_layout::<Self>(body, what)?;
+        if !appended.is_empty() {
+            change.settings.as_mut().ok_or(WireError::Control(what))?.quorum = Some(decode_control(appended, what)?);
+        }
+        Ok(change)
+    }
 }
 
 /// A request to check that the sender has `admin` access to a table.
@@ -569,14 +590,24 @@ impl NodeStatus {
         if level < FormatLevel::V3 {
             return encode_control(&self);
         }
-        encode_control(&(&self, &self.health.replicas, &self.health.faults))
+        encode_control(&(&self, &self.health.replicas, &self.health.faults, self.table_defaults()))
+    }
+
+    /// Returns the node's cluster settings for tables.
+    #[must_use]
+    pub fn table_defaults(&self) -> TableDefaults {
+        self.settings.as_ref().and_then(|it| it.effective).map(|it| it.tables).unwrap_or_default()
     }
 
     /// Decodes a report of any supported protocol version.
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
         let (mut status, appended) = decode_with_layout::<Self>(body, "status")?;
         if !appended.is_empty() {
-            (status.health.replicas, status.health.faults) = decode_control(appended, "status")?;
+            let tables;
+            (status.health.replicas, status.health.faults, tables) = decode_control(appended, "status")?;
+            if let Some(effective) = status.settings.as_mut().and_then(|it| it.effective.as_mut()) {
+                effective.tables = tables;
+            }
         }
         Ok(status)
     }

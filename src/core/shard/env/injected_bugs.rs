@@ -225,6 +225,8 @@ pub enum InjectedBug {
     HideBacklog,
     /// Violates I23 (a healthy majority serves): an owner that fails a request of its own APIs tries no other owner.
     FailWithoutForwarding,
+    /// Violates I7 (acknowledgments are accurate): a sloppy request for a strict table stays sloppy.
+    IgnoreStrictTable,
     /// Violates I23 (a healthy majority serves): an owner with a wrong clock serves expired linearizable items, and the
     /// other owners leave their deletion to it.
     ExpiryNeedsFirstOwner,
@@ -256,7 +258,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 108] = [
+    pub const ALL: [Self; 109] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -352,6 +354,7 @@ impl InjectedBug {
         Self::TimeOutQueuedFrames,
         Self::HideBacklog,
         Self::FailWithoutForwarding,
+        Self::IgnoreStrictTable,
         Self::ExpiryNeedsFirstOwner,
         Self::ReadWithoutProposer,
         Self::ReadIgnoresFirstPromise,

@@ -12,6 +12,7 @@ mod injected_bugs;
 mod output;
 mod owners;
 mod peers;
+mod table_rules;
 mod throttle;
 mod tickets;
 mod transfer_rate;
@@ -41,7 +42,7 @@ use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
 use quorate_protocol::types::{
-    Address, ConflictPolicy, Durability, Hlc, Instant, NodeId, PartitionId, Quorum, TableName, WallTime,
+    Address, ConflictPolicy, Durability, Hlc, Instant, NodeId, PartitionId, TableName, WallTime,
 };
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
@@ -621,14 +622,6 @@ impl ShardEnv {
     pub(crate) fn accepts_lost_votes(&self, partition: PartitionId) -> bool {
         let is_accepted = |node| self.view.registry.removal(node).is_some_and(|removal| removal.accept_loss);
         self.config.accept_loss || self.owner_nodes(partition).any(is_accepted)
-    }
-
-    /// Validates a request's R and W, substituting the cluster's default for a value of zero.
-    pub(crate) fn quorum(&self, r: u8, w: u8) -> Result<Quorum, Failure> {
-        let or = |requested: u8, default: u8| if requested == 0 { default } else { requested };
-        let n = self.view.layout.parameters().replicas;
-        Quorum::new(n, or(r, self.view.read_quorum), or(w, self.view.write_quorum))
-            .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
     }
 }
 

@@ -97,6 +97,7 @@ impl RegisterCoordinator {
         let mut update = UpdateRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         update.receipt_key = frame.header.receipt_key();
         validate_linearizable(&update.address)?;
+        cx.env().admit_update(&update)?;
         self.handle_request(cx, monitor, (source, frame), update.address.clone(), Some(update))
     }
 

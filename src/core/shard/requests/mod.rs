@@ -205,8 +205,9 @@ impl RequestCoordinator {
         cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
-        request: GetRequest,
+        mut request: GetRequest,
     ) -> Result<(), Failure> {
+        request.consistency = cx.env().admit_consistency(request.address.table(), request.consistency)?;
         let body = frame.body.clone();
         match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
@@ -231,9 +232,10 @@ impl RequestCoordinator {
         frame: Frame,
     ) -> Result<(), Failure> {
         let body = frame.body.clone();
-        let request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
+        let mut request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
         let ordinary = request.address.table().require_ordinary("sets, records, rows or siblings");
         ordinary.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
+        request.consistency = cx.env().admit_put(&request)?;
         match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
@@ -259,7 +261,7 @@ impl RequestCoordinator {
         hash: KeyHash,
     ) -> Result<(), Failure> {
         // Zero selects the default. A get needs W only for a write-back.
-        let quorum = cx.env().quorum(request.consistency.required, 0)?;
+        let quorum = cx.env().quorum(request.address.table(), request.consistency.required, 0)?;
         let get = ClientRequest::Get { write_back: Consistency::strict(quorum.w()) };
         let consistency = Consistency { required: quorum.r(), ..request.consistency };
         let operation = Operation::new(cx.env(), source, header, request.address, placement, hash, consistency, get);
@@ -286,7 +288,7 @@ impl RequestCoordinator {
             cx.check_space_for_file(request.address.table().as_bytes(), request.value.len())?;
         }
         // Zero selects the default. A put needs R only for a pre-read.
-        let quorum = cx.env().quorum(0, request.consistency.required)?;
+        let quorum = cx.env().quorum(request.address.table(), 0, request.consistency.required)?;
         let context = validate_put(cx, &request)?;
         let address = request.address.clone();
         let consistency = Consistency { required: quorum.w(), ..request.consistency };

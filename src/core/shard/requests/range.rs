@@ -184,8 +184,9 @@ impl RangeCoordinator {
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let request = RangeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let mut request = RangeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         validate_range(&request)?;
+        request.consistency = cx.env().admit_consistency(request.first.table(), request.consistency)?;
         let original = frame.clone();
         match cx.env_mut().route(source, &request.first, frame)? {
             Destination::Handled => Ok(()),
@@ -221,7 +222,7 @@ impl RangeCoordinator {
     ) -> Result<(), Failure> {
         let r = match request.first.table().is_linearizable() {
             true => cx.env().majority(),
-            false => cx.env().quorum(request.consistency.required, 0)?.r(),
+            false => cx.env().quorum(request.first.table(), request.consistency.required, 0)?.r(),
         };
         let owners = *cx.env().owners(partition);
         let local_slot = owners.slot_of(cx.env().view.my_index());

@@ -41,6 +41,7 @@ mod scrub;
 mod slow_log;
 mod slow_peers;
 mod stats;
+mod strict_tables;
 mod touch;
 mod transfer;
 mod ttl;

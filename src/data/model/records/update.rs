@@ -57,7 +57,7 @@ impl RecordUpdate {
         timeout: Duration,
     ) -> Result<PutReply, I::Error> {
         let deadline = items.instant().after(timeout);
-        let quorum = if self.replace { quorum.for_timestamped(write_id, items.now()) } else { quorum };
+        let mut quorum = if self.replace { quorum.for_timestamped(write_id, items.now()) } else { quorum };
         let requested = ttl.is_some().then(|| request_expiry(ttl, || items.now())).transpose()?;
         let mut attempt = supplied.unwrap_or(Attempt::First);
         // Many updates of one large record can fill the queues between its owners, so that quorums fail immediately.
@@ -86,6 +86,7 @@ impl RecordUpdate {
                 Ok(prepared) => prepared,
             };
             let PreparedUpdate { value, expires_at, mode, token } = prepared.clone();
+            let is_blind = mode == WriteMode::Patch && token.is_empty() && quorum.strictness == Strictness::Sloppy;
             let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
             let error = match items.put_attempt(request, attempt).await {
                 Ok(reply) => return Ok(reply),
@@ -94,6 +95,11 @@ impl RecordUpdate {
             let needs_new_id = match I::failure_code(&error) {
                 // Another attempt may still be in flight, and only a receipt for the same ID stops it.
                 Some(FailureCode::TooManySiblings) => false,
+                // A strict table refuses an update that has not read the record. Only the nodes know the setting.
+                Some(FailureCode::Conflict) if is_blind => {
+                    quorum.strictness = Strictness::Strict;
+                    false
+                }
                 // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
                 Some(FailureCode::OutcomeUnknown) if supplied.is_none() => {
                     indeterminate = Some(error);

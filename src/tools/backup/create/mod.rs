@@ -196,7 +196,7 @@ impl<'a> BackupJob<'a> {
         let mut manifest = self.manifest.borrow_mut();
         for (name, _, settings) in tables.iter() {
             if TableOwner::of(name.as_bytes()) == TableOwner::Application {
-                manifest.tables.entry(name.to_owned()).or_default().settings = Some(*settings);
+                manifest.tables.entry(name.to_owned()).or_default().set_settings(*settings);
             }
         }
         let summaries = buckets.into_iter().map(|bucket| {

@@ -195,7 +195,10 @@ impl RestorePlan<'_> {
                 return refuse(collection, "other settings");
             }
         }
-        let must_be_empty = |target: &RestoreTarget| target.new_settings.is_some() && !self.options.existing.replaces();
+        let must_be_empty = |target: &RestoreTarget| {
+            let is_changed = target.new_settings.is_some_and(|new| new != target.old_settings.unwrap_or_default());
+            is_changed && !self.options.existing.replaces()
+        };
         if !self.targets.values().any(must_be_empty) {
             return Ok(());
         }

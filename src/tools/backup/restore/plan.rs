@@ -1,10 +1,12 @@
 //! The checks that precede a restore. They read the backup's indexes and scan the cluster, but change nothing.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::objects::{BucketName, object_at};
-use quorate_protocol::settings::SettingValues;
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::ring::TableSettings;
+use quorate_protocol::settings::{Setting, SettingValues};
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
 use super::delete::hash_of;
@@ -73,7 +75,11 @@ impl<'a> RestorePlan<'a> {
     /// Checks that the cluster can store everything that a backup may contain.
     async fn check_format_level(&self) -> Result<()> {
         let formats = self.cluster.retry(async || Ok(self.cluster.client.tables().formats().await?)).await?;
-        formats.check_runnable().map_err(|error| BackupError::Refused(error.to_string()))
+        formats.check_runnable().map_err(|error| BackupError::Refused(error.to_string()))?;
+        if self.targets.values().any(|target| target.new_settings.is_some_and(|it| it.quorum.is_some())) {
+            formats.require(FormatLevel::V3, "a table's quorum").map_err(|it| BackupError::Refused(it.message))?;
+        }
+        Ok(())
     }
 
     async fn check_access(&mut self) -> Result<()> {
@@ -112,7 +118,15 @@ impl<'a> RestorePlan<'a> {
         for (&setting, &value) in saved {
             let effective = members.iter().filter_map(|(_, status)| status.settings.as_ref()?.effective);
             let current = effective.map(|settings| settings.get(setting)).max();
-            let is_applicable = !setting.is_quorum() || *replicas == session.replicas();
+            let is_applicable = match setting {
+                // The cluster's own implicit tables must stay writable.
+                Setting::ImplicitTables => {
+                    let usage = client.tables().usage().await;
+                    let is_restored = |name: &TableName| self.targets.contains_key(&Collection::Table(name.clone()));
+                    usage.missing.is_empty() && usage.tables.keys().all(|it| it.is_model_table() || is_restored(it))
+                }
+                _ => !setting.is_quorum() || *replicas == session.replicas(),
+            };
             if is_applicable && !stored.contains_key(&setting) && current < Some(value) {
                 self.raised_settings.insert(setting, value);
             } else if current != Some(value) {
@@ -208,12 +222,18 @@ impl<'a> RestorePlan<'a> {
     async fn check_settings(&mut self) -> Result<()> {
         let tables = self.cluster.retry(async || Ok(self.cluster.client.tables().all().await?)).await?;
         let is_whole = self.options.selection.as_ref().is_none_or(|only| only.key.is_none());
+        let defaults = self.cluster.retry(async || Ok(self.cluster.client.tables().defaults().await?)).await?;
+        let requires_create = defaults.requires_create || self.raised_settings.contains_key(&Setting::ImplicitTables);
+        let configured = self.targets.iter().filter(|(_, target)| target.new_settings.is_some());
+        let configured: BTreeSet<_> = configured.filter_map(|(collection, _)| collection.table()).collect();
         for (collection, target) in &mut self.targets {
             let Collection::Table(table) = collection else { continue };
             let (saved, current) =
                 (target.new_settings.take(), tables.entry(table.as_str()).and_then(|it| it.settings));
             target.old_settings = current;
             let (wanted, effective) = (saved.unwrap_or_default(), current.unwrap_or_default());
+            // A backup from before the table became strict must not end that guarantee.
+            let wanted = TableSettings { quorum: wanted.quorum.or(effective.quorum), ..wanted };
             if is_whole && (target.existing == 0 || self.options.existing.replaces()) {
                 target.new_settings = (wanted != effective || saved.is_some() && current.is_none()).then_some(wanted);
             } else if (wanted.conflicts, effective.conflicts)
@@ -227,6 +247,11 @@ impl<'a> RestorePlan<'a> {
             } else if wanted != effective {
                 self.cluster.progress.warn(format!("{collection} keeps its settings, which differ from the backup's"));
             }
+            // An implicit table is created if the nodes might otherwise refuse its items.
+            let has_settings = |other: TableName| tables.is_configured(&other) || configured.contains(&other);
+            if current.is_none() && (requires_create || table.similar_names().any(has_settings)) {
+                target.new_settings.get_or_insert_default();
+            }
         }
         Ok(())
     }
@@ -238,7 +263,7 @@ fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result
         let name = TableName::new(name.clone().into()).ok()?;
         Some((
             Collection::Table(name),
-            RestoreTarget { counts: table.counts, new_settings: table.settings, ..RestoreTarget::default() },
+            RestoreTarget { counts: table.counts, new_settings: table.settings(), ..RestoreTarget::default() },
         ))
     });
     let buckets = manifest.buckets.iter().map(|(name, bucket)| {

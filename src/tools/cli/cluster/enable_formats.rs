@@ -24,7 +24,7 @@ use quorate_protocol::types::{HostPort, plural};
 use serde::Serialize;
 
 use super::admin::{MemberArgs, dial_any};
-use super::settings::{Assignment, ConsequenceArgs, InitialSettings};
+use super::settings::{Assignment, ConsequenceArgs, InitialSettings, ensure_tables_stay_writable};
 use crate::connection::{Connector, block_on};
 use crate::exit_code::{CommandOutcome, UnknownOutcome, is_unknown_outcome};
 use crate::output;
@@ -66,6 +66,7 @@ struct Summary {
 
 /// Runs `quorate cluster enable-formats`.
 pub(super) fn run(args: EnableFormatsArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    ensure_tables_stay_writable(&args.settings, &args.member, connector)?;
     let (nodes, credentials, timeout) = args.member.resolve(connector)?;
     let summary = block_on(enable(&nodes, &credentials, timeout, &args.settings, &args.consequences.allowed()))?;
     if args.json {

@@ -5,13 +5,13 @@ use std::str::FromStr;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use futures_util::future::try_join_all;
-use quorate_client::AdminClient;
+use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_config::ByteSize;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::settings::{
     ClusterSettings, Consequence, EffectiveSettings, Setting, SettingValues, SettingsChange,
 };
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{TableName, WallTime};
 use quorate_report::cell::{TableCell, TableColumn};
 use quorate_report::findings::Placement;
 use quorate_report::member_status::MemberStatus;
@@ -22,9 +22,10 @@ use super::CreatePlan;
 use super::admin::MemberArgs;
 use super::retry::PermanentError;
 use crate::access::session;
-use crate::connection::Connector;
+use crate::connection::{Connector, block_on};
 use crate::exit_code::{CommandOutcome, UsageError};
 use crate::output::{self, Colors};
+use crate::tables::guarantee_note;
 use crate::text_table::TextTable;
 
 /// Show the cluster settings, and the node settings that should agree.
@@ -45,8 +46,8 @@ pub(super) struct SettingsArgs {
 /// A change that weakens a guarantee is refused without the flag that names its consequence.
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
-    /// Setting and its value, or default: `read_quorum=3`, `write_quorum=3`, `value_bytes_max=4MiB` or
-    /// `purge_after=6h`.
+    /// Setting and its value, or default: `read_quorum=3`, `write_quorum=3`, `value_bytes_max=4MiB`,
+    /// `purge_after=6h`, `table_quorum=strict` or `implicit_tables=off`.
     #[arg(required = true, value_name = "NAME=VALUE")]
     settings: Vec<Assignment>,
     #[command(flatten)]
@@ -58,7 +59,7 @@ pub(super) struct SetArgs {
 /// The flags that accept the consequences of a change.
 #[derive(Debug, Args)]
 pub(super) struct ConsequenceArgs {
-    /// Allow a quorum below a majority. Strict reads can then miss acknowledged writes and return deleted values.
+    /// Allow a quorum below a majority, or a return to sloppy tables. Reads can then return old and deleted values.
     #[arg(long)]
     allow_stale_reads: bool,
     /// Allow a lower value size limit. Larger stored values stay readable, but cannot be updated or restored.
@@ -105,6 +106,9 @@ pub(crate) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
         Setting::ReadQuorum | Setting::WriteQuorum => text.parse().context("expected a number of replicas")?,
         Setting::ValueBytesMax => text.parse::<ByteSize>()?.as_bytes(),
         Setting::PurgeAfter => humantime::parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX),
+        Setting::TableQuorum | Setting::ImplicitTables => (0..=1)
+            .find(|value| setting.format(*value) == text)
+            .with_context(|| format!("expected {} or {}", setting.format(0), setting.format(1)))?,
     };
     Ok(setting.validate(value)?)
 }
@@ -157,6 +161,7 @@ impl SettingsArgs {
 impl SetArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
         let allowed = self.consequences.allowed();
+        ensure_tables_stay_writable(&self.settings, &self.member, connector)?;
         session::run(self.member, connector, async |session| {
             let values = resolve(&self.settings, session.replicas())?;
             // A member of release 0.3 may apply a value from its configuration, which the others do not know.
@@ -173,9 +178,47 @@ impl SetArgs {
                 "the settings were changed concurrently; check `quorate cluster settings` and retry"
             );
             output::print(format!("set {}\n", describe(&values)).as_bytes())?;
+            if values.get(&Setting::TableQuorum) == Some(&1) {
+                let lagging: Vec<_> = session.failed().iter().map(|(name, _)| name.clone()).collect();
+                let hints = session.statuses().await.ok().map(|all| all.iter().map(|(_, status)| status.hints).sum());
+                output::print(guarantee_note(&lagging, hints).as_bytes())?;
+            }
             Ok(session::confirmed_outcome(session))
         })
     }
+}
+
+/// Fails if `assignments` turn implicit tables off while one of them has items.
+pub(super) fn ensure_tables_stay_writable(
+    assignments: &[Assignment],
+    member: &MemberArgs,
+    connector: &Connector,
+) -> anyhow::Result<()> {
+    if !assignments.contains(&Assignment { setting: Setting::ImplicitTables, value: Some(1) }) {
+        return Ok(());
+    }
+    let (nodes, credentials, timeout) = member.clone().resolve(connector)?;
+    let mut options = ClientOptions::new(nodes, credentials);
+    options.timeouts.request = timeout;
+    let (all, mut usage) = block_on(async {
+        let client = Client::connect(options).await?;
+        let all = client.tables().all().await;
+        let usage = client.tables().usage().await;
+        client.close().await;
+        Ok((all?, usage))
+    })?;
+    if let Some((_, error)) = usage.missing.pop_first() {
+        return Err(error).context("cannot list the implicit tables; nothing was changed");
+    }
+    usage.tables.retain(|name, usage| usage.live_items > 0 && !name.is_model_table() && !all.is_configured(name));
+    let names: Vec<_> = usage.tables.keys().map(TableName::as_str).collect();
+    ensure!(
+        names.is_empty(),
+        "implicit_tables=off would refuse the writes to tables that have items; nothing was changed; first run \
+         `quorate table create` or `quorate table drop` for {}",
+        names.join(", ")
+    );
+    Ok(())
 }
 
 /// The settings that the administrator has given with `--set`, and that the cluster has not stored yet.
@@ -240,7 +283,7 @@ impl InitialSettings {
         }
         ensure!(!members.is_empty(), "the cluster settings are not stored, because no node has confirmed its join");
         // The values have been checked.
-        let allowed = values.keys().map(|setting| setting.consequence()).collect();
+        let allowed = values.keys().filter_map(|setting| setting.consequence()).collect();
         let change = SettingsChange { settings: self.entries, allowed };
         let stored = try_join_all(members.iter().map(|member| member.change_settings(&change))).await;
         stored.context("not every member has confirmed the cluster settings; run the same command again")?;
@@ -285,6 +328,7 @@ mod tests {
             ("read_quorum=0", "between 1 and 7"),
             ("value_bytes_max=9MiB", "between 1B and 8MiB"),
             ("purge_after=31d", "between 1s and 30d"),
+            ("implicit_tables=1", "expected on or off"),
             ("shards=2", "use one of read_quorum, "),
         ] {
             let error = text.parse::<Assignment>().unwrap_err().to_string();

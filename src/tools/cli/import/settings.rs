@@ -1,10 +1,14 @@
 //! Restores the table settings of an export.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, bail};
 use quorate_client::Client;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{ConflictPolicy, TableName};
 
+use crate::jsonl::envelope::InputSummary;
 use crate::output;
 use crate::tables::{describe_settings, ensure_no_siblings, unreached_note};
 
@@ -14,14 +18,30 @@ const REMEDY: &str = "or pass --skip-settings to import only the items";
 /// before the first is changed.
 ///
 /// Existing settings are never overwritten, because a change of the conflict policy can drop values.
-pub(super) async fn restore(client: &Client, exported: &[(TableName, TableSettings)]) -> anyhow::Result<()> {
+pub(super) async fn restore(client: &Client, export: &InputSummary) -> anyhow::Result<()> {
     let tables = client.tables();
     let current = tables.all().await.context("cannot read the table settings")?;
+    let mut exported: BTreeMap<_, _> = export.tables.iter().cloned().collect();
+    if exported.values().any(|settings| settings.quorum.is_some()) {
+        tables.formats().await?.require(FormatLevel::V3, "a table's quorum")?;
+    }
+    // An implicit table is created if the nodes might otherwise refuse its items.
+    let requires_create = tables.defaults().await?.requires_create;
+    for table in export.used_tables.iter().filter(|table| !table.is_model_table() && !current.is_configured(table)) {
+        let has_settings = |other: TableName| current.is_configured(&other) || exported.contains_key(&other);
+        if requires_create || table.similar_names().any(has_settings) {
+            exported.entry(table.clone()).or_default();
+        }
+    }
     let mut missing = Vec::new();
-    for (table, settings) in exported {
+    for (table, settings) in &exported {
         let (name, description) = (table.as_str(), describe_settings(table, settings));
         match current.entry(name).and_then(|entry| entry.settings) {
-            Some(existing) if existing == *settings => continue,
+            Some(existing)
+                if existing == TableSettings { quorum: settings.quorum.or(existing.quorum), ..*settings } =>
+            {
+                continue;
+            }
             Some(existing) => bail!(
                 "the settings of table {name} ({}) differ from those in the export ({description}); change them with \
                  `quorate table set`, {REMEDY}",

@@ -9,13 +9,13 @@
 //! The trailer has the number of item lines and the XXH3-128 of all bytes before it. Input with a header must end with
 //! a matching trailer. Input with neither is a plain list of items.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read as _, Write};
 
 use anyhow::{Context as _, anyhow, ensure};
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
-use quorate_protocol::types::{TableName, plural};
+use quorate_protocol::types::{Strictness, TableName, plural};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -47,6 +47,9 @@ struct RawTableSettings {
     conflicts: String,
     ttl_ms: Option<u64>,
     versions: Option<u16>,
+    /// Release 0.3 rejects an export that has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    quorum: Option<Strictness>,
 }
 
 /// Returns whether `line` starts like the header or trailer of an export file.
@@ -64,8 +67,8 @@ pub(crate) struct ExportWriter<W> {
 impl<W: Write> ExportWriter<W> {
     /// Starts an export file by writing its header line, which holds the settings of `tables`.
     pub(crate) fn start<'a>(out: W, tables: impl IntoIterator<Item = (&'a str, TableSettings)>) -> io::Result<Self> {
-        let tables = tables.into_iter().map(|(name, TableSettings { conflicts, ttl_ms, versions })| {
-            (name.to_owned(), RawTableSettings { conflicts: conflicts.as_str().to_owned(), ttl_ms, versions })
+        let tables = tables.into_iter().map(|(name, TableSettings { conflicts, ttl_ms, versions, quorum })| {
+            (name.to_owned(), RawTableSettings { conflicts: conflicts.as_str().to_owned(), ttl_ms, versions, quorum })
         });
         let header = EnvelopeLine::Header { format: FORMAT, tables: tables.collect() };
         let mut writer = Self { out, hash: Box::default(), lines: 0 };
@@ -101,6 +104,14 @@ pub(crate) struct InputSummary {
     pub(crate) lines: u64,
     /// The table settings from the header of the export file that is being imported.
     pub(crate) tables: Vec<(TableName, TableSettings)>,
+    /// The tables that have items in an export. It is empty for any other input.
+    pub(crate) used_tables: BTreeSet<TableName>,
+}
+
+/// Returns the table of an item line of an export, which is its first field.
+fn exported_table(line: &[u8]) -> Option<TableName> {
+    let name = line.strip_prefix(br#"{"table":""#)?.split(|byte| *byte == b'"').next()?;
+    TableName::new(name.to_vec().into()).ok()
 }
 
 /// Reads all of `input` to validate it before an import. Fails if it is empty, or if it is an export that was truncated
@@ -108,6 +119,7 @@ pub(crate) struct InputSummary {
 pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
     let (mut hash, mut chunk) = (Xxh3Default::new(), Vec::new());
     let (mut header, mut has_trailer, mut lines, mut is_line_start) = (None, false, 0, true);
+    let mut used_tables = BTreeSet::new();
     while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk)? > 0 {
         ensure!(!has_trailer, "unexpected data after the end of the export; import each export separately");
         if is_line_start && is_envelope_line(&chunk) {
@@ -132,8 +144,11 @@ pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
                     has_trailer = true;
                 }
             }
-        } else {
-            lines += u64::from(is_line_start);
+        } else if is_line_start {
+            lines += 1;
+            if header.is_some() {
+                used_tables.extend(exported_table(&chunk));
+            }
         }
         hash.update(&chunk);
         is_line_start = chunk.ends_with(b"\n");
@@ -141,14 +156,14 @@ pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
     }
     ensure!(header.is_some() || lines > 0, "the input is empty; check the command that produced it");
     ensure!(header.is_none() || has_trailer, "the export is truncated after {}; {REMEDY}", plural(lines, "item line"));
-    Ok(InputSummary { digest: hash.digest128(), lines, tables: header.unwrap_or_default() })
+    Ok(InputSummary { digest: hash.digest128(), lines, tables: header.unwrap_or_default(), used_tables })
 }
 
 fn parse_table((name, raw): (String, RawTableSettings)) -> anyhow::Result<(TableName, TableSettings)> {
     let ConflictPolicyArg(conflicts) =
         raw.conflicts.parse().map_err(|error| anyhow!("invalid conflict policy of table {name:?}: {error}"))?;
     let name = TableName::new(name.into()).context("invalid table in the export header")?;
-    Ok((name, TableSettings { conflicts, ttl_ms: raw.ttl_ms, versions: raw.versions }))
+    Ok((name, TableSettings { conflicts, ttl_ms: raw.ttl_ms, versions: raw.versions, quorum: raw.quorum }))
 }
 
 fn format_checksum(hash: &Xxh3Default) -> String {
@@ -162,7 +177,7 @@ mod tests {
     use super::*;
 
     const SETTINGS: TableSettings =
-        TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
+        TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3), quorum: None };
 
     fn export() -> Vec<u8> {
         let mut out = Vec::new();

@@ -82,7 +82,8 @@ impl ClusterMetadata {
         let registry = self.registry.to_record();
         let layout = self.layout.to_record();
         let previous_layout = self.previous_layout.as_ref().map(Layout::to_record);
-        let tables = self.tables.to_record();
+        let tables = self.tables.to_record_at(level);
+        let settings = self.settings.at(level);
         let mut sections = BTreeMap::from([
             (tag::FORMATS, encode_control(&self.formats.capped(level)).into()),
             (tag::REGISTRY, registry),
@@ -97,8 +98,8 @@ impl ClusterMetadata {
         if !self.access.quotas().is_empty() {
             sections.insert(tag::QUOTAS, encode_control(self.access.quotas()).into());
         }
-        if !self.settings.is_empty() {
-            sections.insert(tag::SETTINGS, encode_control(&self.settings).into());
+        if !settings.is_empty() {
+            sections.insert(tag::SETTINGS, encode_control(&settings).into());
         }
         encode_control(&(SECTIONS_FORMAT, sections)).into()
     }

@@ -10,15 +10,22 @@ fn name(text: &str) -> TableName {
 
 fn any_settings() -> impl Strategy<Value = Option<TableSettings>> {
     let policy = prop_oneof![Just(ConflictPolicy::Siblings), Just(ConflictPolicy::LastWriterWins)];
-    let settings = (policy, prop::option::of(1_u64..3), prop::option::of(1_u16..3));
-    prop::option::of(settings.prop_map(|(conflicts, ttl_ms, versions)| TableSettings { conflicts, ttl_ms, versions }))
+    let quorum = prop::option::of(prop_oneof![Just(Strictness::Strict), Just(Strictness::Sloppy)]);
+    let settings = (policy, prop::option::of(1_u64..3), prop::option::of(1_u16..3), quorum);
+    prop::option::of(settings.prop_map(|(conflicts, ttl_ms, versions, quorum)| TableSettings {
+        conflicts,
+        ttl_ms,
+        versions,
+        quorum,
+    }))
 }
 
 fn any_tables() -> impl Strategy<Value = Tables> {
     let entry = ("[abc]", 0_u64..4, any_settings(), "[xy]");
     prop::collection::vec(entry, 0..5).prop_map(|entries| {
-        let entry =
-            |(name, stamp, settings, author)| (name, TableEntry { stamp: Hlc::from_bits(stamp), settings, author });
+        let entry = |(name, stamp, settings, author)| {
+            (name, TableEntry { stamp: Hlc::from_bits(stamp), settings, author, reserved: 0 })
+        };
         Tables(entries.into_iter().map(entry).collect())
     })
 }
@@ -66,7 +73,7 @@ fn future_timestamp_does_not_block_later_table_changes() {
     let wrong = Tables::default().change(&name("carts"), Some(lww), "ann", far).unwrap();
     let corrected = wrong.change(&name("carts"), Some(TableSettings::default()), "bob", NOW).unwrap();
     assert_eq!(wrong.join(corrected).settings("carts"), TableSettings::default());
-    let last = TableEntry { stamp: Hlc::MAX, settings: None, author: String::new() };
+    let last = TableEntry { stamp: Hlc::MAX, settings: None, author: String::new(), reserved: 0 };
     let frozen = Tables(BTreeMap::from([("carts".to_owned(), last)]));
     assert_eq!(frozen.change(&name("carts"), None, "ann", NOW), Err(TablesError::LastStamp));
 }
@@ -107,4 +114,20 @@ fn dropped_table_frees_its_slot_but_keeps_its_name() {
     many.0.values_mut().for_each(|entry| entry.settings = None);
     assert_eq!(create(&many, "new"), Err(TablesError::TooManyNames));
     assert!(create(&many, "t1").is_ok());
+}
+
+#[test]
+fn fields_of_level_3_are_appended_and_survive_a_merge_with_an_older_copy() {
+    let create = |quorum| {
+        let settings = TableSettings { quorum, ..TableSettings::default() };
+        Tables::default().change(&name("t~2"), Some(settings), "ann", NOW).unwrap()
+    };
+    let old = create(None);
+    let new = create(Some(Strictness::Strict)).reserve(|other| other.as_str() == "t.cas");
+    assert_eq!(new.to_record_at(FormatLevel::V2), old.to_record());
+    assert_eq!(new.to_record(), [&old.to_record()[..], &[1, 1, 0, 0b1_0010]].concat());
+    assert_eq!(Tables::from_record(&new.to_record()).as_ref(), Ok(&new));
+    assert_ne!(new.digest(), old.digest());
+    assert_eq!(new.clone().join(old.clone()), new);
+    assert_eq!(old.join(new.clone()), new);
 }
