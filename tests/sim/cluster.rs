@@ -133,6 +133,7 @@ impl SimCluster {
                 }
                 let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
                 view.formats = ClusterFormats::at(FormatLevel::LATEST);
+                view.table_defaults.is_strict = crate::strict_tables::are_enabled(&options);
                 view.value_bytes_max = if options.sites.is_scripted() { CHUNK_BYTES } else { VALUE_BYTES_LIMIT };
                 let metadata = ClusterMetadata::new(registry, view.layout.clone())
                     .expect("the layout contains only members")

@@ -46,7 +46,7 @@
 //! | `node`, `network` | Models of a node and of the network |
 //! | `disk`, `boot_record` | The disk model, and the record from which a restarted process detects data loss |
 //! | `event`, `event_queue`, `input` | Events, their queue, and the inputs of a shard |
-//! | `options`, `delayed_attempts`, `rng` | Options derived from the seed, and independent random streams |
+//! | `options`, `delayed_attempts`, `strict_tables`, `rng` | Options derived from the seed, and random streams |
 //! | `bugs`, `scenarios`, `recheck_script` | Injected bugs, and the settings that expose each of them |
 //! | `report`, `trace` | The result of a run, and its event trace |
 //! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
@@ -86,6 +86,7 @@ mod run;
 pub mod scale;
 mod scenarios;
 mod sites;
+mod strict_tables;
 mod trace;
 mod upgrades;
 mod workload;

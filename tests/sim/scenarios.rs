@@ -375,6 +375,10 @@ fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_http_clients(options, &[Fault::Isolate], 3);
             options.load.sloppy = 1_000_000;
         }
+        InjectedBug::IgnoreStrictTable => {
+            with_http_clients(options, &[Fault::Partition], 5);
+            with_strict_item_requests(options);
+        }
         InjectedBug::PatchClosesReceipts => with_http_model(options, Model::Record),
         // Updates and replacements race at coordinators whose clocks differ.
         InjectedBug::StampBelowPreRead => {

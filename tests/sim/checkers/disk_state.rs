@@ -241,6 +241,7 @@ pub(crate) fn record_forward(sim: &mut SimCluster, from: u16, to: u16, frame: Fr
     if frame.kind() == Some(Kind::Put)
         && let Ok(put) = PutRequest::decode(frame.body)
         && put.consistency.is_sloppy()
+        && !sim.nodes[0].view.table_defaults.is_strict
     {
         sim.oracle.sloppy_forwards.insert((put.write_id, from, to));
     }

@@ -727,6 +727,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::WriteWrongPartition, &[Checker::Owners], 0, 60),
     (SimBug::LoseHint, &[Checker::AckedWrites, Checker::Durability], 17, 60),
     (SimBug::CountHintsAsOwners, &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::IgnoreStrictTable), &[Checker::Durability], 0, 60),
     (
         SimBug::Shard(InjectedBug::KeepActorAfterHandoff),
         &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds],

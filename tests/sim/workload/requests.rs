@@ -381,6 +381,7 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
 
 /// Encodes one attempt of an operation and returns the frame kind and body.
 fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, strictness: Strictness) -> (Kind, Vec<u8>) {
+    let strictness = crate::strict_tables::sent_strictness(sim, op_kind, strictness);
     let mut body = Vec::new();
     let kind = match op_kind {
         OperationKind::Get { item, r } => {
