@@ -48,6 +48,8 @@ pub enum ScriptedReply {
     Overtaken(UpdateRequest),
     /// Fails the next request with the first code, and all later ones with the second.
     FailThen(FailureCode, FailureCode),
+    /// Fails the next two requests with these codes.
+    FailTwice(FailureCode, FailureCode),
     /// Never replies.
     Hang,
     /// Replies normally after a delay.
@@ -252,6 +254,10 @@ impl FakeBackend {
             }
             Some(ScriptedReply::FailThen(first, later)) => {
                 self.script(ScriptedReply::Unavailable(later));
+                Err(Failure::new(first, "first failure"))
+            }
+            Some(ScriptedReply::FailTwice(first, second)) => {
+                self.fail(second, "second failure", Vec::new());
                 Err(Failure::new(first, "first failure"))
             }
             Some(ScriptedReply::Overtaken(write)) => {

@@ -72,7 +72,7 @@ fn sloppy_update_writes_a_sibling_when_its_read_fails() {
 fn update_reads_again_if_a_strict_table_refuses_its_sibling() {
     let server = TestServer::open();
     server.send(&patch(&json!({"set": {"bread": "2"}}))).assert_status(200);
-    server.backend.script(ScriptedReply::FailThen(FailureCode::QuorumNotMet, FailureCode::Conflict));
+    server.backend.script(ScriptedReply::FailTwice(FailureCode::QuorumNotMet, FailureCode::Conflict));
     assert_eq!(server.send(&patch(&json!({"set": {"bread": "3"}}))).assert_status(200).json()["versions"], 1);
     assert_eq!(server.backend.last_request().strictness, Strictness::Strict);
 }
