@@ -5,16 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::feed::{FeedCluster, FeedStore};
+use quorate_model::feed::{FeedCluster, FeedStore, POLL_WAIT};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore, drop_corrupt_items};
 use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::Change;
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
 use quorate_protocol::wire::{
-    ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply,
-    RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
+    CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply,
+    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
 };
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -151,6 +152,13 @@ impl FeedStore for ClientItemStore {
 
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, ClientError> {
         poll_log(&self.shared, &request, self.next_timeout()).await
+    }
+
+    fn poll_wait(&self) -> Duration {
+        // Release 0.3 counts shorter polls toward the rate quota, which idle watches would then use up.
+        let map = self.shared.map();
+        let mut versions = map.nodes().iter().filter_map(|node| node.connection(PartitionId::new(0))?.version());
+        if versions.any(|version| version < FormatLevel::V3.protocol_version()) { CHANGES_WAIT_MAX } else { POLL_WAIT }
     }
 
     fn owners(&self, partition: PartitionId) -> Vec<NodeId> {

@@ -176,7 +176,9 @@ pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use policy_session::PolicySession;
 pub use quorate_model::expiry::Ttl;
-pub use quorate_model::feed::{FeedError, ItemChange, Watch, WatchCursor, WatchCursorError, WatchError, WatchEvent};
+pub use quorate_model::feed::{
+    FeedError, ItemChange, Watch, WatchCheckpoint, WatchCursor, WatchCursorError, WatchError, WatchEvent,
+};
 pub use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError};
 pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};

@@ -49,7 +49,7 @@ impl Client {
     ///             println!("{:?} is {:?}", change.address.key(), Versions::from(change.item).values);
     ///         }
     ///         // Save the cursor once the changes before it have been processed.
-    ///         Ok(WatchEvent::Checkpoint(cursor)) => println!("resume from {cursor}"),
+    ///         Ok(WatchEvent::Checkpoint(it)) => println!("resume from {}; the lag is {:?}", it.cursor, it.lag),
     ///         // Nothing was lost, and the watch keeps trying.
     ///         Err(WatchError::Unavailable(error)) => eprintln!("{error}"),
     ///         Err(error) => return Err(error.into()),

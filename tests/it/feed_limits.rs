@@ -121,7 +121,7 @@ fn revoked_grant_ends_the_watch() {
     });
 }
 
-/// The rate quota is far below the 120 polls per second of the idle watches.
+/// The rate quota is far below the 800 polls per second of the idle watches.
 #[test]
 #[ignore = "system"]
 fn many_watches_displace_no_other_request() {

@@ -206,6 +206,28 @@ fn watch_resumes_from_its_cursor_and_refuses_a_wrong_one() {
     run(&cluster, &format!("watch --prefix {}", "k".repeat(1_025))).expect_code(2).expect_stderr(&["1024"]);
 }
 
+/// Regression test: the checkpoints of a watch that reached one node looked like those of a healthy one.
+#[test]
+#[ignore = "system"]
+fn checkpoints_show_the_lag_while_two_of_three_nodes_hang() {
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    let watcher = Watcher::start(&cluster, "client.toml", "t");
+    let wait_until_blind = |is_blind: bool| {
+        wait_for("the last checkpoint shows the state of the watch", || {
+            let log = watcher.process.log();
+            let last = parse(log.lines().rfind(|line| line.ends_with('}')).unwrap());
+            let lags = last["lag_ms"].as_u64().unwrap() > 4_000;
+            if lags == is_blind && last["cut_off"] == is_blind { Ok(()) } else { Err(log) }
+        });
+    };
+    cluster.nodes[1].signal(Signal::STOP);
+    cluster.nodes[2].signal(Signal::STOP);
+    wait_until_blind(true);
+    cluster.nodes[1].signal(Signal::CONT);
+    cluster.nodes[2].signal(Signal::CONT);
+    wait_until_blind(false);
+}
+
 /// Regression test: no watch could begin while a site with two nodes was lost.
 #[test]
 #[ignore = "system"]

@@ -204,8 +204,14 @@ impl SimBug {
         ];
         let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(join_bugs.map(Self::Join));
         let in_dynamodb = DynamoDbBug::ALL.iter().copied().map(Self::DynamoDb);
-        let in_feed =
-            [FeedBug::OneReadPerEntry, FeedBug::NoExpiry, FeedBug::LossForgottenEarly, FeedBug::UnseenNodesNotCounted];
+        let in_feed = [
+            FeedBug::OneReadPerEntry,
+            FeedBug::NoExpiry,
+            FeedBug::LossForgottenEarly,
+            FeedBug::UnseenNodesNotCounted,
+            FeedBug::LagOfFastestNode,
+            FeedBug::LagIgnoresOpenEntries,
+        ];
         Self::HARNESS_BUGS
             .into_iter()
             .chain(InjectedBug::ALL.map(Self::Shard))

@@ -235,6 +235,8 @@ pub struct FeedStats {
     pub expiries: u64,
     /// The number of items that audits compared with mirrors.
     pub audited_items: u64,
+    /// The number of times that a write was found in a mirror because the lag of a checkpoint promised it.
+    pub lag_checks: u64,
     /// The number of audited watches that had continued although a log may have been lost.
     pub survived_losses: u64,
     /// The number of audits during which a node was down.
@@ -249,6 +251,7 @@ impl FeedStats {
         self.resumptions += run.resumptions;
         self.expiries += run.expiries;
         self.audited_items += run.audited_items;
+        self.lag_checks += run.lag_checks;
         self.survived_losses += run.survived_losses;
         self.outages += run.outages;
         self.lock_wakeups += run.lock_wakeups;

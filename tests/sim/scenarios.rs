@@ -175,6 +175,12 @@ fn feed_scenario(options: &mut SimOptions, bug: FeedBug) {
             options.nemesis.interval_ms = 1_500;
             options.nemesis.duration_ms_max = 6_000;
         }
+        FeedBug::LagOfFastestNode | FeedBug::LagIgnoresOpenEntries => {
+            with_watchers(options, 3, 3);
+            options.nemesis.kinds = vec![Fault::Partition];
+            options.nemesis.interval_ms = 1_500;
+            options.nemesis.duration_ms_max = 6_000;
+        }
         FeedBug::UnseenNodesNotCounted => {
             with_watchers(options, 4, 2);
             use_script(options, FeedScript::UnseenMember);

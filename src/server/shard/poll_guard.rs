@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use quorate_frontend::spawn;
-use quorate_protocol::wire::{CHANGES_WAIT_MAX, Frame};
+use quorate_model::feed::POLL_WAIT;
+use quorate_protocol::wire::Frame;
 use quorate_transport::{FrameSender, Peer, failure_frame};
 use tokio::sync::oneshot;
 
@@ -23,7 +24,7 @@ pub(super) fn poll_guard(
     let role = peer.identity().role.clone();
     let sender = sender.clone();
     let poll = poll.clone();
-    let idle_at = shared.clock.instant().after(CHANGES_WAIT_MAX / 2);
+    let idle_at = shared.clock.instant().after(POLL_WAIT / 2);
     let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
     spawn(async move {
         let Ok(reply) = reply_rx.await else { return };

@@ -6,13 +6,13 @@
 mod cursor_file;
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
 use quorate_client::{
-    ClientError, ClientItemStore, FeedError, ItemChange, TableName, Versions, Watch, WatchCursor, WatchError,
-    WatchEvent,
+    ClientError, ClientItemStore, FeedError, ItemChange, TableName, Versions, Watch, WatchCheckpoint, WatchCursor,
+    WatchError, WatchEvent,
 };
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -34,6 +34,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 ///
 /// Prints one JSON object per line. A "change" has the current state of an item that was written, deleted or has
 /// expired. A "checkpoint" comes first and then every second, and has a cursor from which a later run can resume.
+/// Its `lag_ms` says how far the output may be behind, or is null if that is unknown.
 ///
 /// Every write that is acknowledged with a W of at least 2 is followed by a change with that state or a later one. If
 /// a change may be missing, the cursor has expired and the exit code is 9. A change can be repeated, and there is no
@@ -131,7 +132,7 @@ impl WatchArgs {
     async fn read_events(
         &self,
         mut watch: Watch<ClientItemStore>,
-        events: mpsc::Sender<WatchEvent>,
+        events: mpsc::Sender<(WatchEvent, Instant)>,
     ) -> anyhow::Result<()> {
         let mut changes = 0;
         loop {
@@ -148,9 +149,11 @@ impl WatchArgs {
                     changes += 1;
                     false
                 }
-                WatchEvent::Checkpoint(cursor) => self.exit_after.is_some_and(|it| it.is_met(changes, cursor)),
+                WatchEvent::Checkpoint(checkpoint) => {
+                    self.exit_after.is_some_and(|it| it.is_met(changes, &checkpoint.cursor))
+                }
             };
-            if events.send(event).await.is_err() || is_last {
+            if events.send((event, Instant::now())).await.is_err() || is_last {
                 return Ok(());
             }
         }
@@ -185,6 +188,8 @@ enum Line {
     Checkpoint {
         cursor: String,
         snapshot: bool,
+        lag_ms: Option<u64>,
+        cut_off: bool,
     },
 }
 
@@ -203,24 +208,34 @@ impl Line {
         }
     }
 
+    fn checkpoint(checkpoint: &WatchCheckpoint) -> Self {
+        Self::Checkpoint {
+            cursor: checkpoint.cursor.to_string(),
+            snapshot: checkpoint.cursor.is_in_snapshot(),
+            lag_ms: checkpoint.lag_ms(),
+            cut_off: checkpoint.is_cut_off,
+        }
+    }
+
     fn print(&self) -> anyhow::Result<()> {
         output::print((serde_json::to_string(self)? + "\n").as_bytes())
     }
 }
 
-fn print_events(mut events: mpsc::Receiver<WatchEvent>, mut file: Option<CursorFile>) -> anyhow::Result<()> {
-    while let Some(event) = events.blocking_recv() {
+fn print_events(mut events: mpsc::Receiver<(WatchEvent, Instant)>, mut file: Option<CursorFile>) -> anyhow::Result<()> {
+    while let Some((event, queued_at)) = events.blocking_recv() {
         match event {
             WatchEvent::Change(change) => Line::change(change).print()?,
-            WatchEvent::Checkpoint(cursor) => {
+            WatchEvent::Checkpoint(mut checkpoint) => {
                 // The first checkpoint promises all later writes, so it must survive a crash before it is shown.
                 if let Some(file) = file.as_mut().filter(|file| file.cursor().is_none()) {
-                    file.save(&cursor)?;
+                    file.save(&checkpoint.cursor)?;
                 }
+                checkpoint.lag = checkpoint.lag.map(|lag| lag + queued_at.elapsed());
                 // Later ones are printed first, which fails if the reader of a pipe has died with unread changes.
-                Line::Checkpoint { cursor: cursor.to_string(), snapshot: cursor.is_in_snapshot() }.print()?;
+                Line::checkpoint(&checkpoint).print()?;
                 if let Some(file) = &mut file {
-                    file.save(&cursor)?;
+                    file.save(&checkpoint.cursor)?;
                 }
             }
         }

@@ -2,22 +2,25 @@
 //!
 //! A [`Mirror`] applies the changes of a watch. Each change must be a real state of its item, and none may go back
 //! within a run. In an audit, the mirror must equal the table. A write is *promised* if two nodes acknowledged it, and
-//! the acknowledged attempt was sent after the first checkpoint or the watch began with a snapshot.
+//! the acknowledged attempt was sent after the first checkpoint or the watch began with a snapshot. At a checkpoint,
+//! the mirror must have the promised writes that are older than its lag.
 //!
 //! The checker knows nothing of logs and cursors. It inspects the cluster only to learn which nodes may have lost their
 //! logs. It takes two of them to expire a cursor, and one to hide an expiry or a write that was not promised.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::feed::ItemChange;
 use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::register::Revision;
-use quorate_protocol::types::{Hlc, NodeId, WallTime};
+use quorate_protocol::types::{Address, Hlc, NodeId, WallTime};
 use quorate_protocol::version::{Dot, Version, VersionVector};
 use quorate_protocol::wire::{GetReply, StoredCopies};
 
-use super::history::ClockRange;
+use super::history::{ClockRange, ItemHistory};
 use super::registers;
 use crate::cluster::SimCluster;
 use crate::event::MS;
@@ -38,11 +41,21 @@ pub(crate) enum WrittenState {
     Revision(Revision),
 }
 
+/// A write that two nodes have acknowledged.
+#[derive(Debug)]
+struct AckedWrite {
+    /// The time from the request to its acknowledgment.
+    time: Range<u64>,
+    state: WrittenState,
+    /// Whether a fallback has a copy. The feed delivers such a write only after the handoff.
+    is_hinted: bool,
+}
+
 /// The acknowledged writes of a run, and the faults that may have cost a node its feed logs.
 #[derive(Debug)]
 pub(crate) struct FeedHistory {
-    /// The writes of each item that two nodes have acknowledged, with the time at which they were sent.
-    writes: BTreeMap<usize, Vec<(u64, WrittenState)>>,
+    /// The writes of each item.
+    writes: BTreeMap<usize, Vec<AckedWrite>>,
     /// For each node, the last time at which its logs may have been lost.
     lost_until: BTreeMap<u16, u64>,
     /// The nodes that have discarded their logs since they started.
@@ -66,9 +79,9 @@ impl FeedHistory {
     }
 
     /// Records an acknowledgment.
-    pub(crate) fn record_write(&mut self, item: usize, sent_at: u64, state: WrittenState, stored: &StoredCopies) {
+    pub(crate) fn record_write(&mut self, item: usize, time: Range<u64>, state: WrittenState, stored: &StoredCopies) {
         if stored.copies.iter().any(|copy| copy.node != stored.copies[0].node) {
-            self.writes.entry(item).or_default().push((sent_at, state));
+            self.writes.entry(item).or_default().push(AckedWrite { time, state, is_hinted: stored.fallbacks() > 0 });
         }
     }
 
@@ -120,6 +133,20 @@ struct Delivery {
     reply: GetReply,
     /// The writes that the state reflects, including those of which purging may have left no trace.
     seen: VersionVector,
+}
+
+impl Delivery {
+    /// Returns whether this is the written state or a later one.
+    fn reflects(&self, history: &ItemHistory, state: WrittenState) -> bool {
+        let dot = match state {
+            WrittenState::Revision(revision) => return self.reply.revision() >= Some(revision),
+            WrittenState::Dot(dot) => dot,
+        };
+        // Under last-writer-wins, the later state can be the one that arrived first.
+        let mut rivals = history.versions.iter().filter(|it| it.is_lww && self.seen.covers(it.dot));
+        self.seen.covers(dot)
+            || history.version(dot).is_some_and(|own| own.is_lww && rivals.any(|it| it.precedence > own.precedence))
+    }
 }
 
 /// The copy of a table that a user derives from a watch and its resumptions.
@@ -220,6 +247,43 @@ impl Mirror {
         Ok(())
     }
 
+    /// Checks that the saved items have every promised write that was acknowledged more than `lag` ago.
+    pub(crate) fn check_lag(
+        &self,
+        sim: &mut SimCluster,
+        lag: Duration,
+        covers: impl Fn(&Address) -> bool,
+    ) -> Result<(), String> {
+        if !is_within_tolerance(sim) {
+            return Ok(());
+        }
+        let first = self.first_checkpoint_at.expect("a lag belongs to a checkpoint");
+        for (item, writes) in &sim.feed_history.writes {
+            let address = &sim.oracle.items[*item].address;
+            if !covers(address) {
+                continue;
+            }
+            let delivery = self.saved.get(item);
+            for AckedWrite { time, state, is_hinted } in writes {
+                let age = Duration::from_nanos(sim.now - time.end);
+                // A snapshot omits absent items. The audit checks that it omits no others.
+                let is_in_snapshot = self.has_snapshot && time.end < first && delivery.is_some();
+                if *is_hinted || age <= lag || time.start <= first && !is_in_snapshot {
+                    continue;
+                }
+                if !delivery.is_some_and(|delivery| delivery.reflects(&sim.oracle.items[*item], *state)) {
+                    let has = delivery.map_or_else(|| "nothing".to_owned(), |delivery| describe(&delivery.reply));
+                    return Err(format!(
+                        "states a lag of {lag:?}, but has {has} of {address:?}, whose {state:?} was acknowledged \
+                         {age:?} ago"
+                    ));
+                }
+                sim.stats.feed.lag_checks += 1;
+            }
+        }
+        Ok(())
+    }
+
     /// Compares an item with `current`, the result of a strict read. Unless the cluster `is_converged`, an expiry or a
     /// failed write may not have reached every owner, and may be missing as if a log were lost.
     pub(crate) fn compare(
@@ -232,7 +296,7 @@ impl Mirror {
         let history = &sim.oracle.items[item];
         let is_due = |sent_at: u64| self.has_snapshot || self.first_checkpoint_at.is_some_and(|first| first < sent_at);
         let writes = sim.feed_history.writes.get(&item).into_iter().flatten();
-        let promised: Vec<_> = writes.filter(|(sent_at, _)| is_due(*sent_at)).map(|(_, state)| *state).collect();
+        let promised: Vec<_> = writes.filter(|write| is_due(write.time.start)).map(|write| write.state).collect();
         let absent = Delivery {
             reply: GetReply { token: Bytes::new(), versions: Vec::new(), horizon: Hlc::ZERO },
             seen: VersionVector::new(),

@@ -642,6 +642,7 @@ fn i33_watchers_skip_nothing_under_faults() {
     }
     let stats = stats.feed;
     assert!(stats.changes > 2_000 && stats.audited_items > 500 && stats.resumptions > 30, "{stats:?}");
+    assert!(stats.lag_checks > 2_000, "{stats:?}");
     assert!(stats.expiries > 5 && stats.survived_losses > 5 && stats.outages > 0, "{stats:?}");
 }
 
@@ -836,9 +837,11 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // The change feed.
     (SimBug::Feed(FeedBug::OneReadPerEntry), &[Checker::Feed], 1, 60),
     (SimBug::Feed(FeedBug::NoExpiry), &[Checker::Feed], 0, 60),
-    (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 6, 100),
+    (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 0, 100),
     (SimBug::Feed(FeedBug::UnseenNodesNotCounted), &[Checker::Feed], 0, 60),
-    (SimBug::Shard(InjectedBug::OnlyChangesLogged), &[Checker::Feed], 3, 60),
+    (SimBug::Feed(FeedBug::LagOfFastestNode), &[Checker::Feed], 6, 60),
+    (SimBug::Feed(FeedBug::LagIgnoresOpenEntries), &[Checker::Feed], 2, 60),
+    (SimBug::Shard(InjectedBug::OnlyChangesLogged), &[Checker::Feed], 1, 60),
     // The data models.
     (SimBug::ScanOmitsDisputed, &[Checker::BlackBox], 0, 60),
     (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),

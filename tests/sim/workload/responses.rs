@@ -134,7 +134,7 @@ fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
         sim.oracle.items[item].required.add(reply.dot, Hlc::ZERO);
     }
     sim.oracle.items[item].acked.add(reply.dot, Hlc::ZERO);
-    sim.feed_history.record_write(item, operation.sent_at, WrittenState::Dot(reply.dot), &reply.stored);
+    sim.feed_history.record_write(item, operation.sent_at..sim.now, WrittenState::Dot(reply.dot), &reply.stored);
     if sim.workload.rng.chance(sim.options.feed.last_writes) {
         sim.workload.retired_items.insert(item);
     }

@@ -6,7 +6,7 @@
 //!
 //!   event: checkpoint
 //!   id: AQnm..
-//!   data: {"cursor":"AQnm..","snapshot":false}
+//!   data: {"cursor":"AQnm..","snapshot":false,"lag_ms":1503,"cut_off":false,"elapsed_ms":3004}
 //! ```
 //!
 //! The response starts with the first checkpoint, so that earlier failures get their status. A later one is an `error`
@@ -49,7 +49,7 @@ use quorate_protocol::wire::{Failure, FailureCode};
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::{Mutex, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Route;
 use crate::error::{ApiError, ErrorBody, ErrorCode};
@@ -111,6 +111,14 @@ pub(crate) struct CheckpointJson<'a> {
     cursor: &'a str,
     /// Whether the snapshot is unfinished.
     snapshot: bool,
+    /// The age beyond which every acknowledged write that the watch covers has been sent. It is up to about 3,000 in a
+    /// healthy cluster, and null during a snapshot and until a resumed watch has caught up.
+    lag_ms: Option<u64>,
+    /// Whether most members do not answer this node. Resume on another node.
+    cut_off: bool,
+    /// The age of the stream on the node. If the client's own clock has advanced more since an earlier checkpoint, this
+    /// one has waited on its way, and the difference adds to its lag.
+    elapsed_ms: u64,
 }
 
 /// The limits that the watches on all listeners of a node share.
@@ -284,6 +292,7 @@ struct EventStream {
     parts: Parts,
     client: ClientIdentity,
     watch: Watch<NodeItemStore>,
+    opened_at: Instant,
     tables: MemoryCharge,
     /// Whether the watch has found a change since it last reported a delay.
     has_progressed: bool,
@@ -300,7 +309,7 @@ impl EventStream {
     ) -> Result<Self, ApiError> {
         let tables = state.watches.charge(&client, TABLE_BYTES_STEP, Priority::Normal)?;
         state.backend.counters().watches_active.fetch_add(1, Ordering::Relaxed);
-        Ok(Self { state, parts, client, watch, tables, has_progressed: false, _slot: slot })
+        Ok(Self { state, parts, client, watch, opened_at: Instant::now(), tables, has_progressed: false, _slot: slot })
     }
 
     /// Sends events until the watch fails or the connection is closed.
@@ -329,8 +338,14 @@ impl EventStream {
                     self.has_progressed = true;
                     changes += 1;
                 }
-                WatchEvent::Checkpoint(cursor) => {
-                    let data = CheckpointJson { cursor: &cursor.to_string(), snapshot: cursor.is_in_snapshot() };
+                WatchEvent::Checkpoint(checkpoint) => {
+                    let data = CheckpointJson {
+                        cursor: &checkpoint.cursor.to_string(),
+                        snapshot: checkpoint.cursor.is_in_snapshot(),
+                        lag_ms: checkpoint.lag_ms(),
+                        cut_off: checkpoint.is_cut_off,
+                        elapsed_ms: self.opened_at.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
+                    };
                     encode_event(&mut text, "checkpoint", Some(data.cursor), &data);
                 }
             }

@@ -104,7 +104,8 @@ fn watch_sends_the_changes_under_a_binary_prefix() {
     let server = TestServer::open();
     server.write("%FFold", "x");
     let mut events = server.watch(&get(format!("{WATCH}?prefix=%FF")));
-    assert_eq!(events.next().unwrap().0, "checkpoint");
+    let first = events.expect("checkpoint");
+    assert!(first["lag_ms"] == 0 && first["cut_off"] == false && first["elapsed_ms"].is_u64(), "{first}");
     server.write("other", "x");
     server.write("%FF%00/a%0A%0Ab?ttl_ms=3600000", "one");
     let mut expected = server.send(&get("/v1/kv/t/%FF%00/a%0A%0Ab").header("Accept", "application/json")).json();
@@ -128,6 +129,7 @@ fn snapshot_ends_with_a_checkpoint_and_ready_events_share_a_write() {
     let cursor = server.watch(&get(WATCH)).cursor();
     (0..ITEMS).for_each(|key| server.write(&key.to_string(), "x"));
     let mut events = server.watch(&get(format!("{WATCH}?snapshot=true")));
+    assert_eq!(events.expect("checkpoint").get("lag_ms"), Some(&Json::Null));
     let snapshot = std::iter::from_fn(|| events.next()).take_while(|(_, data)| data["snapshot"] != false);
     assert_eq!(snapshot.filter(|(name, _)| name == "change").count(), ITEMS);
     let mut events = server.watch(&get(format!("{WATCH}?cursor={cursor}")));

@@ -9,12 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::types::{Instant, NodeId};
-use quorate_protocol::wire::{CHANGES_WAIT_MAX, ChangesReply, FeedMembers, LogStart, LogStatus, LogTime};
+use quorate_protocol::wire::{ChangesReply, FeedMembers, LogStart, LogStatus, LogTime};
 
 use super::cursor::{LogCursor, LogsCursor};
+use super::log_clock::LogClock;
 use super::progress::{Failures, LogId, Progress};
-use super::{Bugs, FeedBug, FeedError, LOGS_MAX};
+use super::{Bugs, FeedBug, FeedError, LOGS_MAX, POLL_WAIT};
 
+/// The time after the end of its wait at which a poll is overdue. It exceeds a round trip between continents.
+pub(super) const REPLY_TIME_MAX: Duration = Duration::from_millis(500);
 /// The size of the open entries at which a watch stops polling. The logs share it equally, but one may exceed its share
 /// while no read is due, so that entries that have to wait do not hold up the later ones.
 const OPEN_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -30,6 +33,8 @@ const FOREVER: LogTime = LogTime::from_millis(u64::MAX);
 struct LogMark {
     start: LogStart,
     complete_until: LogTime,
+    /// A time of the watch's own clock before which no later row was logged.
+    complete_at: Option<Instant>,
     is_closed: bool,
 }
 
@@ -40,7 +45,11 @@ struct Log {
     sole_until: Option<LogTime>,
     /// The number of the poll in flight.
     poll: Option<u64>,
+    /// The time at which that poll was sent, or else the earliest time of the next one.
     poll_at: Instant,
+    /// The time at which that poll is overdue.
+    overdue_at: Instant,
+    clock: LogClock,
     failures: Failures,
     is_off: bool,
     /// Whether a poll has ended, with a reply or a failure.
@@ -50,11 +59,18 @@ struct Log {
 impl Log {
     fn new(LogCursor { start, is_closed, covers_loss_at, sole_until }: LogCursor) -> Self {
         Self {
-            progress: Progress::new(LogMark { start, complete_until: LogTime::default(), is_closed }),
+            progress: Progress::new(LogMark {
+                start,
+                complete_until: LogTime::default(),
+                complete_at: None,
+                is_closed,
+            }),
             covers_loss_at,
             sole_until,
             poll: None,
             poll_at: Instant::default(),
+            overdue_at: Instant::default(),
+            clock: LogClock::default(),
             failures: Failures::default(),
             is_off: false,
             has_responded: false,
@@ -67,6 +83,17 @@ impl Log {
 
     fn has_position(&self) -> bool {
         matches!(self.progress.read().start, LogStart::After(_))
+    }
+
+    fn complete_at(&self, bugs: Bugs) -> Option<Instant> {
+        if bugs.has(FeedBug::LagIgnoresOpenEntries) {
+            return self.progress.read().complete_at;
+        }
+        self.progress.done().complete_at
+    }
+
+    fn is_unresponsive(&self, now: Instant) -> bool {
+        self.failures.any() || self.poll.is_some() && now >= self.overdue_at
     }
 
     fn covers_loss(&self) -> bool {
@@ -95,6 +122,7 @@ pub(super) struct Logs {
     replicas: u8,
     write_time_max: Duration,
     polls: u64,
+    pub(super) poll_wait: Duration,
     pub(super) bugs: Bugs,
 }
 
@@ -113,6 +141,7 @@ impl Logs {
             replicas,
             write_time_max,
             polls: 0,
+            poll_wait: POLL_WAIT,
             bugs: Bugs::default(),
         }
     }
@@ -220,11 +249,13 @@ impl Logs {
         let (id, _) = self.pollable(waiting_bytes).find(|(_, at)| *at <= now)?;
         self.polls += 1;
         let number = self.polls;
-        let wait = CHANGES_WAIT_MAX.min(self.write_time_max);
+        let wait = self.poll_wait.min(self.write_time_max);
         let log = self.log_mut(id)?;
         log.poll = Some(number);
         // The first poll does not wait, so that a resumed watch learns of losses and new members at once.
         let wait = if log.has_responded { wait } else { Duration::ZERO };
+        log.poll_at = now;
+        log.overdue_at = now.after(wait + REPLY_TIME_MAX);
         Some((PollId { log: id, number }, log.progress.read().start, wait))
     }
 
@@ -256,6 +287,26 @@ impl Logs {
         durations.get(tolerated).copied().unwrap_or_default()
     }
 
+    /// Returns whether the polls of most members are failing or overdue.
+    pub(super) fn is_cut_off(&self, now: Instant) -> bool {
+        let unresponsive = self.members.values().filter(|logs| logs.iter().any(|log| log.is_unresponsive(now)));
+        2 * unresponsive.count() > self.members.len()
+    }
+
+    /// Returns a time such that every write that was acknowledged before it has an entry that is done.
+    ///
+    /// Two nodes have logged such a write, so one node is exempt: the one whose logs are lost, or else the slowest.
+    pub(super) fn complete_at(&self) -> Option<Instant> {
+        let of_member = |logs: &[Log]| logs.iter().map(|log| log.complete_at(self.bugs)).min().flatten();
+        let times = self.members.iter().map(|(node, logs)| (of_member(logs), *node));
+        if self.bugs.has(FeedBug::LagOfFastestNode) {
+            return times.max()?.0;
+        }
+        let (_, slowest) = times.clone().min()?;
+        let exempt = self.lost.or_else(|| self.is_redundant(slowest).then_some(slowest));
+        times.filter(|(_, node)| Some(*node) != exempt).min()?.0
+    }
+
     /// Handles the reply to a poll, of whose entries `open_bytes` are not done.
     pub(super) fn handle_reply(
         &mut self,
@@ -271,7 +322,17 @@ impl Logs {
         let Some(log) = self.finish_poll(poll) else { return Ok(()) };
         let start = log.progress.read().start;
         let is_closed = reply.status == LogStatus::Closed;
-        let end = LogMark { start: LogStart::After(reply.position), complete_until: reply.complete_until, is_closed };
+        let is_lost = start == LogStart::End || matches!(reply.status, LogStatus::Lost | LogStatus::Off);
+        if is_lost {
+            log.clock = LogClock::default();
+        }
+        let complete_at = log.clock.handle_reply(log.poll_at, reply).max(log.progress.read().complete_at);
+        let end = LogMark {
+            start: LogStart::After(reply.position),
+            complete_until: reply.complete_until,
+            complete_at,
+            is_closed,
+        };
         log.failures = Failures::default();
         log.is_off = reply.status == LogStatus::Off;
         log.poll_at = if is_closed || log.is_off { now.after(IDLE_POLL_INTERVAL) } else { now };
@@ -279,7 +340,6 @@ impl Logs {
         log.covers_loss_at = covers_loss_at.map(|time| log.covers_loss_at.map_or(time, |earlier| earlier.min(time)));
         let sole_until = log.sole_until.map(|time| time.min(reply.now));
         log.sole_until = if reply.is_sole_owner { Some(FOREVER) } else { sole_until };
-        let is_lost = start == LogStart::End || matches!(reply.status, LogStatus::Lost | LogStatus::Off);
         match (log.is_off, is_lost) {
             (true, _) => log.progress = Progress::new(LogMark { start: LogStart::End, ..end }),
             (false, true) => log.progress = Progress::new(end),

@@ -20,10 +20,14 @@
 //! - A write with a W of 2 is in the logs of two nodes, so those of one node may be *lost*. The loss is forgotten when
 //!   all other logs have been read beyond it. A second loss before that expires the cursor (`logs`).
 //!
+//! The *lag* of a checkpoint follows from the last two rules: a write has been delivered once the logs of all nodes but
+//! one are done beyond its acknowledgment (`logs`, `log_clock`).
+//!
 //! `reader` combines these parts without any I/O, and [`Watch`] executes its requests.
 
 mod cursor;
 mod items;
+mod log_clock;
 mod logs;
 mod progress;
 mod reader;
@@ -50,6 +54,10 @@ use crate::scan::fetch_pages;
 /// cursor.
 pub const LOGS_MAX: usize = 1_024;
 
+/// The time for which a shard holds the poll of an idle watch. The lag of such a watch is up to twice as long, and
+/// its cost is inversely proportional.
+pub const POLL_WAIT: Duration = Duration::from_millis(1_500);
+
 /// A store that can read the feed logs of the members.
 pub trait FeedStore: ScanStore + SpawningStore {
     /// Returns the properties of the cluster that a watch needs. They may be outdated.
@@ -65,6 +73,11 @@ pub trait FeedStore: ScanStore + SpawningStore {
     /// members, for a store that does not know the owners.
     fn owners(&self, _partition: PartitionId) -> Vec<NodeId> {
         self.feed_cluster().map(|cluster| cluster.members).unwrap_or_default()
+    }
+
+    /// Returns the time for which a watch's polls wait for an entry.
+    fn poll_wait(&self) -> Duration {
+        POLL_WAIT
     }
 
     /// Returns a time within which every write has been acknowledged or has failed.
@@ -101,9 +114,29 @@ pub enum WatchStart {
 pub enum WatchEvent {
     /// The current state of an item that may have changed.
     Change(ItemChange),
-    /// A cursor that covers no more than the changes before this event. It is the first event of a watch, follows the
-    /// end of a snapshot, and recurs a second after the caller has returned from the previous one.
-    Checkpoint(WatchCursor),
+    /// The progress of the watch. It is the first event, follows the end of a snapshot, and recurs a second after the
+    /// caller has returned from the previous one.
+    Checkpoint(WatchCheckpoint),
+}
+
+/// A point from which a watch can resume, and a bound on how far it is behind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchCheckpoint {
+    /// A cursor that covers no more than the changes before this event.
+    pub cursor: WatchCursor,
+    /// The age beyond which every acknowledged write that the watch covers has been delivered. It is up to about three
+    /// seconds in a healthy cluster, and `None` during a snapshot and until a resumed watch has caught up.
+    pub lag: Option<Duration>,
+    /// Whether the polls of most members are failing or overdue.
+    pub is_cut_off: bool,
+}
+
+impl WatchCheckpoint {
+    /// Returns the lag in milliseconds, rounded up.
+    #[must_use]
+    pub fn lag_ms(&self) -> Option<u64> {
+        self.lag?.as_nanos().div_ceil(1_000_000).try_into().ok()
+    }
 }
 
 /// The state of an item, as a strict read has returned it.
@@ -173,6 +206,10 @@ pub enum FeedBug {
     LossForgottenEarly,
     /// The removal of a member that the watch has never seen is no loss.
     UnseenNodesNotCounted,
+    /// The lag is that of the most current node, such as the one that is cut off together with the watch.
+    LagOfFastestNode,
+    /// The lag counts an entry as delivered once it has been received.
+    LagIgnoresOpenEntries,
 }
 
 /// The injected bug of a watch, if any.
@@ -222,12 +259,13 @@ impl<S: FeedStore> Watch<S> {
             write_time_max: store.write_time_max(),
         };
         let mut reader = Reader::new(scope, start, store.instant())?;
+        reader.set_poll_wait(store.poll_wait());
         reader.add_members(&cluster.members)?;
         let (sender, responses) = mpsc::unbounded_channel();
         Ok(Self { store, reader, read_quorum: cluster.read_quorum, sender, responses })
     }
 
-    /// Delays the first checkpoint after a cursor until all logs have replied, or for a second. A cursor that has
+    /// Delays the first checkpoint after a cursor until all logs have replied, or for half a second. A cursor that has
     /// already expired then usually fails before the first event.
     #[must_use]
     pub const fn verifying_cursor(mut self) -> Self {
@@ -259,7 +297,9 @@ impl<S: FeedStore> Watch<S> {
             let now = self.store.instant();
             if let Some(cursor) = self.reader.poll_checkpoint(now)? {
                 self.refresh_cluster()?;
-                return Ok(WatchEvent::Checkpoint(cursor));
+                // A reply that waits for a slow caller is not overdue.
+                let is_cut_off = self.responses.is_empty() && self.reader.is_cut_off(now);
+                return Ok(WatchEvent::Checkpoint(WatchCheckpoint { cursor, lag: self.reader.lag(now), is_cut_off }));
             }
             while let Some(request) = self.reader.poll_request(now) {
                 self.send(request);
@@ -289,6 +329,7 @@ impl<S: FeedStore> Watch<S> {
     fn refresh_cluster(&mut self) -> Result<(), WatchError<S::Error>> {
         let cluster = self.store.feed_cluster().map_err(WatchError::Store)?;
         self.read_quorum = cluster.read_quorum;
+        self.reader.set_poll_wait(self.store.poll_wait());
         Ok(self.reader.add_members(&cluster.members)?)
     }
 

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::cursor::{CursorState, SnapshotCursor};
 use super::items::{Entry, PendingItems};
-use super::logs::{Logs, PollId};
+use super::logs::{Logs, PollId, REPLY_TIME_MAX};
 use super::progress::PageId;
 use super::snapshot::Snapshot;
 use super::{FeedError, ItemChange, WatchCursor, WatchCursorError, WatchStart};
@@ -86,6 +86,8 @@ pub(super) struct Reader {
     is_running: bool,
     /// The time of the next checkpoint. Its interval begins when the caller returns, however long that takes.
     checkpoint_at: Option<Instant>,
+    /// A time before which no write was acknowledged that the logs have yet to deliver, as of the last checkpoint.
+    complete_at: Option<Instant>,
     /// The time for which the request that failed last has been failing.
     failing_for: Duration,
     stall_reported_at: Instant,
@@ -110,6 +112,7 @@ impl Reader {
             logs: Logs::new(logs, scope.replicas, scope.write_time_max),
             items: PendingItems::default(),
             snapshot: snapshot.map(|cursor| Snapshot::new(&scope, cursor)).transpose()?,
+            complete_at: None,
             failing_for: Duration::ZERO,
             stall_reported_at: now,
             error: None,
@@ -125,6 +128,19 @@ impl Reader {
     /// Makes the first checkpoint of a resumed watch wait for the logs, like that of a new one.
     pub(super) const fn verify_cursor(&mut self) {
         self.checkpoint_at = None;
+    }
+
+    pub(super) const fn set_poll_wait(&mut self, wait: Duration) {
+        self.logs.poll_wait = wait;
+    }
+
+    /// Returns the lag of the checkpoint that has just been taken.
+    pub(super) fn lag(&self, now: Instant) -> Option<Duration> {
+        if self.snapshot.is_some() { None } else { self.complete_at.map(|at| now.since(at)) }
+    }
+
+    pub(super) fn is_cut_off(&self, now: Instant) -> bool {
+        self.logs.is_cut_off(now)
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -144,7 +160,9 @@ impl Reader {
     /// Returns the cursor if a checkpoint is due. The caller must have delivered all changes so far.
     pub(super) fn poll_checkpoint(&mut self, now: Instant) -> Result<Option<WatchCursor>, FeedError> {
         self.error.clone().map_or(Ok(()), Err)?;
-        let is_due = now >= *self.checkpoint_at.get_or_insert(now.after(CHECKPOINT_INTERVAL));
+        let is_new = self.logs.is_starting();
+        let interval = if self.is_running || is_new { CHECKPOINT_INTERVAL } else { REPLY_TIME_MAX };
+        let is_due = now >= *self.checkpoint_at.get_or_insert(now.after(interval));
         let is_ready = if self.is_running {
             self.snapshot.take_if(|it| *it.cursor() == SnapshotCursor::Finished).is_some() || is_due
         } else {
@@ -153,6 +171,8 @@ impl Reader {
         if !is_ready {
             return Ok(None);
         }
+        // A new watch owes no earlier write, except through its snapshot.
+        self.complete_at = if is_new { Some(now) } else { self.complete_at.max(self.logs.complete_at()) };
         self.is_running = true;
         self.checkpoint_at = None;
         Ok(Some(WatchCursor(Box::new(CursorState {

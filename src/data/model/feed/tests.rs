@@ -14,6 +14,7 @@ use quorate_protocol::wire::{
     LoggedState, ScanReply, ScanRequest, ScannedItem,
 };
 
+use super::log_clock::LogClock;
 use super::reader::{Reader, Request, Response, Scope};
 use super::{FeedError, LOGS_MAX, WatchCursor, WatchCursorError, WatchStart};
 
@@ -273,6 +274,12 @@ impl Fixture {
         let keys: BTreeSet<_> = keys.filter(|key| *key > request.after).collect();
         let items = keys.into_iter().map(|key| ScannedItem { key, hash: None, bytes: 1, live: true });
         ScanReply { more: false, items: items.collect() }
+    }
+
+    /// Runs the watch for ten seconds. Returns whether its lag is then normal, and whether it is cut off.
+    fn health(&mut self) -> (bool, bool) {
+        self.run(10 * SECOND).unwrap();
+        (self.reader.lag(self.now).is_some_and(|lag| lag < 3 * SECOND), self.reader.is_cut_off(self.now))
     }
 
     fn take_changes(&mut self) -> Vec<(u16, Option<u64>)> {
@@ -543,6 +550,70 @@ fn outage_is_reported_and_loses_nothing() {
         outage(&mut fixture, false);
         fixture.run(5 * SECOND).unwrap();
         assert_eq!(fixture.changes, [(7, Some(1))]);
+    }
+}
+
+#[test]
+fn watch_lags_without_two_nodes_and_is_cut_off_without_most() {
+    let mut fixture = Fixture::started();
+    (4..=5).for_each(|node| fixture.join(node));
+    for (node, expected) in [(1, (true, false)), (2, (false, false)), (3, (false, true))] {
+        fixture.node(node).is_up = false;
+        assert_eq!(fixture.health(), expected, "without {node} nodes");
+    }
+    (1..=2).for_each(|node| fixture.node(node).is_up = true);
+    assert_eq!(fixture.health(), (true, false));
+    assert!(fixture.reader.is_cut_off(fixture.now.after(SECOND)), "the waiting polls are overdue by then");
+}
+
+#[test]
+fn watch_lags_without_one_node_if_no_other_log_has_its_writes() {
+    let causes: [fn(&mut Fixture); 3] =
+        [|fixture| fixture.wipe(2), |fixture| fixture.remove(2), |fixture| fixture.node(1).is_sole_owner = true];
+    for cause in causes {
+        let mut fixture = Fixture::started();
+        cause(&mut fixture);
+        assert_eq!(fixture.health(), (true, false));
+        fixture.node(1).is_up = false;
+        assert_eq!(fixture.health(), (false, false));
+    }
+}
+
+#[test]
+fn unread_write_causes_lag_but_a_failed_write_does_not() {
+    let mut fixture = Fixture::started();
+    fixture.log(&[1], 6, 1);
+    assert_eq!(fixture.health(), (true, false));
+    fixture.are_reads_failing = true;
+    fixture.write(&[1, 2], 7, 1);
+    assert_eq!(fixture.health(), (false, false));
+    fixture.resume();
+    fixture.run(SECOND).unwrap();
+    assert_eq!(fixture.reader.lag(fixture.now), None);
+    fixture.are_reads_failing = false;
+    assert_eq!(fixture.health(), (true, false));
+}
+
+/// The unread rows may precede a long downtime, however young the log's clock makes them.
+#[test]
+fn partial_reply_proves_a_time_only_beyond_an_earlier_reply() {
+    let fixture = Fixture::started();
+    let Request::Changes(_, request) = &fixture.waiting[0] else { unreachable!() };
+    let at = |millis| Instant::default().after(Duration::from_millis(millis));
+    let mut clock = LogClock::default();
+    for (sent_at, complete_until, now, expected) in [
+        (9_000, 490, 500, None),
+        (9_100, 500, 600, None),
+        (9_200, 550, 700, Some(9_049)),
+        (9_300, 2_290, 2_300, Some(9_299)),
+        // A restart sets the clock back.
+        (20_000, 990, 1_000, None),
+        (20_100, 1_090, 1_100, Some(20_089)),
+        (20_200, 1_200, 1_200, Some(20_199)),
+    ] {
+        let [complete_until, now] = [complete_until, now].map(LogTime::from_millis);
+        let reply = ChangesReply { complete_until, now, ..fixture.poll(request).unwrap() };
+        assert_eq!(clock.handle_reply(at(sent_at), &reply), expected.map(at));
     }
 }
 

@@ -7,7 +7,7 @@ use std::task::{Context, Waker};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use quorate_model::feed::{FeedCluster, FeedError, Watch, WatchCursor, WatchError, WatchEvent, WatchStart};
+use quorate_model::feed::{FeedCluster, FeedError, Watch, WatchCheckpoint, WatchError, WatchEvent, WatchStart};
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, ClusterId, Instant, TableName, WallTime};
 use quorate_protocol::wire::{GetReply, LogStatus};
@@ -194,7 +194,7 @@ impl Watcher {
                         };
                         self.report(sim, result);
                     }
-                    Ok(WatchEvent::Checkpoint(cursor)) => self.handle_checkpoint(sim, &mut run, &cursor),
+                    Ok(WatchEvent::Checkpoint(checkpoint)) => self.handle_checkpoint(sim, &mut run, &checkpoint),
                     Err(WatchError::Unavailable(_)) => {}
                     Err(error) => return self.handle_error(sim, &error),
                 }
@@ -262,8 +262,9 @@ impl Watcher {
         WatchRun { watch, store, tasks: Vec::new(), node, forwards_polls, missing_shards, has_all_items: None }
     }
 
-    fn handle_checkpoint(&mut self, sim: &mut SimCluster, run: &mut WatchRun, cursor: &WatchCursor) {
-        sim.trace(|| Some(format!("{self:?} receives {cursor:?}")));
+    fn handle_checkpoint(&mut self, sim: &mut SimCluster, run: &mut WatchRun, checkpoint: &WatchCheckpoint) {
+        sim.trace(|| Some(format!("{self:?} receives {checkpoint:?}")));
+        let cursor = &checkpoint.cursor;
         if self.cursor.is_none() {
             let is_absent = |node: &u16| {
                 !sim.feed_history.future_members.contains(&node_id(*node))
@@ -274,6 +275,10 @@ impl Watcher {
         run.has_all_items = Some(!cursor.is_in_snapshot());
         self.cursor = Some(cursor.to_string());
         self.mirror.save();
+        if let Some(lag) = checkpoint.lag {
+            let result = self.mirror.check_lag(sim, lag, |address| self.covers(address));
+            self.report(sim, result);
+        }
         // A front end does this when its memory is short.
         if self.rng.chance(100_000) {
             run.watch.forget_delivered();

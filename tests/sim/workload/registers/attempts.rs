@@ -174,7 +174,7 @@ pub(crate) fn handle_response(
                 let sent_at = if decision.replayed && *first == Attempt::Repeat { 0 } else { started_at };
                 sim.feed_history.record_write(
                     item,
-                    sent_at,
+                    sent_at..sim.now,
                     WrittenState::Revision(decision.revision),
                     &decision.stored(),
                 );
