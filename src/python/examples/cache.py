@@ -14,8 +14,9 @@ from datetime import UTC, datetime, timedelta
 import quorate
 
 ENTRIES_MAX = 10_000
-# The seconds without a checkpoint after which the cache is bypassed. A working watch delivers one every second.
-CHECKPOINT_AGE_MAX = 3
+# The seconds by which the watch may be behind before the cache is bypassed. A healthy one states a lag of up to three,
+# once a second.
+STALENESS_MAX = 5
 # The feed promises nothing for a write that failed but is visible, so no value is kept for longer than this.
 AGE_MAX = timedelta(minutes=5)
 
@@ -73,10 +74,10 @@ class Cache:
                         if self._is_closed:
                             break
                         with self._mutex:
-                            if isinstance(event, quorate.Checkpoint):
-                                self._live_until = time.monotonic() + CHECKPOINT_AGE_MAX
-                            else:
+                            if isinstance(event, quorate.Change):
                                 self._entries.pop(event.key, None)
+                            elif event.lag is not None:
+                                self._live_until = time.monotonic() - event.lag + STALENESS_MAX
             except (quorate.CursorExpired, quorate.Unavailable) as error:
                 print(f"flushing the cache: {error}", file=sys.stderr)
             finally:

@@ -4,6 +4,7 @@ python sqlite_mirror.py PROFILE TABLE FILE
 """
 
 import argparse
+import math
 import sqlite3
 import sys
 import time
@@ -17,6 +18,8 @@ SCHEMA = """
     CREATE INDEX IF NOT EXISTS versions_by_item ON versions (key, sort);
     CREATE INDEX IF NOT EXISTS stale_versions ON versions (is_stale) WHERE is_stale = 1;
     CREATE TABLE IF NOT EXISTS checkpoint (cursor TEXT, in_snapshot INTEGER);
+    -- The mirror has the writes that were acknowledged before this Unix time.
+    CREATE TABLE IF NOT EXISTS freshness (complete_at REAL);
     -- The feed can deliver an expiry minutes late.
     CREATE VIEW IF NOT EXISTS items AS SELECT key, sort, value FROM versions
         WHERE expires_at IS NULL OR expires_at > (julianday('now') - julianday('1970-01-01')) * 86400;
@@ -33,6 +36,8 @@ def apply(sql: sqlite3.Connection, change: quorate.Change) -> None:
 
 def commit(sql: sqlite3.Connection, checkpoint: quorate.Checkpoint) -> None:
     """Commits the changes since the last checkpoint in one transaction with the cursor."""
+    if checkpoint.lag is not None and checkpoint.lag < math.inf:
+        sql.execute("REPLACE INTO freshness (rowid, complete_at) VALUES (1, ?)", (time.time() - checkpoint.lag,))
     if not checkpoint.snapshot:
         sql.execute("DELETE FROM versions WHERE is_stale = 1")
     sql.execute("DELETE FROM checkpoint")

@@ -73,6 +73,11 @@ class Attempts:
         self._has_new_credentials = False
         self._is_first_cycle = True
 
+    def avoid(self, addresses: list[Address]) -> None:
+        """Leaves addresses out of the first cycle, unless there are no others."""
+        if any(it not in addresses for it in self._balancer.addresses()):
+            self._cycle.tried.update(addresses)
+
     async def send(self, request: Request, headers: dict[str, str]) -> Response | Failure:
         """Makes one attempt, whose outcome the caller must pass to `record`."""
         self.address = None

@@ -10,7 +10,7 @@ import time
 from ._credentials import LOG
 from ._errors import Error
 from ._runtime import Runtime
-from ._watch import AsyncWatch, Checkpoint
+from ._watch import LAG_MAX, AsyncWatch, Checkpoint
 
 # The seconds without a checkpoint after which a watch counts as stalled. A node sends one every second.
 CHECKPOINT_AGE_MAX = 2.5
@@ -66,7 +66,8 @@ class Wakeups:
         try:
             async for event in self._watch:
                 if isinstance(event, Checkpoint):
-                    self._live_until = time.monotonic() + CHECKPOINT_AGE_MAX
+                    lags = event.lag is not None and event.lag > LAG_MAX
+                    self._live_until = -math.inf if lags else time.monotonic() + CHECKPOINT_AGE_MAX
                 elif (event.key, event.sort) == (self._key, b""):
                     self._reported = max(self._reported, event.item.revision or 0)
                 elif (other_changes := other_changes + 1) > OTHER_CHANGES_MAX + time.monotonic() - started:

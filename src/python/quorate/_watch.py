@@ -1,9 +1,10 @@
 """Watches, which read the server-sent events of `/v1/watch` and resume them on another node after a failure."""
 
 import json
+import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Self
 
 from ._attempts import BACKOFF_MAX, BACKOFF_MIN, Attempts
@@ -17,7 +18,15 @@ from ._runtime import RANDOM, NoResponse, Stream
 from ._values import Fields, Item, decode_key
 
 # The seconds without data after which a node counts as hung. It sends a checkpoint every second.
-SILENCE_MAX = 5
+SILENCE_MAX = 3
+# The seconds of lag above which a node is behind. That of a healthy one reaches three.
+LAG_MAX = 3.5
+# The nodes that a watch leaves for their lag until it is current again. If the next lags too, probably all do.
+LAG_MOVES_MAX = 2
+# The least number of cut-off nodes that a watch leaves at once, since one address may be a load balancer.
+CUT_OFF_MOVES_MIN = 3
+# The share by which the clock of a node may be slower than the client's. NTP slews each by at most half as much.
+CLOCK_DRIFT_MAX = 0.001
 # The seconds after which a stream has proved healthy. A node ends one that has been delayed for ten.
 HEALTHY_AGE = 30
 # The consecutive streams that may fail to deliver before the caller is informed.
@@ -47,6 +56,14 @@ class Checkpoint:
     cursor: str = field(repr=False)
     snapshot: bool
     """Whether the snapshot is unfinished."""
+    lag: float | None = field(default=None, compare=False)
+    """The age in seconds beyond which every acknowledged write that the watch covers has been delivered.
+
+    It is infinite during a snapshot and until a resumed watch has caught up, and `None` from a node of release 0.3.
+    """
+
+    def _delayed(self, seconds: float) -> Self:
+        return self if self.lag is None else replace(self, lag=self.lag + seconds)
 
 
 class EventReader:
@@ -57,6 +74,11 @@ class EventReader:
         self.address = address
         self.opened_at = time.monotonic()
         self.has_delivered = False
+        # The state of the node at its last checkpoint. In a backlog, it is neither current nor behind.
+        self.is_cut_off = self.is_current = self.is_behind = False
+        self.checkpoint_at = self._progress_at = self.opened_at
+        # The local time at which the node began the stream, as the fastest checkpoint has shown it.
+        self._origin = math.inf
         self._buffer = bytearray()
         self._searched = 0
         self._silence = 0.0
@@ -69,11 +91,31 @@ class EventReader:
                 fields = {name: value.strip() for name, _, value in lines}
                 # Comments have no name, and a later release may add events.
                 if (name := fields.get(b"event")) in (b"change", b"checkpoint", b"error"):
-                    return _decode(name, json.loads(fields[b"data"]))
+                    return self._decode(name, json.loads(fields[b"data"]))
         except NoResponse as error:
             return Failure(f"the stream from {self.address} has ended: {error}")
         except (ValueError, LookupError, TypeError) as error:
             return Failure(f"{self.address} sent an invalid event: {error!r}", "internal")
+
+    def _decode(self, name: bytes | None, data: Fields) -> Change | Checkpoint | Failure:
+        if name == b"error":
+            return Failure.decode(data["error"])
+        now = time.monotonic()
+        if name == b"change" or data["snapshot"]:
+            self._progress_at = now
+        if name == b"change":
+            return Change(decode_key(data, "key"), decode_key(data, "sort"), Item._decode(data))
+        if "lag_ms" not in data:
+            return Checkpoint(data["cursor"], data["snapshot"])
+        lag = math.inf if data["lag_ms"] is None else data["lag_ms"] / 1000
+        self.is_cut_off = data["cut_off"]
+        self.is_current = lag <= LAG_MAX
+        self.is_behind = (now - self._progress_at if lag == math.inf else lag) > LAG_MAX
+        # The checkpoint may have waited in the network or in a buffer, which is not the node's fault.
+        origin = now - data["elapsed_ms"] / 1000
+        self._origin = min(origin, self._origin + CLOCK_DRIFT_MAX * (now - self.checkpoint_at))
+        self.checkpoint_at = now
+        return Checkpoint(data["cursor"], data["snapshot"], lag)._delayed(origin - self._origin)
 
     async def _read_event(self) -> bytes:
         while (end := self._buffer.find(b"\n\n", self._searched)) < 0:
@@ -116,7 +158,7 @@ class AsyncWatch:
     """The changes of a table, as returned by `Table.watch`: an endless iterator of `Change` and `Checkpoint`.
 
     It starts when its `with` block is entered, or else at the first iteration, and has a connection of its own. After
-    a failure it resumes on another node, and may then repeat the changes since the last checkpoint.
+    a failure, or if its node lags, it resumes on another node, and may then repeat recent changes.
 
     It raises `CursorExpired` if changes may be lost, and `Unavailable` if no node can deliver them. After
     `Unavailable` or a cancellation, it can continue. Only one thread or task may iterate.
@@ -136,6 +178,10 @@ class AsyncWatch:
         self._is_closed = False
         self._backoff = 0.0
         self._stalls = 0
+        self._entered_at = 0.0
+        self._lag_moves = 0
+        # The addresses of the consecutive streams whose nodes were cut off.
+        self._cut_off: list[Address] = []
 
     @property
     def cursor(self) -> str | None:
@@ -150,6 +196,7 @@ class AsyncWatch:
     async def __aenter__(self) -> Self:
         try:
             self._first = await self._next()
+            self._entered_at = time.monotonic()
         except BaseException:
             self._disconnect()
             raise
@@ -176,13 +223,14 @@ class AsyncWatch:
             while not self._is_closed:
                 if (first := self._first) is not None:
                     self._first = None
-                    return first
+                    return first if isinstance(first, Change) else first._delayed(time.monotonic() - self._entered_at)
                 if (reader := self._reader) is None:
                     self._reader = await self._connect()
                 elif not isinstance(event := await reader.next(), Failure):
                     reader.has_delivered = True
                     if isinstance(event, Checkpoint):
                         self._cursor = event.cursor
+                        self._check_node(reader)
                     return event
                 elif not self._is_closed:
                     self._handle_failure(reader, event)
@@ -204,9 +252,35 @@ class AsyncWatch:
             request.headers["Last-Event-ID"] = self._cursor
             request.query["cursor"] = "in-header"
         attempts = Attempts(transport, self._endpoint.timeout, is_urgent=True)
+        attempts.avoid(self._cut_off)
         response = await send(OpenWatch(lambda: self._is_closed), request, attempts)
         assert response.stream is not None and attempts.address is not None
         return EventReader(response.stream, attempts.address)
+
+    def _check_node(self, reader: EventReader) -> None:
+        """Leaves the node if its last checkpoint suggests that another one is more current."""
+        if not reader.is_cut_off:
+            self._cut_off.clear()
+            if reader.is_current:
+                self._lag_moves = 0
+            elif reader.is_behind and self._lag_moves < LAG_MOVES_MAX:
+                self._lag_moves += 1
+                self._leave(reader, "lags")
+        elif len(self._cut_off) < max(len(self._endpoint.transport.balancer.addresses()), CUT_OFF_MOVES_MIN):
+            self._cut_off.append(reader.address)
+            self._leave(reader, "is cut off")
+        elif reader.checkpoint_at - reader.opened_at >= SILENCE_MAX:
+            self._cut_off.clear()
+            message = f"the change feed is delayed: {reader.address} cannot reach most members; retry later"
+            self._handle_failure(reader, Failure(message, "quorum_not_met"))
+
+    def _leave(self, reader: EventReader, reason: str) -> None:
+        LOG.debug("a watch leaves %s, which %s", reader.address, reason)
+        self._disconnect()
+        reader.address.mark_failed()
+        if time.monotonic() - reader.opened_at >= HEALTHY_AGE:
+            self._stalls = 0
+        self._backoff = BACKOFF_MIN
 
     def _handle_failure(self, reader: EventReader, failure: Failure) -> None:
         """Prepares the next stream, or raises the failure. A denial is repeated by the next node if it is final."""
@@ -230,9 +304,3 @@ class AsyncWatch:
         self._reader = None
         if reader is not None:
             reader.stream.close()
-
-
-def _decode(name: bytes | None, data: Fields) -> Change | Checkpoint | Failure:
-    if name == b"change":
-        return Change(decode_key(data, "key"), decode_key(data, "sort"), Item._decode(data))
-    return Checkpoint(data["cursor"], data["snapshot"]) if name == b"checkpoint" else Failure.decode(data["error"])

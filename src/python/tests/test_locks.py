@@ -82,7 +82,7 @@ def test_waiter_reads_only_when_its_watch_reports_a_change(monkeypatch, cluster,
     assert len(reads) <= count + 2
 
 
-@pytest.mark.parametrize("fault", ["refused", "expired", "stalled", "silent", "flooded"])
+@pytest.mark.parametrize("fault", ["refused", "expired", "stalled", "silent", "lagging", "flooded"])
 def test_waiter_gets_the_lock_although_its_watch_fails(monkeypatch, cas, waiter, fault):
     reads, wakeups = waiter
     events = []
@@ -94,7 +94,8 @@ def test_waiter_gets_the_lock_although_its_watch_fails(monkeypatch, cas, waiter,
             await self._endpoint.transport.runtime.sleep(0.01)
         await self._endpoint.transport.runtime.sleep(0.002)
         is_change = events and fault == "flooded"
-        events.append(quorate.Change(b"k2", b"", quorate.Item([], "")) if is_change else quorate.Checkpoint("", False))
+        checkpoint = quorate.Checkpoint("", False, 60 if fault == "lagging" else 0)
+        events.append(quorate.Change(b"k2", b"", quorate.Item([], "")) if is_change else checkpoint)
         return None if self._is_closed else events[-1]
 
     monkeypatch.setattr(quorate.AsyncWatch, "_next", next_event)

@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import time
 import uuid
 from collections import Counter
 from contextlib import closing
@@ -172,6 +173,22 @@ def test_cache_honors_expiry_and_is_flushed_by_an_expired_cursor(table):
         assert fill(cache, b"k") == b"new"
 
 
+def test_cache_is_bypassed_while_its_checkpoints_lag(table):
+    lags = [0]
+
+    def blind_watch():
+        while True:
+            yield quorate.Checkpoint("", False, lags[-1])
+            time.sleep(0.01)
+
+    table.put("k", "old")
+    with closing(Cache(SimpleNamespace(get=table.get, watch=lambda: closing(blind_watch())))) as cache:
+        assert fill(cache, b"k") == b"old"
+        table.delete("k")
+        lags.append(5)
+        wait_for(lambda: cache.get(b"k") is None)
+
+
 @pytest.mark.parametrize("faults", ["mirror", pytest.param("mirror and nodes", marks=pytest.mark.soak)])
 def test_mirror_equals_its_table_after_kills_and_an_expired_cursor(cluster, db, start, table, tmp_path, faults):
     file, expected = tmp_path / "mirror.db", {}
@@ -201,6 +218,9 @@ def test_mirror_equals_its_table_after_kills_and_an_expired_cursor(cluster, db, 
     write(b"3", put=range(50), delete=range(120, 140))
     mirror = start("sqlite_mirror.py", table.name, file)
     wait_until_equal()
+    with closing(sqlite3.connect(file)) as sql:
+        now = time.time()
+        wait_for(lambda: sql.execute("SELECT 1 FROM freshness WHERE complete_at > ?", (now,)).fetchall())
     if faults == "mirror":
         return
 

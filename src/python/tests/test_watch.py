@@ -1,11 +1,13 @@
 """Watches."""
 
 import json
+import math
 import subprocess
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import islice, takewhile
 
 import pytest
 import urllib3
@@ -161,3 +163,37 @@ def test_watch_reports_streams_that_keep_failing_and_can_continue(proxy, events,
         list(watch)
     assert not proxy.faults
     assert next(watch).key == b"k"
+
+
+def checkpoint(cursor, lag_ms, *, cut_off=False):
+    return "checkpoint", {"cursor": cursor, "snapshot": False, "lag_ms": lag_ms, "cut_off": cut_off, "elapsed_ms": 0}
+
+
+@pytest.mark.parametrize(
+    ("lag_ms", "cut_off", "expected"),
+    [(3000, False, "abcde"), (None, False, "abcde"), (9000, False, "aaabc"), (0, True, "aaaab")],
+)
+def test_watch_leaves_a_limited_number_of_lagging_nodes(proxy, lag_ms, cut_off, expected):
+    proxy.default = stream(*(checkpoint(it, lag_ms, cut_off=cut_off) for it in "abcde"))
+    assert "".join(it.cursor for it in islice(proxy.db.table("t").watch(), 5)) == expected
+
+
+def test_watch_that_was_current_again_leaves_further_nodes(proxy):
+    proxy.default = stream(checkpoint("a", 0), checkpoint("b", 9000), checkpoint("c", 9000))
+    assert "".join(it.cursor for it in islice(proxy.db.table("t").watch(), 8)) == "ab" * 4
+
+
+def test_watch_is_unavailable_if_all_nodes_stay_cut_off(proxy, monkeypatch):
+    monkeypatch.setattr(_watch, "SILENCE_MAX", 0.3)
+    proxy.default = stream(*[checkpoint("a", None, cut_off=True)] * 100)
+    with pytest.raises(quorate.Unavailable, match="cannot reach most members"):
+        for _ in islice(proxy.db.table("t").watch(), 200):
+            time.sleep(0.02)
+
+
+def test_lag_includes_the_time_for_which_a_checkpoint_has_waited(proxy):
+    proxy.default = stream(checkpoint("a", 1000), checkpoint("b", 1000), checkpoint("c", None), CHECKPOINT)
+    with proxy.db.table("t").watch() as watch:
+        time.sleep(0.11)
+        first, second, unknown, old_release = (it.lag for it in islice(watch, 4))
+    assert 1.1 < first < DEADLINE and 1.1 < second < DEADLINE and (unknown, old_release) == (math.inf, None)
