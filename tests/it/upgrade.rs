@@ -134,11 +134,16 @@ impl Load {
             }),
             Api::OldQuic => {
                 self.old_command.clone().args(["put", &key, &key, "--table", "load"]).run().expect_code(0);
+                self.old_command.clone().args(["touch", &key, "--ttl", "1d", "--table", "load"]).run().expect_code(0);
                 self.old_command.clone().args(["add", &counter, "1", "--table", "load.cas"]).run().expect_code(0);
             }
             Api::Http => self.with_backend(round, |http, _| {
                 http.put(&format!("/v1/kv/load/{key}?quorum=strict"), None, key.as_bytes()).expect(200);
                 http.request("POST", &format!("/v1/kv/load.cas/{counter}?add=1"), &[], b"").expect(200);
+                http.request("PATCH", &format!("/v1/kv/load/{key}?ttl_ms=86400000"), &[], b"").expect(200);
+                // Each release must continue from the other's values and tombstones, as for a lock.
+                http.request("PUT", "/v1/kv/load.cas/lock", &[("if-none-match", "*")], b"held").expect(200);
+                http.request("DELETE", "/v1/kv/load.cas/lock", &[], b"").expect(200);
             }),
             Api::S3 => self.with_backend(round, |_, s3| {
                 s3.request("PUT", &format!("/load/{key}"), None, &random_bytes(round, OBJECT_BYTES)).expect(200);
