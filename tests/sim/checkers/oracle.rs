@@ -452,7 +452,8 @@ impl Oracle {
             let elsewhere =
                 owners.iter().filter(|owner| used_fallback && !copies.iter().any(|(node, _)| node == *owner));
             let lost = copies.iter().map(|(node, _)| node).chain(elsewhere).filter(|node| lost_data(**node)).count();
-            !vector.covers(dot) && !item.is_forgotten(dot) && lost < w
+            // A layout with fewer than W nodes acknowledges fewer copies.
+            !vector.covers(dot) && !item.is_forgotten(dot) && lost < w.min(copies.len())
         };
         self.items.get(at)?.versions.iter().find_map(|observed| {
             let acked = &self.writes.get(&observed.write_id).filter(|write| write.item == at)?.acked;
