@@ -160,6 +160,7 @@ def latency(program):
         measure("put without a context, W = 1", put("t", "?w=1"), 90, 1)
 
         measure("`.cas` create", put("t.cas", "", lambda _: {"If-None-Match": "*"}), 50, 2)
+        measure("`.cas` second write", put("t.cas", "", lambda _: {}), 50, 2)
         reads = measure("`.cas` read", get("t.cas"), 50, 1)
         measure("`.cas` write", put("t.cas", "", lambda n: {"If-Match": reads[n].headers["ETag"]}), 50, 1)
 

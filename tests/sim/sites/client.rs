@@ -32,6 +32,8 @@ pub(crate) enum Step {
     GetR1,
     CasCreate,
     CasRead,
+    /// The write that follows the sealed proposal of the creation.
+    CasSecondWrite,
     CasWrite,
     /// A write of the one linearizable item that the clients of all sites share.
     SharedCasWrite,
@@ -130,7 +132,7 @@ impl SiteClient {
         let key = format!("{}-{}", id - FIRST_ID, self.finished / self.steps.len());
         let (table, key) = match step {
             Step::SharedCasWrite => ("sites.cas", "shared".to_owned()),
-            Step::CasCreate | Step::CasRead | Step::CasWrite => ("sites.cas", key),
+            Step::CasCreate | Step::CasSecondWrite | Step::CasRead | Step::CasWrite => ("sites.cas", key),
             _ => ("sites", key),
         };
         let address = Address::new(table.into(), key.into(), Bytes::new()).expect("the generated key is valid");
@@ -145,7 +147,7 @@ impl SiteClient {
             Step::Get | Step::GetR1 | Step::CasRead => {
                 return (Kind::Get, GetRequest { address, consistency }.to_body());
             }
-            Step::CasCreate | Step::CasWrite | Step::SharedCasWrite => {
+            Step::CasCreate | Step::CasSecondWrite | Step::CasWrite | Step::SharedCasWrite => {
                 let condition = if step == Step::CasCreate { Condition::Absent } else { Condition::None };
                 let change = Change::Put { value, expires_at, preserved_time: None };
                 return (Kind::Update, UpdateRequest::new(address, write_id, condition, change).to_body());

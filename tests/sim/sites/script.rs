@@ -42,13 +42,14 @@ const REBUILD_ROUND_TRIPS_MAX: u64 = 50;
 /// The requests of a client that runs next to uploads or during an outage.
 const SMALL_STEPS: &[Step] = &[Step::PutWithoutContext, Step::Get, Step::PutWithContext, Step::CasCreate];
 /// The requests that are timed, each with the number of round trips to the nearest other site that it may take.
-const ROUND_TRIPS: [(Step, u64); 8] = [
+const ROUND_TRIPS: [(Step, u64); 9] = [
     (Step::PutWithoutContext, 2),
     (Step::Get, 1),
     (Step::PutWithContext, 1),
     (Step::GetR1, 0),
     (Step::CasCreate, 2),
     (Step::CasRead, 1),
+    (Step::CasSecondWrite, 2),
     (Step::CasWrite, 1),
     (Step::PutWithoutContextW1, 1),
 ];
