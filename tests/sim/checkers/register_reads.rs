@@ -82,7 +82,9 @@ pub(crate) fn begin_audit(sim: &mut SimCluster, at: usize) {
     };
     // The purge of a tombstone and the expiry of a value can fall into the read.
     let is_lasting = last.versions().iter().all(|version| !version.tombstone && version.expires_at == Expiry::NEVER);
-    if is_lasting && owners_of(sim.layout(), item.partition).iter().all(is_final_on) {
+    // The retry of a write is proposed again, and a read can share its round.
+    let has_attempt = receipts(last).entries().iter().any(|it| sim.proposals.has_attempt_at(it.write_id, sim.now));
+    if is_lasting && !has_attempt && owners_of(sim.layout(), item.partition).iter().all(is_final_on) {
         sim.stats.final_reads += u64::from(has_ended(sim, proposal.proposer, sim.now));
         sim.proposals.reads.audited = Some((at, last.proposal_id()));
     }

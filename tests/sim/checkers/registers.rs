@@ -51,6 +51,11 @@ impl ProposalOracle {
         }
     }
 
+    /// Returns whether a node has received an attempt of a write whose deadline has not passed at `now`.
+    pub(super) fn has_attempt_at(&self, write_id: WriteId, now: u64) -> bool {
+        self.attempt_deadlines.range((write_id, 0)..=(write_id, u16::MAX)).any(|(_, deadline)| now <= *deadline)
+    }
+
     /// Returns the last time at which an attempt of a write was proposed, or 0 if none was.
     pub(crate) fn proposed_at(&self, write_id: WriteId) -> u64 {
         self.proposed_at.get(&write_id).copied().unwrap_or_default()

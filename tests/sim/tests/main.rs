@@ -102,6 +102,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_692_927_997, "the checker expected a node to drop hints when it got fewer shards"),
     (1_798_706_145_261, "a watch never began if all members that it knew were replaced before they replied"),
     (1_798_769_367_477, "a read of a stream that a trim had overtaken returned an empty page"),
+    (1_798_785_102_618, "the checker blamed a read for the round of a write's second attempt"),
     (1_022_100_966_565_325, "the checker expected a sole owner's last write to survive the accepted loss of that node"),
 ];
 
