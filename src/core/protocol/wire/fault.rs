@@ -76,7 +76,8 @@ mod tests {
         status.health.faults = vec![NodeFault { component: NodeComponent::Threads, description: "x".into(), duration }];
         assert_eq!(status.clone().encode(8), NodeStatus::sample().encode(8));
         let encoded = status.clone().encode(9);
-        assert!(encoded.ends_with(b"\x01\x04\x01x\x09\x00"));
+        // The last two bytes are the defaults of tables.
+        assert!(encoded.ends_with(b"\x01\x04\x01x\x09\x00\x00\x00"));
         assert_eq!(NodeStatus::decode(&encoded).unwrap(), status);
     }
 }
