@@ -50,6 +50,10 @@ fn write_starts_no_table_that_is_similar_to_a_configured_one() {
     assert_refused(&site, "put k v --table sessions~2", "use the name sessions~16");
     site.run("table create sessions.cas");
     site.run("add k 1 --table sessions.cas");
+    for line in ["put k v --table d", "table drop d --yes", "table create d~16"] {
+        site.run(line);
+    }
+    assert_refused(&site, "put k v --table d", "use the name d~16");
 
     site.run("put k v --table carts");
     assert_refused(&site, "cluster set implicit_tables=off", "for carts");

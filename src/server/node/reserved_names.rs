@@ -13,8 +13,9 @@ use futures_util::{StreamExt as _, stream};
 use quorate_frontend::{ClientIdentity, RetryPolicy, ShardClient};
 use quorate_pki::Role;
 use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{ClusterMetadata, Tables};
-use quorate_protocol::types::TableOwner;
+use quorate_protocol::types::{TableName, TableOwner};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, UsageRequest};
 use tokio::sync::{mpsc, oneshot};
@@ -34,12 +35,15 @@ const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The pause between two rounds of the background task.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 
+/// A test of whether a table that has items or tombstones in a partition must stay writable.
+type IsUsed = fn(&TableName, &Usage) -> bool;
+
 /// Reserves the names that are still due, whenever this node is the first reachable member.
 pub(crate) async fn run(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlCommand>) {
     loop {
         sleep(ROUND_INTERVAL).await;
         if shared.view().is_some_and(|view| is_responsible(&shared, view.roster.members().iter().map(|it| it.id))) {
-            reserve(&shared, &commands).await;
+            reserve(&shared, &commands, |_, _| true).await;
         }
     }
 }
@@ -50,18 +54,20 @@ pub(super) async fn finish_change(
     commands: mpsc::Sender<ControlCommand>,
     reply_tx: oneshot::Sender<Result<Tables, Failure>>,
 ) {
-    if timeout(REPLY_DELAY_MAX, reserve(&shared, &commands)).await.is_err() {
+    // The user may just have dropped the similar table, to replace it with this one. An idle lock is a tombstone too.
+    let is_used: IsUsed = |name, usage| usage.live_items > 0 || name.is_linearizable();
+    if timeout(REPLY_DELAY_MAX, reserve(&shared, &commands, is_used)).await.is_err() {
         tracing::debug!("timed out looking for tables with similar names; will retry");
     }
     drop(reply_tx.send(shared.require_view().map(|view| view.tables().clone())));
 }
 
-async fn reserve(shared: &Arc<NodeShared>, commands: &mpsc::Sender<ControlCommand>) {
+async fn reserve(shared: &Arc<NodeShared>, commands: &mpsc::Sender<ControlCommand>, is_used: IsUsed) {
     let (Some(view), Some(metadata)) = (shared.view(), shared.metadata()) else { return };
     if view.formats.enabled() < FormatLevel::V3 || !view.tables().needs_reservation() {
         return;
     }
-    let change = match find_unused(shared, &view).await {
+    let change = match find_unused(shared, &view, is_used).await {
         Ok(change) => change,
         Err(error) => return tracing::debug!(%error, "failed to look for tables with similar names; will retry"),
     };
@@ -72,8 +78,8 @@ async fn reserve(shared: &Arc<NodeShared>, commands: &mpsc::Sender<ControlComman
     }
 }
 
-/// Returns the change that reserves the similar names under which no partition has an item or a tombstone.
-async fn find_unused(shared: &Arc<NodeShared>, view: &View) -> Result<Tables, Failure> {
+/// Returns the change that reserves the similar names that no partition uses.
+async fn find_unused(shared: &Arc<NodeShared>, view: &View, is_used: IsUsed) -> Result<Tables, Failure> {
     let shards = ShardClient::new(shared.clone(), RetryPolicy::FailFast, TableOwner::Node);
     let client = ClientIdentity::Principal(Role::Node(shared.node));
     let requests: Vec<_> = view.layout.partitions().map(|partition| UsageRequest { partition }).collect();
@@ -85,7 +91,7 @@ async fn find_unused(shared: &Arc<NodeShared>, view: &View) -> Result<Tables, Fa
         if usage.other().items > 0 {
             return Ok(view.tables().reserve(|_| false));
         }
-        used.extend(usage.tables().keys().cloned());
+        used.extend(usage.tables().iter().filter(|(name, usage)| is_used(name, usage)).map(|(name, _)| name.clone()));
     }
     Ok(view.tables().reserve(|name| !used.contains(name)))
 }

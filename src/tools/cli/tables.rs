@@ -479,7 +479,7 @@ async fn count_hints(client: &Client) -> Option<u64> {
 pub(super) fn guarantee_note(lagging: &[String], hints: Option<u64>) -> String {
     let start = match lagging {
         [] => "now".to_owned(),
-        names => format!("once the change has reached {}", names.join(" and ")),
+        names => format!("once the change has reached {}", names.join(", ")),
     };
     let pending = match hints {
         Some(0) if lagging.is_empty() => "; the members report none".to_owned(),
@@ -497,7 +497,7 @@ pub(super) fn unreached_note(changed: &TableChangeResult) -> String {
     match changed.lagging.as_slice() {
         [] => String::new(),
         names => {
-            format!("{} did not respond and will receive the change from the other members\n", names.join(" and "))
+            format!("{} did not respond and will receive the change from the other members\n", names.join(", "))
         }
     }
 }
