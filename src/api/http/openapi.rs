@@ -347,6 +347,7 @@ impl OperationSpec {
         Self {
             summary: "Change only the expiry of an item or a record",
             query: Some(&parameter_names::TOUCH),
+            headers: parameter_names::MODEL_HEADERS,
             ..Self::json_operation(
                 "All values have the new expiry. The request needs ttl_ms or expires_at, and is safe to repeat.",
                 schemas.json_content::<TouchResultJson>(),

@@ -189,13 +189,13 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
         // An unsupported method gets a 405 instead.
         let Some(route) = route().filter(|route| route.methods().contains(parts.method.as_str())) else { break };
         let is_idempotent = match route {
-            Route::Items => parts.method == Method::PATCH,
+            Route::Items => parts.method == Method::PATCH && ![WRITE_ID, ATTEMPT].contains(&name),
             Route::Range | Route::Table => is_write,
             _ => false,
         };
         return Err(match (name, route) {
             _ if is_idempotent && !is_precondition => {
-                bad_input(format!("this request takes no context or write ID, and is safe to repeat; omit {name}"))
+                bad_input(format!("this request takes no {name} header, and is safe to repeat; omit it"))
             }
             (_, Route::Items) if is_idempotent => ApiError::failed(
                 FailureCode::Unsupported,

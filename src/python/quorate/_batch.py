@@ -10,7 +10,7 @@ from ._endpoint import JSON, Endpoint
 from ._errors import BatchError, Error, Indeterminate, Rejected, Unavailable
 from ._models import update_fields, validate_names
 from ._request import Request, ResourcePath
-from ._retry import Failure, IdempotentWrite, Operation, Write
+from ._retry import Failure, Operation, Write
 from ._runtime import T
 from ._transport import Transport
 from ._values import Data, Expiry, Fields, Item, WriteResult, expiry_fields, to_base64, to_json
@@ -51,7 +51,7 @@ class Pending(Generic[T]):
         if self._kind == "get":
             self._operation = Operation()
         else:
-            self._operation = IdempotentWrite() if self._kind == "touch" else self._endpoint.new_write(None)
+            self._operation = self._endpoint.new_touch() if self._kind == "touch" else self._endpoint.new_write(None)
             if self._kind == "put_cell":
                 self._operation.set_microsecond(micros)
 

@@ -9,7 +9,7 @@ from typing import Any, Generic, Self
 from ._attempts import Attempts
 from ._errors import Error
 from ._request import Request, ResourcePath
-from ._retry import CasWrite, Failure, IdempotentWrite, LongWrite, Operation, Write
+from ._retry import CasWrite, Failure, IdempotentWrite, LongWrite, Operation, Touch, Write
 from ._runtime import Response, T
 from ._transport import Transport
 from ._values import Data, Expiry, Fields, expiry_fields
@@ -40,6 +40,9 @@ class Endpoint:
     def new_write(self, write_id: str | None) -> Write:
         return CasWrite(write_id, self.transport) if self.table.endswith(".cas") else Write(write_id)
 
+    def new_touch(self) -> Write:
+        return IdempotentWrite() if self.table.endswith(".cas") else Touch(None)
+
     def touch_options(self, ttl: Expiry) -> Fields:
         if ttl is None:
             raise TypeError("cannot touch an item without a ttl; pass quorate.NEVER to make it permanent")
@@ -64,7 +67,7 @@ class Endpoint:
     async def touch(self, key: Data, sort: Data, ttl: Expiry) -> bool:
         request = Request("PATCH", self.item_path("kv", key, sort), self.touch_options(ttl))
         try:
-            return (await self.send(IdempotentWrite(), request)).status == 200
+            return (await self.send(self.new_touch(), request)).status == 200
         except Error as error:
             if error.code == "not_found":
                 return False

@@ -50,6 +50,22 @@ def test_retry_does_not_undo_a_newer_write(proxy, table, write, read):
     assert states[0] != states[1] == read(table)
 
 
+def touch_in_a_batch(db, name):
+    with db.batch() as batch:
+        batch.touch(db.table(name), "k", 3600)
+
+
+@pytest.mark.parametrize("touch", [lambda db, name: db.table(name).touch("k", 3600), touch_in_a_batch])
+def test_abandoned_attempt_of_a_touch_does_not_expire_a_later_put(proxy, table, touch):
+    table.put("k", "old")
+    held = []
+    proxy.faults.append(held.append)
+    touch(proxy.db, table.name)
+    table.put("k", "new")
+    held[0]()
+    assert table.get("k").expires_at is None
+
+
 def test_only_a_write_that_may_have_been_sent_is_marked_as_a_retry(proxy, table):
     remote = proxy.db.table(table.name)
     proxy.faults += [respond(429, "too many requests"), lose_reply(), lose_reply(), DENIED]

@@ -9,7 +9,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use quorate_frontend::ClientIdentity;
 use quorate_model::expiry::{self, Ttl};
-use quorate_protocol::types::Address;
+use quorate_model::item_store::Attempt;
+use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::wire::FailureCode;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -17,7 +18,7 @@ use serde::Serialize;
 use super::kv::read_value;
 use crate::access::client_identity;
 use crate::error::ApiError;
-use crate::parameters::{QueryParams, RequestKind};
+use crate::parameters::{QueryParams, RequestKind, supplied_id};
 use crate::state::AppState;
 use crate::{path, response};
 
@@ -34,7 +35,8 @@ pub(super) async fn serve(state: &AppState, parts: &Parts, body: Body) -> Result
     let params = QueryParams::parse(parts.uri.query(), RequestKind::Touch, state.request_timeout)?;
     read_value(state, parts, body).await?;
     let w = params.consistency.required;
-    match touch(state, client_identity(parts)?, &address, params.ttl, w, params.timeout).await? {
+    let supplied = supplied_id(&parts.headers)?;
+    match touch(state, client_identity(parts)?, &address, params.ttl, w, supplied, params.timeout).await? {
         TouchResultJson { touched: 0 } => Err(ApiError::not_found(Bytes::new())),
         result => Ok(response::json(StatusCode::OK, &result)),
     }
@@ -47,6 +49,7 @@ pub(super) async fn touch(
     address: &Address,
     ttl: Option<Ttl>,
     w: u8,
+    supplied: Option<(WriteId, Attempt)>,
     timeout: Duration,
 ) -> Result<TouchResultJson, ApiError> {
     let text = "a touch needs ttl_ms or expires_at; use expires_at=never to remove the expiry";
@@ -54,7 +57,10 @@ pub(super) async fn touch(
     if w != 0 {
         address.table().require_ordinary("read or write quorums")?;
     }
+    if supplied.is_some() {
+        address.table().require_ordinary("touches with a write ID")?;
+    }
     let store = state.store(client, timeout).with_shared_timeout().with_accounting(state.reply_charges());
     let level = state.backend.view().map(|view| view.formats.enabled()).unwrap_or_default();
-    Ok(TouchResultJson { touched: expiry::touch(&store, address, ttl, w, level).await? })
+    Ok(TouchResultJson { touched: expiry::touch(&store, address, ttl, w, level, supplied).await? })
 }

@@ -37,7 +37,6 @@ impl Operation<'_> {
             ("time_micros", fields.time_micros.is_some(), is_cell),
             ("sort", fields.sort.is_some() || fields.sort_base64.is_some(), !is_cell),
             ("value", fields.value.is_some(), is_item || is_cell),
-            ("write_id", fields.write_id.is_some(), !is_touch),
             ("quorum", fields.quorum.is_some(), !is_touch),
             ("context", fields.context.is_some(), is_item),
             ("sibling", fields.sibling.is_some(), is_item),
@@ -61,7 +60,8 @@ impl Operation<'_> {
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
         if let Self::Touch(fields) = self {
-            let touched = touch(state, client, &address, fields.ttl()?, fields.write_quorum()?, timeout).await?;
+            let touched =
+                touch(state, client, &address, fields.ttl()?, fields.write_quorum()?, supplied, timeout).await?;
             return Ok(OperationResult::Touched(touched));
         }
         let new_id = || new_write_id(state.backend.now()).with_microsecond(micros);
