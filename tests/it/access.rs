@@ -284,6 +284,7 @@ fn no_reply_leaks_key_names() {
     let without_data = denials();
     for line in [
         "table create payroll",
+        "table create payroll.cas",
         "put key hidden --table payroll",
         "put key hidden --table payroll.cas",
         "put hidden v",
