@@ -103,6 +103,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_706_145_261, "a watch never began if all members that it knew were replaced before they replied"),
     (1_798_769_367_477, "a read of a stream that a trim had overtaken returned an empty page"),
     (1_798_785_102_618, "the checker blamed a read for the round of a write's second attempt"),
+    (1_798_785_993_463, "a watch skipped a write because it had first read the entry of that write's expiry"),
     (1_022_100_966_565_325, "the checker expected a sole owner's last write to survive the accepted loss of that node"),
 ];
 

@@ -103,9 +103,11 @@ struct DeliveredStates {
 }
 
 impl DeliveredStates {
-    /// Stores `state`, and returns whether it differs from the previous one or that is unknown.
-    fn replace(&mut self, address: &Address, state: ItemState) -> bool {
-        let hash = state.hash;
+    fn has_values_of(&self, address: &Address, state: &ItemState) -> bool {
+        self.states.get(address).is_some_and(|delivered| delivered.hash == state.hash)
+    }
+
+    fn replace(&mut self, address: &Address, state: ItemState) {
         self.bytes += state.bytes(address);
         let previous = self.states.insert(address.clone(), state);
         match &previous {
@@ -117,7 +119,6 @@ impl DeliveredStates {
         {
             self.bytes -= self.states.remove(&oldest).map_or(0, |state| state.bytes(&oldest));
         }
-        previous.is_none_or(|previous| previous.hash != hash)
     }
 }
 
@@ -291,6 +292,11 @@ impl PendingItems {
             item.failures = Failures::default();
             self.enqueue(at, address.clone(), item);
         }
-        (is_wanted && (self.delivered.replace(address, state) || has_write)).then_some(change)
+        // A state that is not delivered must not be stored, or it would hide a write whose entry is still to come.
+        if !is_wanted || !has_write && self.delivered.has_values_of(address, &state) {
+            return None;
+        }
+        self.delivered.replace(address, state);
+        Some(change)
     }
 }
