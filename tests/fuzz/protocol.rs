@@ -79,7 +79,7 @@ fn decode_messages(input: &Bytes) {
     // `decode_any` covers the others. `InspectReply` is not stable, because its encoder shortens the reason.
     assert_round_trips! {
         GetRequest GetReply PutRequest PutReply UpdateRequest UpdateReply ScanRequest ScanReply UsageRequest
-        InspectRequest RangeRequest RangeDigestRequest RangeDigestReply PeekRequest PrepareRequest Vote
+        InspectRequest RangeRequest RangeDigestRequest RangeDigestReply PeekRequest PrepareRequest Vote WaitRequest
         ReadRequest ReadReply PreReadRequest MergeRequest MergeReplies HintRequest CompareRequest CompareReply
         DiffRequest DiffReply KeysReply BulkRepair PageRequest PageReply ReplicaConfigRequest ReplicaConfigReply
     }

@@ -17,7 +17,7 @@ use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, Instant, TableName, WallTime};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, LogStart, PutReply, PutRequest,
-    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
+    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest,
 };
 
 use crate::system::random;
@@ -240,6 +240,10 @@ impl FeedStore for NodeItemStore {
 impl RegisterStore for NodeItemStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
         self.shards.update(&self.client, request, attempt, self.next_timeout(request.address.table().as_bytes())).await
+    }
+
+    async fn wait_for_change(&self, request: &WaitRequest) -> bool {
+        self.shards.wait(&self.client, request).await.is_ok()
     }
 
     fn session(&self) -> &RegisterSession {

@@ -13,9 +13,9 @@ use quorate_model::registers::{OpenAttempts, RegisterSession, WriteError};
 use quorate_protocol::merkle::PartitionUsage;
 use quorate_protocol::types::{Address, TableName, TableOwner, backoff};
 use quorate_protocol::wire::{
-    Body as _, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest,
-    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, UsageRequest, decode_control,
-    decode_usage_reply,
+    Body as _, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, Kind, PutReply,
+    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, UsageRequest,
+    WaitRequest, decode_control, decode_usage_reply,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -216,6 +216,12 @@ impl ShardClient {
         let message = ShardRequest::new(client, Kind::Changes, request.to_body(), request.wait() + timeout);
         let body = receive_body(self.backend.submit(&message), Kind::ChangesReply).await?;
         ChangesReply::decode(body).map_err(malformed_reply)
+    }
+
+    /// Waits for a linearizable item to change, in one attempt.
+    pub(crate) async fn wait(&self, client: &ClientIdentity, request: &WaitRequest) -> Result<(), Failure> {
+        let message = ShardRequest::new(client, Kind::Wait, request.to_body(), 2 * ITEM_WAIT_MAX);
+        receive_body(self.backend.submit(&message), Kind::Pong).await.map(drop)
     }
 
     /// Returns the size of each table in one partition.

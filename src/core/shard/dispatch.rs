@@ -217,6 +217,10 @@ impl Dispatcher {
                 self.registers.handle_update(cx, &mut self.requests.replicator.monitor, source, frame)
             }
             Some(Kind::Peek | Kind::Prepare | Kind::Accept) => self.acceptor.handle_request(cx, source, frame),
+            Some(Kind::Wait) => match cx.handle_wait(source, &frame)? {
+                Some((owner, partition)) => self.feed_polls.relay(cx, source, owner, partition, frame),
+                None => Ok(()),
+            },
             Some(Kind::Put) => self.requests.handle_put(cx, source, frame),
             Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
             Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
@@ -336,6 +340,7 @@ impl Dispatcher {
         let requests = requests.chain(self.scans.next_wake()).chain(self.registers.next_wake());
         let requests =
             requests.chain(self.feed_polls.next_wake()).chain(local.feed().next_trim_at(env, local.disk_level()));
+        let requests = requests.chain(local.item_waits.next_wake());
         if !env.admitted {
             return requests.min();
         }
@@ -359,6 +364,7 @@ impl Dispatcher {
         self.registers.handle_tick(cx, &mut self.requests.replicator.monitor);
         self.scans.handle_tick(cx);
         self.feed_polls.handle_tick(cx);
+        cx.end_waits();
         cx.trim_feed();
         if !cx.env().admitted {
             return;
@@ -452,6 +458,7 @@ impl Dispatcher {
             Ticket::KeyHint(peer) => self.key_hints.handle_local_read(cx, item, peer, copy),
             Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.monitor, id, copy),
             Ticket::Acceptor(id) => self.acceptor.handle_local_read(cx, item, id, copy),
+            Ticket::Wait => cx.handle_wait_read(item.key, &copy),
             Ticket::Repair => cx.finish_repair(item, &copy),
         }
     }

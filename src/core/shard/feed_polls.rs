@@ -188,7 +188,7 @@ impl FeedPolls {
         let started = if env.stopping {
             Err(stopping())
         } else if request.node != env.view.me {
-            self.forward(cx, requester, &request, frame)
+            self.forward(cx, source, &request, frame)
         } else if request.shard >= env.config.shards {
             Err(unavailable(format_args!("this node has no shard {}", request.shard)))
         } else if request.shard != env.config.shard {
@@ -499,26 +499,41 @@ impl FeedPolls {
     fn forward(
         &mut self,
         cx: &mut ShardContext<'_>,
-        requester: Requester,
+        source: Source,
         request: &ChangesRequest,
         frame: Frame,
     ) -> Result<(), Failure> {
-        check_capacity(self.forwarded.len())?;
         let env = cx.env();
         let is_reachable = |peer| env.peers.is_up(peer) && !env.is_removed(peer);
         let peer = match env.view.peer_of(request.node) {
             Some(peer) if is_reachable(peer) && !frame.header.forwarded() => peer,
             _ => return Err(unavailable(format_args!("node {} is down or not a member", request.node))),
         };
+        // Shard `n` of any node handles partition `n`, whether or not that exists.
+        self.relay(cx, source, peer, PartitionId::new(request.shard), frame)
+    }
+
+    /// Sends a `Changes` or `Wait` frame to the shard of `peer` that handles `partition`, and later returns its reply.
+    pub(crate) fn relay(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        peer: PeerIndex,
+        partition: PartitionId,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        check_capacity(self.forwarded.len())?;
+        let env = cx.env();
+        let requester = Requester { source, correlation: frame.header.correlation };
+        let kind = frame.kind().expect("the frame was dispatched by its kind");
         self.last_id += 1;
         let correlation = Correlation::feed(self.last_id);
-        let deadline = deadline_of(requester.source, &frame.header);
-        let header = Header::new(Kind::Changes, correlation, remaining_ms(cx.now(), deadline), env.view.layout.id());
+        let deadline = deadline_of(source, &frame.header);
+        let header = Header::new(kind, correlation, remaining_ms(cx.now(), deadline), env.view.layout.id());
         let bytes = Frame::new(header.with_purge_epoch(env.purge.epoch).as_forwarded(), frame.body).to_bytes();
         self.forwarded.insert(self.last_id, ForwardedPoll { requester, peer, deadline });
         self.timers.insert((deadline, self.last_id));
-        // Shard `n` of any node handles partition `n`, whether or not that exists.
-        cx.env_mut().outbox.push(Output::Send { peer, partition: PartitionId::new(request.shard), correlation, bytes });
+        cx.env_mut().outbox.push(Output::Send { peer, partition, correlation, bytes });
         Ok(())
     }
 
@@ -535,12 +550,12 @@ impl FeedPolls {
             return;
         }
         let Some(poll) = self.remove_forwarded(id) else { return };
-        let reason = match frame {
-            Some(frame) if frame.kind() == Some(Kind::ChangesReply) => {
-                let header = env.response_header(Kind::ChangesReply, poll.requester.correlation);
+        let reason = match frame.map(|frame| (frame.kind(), frame)) {
+            Some((Some(kind @ (Kind::ChangesReply | Kind::Pong)), frame)) => {
+                let header = env.response_header(kind, poll.requester.correlation);
                 return env.reply(poll.requester.source, Frame::new(header, frame.body).to_bytes());
             }
-            Some(frame) => {
+            Some((_, frame)) => {
                 decode_control::<Failure>(&frame.body, "error").map_or_else(|it| it.to_string(), |it| it.message)
             }
             None => "the connection is down or busy".to_owned(),

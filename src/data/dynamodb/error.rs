@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 
 use quorate_model::item_store::TimedItemStore;
 use quorate_model::registers::WriteError;
+use quorate_protocol::register::Revision;
 use quorate_protocol::wire::FailureCode;
 use serde::Serialize;
 
@@ -152,12 +153,21 @@ pub struct Error {
     pub reasons: Box<[CancellationReason]>,
     /// Whether a key attribute is missing or has the wrong type. That cancels a transaction instead of refusing it.
     pub is_key_mismatch: bool,
+    /// The revision at which a pending transaction holds the item, if that is the cause.
+    pub held_at: Option<Revision>,
 }
 
 impl Error {
     /// Creates an error without an item.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), item: None, reasons: Box::default(), is_key_mismatch: false }
+        Self {
+            kind,
+            message: message.into(),
+            item: None,
+            reasons: Box::default(),
+            is_key_mismatch: false,
+            held_at: None,
+        }
     }
 
     /// Creates a `ValidationException`.

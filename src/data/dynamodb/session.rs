@@ -7,6 +7,7 @@ use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
 
 use crate::indexes::Removals;
+use crate::items::ItemWaits;
 use crate::streams::{Batchers, NoticedEvents, StreamLimits};
 use crate::tables::{LeaseCache, TableName};
 use crate::transactions::Transactions;
@@ -64,6 +65,7 @@ pub struct Database {
     account: String,
     pub(crate) leases: LeaseCache,
     pub(crate) transactions: Transactions,
+    pub(crate) item_waits: ItemWaits,
     pub(crate) removals: Removals,
     pub(crate) batchers: Batchers,
     pub(crate) noticed_events: NoticedEvents,
@@ -83,6 +85,7 @@ impl Database {
             account: account.to_owned(),
             leases: LeaseCache::default(),
             transactions: Transactions::default(),
+            item_waits: ItemWaits::default(),
             removals: Removals::default(),
             batchers: Batchers::default(),
             noticed_events: NoticedEvents::default(),

@@ -17,6 +17,7 @@ use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     ChangesRequest, Failure, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
+    WaitRequest,
 };
 use tokio::sync::oneshot;
 
@@ -163,6 +164,7 @@ fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
         Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Update => UpdateRequest::decode(body.clone()).ok().map(|request| request.address),
+        Kind::Wait => WaitRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Range => RangeRequest::decode(body.clone()).ok().map(|request| request.first),
         _ => None,
     }

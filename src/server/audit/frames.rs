@@ -145,6 +145,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::Peek
         | Kind::Prepare
         | Kind::Accept
+        | Kind::Wait
         | Kind::Vote
         | Kind::CompactReply
         | Kind::Reach

@@ -24,7 +24,7 @@ use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness,
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest,
-    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
+    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest,
 };
 
 use super::objects::ObjectFindings;
@@ -74,6 +74,7 @@ pub(crate) enum ItemRequest {
     Range(RangeRequest),
     Scan(ScanRequest),
     Update(UpdateRequest, Attempt),
+    Wait(WaitRequest),
 }
 
 impl ItemRequest {
@@ -84,6 +85,7 @@ impl ItemRequest {
             Self::Range(range) => RegisterRequest::Range(range),
             Self::Scan(scan) => RegisterRequest::Scan(scan),
             Self::Update(update, attempt) => RegisterRequest::Update(update, attempt),
+            Self::Wait(wait) => RegisterRequest::Wait(wait),
             Self::Changes(_) => unreachable!("only watchers poll feed logs"),
             Self::Put(put, _) => unreachable!("a linearizable item is written with updates: {put:?}"),
         }
@@ -120,6 +122,7 @@ pub(crate) enum ItemResponse {
     Range(RangeReply),
     Scan(ScanReply),
     Update(Result<UpdateReply, WriteError<RequestFailed>>),
+    Waited,
     Failed(RequestFailed),
 }
 
@@ -240,7 +243,9 @@ impl SimItemStore {
             ItemRequest::Get(get) => (get.consistency.strictness, Attempt::First),
             ItemRequest::Put(put, attempt) => (put.consistency.strictness, *attempt),
             ItemRequest::Range(range) => (range.consistency.strictness, Attempt::First),
-            ItemRequest::Scan(_) | ItemRequest::Changes(_) => (Strictness::Strict, Attempt::First),
+            ItemRequest::Scan(_) | ItemRequest::Changes(_) | ItemRequest::Wait(_) => {
+                (Strictness::Strict, Attempt::First)
+            }
             ItemRequest::Update(_, attempt) => (Strictness::Strict, *attempt),
         };
         let call_epoch = self.state().call_epoch;
@@ -248,7 +253,7 @@ impl SimItemStore {
             Some(StoreRequest { store: self.clone(), id, strictness, attempt, call_epoch });
         let mut send = |request| attempts::send_for_session(sim, session_idx, request);
         let op_kind = match request {
-            ItemRequest::Update(..) | ItemRequest::Scan(_) | ItemRequest::Changes(_) => {
+            ItemRequest::Update(..) | ItemRequest::Scan(_) | ItemRequest::Changes(_) | ItemRequest::Wait(_) => {
                 return send(request.into_linearizable());
             }
             ItemRequest::Get(get) if get.address.table().is_linearizable() => {
@@ -431,6 +436,10 @@ impl RegisterStore for SimItemStore {
             ItemResponse::Update(result) => result,
             other => unreachable!("an update was answered with {other:?}"),
         }
+    }
+
+    async fn wait_for_change(&self, request: &WaitRequest) -> bool {
+        matches!(self.request(ItemRequest::Wait(request.clone())).await, ItemResponse::Waited)
     }
 
     fn session(&self) -> &RegisterSession {

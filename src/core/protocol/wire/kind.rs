@@ -195,6 +195,8 @@ kinds! {
     Accept = 74,
     /// The reply to a `Peek`, a `Prepare` or an `Accept`: a [`super::Vote`].
     Vote = 75,
+    /// Waits for a linearizable item to change: a [`super::WaitRequest`]. The reply is a [`Kind::Pong`].
+    Wait = 76,
     /// Starts a compaction of all of a node's data, or requests its progress: a [`super::CompactRequest`].
     Compact = 80,
     /// The progress of the latest requested compaction, if any: a [`super::CompactionProgress`].
@@ -306,6 +308,7 @@ impl Kind {
             | Self::Peek
             | Self::Prepare
             | Self::Accept
+            | Self::Wait
             | Self::Compare
             | Self::Diff
             | Self::ReplicaConfig

@@ -11,7 +11,10 @@
 //!                or outcome u8 | sum i64 | revision u64 | write id u128 | dot u128
 //!                | flags u8 (1 replayed, 2 contended)
 //!                | count u16 | voter u128* | a GetReply, unless the write was applied
+//!   Wait         address | revision u64 | waited ms u32
 //! ```
+
+use core::time::Duration;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,6 +25,9 @@ use super::{Body, GetReply, Sink, StoredCopies, StoredCopy, WireError};
 use crate::register::{Change, Condition, Outcome, ReceiptKey, Revision};
 use crate::types::{Address, Expiry, Hlc, NodeId, WriteId};
 use crate::version::{Dot, checksum};
+
+/// The longest time for which an owner holds a [`WaitRequest`].
+pub const ITEM_WAIT_MAX: Duration = Duration::from_millis(250);
 
 const TAG_RENUMBER: u8 = 0;
 const FLAG_REPLAYED: u8 = 1;
@@ -54,6 +60,39 @@ pub enum UpdateReply {
     /// A first attempt was not executed because its sequence number is out of range, usually due to the client's clock.
     /// The client should send the write again, with a new caller and this sequence number.
     Renumber(Hlc),
+}
+
+/// A node's request for a reply as soon as a linearizable item may have changed, or after [`ITEM_WAIT_MAX`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WaitRequest {
+    /// The address of the item.
+    pub address: Address,
+    /// The revision that the sender has read.
+    pub revision: Revision,
+    /// The milliseconds for which the sender has been trying to write the item. The oldest is answered first.
+    pub waited_ms: u32,
+}
+
+impl WaitRequest {
+    /// Decodes the message from a frame body. Fails if the body is malformed.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let request = Self {
+            address: reader.address()?,
+            revision: Revision::new(reader.u64("revision")?),
+            waited_ms: reader.u32("time waited")?,
+        };
+        reader.finish()?;
+        Ok(request)
+    }
+}
+
+impl Body for WaitRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
+        out.put_u64(self.revision.as_u64());
+        out.put_u32(self.waited_ms);
+    }
 }
 
 /// The final result of a write to a linearizable item.

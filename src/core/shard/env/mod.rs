@@ -230,7 +230,8 @@ impl ShardEnv {
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
         let is_from_member = header.forwarded() || kind.is_some_and(|kind| !kind.is_allowed_from(SenderRole::Client));
-        if !is_from_member || self.accepts_epoch(header.purge_epoch) {
+        // A wait carries no data, and the front end that sends it knows no epoch.
+        if !is_from_member || kind == Some(Kind::Wait) || self.accepts_epoch(header.purge_epoch) {
             return Ok(());
         }
         self.counters.frames_fenced += 1;

@@ -48,6 +48,8 @@ pub(crate) enum Ticket {
     Round(u64),
     /// A read of the local copy for a vote in another owner's round.
     Acceptor(u64),
+    /// A read of an item for whose change a node waits.
+    Wait,
 }
 
 /// A table that holds the state of suspended operations until their disk read or fsync completes, keyed by an ID that

@@ -25,6 +25,7 @@ mod hint_reads;
 mod hint_usage;
 mod hints;
 mod incarnations;
+mod item_waits;
 mod merkle;
 mod orphans;
 mod pending;
@@ -127,6 +128,7 @@ impl ShardContext<'_> {
         self.env.counters.sibling_warnings += u64::from(stored.item.versions().len() == VERSIONS_WARN);
         self.env.counters.version_vector_warnings += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
         self.log_change(key, before.map(|before| &before.item), &stored.item, cause);
+        self.local.item_waits.handle_change(self.env, self.now.instant, key, &stored.item);
         let is_register = stored.item.register().is_some();
         if is_register && before.is_none() {
             self.check_proposer(partition, &stored.item);

@@ -23,6 +23,7 @@ use super::files::ChunkFiles;
 use super::hint_usage::HintUsage;
 use super::hints::Hints;
 use super::incarnations::Incarnations;
+use super::item_waits::ItemWaits;
 use super::merkle::{MerkleTrees, checkpoint_mutation};
 use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
@@ -63,6 +64,7 @@ pub(crate) struct LocalState {
     pub(super) repairs: Repairs,
     pub(super) durability: DurabilityQueue,
     pub(super) feed: FeedLog,
+    pub(crate) item_waits: ItemWaits,
     /// The writes of the current event-loop turn.
     pub(super) batch: Batch,
     /// The shard events that the dispatcher has yet to deliver.
@@ -124,6 +126,7 @@ impl LocalState {
             proposers: BTreeMap::new(),
             peer_proposers: BTreeMap::new(),
             items: PendingItems::default(),
+            item_waits: ItemWaits::default(),
             files: ChunkFiles::new(boot),
             trees,
             scrubs,

@@ -18,6 +18,7 @@ mod options;
 mod read;
 mod settle;
 mod single;
+mod waits;
 mod write;
 
 pub(crate) use batch::BatchWriteItem;
@@ -28,6 +29,7 @@ use quorate_protocol::types::Address;
 pub(crate) use read::{BatchGetItem, GetItem};
 pub(crate) use settle::{Purpose, StoredItem};
 pub(crate) use single::{DeleteItem, PutItem, UpdateItem};
+pub(crate) use waits::ItemWaits;
 pub use write::REQUEST_TIMEOUT;
 pub(crate) use write::deadlines;
 

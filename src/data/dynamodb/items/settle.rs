@@ -4,11 +4,9 @@
 //! index that should list it. Only a settled item is changed. Each step toward that state is one compare-and-set that
 //! any node may try at any time, so the crash of a writer leaves nothing that only that writer could finish.
 
-use std::time::Duration;
-
 use quorate_model::registers::{self, Snapshot, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Address, Instant, backoff};
+use quorate_protocol::types::{Address, Instant};
 
 use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending};
 use crate::streams::StreamStatus;
@@ -18,10 +16,6 @@ use crate::{Error, ErrorKind, InjectedBug, Store, indexes, streams};
 
 /// Maximum number of times that one call finds the item changed by another writer.
 const ROUNDS_MAX: usize = 32;
-/// The first delay of a writer that waits for a transaction: about the time of its commit.
-const WAIT_DELAY_MIN: Duration = Duration::from_millis(4);
-/// The cap on that delay. It adds to the time for which a crashed node blocks an item.
-const WAIT_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// An envelope at one revision. An item without a value has an empty envelope.
 #[derive(Debug, Clone)]
@@ -55,11 +49,6 @@ pub(crate) enum Purpose<'a> {
     Clean,
     /// Like `Clean`, for a caller that knows the outcome of this attempt, and so need not read its record.
     Finish(&'a Attempt, AttemptState),
-}
-
-/// Returns the time at which a writer that has waited `waits` times for a transaction tries again.
-pub(super) fn next_try(now: Instant, waits: u32) -> Instant {
-    now.after(backoff(WAIT_DELAY_MIN, waits, WAIT_DELAY_MAX))
 }
 
 fn too_many_changes() -> Error {
@@ -173,15 +162,12 @@ impl<S: Store> LeasedTable<S> {
         mut item: StoredItem,
         deadline: Instant,
     ) -> Result<StoredItem, Error> {
-        let mut waits = 0;
+        let started = self.store.instant();
         loop {
             let result = self.settle(address, item, Purpose::Clean).await;
-            let retry_at = next_try(self.store.instant(), waits);
-            if retry_at >= deadline || !matches!(&result, Err(error) if error.kind == ErrorKind::TransactionConflict) {
+            if !self.wait_if_held(address, &result, started, deadline).await {
                 return result;
             }
-            self.store.sleep_until(retry_at).await;
-            waits += 1;
             item = self.get(address).await?;
         }
     }
@@ -250,7 +236,9 @@ impl<S: Store> LeasedTable<S> {
         };
         let old = item.envelope.content;
         let (kept, dropped, event) = match (state, intent.change) {
-            (AttemptState::Pending, _) => return Err(Error::transaction_conflict()),
+            (AttemptState::Pending, _) => {
+                return Err(Error { held_at: Some(item.revision), ..Error::transaction_conflict() });
+            }
             (AttemptState::Committed, Some(new)) => {
                 let event = self.event_for(address, &old, Cause::User).await?;
                 (new, old, event)

@@ -22,7 +22,7 @@ use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use super::draft::{Action, ItemDraft, ItemQuota, ItemWrite, Written};
-use super::settle::{Purpose, Replacement, StoredItem, next_try};
+use super::settle::{Purpose, Replacement, StoredItem};
 use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
 use crate::indexes::{IndexKind, IndexStatus};
 use crate::streams::StreamStatus;
@@ -315,7 +315,7 @@ impl<S: Store> LeasedTable<S> {
         requester: Option<&dyn Requester>,
         deadlines: UpdateDeadlines,
     ) -> Result<Written, Error> {
-        let mut waits = 0;
+        let started = self.store.instant();
         loop {
             let mut result = self.enqueue(address, write, None, requester, deadlines).await;
             if let Err(error) = &mut result
@@ -324,16 +324,10 @@ impl<S: Store> LeasedTable<S> {
             {
                 add_delete_remedies(&mut error.message, self.definition());
             }
-            if !matches!(&result, Err(error) if error.kind == ErrorKind::TransactionConflict) {
-                return result;
-            }
             // The write waits outside the queue, in which the transaction may need its turn.
-            let retry_at = next_try(self.store.instant(), waits);
-            if retry_at >= deadlines.apply {
+            if !self.wait_if_held(address, &result, started, deadlines.apply).await {
                 return result;
             }
-            self.store.sleep_until(retry_at).await;
-            waits += 1;
         }
     }
 

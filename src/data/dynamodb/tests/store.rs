@@ -19,8 +19,8 @@ use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Hlc, Instant, WallTime, WriteId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{
-    Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest,
-    ScannedItem, UpdateReply, UpdateRequest,
+    Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, PutReply, PutRequest, RangeReply, RangeRequest,
+    ScanReply, ScanRequest, ScannedItem, UpdateReply, UpdateRequest, WaitRequest,
 };
 use tokio::sync::oneshot;
 
@@ -36,6 +36,7 @@ pub(crate) enum RequestKind {
     Scan,
     /// A scan of the node's own copy.
     LocalScan,
+    Wait,
     Write,
 }
 
@@ -397,6 +398,17 @@ impl RegisterStore for TestStore {
             }
             false => WriteError::NotApplied(cause),
         })
+    }
+
+    /// Answers all waits for an item at once, whatever their ages.
+    async fn wait_for_change(&self, request: &WaitRequest) -> bool {
+        let fault = self.begin(RequestKind::Wait, request.address.table().as_bytes());
+        let end = self.instant().after(ITEM_WAIT_MAX);
+        let is_unchanged = || self.shared.lock().get(&request.address).revision() == Some(request.revision);
+        while fault.is_none_or(|it| !matches!(it, Fault::Fail(_))) && is_unchanged() && self.instant() < end {
+            self.sleep(LATENCY).await;
+        }
+        self.execute(fault, |_| ()).await.is_ok()
     }
 
     fn session(&self) -> &RegisterSession {

@@ -726,3 +726,80 @@ fn neither_single_writes_nor_transactions_starve_on_a_hot_item() {
     }
     assert!(figures.iter().flatten().all(|[applied, failed]| *applied >= 8 && *failed == 0), "{figures:?}");
 }
+
+#[test]
+fn many_clients_on_four_accounts_need_few_more_requests_per_commit_than_one() {
+    let requests_per_commit = |clients: usize| {
+        let cluster = &bank();
+        cluster.vary_latency();
+        cluster.take_requests();
+        let end = cluster.elapsed() + Duration::from_secs(3);
+        let client = |client: usize| async move {
+            let node = &cluster.nodes[client % 3];
+            let mut commits = 0;
+            while cluster.elapsed() < end {
+                let [from, step, ..] = node.store.random_id().to_le_bytes().map(usize::from);
+                node.call(WRITE, transfer(from % 4, (from + 1 + step % 3) % 4)).await.unwrap();
+                commits += 1;
+            }
+            commits
+        };
+        let commits: usize = cluster.run(join_all((0..clients).map(client))).into_iter().sum();
+        cluster.take_requests().len() / commits
+    };
+    let [alone, few, many] = [1, 6, 60].map(requests_per_commit);
+    assert!(many <= 3 * alone && many <= few + alone / 2, "{alone}, {few} and {many} requests per commit");
+}
+
+#[test]
+fn writers_that_wait_for_a_slow_transaction_share_few_requests() {
+    let requests_while_held = |can_wait: bool| {
+        let cluster = bank();
+        let mut numbers = 0..;
+        cluster.set_hook(move |request| match request.kind {
+            RequestKind::Wait if !can_wait => Some(Fault::Fail(FailureCode::Unsupported)),
+            RequestKind::Write if request.node == 0 && numbers.next() == Some(3) => {
+                Some(Fault::DelayRequest(Duration::from_secs(1)))
+            }
+            _ => None,
+        });
+        let node = &cluster.nodes[1];
+        let writer = |writer: usize| {
+            let cluster = &cluster;
+            async move {
+                cluster.sleep(Duration::from_millis(50 + writer as u64)).await;
+                let update = add(0, -1);
+                if writer < 10 { node.call(WRITE, transfer(0, 1)).await } else { node.call("UpdateItem", update).await }
+            }
+        };
+        let count = async {
+            cluster.sleep(Duration::from_millis(400)).await;
+            cluster.take_requests();
+            cluster.sleep(Duration::from_millis(500)).await;
+            cluster.take_requests().iter().filter(|it| it.kind == RequestKind::Get && is_record(it)).count()
+        };
+        let writers = join(cluster.nodes[0].call(WRITE, transfer(0, 1)), join_all((0..40).map(writer)));
+        let (_, count) = cluster.run(join(writers, count));
+        assert_eq!(cluster.balances(), [-41, 11]);
+        count
+    };
+    assert!(requests_while_held(true) <= 8);
+    assert!(requests_while_held(false) > 8, "without waits, as at an owner of release 0.3, the node polls");
+}
+
+#[test]
+fn transaction_without_a_turn_is_throttled_and_frees_its_place() {
+    let cluster = bank();
+    cluster.fail_write(3, Fault::DelayRequest(Duration::from_millis(4_500)), None);
+    let node = &cluster.nodes[0];
+    let calls = [transfer(0, 1), transfer(1, 2), transfer(3, 4)].into_iter().zip(0..).map(|(request, position)| {
+        let cluster = &cluster;
+        async move {
+            cluster.sleep(Duration::from_millis(100) * position).await;
+            node.call(WRITE, request).await.err().map(|error| error.kind)
+        }
+    });
+    assert_eq!(cluster.run(join_all(calls)), [None, Some(ErrorKind::Throttling), None]);
+    cluster.call(WRITE, transfer(1, 2)).unwrap();
+    assert_eq!(cluster.balances(), [-1, 0]);
+}

@@ -112,9 +112,9 @@ pub(super) async fn begin<S: Store>(
     record: TransactionRecord,
     aborted: Option<u128>,
     targets: Vec<Target<S>>,
+    permit: Arc<ActionPermit>,
     deadline: Instant,
 ) -> Result<Beginning, Error> {
-    let permit = session.database.transactions.admit(session.requester.principal(), targets.len())?;
     let has_token = record.digest.is_some();
     let store = session.node_store.with_timeout(STEP_TIMEOUT);
     let driver = Driver { database: session.database.clone(), store, record, aborted, deadline, _permit: permit };
@@ -130,7 +130,7 @@ struct Driver<S> {
     aborted: Option<u128>,
     /// The end of the request, after which no step is tried again.
     deadline: Instant,
-    _permit: ActionPermit,
+    _permit: Arc<ActionPermit>,
 }
 
 impl<S: Store> Driver<S> {

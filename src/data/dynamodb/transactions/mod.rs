@@ -15,6 +15,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `request` | The parameters of `TransactWriteItems`, their validation and their digest |
+//! | `queues` | The queues in which the transactions of one node wait for each other |
 //! | `write` | Steps 2 and 3, and the retries after a conflict |
 //! | `driver` | The task that runs the other steps, and outlasts its request |
 //! | `record` | The stored form of a record, and the state of an attempt |
@@ -23,6 +24,7 @@
 //! | `response` | Cancellation reasons and consumed capacity |
 
 mod driver;
+mod queues;
 mod read;
 mod record;
 mod recovery;
@@ -35,6 +37,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_protocol::types::Address;
 
+use self::queues::TransactionQueues;
 pub(crate) use self::read::TransactGetItems;
 use self::record::PendingAttempts;
 pub(crate) use self::record::{AttemptState, read_state};
@@ -59,16 +62,17 @@ const OPEN_ACTIONS_MAX: usize = 16_384;
 pub(crate) struct Transactions {
     open_actions: Arc<Mutex<OpenActions>>,
     pending: Mutex<PendingAttempts>,
+    queues: TransactionQueues,
 }
 
-/// The number of actions in the running attempts of a node.
+/// The number of actions in the waiting and running transactions of a node.
 #[derive(Debug, Default)]
 struct OpenActions {
     total: usize,
     by_principal: BTreeMap<String, usize>,
 }
 
-/// The part of one attempt in [`OpenActions`], which is free again once this is dropped.
+/// The part of one transaction in [`OpenActions`], which is free again once this is dropped.
 struct ActionPermit {
     open: Arc<Mutex<OpenActions>>,
     principal: String,

@@ -1,8 +1,9 @@
 //! The attempts of a `TransactWriteItems`, as far as they run in its request.
 //!
-//! The first attempt stores all intents at once, and never waits. If it fails only because other transactions hold some
-//! items, it is aborted. The next attempt first takes the *contended* items one by one in the order of their addresses,
-//! and waits for each. A transaction that waits thus holds only earlier items, so there are no deadlocks.
+//! A transaction first waits for its [turn](super::queues), so it competes only with those of other nodes. An attempt
+//! takes the *contended* items one by one in the order of their addresses, and waits for each. It then stores the other
+//! intents at once, without waiting. A transaction that waits thus holds only earlier items, so there are no deadlocks.
+//! If an attempt fails only because other transactions hold some items, those are contended in the next one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers::UpdateDeadlines;
-use quorate_protocol::types::{Address, Instant, backoff};
+use quorate_protocol::types::{Address, Instant};
 use serde::Serialize;
 
 use super::driver::{self, Beginning, StoredIntents, Target, Verdict};
 use super::record::{self, Phase, TransactionRecord};
 use super::request::{Token, WriteTransaction};
 use super::response::{CancellationReason, CapacityKind, CapacitySums, TransactionCapacity, canceled};
-use super::{ActionItem, CONCURRENCY_MAX, TableSet, check_size, lease_tables, locate};
+use super::{ActionItem, ActionPermit, CONCURRENCY_MAX, TableSet, check_size, lease_tables, locate};
 use crate::capacity::ReturnConsumedCapacity;
 use crate::envelope::Attempt;
 use crate::items::{Action, ItemCollectionMetrics, ItemWrite, ReturnOptions, Written, deadlines};
@@ -26,13 +27,11 @@ use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{item_size, json_size};
 use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
-/// The age of a request from which it no longer waits for other transactions. The rest of the time for which a record
-/// may be pending is for the other items and the commit.
+/// The age of a request from which it no longer waits for its turn. It must still have time for [`WAIT_TIMEOUT`].
+const TURN_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time after its turn has come for which a request waits for the transactions of other nodes. The rest of the time
+/// for which a record may be pending is for the other items and the commit.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The limit of the first random delay before a contended item is tried again: about the time of a commit.
-const WAIT_DELAY_MIN: Duration = Duration::from_millis(4);
-/// The cap on that limit. It is low, because newer transactions overtake one that sleeps.
-const WAIT_DELAY_MAX: Duration = Duration::from_millis(32);
 /// The number of actions up to which all count as contended after a conflict. More would take long one by one.
 const SMALL_ACTIONS_MAX: usize = 8;
 /// Maximum number of attempts of one request.
@@ -131,6 +130,8 @@ struct Transaction<'a, S> {
     contended: Vec<usize>,
     /// The ID of the latest attempt.
     attempt_id: Option<u128>,
+    permit: Arc<ActionPermit>,
+    started: Instant,
     deadlines: UpdateDeadlines,
     wait_end: Instant,
 }
@@ -170,6 +171,10 @@ async fn run_attempts<S: Store>(
         },
         (items, _) => items?,
     };
+    let shared = &session.database.transactions;
+    let permit = Arc::new(shared.admit(session.requester.principal(), items.len())?);
+    let addresses = items.iter().map(|item| item.address.clone()).collect();
+    let entry = shared.queues.take(&session.store, addresses, started.after(TURN_TIMEOUT)).await?;
     let mut transaction = Transaction {
         session,
         tables,
@@ -179,9 +184,15 @@ async fn run_attempts<S: Store>(
         options,
         contended: Vec::new(),
         attempt_id: None,
+        permit,
+        started,
         deadlines: deadlines(started),
-        wait_end: started.after(WAIT_TIMEOUT),
+        wait_end: session.store.instant().after(WAIT_TIMEOUT),
     };
+    // Other nodes probably want the items too, and an attempt that does not wait for them would be wasted.
+    if entry.has_waited {
+        transaction.add_contended(|_| false);
+    }
     let mut attempts = 0;
     loop {
         attempts += 1;
@@ -224,7 +235,8 @@ impl<S: Store> Transaction<'_, S> {
             intent: None,
         };
         let targets = self.items.iter().map(target).collect();
-        let Beginning::Open(open) = driver::begin(self.session, record, aborted, targets, deadline).await? else {
+        let beginning = driver::begin(self.session, record, aborted, targets, self.permit.clone(), deadline).await?;
+        let Beginning::Open(open) = beginning else {
             return Ok(AttemptOutcome::Repeat);
         };
         let mut results = match self.store_intents(&attempt).await {
@@ -265,27 +277,30 @@ impl<S: Store> Transaction<'_, S> {
         if !has_only_conflicts || self.session.store.instant() >= self.wait_end {
             return Err(results.into_error());
         }
+        self.add_contended(|position| results.failures[position].is_some());
+        Ok(AttemptOutcome::Retry(results.into_error()))
+    }
+
+    /// Marks the actions that have met a conflict as contended, or all actions of a small transaction.
+    fn add_contended(&mut self, has_conflict: impl Fn(usize) -> bool) {
         let is_small = self.items.len() <= SMALL_ACTIONS_MAX;
-        self.contended.extend((0..self.items.len()).filter(|it| is_small || results.failures[*it].is_some()));
+        self.contended.extend((0..self.items.len()).filter(|position| is_small || has_conflict(*position)));
         self.contended.sort_unstable_by_key(|position| &self.items[*position].address);
         self.contended.dedup();
-        Ok(AttemptOutcome::Retry(results.into_error()))
     }
 
     /// Evaluates every action, also after one has failed, so that each has its cancellation reason.
     async fn store_intents(&self, attempt: &Attempt) -> Result<ActionResults, Error> {
-        let store = &self.session.store;
         let mut results = ActionResults::new(self.items.len(), self.session.requester.response_quota());
         for &position in &self.contended {
-            for waits in 0.. {
+            let ActionItem { table, address } = &self.items[position];
+            let table = &self.tables.leases[*table];
+            loop {
                 let (_, result) = self.store_intent(position, attempt).await;
-                let limit = backoff(WAIT_DELAY_MIN, waits, WAIT_DELAY_MAX);
-                let is_held = matches!(&result, Err(error) if error.kind == ErrorKind::TransactionConflict);
-                if !is_held || results.has_failed() || store.instant() >= self.wait_end {
+                if results.has_failed() || !table.wait_if_held(address, &result, self.started, self.wait_end).await {
                     results.add(position, result)?;
                     break;
                 }
-                store.sleep(limit / 256 * u32::from(store.random_id().to_le_bytes()[0])).await;
             }
         }
         let others = (0..self.items.len()).filter(|position| !self.contended.contains(position));

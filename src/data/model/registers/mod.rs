@@ -22,7 +22,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, WriteId};
-use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
+use quorate_protocol::wire::{
+    Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest, WaitRequest,
+};
 
 use self::callers::CallerPool;
 pub use self::contender::{is_held_lock, is_lock_value};
@@ -49,6 +51,12 @@ pub trait RegisterStore: ItemStore {
         request: &UpdateRequest,
         attempt: Attempt,
     ) -> impl Future<Output = Result<UpdateReply, WriteError<Self::Error>>> + Send;
+
+    /// Waits until an item may have changed, and returns `true`. Returns `false` if no owner has held the request, in
+    /// which case the caller pauses by itself. Only nodes may send it, so that is the default.
+    fn wait_for_change(&self, _request: &WaitRequest) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
 
     /// Returns the state that all clones of this store share.
     fn session(&self) -> &RegisterSession;

@@ -8,7 +8,7 @@ use quorate_model::registers::{OpenAttempts, WriteError};
 use quorate_protocol::types::{Address, Consistency};
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, RangeReply, RangeRequest, ScanReply,
-    ScanRequest, UpdateReply, UpdateRequest, decode_control,
+    ScanRequest, UpdateReply, UpdateRequest, WaitRequest, decode_control,
 };
 
 use crate::checkers::feed::WrittenState;
@@ -36,6 +36,7 @@ pub(crate) enum RegisterRequest {
     Update(UpdateRequest, Attempt),
     Range(RangeRequest),
     Scan(ScanRequest),
+    Wait(WaitRequest),
 }
 
 /// The simulated client that waits for a response.
@@ -112,6 +113,7 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
         RegisterRequest::Update(update, _) => (Kind::Update, update.to_body()),
         RegisterRequest::Range(range) => (Kind::Range, range.to_body()),
         RegisterRequest::Scan(scan) => (Kind::Scan, scan.to_body()),
+        RegisterRequest::Wait(wait) => (Kind::Wait, wait.to_body()),
     };
     let budget = if is_loading { rng.between(load.budget_ms_min, load.budget_ms_max) } else { HEALED_BUDGET_MS };
     let budget_ms = u32::try_from(budget).expect("a time budget is at most a few seconds");
@@ -161,6 +163,7 @@ pub(crate) fn handle_response(
         RegisterRequest::Get(_) => GetReply::decode(frame.body).map(ItemResponse::Get),
         RegisterRequest::Range(_) => RangeReply::decode(frame.body).map(ItemResponse::Range),
         RegisterRequest::Scan(_) => ScanReply::decode(frame.body).map(ItemResponse::Scan),
+        RegisterRequest::Wait(_) => Ok(ItemResponse::Waited),
         RegisterRequest::Update(update, first) => UpdateReply::decode_for(update, frame.body).map(|reply| {
             let item = sim.oracle.register_index(&update.address, &sim.nodes[0].view.layout);
             match &reply {

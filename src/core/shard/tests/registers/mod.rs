@@ -11,6 +11,7 @@ mod rewrites;
 mod rounds;
 mod settling;
 mod sites;
+mod waits;
 
 use std::fmt::Debug;
 use std::time::Duration;
