@@ -38,7 +38,9 @@ pub use progress::Progress;
 pub use prune::{PrunePlan, Retention, SweepStats};
 #[doc(hidden)]
 pub use repository::fuzzing;
-pub use repository::{BackupId, BackupKey, Location, MarkerGuard, Repository};
+pub use repository::{
+    BackupId, BackupKey, Location, MarkerGuard, RETRIES_AFTER_OPEN, RETRIES_ON_OPEN, Repository, http_options,
+};
 pub use restore::{
     Collection, DynamoDbName, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection,
 };

@@ -17,6 +17,13 @@ use super::exit_code::CommandOutcome;
 use super::progress_bar::ProgressReporter;
 use super::{output, units};
 
+mod export;
+mod export_files;
+mod import;
+mod table_client;
+
+pub(crate) use table_client::ErrorResponse;
+
 /// Maintain the tables of the DynamoDB API.
 #[derive(Debug, Args)]
 pub(crate) struct DynamoDbArgs {
@@ -27,6 +34,8 @@ pub(crate) struct DynamoDbArgs {
 /// The subcommands of `quorate dynamodb`.
 #[derive(Debug, Subcommand)]
 enum DynamoDbCommand {
+    Import(import::ImportArgs),
+    Export(export::ExportArgs),
     Verify(VerifyArgs),
 }
 
@@ -51,7 +60,15 @@ struct VerifyArgs {
 
 /// Runs `quorate dynamodb`.
 pub(crate) fn run(args: DynamoDbArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let DynamoDbCommand::Verify(VerifyArgs { name, json, member }) = args.command;
+    match args.command {
+        DynamoDbCommand::Import(args) => block_on(import::run(args)),
+        DynamoDbCommand::Export(args) => block_on(export::run(args)),
+        DynamoDbCommand::Verify(args) => verify(args, connector),
+    }
+}
+
+fn verify(args: VerifyArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let VerifyArgs { name, json, member } = args;
     let (seeds, credentials, timeout) = member.resolve_any_role(connector)?;
     let mut options = ClientOptions::new(seeds, credentials);
     options.timeouts.request = timeout;

@@ -300,6 +300,20 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ("quota remove", &[("quorate quota remove table:carts --admin alice", "Let the table grow without a limit")]),
     ("quota list", &[("quorate quota list --admin alice", "Show each quota and its usage")]),
     (
+        "dynamodb import",
+        &[
+            ("quorate dynamodb import Orders exports --endpoint-url http://127.0.0.1:7401", "Import from a directory"),
+            (
+                "quorate dynamodb import Orders s3://exports/orders --endpoint-url https://n1:7491,https://n2:7491",
+                "Import from a bucket, through a second node if the first one fails",
+            ),
+        ],
+    ),
+    (
+        "dynamodb export",
+        &[("quorate dynamodb export Orders exports --endpoint-url http://127.0.0.1:7401", "Export to a directory")],
+    ),
+    (
         "dynamodb verify",
         &[("quorate dynamodb verify Orders --admin alice", "Compare a DynamoDB table with its indexes")],
     ),

@@ -5,12 +5,18 @@ use std::process::ExitCode;
 
 use quorate_backup::BackupError;
 use quorate_client::{ClientError, FeedError};
+use quorate_dynamodb::ErrorKind;
 use quorate_model::objects::ObjectError;
 use quorate_protocol::types::TableKindError;
 use quorate_server::node::NodeError;
 
+use super::dynamodb::ErrorResponse;
+
 /// The exit code of a usage error, matching clap's.
 pub(super) const EXIT_USAGE: u8 = 2;
+
+/// The exit code of a command whose data does not exist.
+const EXIT_NOT_FOUND: u8 = 4;
 
 /// The exit code of a request that did not reach its quorum, or of a write or a change whose outcome is unknown.
 const EXIT_QUORUM_NOT_MET: u8 = 5;
@@ -51,7 +57,7 @@ pub(crate) enum CommandOutcome {
     Siblings,
     /// The requested data does not exist.
     NotFound,
-    /// A write to a linearizable item was decided and not applied.
+    /// A write to a linearizable item was decided and not applied, or a table differs from its export.
     ConditionFailed,
     /// A change may have taken effect, or has done so in part, but a node has not confirmed it.
     Unconfirmed,
@@ -65,7 +71,7 @@ impl From<CommandOutcome> for ExitCode {
             CommandOutcome::LeaseLost => 7,
             CommandOutcome::Exited(code) => code,
             CommandOutcome::Siblings => 3,
-            CommandOutcome::NotFound => 4,
+            CommandOutcome::NotFound => EXIT_NOT_FOUND,
             CommandOutcome::Unconfirmed => EXIT_QUORUM_NOT_MET,
             CommandOutcome::ConditionFailed => EXIT_CONDITION_FAILED,
         })
@@ -116,6 +122,11 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
             FeedError::Cursor(_) | FeedError::InternalTable(_) | FeedError::PrefixTooLong(_) => EXIT_USAGE,
             _ => 1,
         };
+    }
+    match error.downcast_ref::<ErrorResponse>() {
+        Some(response) if response.is(ErrorKind::ResourceNotFound) => return EXIT_NOT_FOUND,
+        Some(response) if response.is(ErrorKind::AccessDenied) => return EXIT_ACCESS_DENIED,
+        _ => {}
     }
     if let Some(error) = error.downcast_ref::<BackupError>() {
         return match error.without_item() {

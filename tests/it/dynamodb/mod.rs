@@ -6,6 +6,7 @@ mod backup;
 mod bad_requests;
 mod clients;
 mod sweeper;
+mod transfer;
 
 use serde_json::{Value as Json, json};
 

@@ -43,6 +43,8 @@ pub(crate) struct BatchWriteItem {
 struct WriteRequest {
     put_request: Option<PutRequest>,
     delete_request: Option<DeleteRequest>,
+    /// An extension for `quorate dynamodb import`, which would otherwise need one conditional `PutItem` per item.
+    quorate_put_if_absent: Option<PutRequest>,
 }
 
 #[derive(Deserialize)]
@@ -80,9 +82,10 @@ struct Element<'a, S> {
 
 impl WriteRequest {
     fn into_write(self, options: ReturnOptions) -> Result<Arc<ItemWrite>, Error> {
-        let action = match (self.put_request, self.delete_request) {
-            (Some(put), None) => Action::Put(Arc::new(put.item.0)),
-            (None, Some(delete)) => Action::Delete { key: delete.key.0 },
+        let action = match (self.put_request, self.delete_request, self.quorate_put_if_absent) {
+            (Some(put), None, None) => Action::Put(Arc::new(put.item.0)),
+            (None, Some(delete), None) => Action::Delete { key: delete.key.0 },
+            (None, None, Some(put)) => Action::PutIfAbsent(Arc::new(put.item.0)),
             _ => return Err(Error::validation("A WriteRequest must have exactly one of PutRequest and DeleteRequest")),
         };
         Ok(Arc::new(ItemWrite { action, condition: None, options }))

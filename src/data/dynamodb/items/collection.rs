@@ -27,7 +27,7 @@ impl ItemWrite {
             return;
         }
         let item = match &self.action {
-            Action::Put(item) => &**item,
+            Action::Put(item) | Action::PutIfAbsent(item) => &**item,
             Action::Update { key, .. } | Action::Delete { key } => key,
             Action::Check { .. } | Action::Expire { .. } => return,
         };

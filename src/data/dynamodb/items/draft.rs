@@ -27,6 +27,8 @@ const RECORD_BYTES: usize = 100;
 /// The change that a write asks for.
 pub(crate) enum Action {
     Put(Arc<Item>),
+    /// A put that leaves an existing item as it is, and still succeeds.
+    PutIfAbsent(Arc<Item>),
     Update {
         key: Item,
         update: Update,
@@ -72,7 +74,7 @@ impl Action {
     /// Checks the action against the keys of `table` and of its indexes, and returns the address of its item.
     pub(crate) fn address(&self, table: &TableDefinition) -> Result<Address, Error> {
         let address = self.primary_address(table)?;
-        if let Self::Put(item) = self {
+        if let Self::Put(item) | Self::PutIfAbsent(item) = self {
             indexes::check_item(table, None, item)?;
         }
         Ok(address)
@@ -82,7 +84,7 @@ impl Action {
     pub(crate) fn primary_address(&self, table: &TableDefinition) -> Result<Address, Error> {
         let schema = &table.key_schema;
         let key = match self {
-            Self::Put(item) => schema.encode_item_key(item)?,
+            Self::Put(item) | Self::PutIfAbsent(item) => schema.encode_item_key(item)?,
             Self::Update { key, .. } | Self::Delete { key } | Self::Check { key } | Self::Expire { key, .. } => {
                 schema.encode_key(key)?
             }
@@ -96,7 +98,10 @@ impl Action {
     /// Returns the item that results from applying the action to `old`.
     fn apply(&self, table: &TableDefinition, old: Option<&Arc<Item>>) -> Result<Option<Arc<Item>>, Error> {
         match self {
-            Self::Put(item) => indexes::check_item(table, None, item).map(|()| Some(item.clone())),
+            Self::PutIfAbsent(_) if old.is_some() => Ok(old.cloned()),
+            Self::Put(item) | Self::PutIfAbsent(item) => {
+                indexes::check_item(table, None, item).map(|()| Some(item.clone()))
+            }
             Self::Update { key, update } => {
                 let old = old.map(|old| &**old);
                 let new = update.apply(old.unwrap_or(key))?;

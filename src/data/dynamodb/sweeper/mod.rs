@@ -33,5 +33,6 @@ pub use check::{Findings, Verification, verify};
 pub use schedule::SweepStats;
 pub(crate) use state::state_address;
 pub use state::{BackfillProgress, Counts, SweepStatus, read_status};
+pub use ttl::is_expired_by;
 pub(crate) use ttl::{DescribeTimeToLive, UpdateTimeToLive, is_expired};
 pub use worker::Sweeper;

@@ -18,9 +18,13 @@ const AGE_MAX_SECONDS: u64 = (5 * 365 + 1) * 24 * 3_600;
 
 /// Returns whether the table has a TTL, and that of `item` has passed at `now`.
 pub(crate) fn is_expired(table: &TableDefinition, item: &Item, now: WallTime) -> bool {
-    let Some(Value::Number(expiry)) = table.ttl_attribute.as_ref().and_then(|name| item.get(name)) else {
-        return false;
-    };
+    table.ttl_attribute.as_ref().is_some_and(|attribute| is_expired_by(attribute, item, now))
+}
+
+/// Returns whether `item` has expired at `now` in a table whose TTL is in `attribute`.
+#[must_use]
+pub fn is_expired_by(attribute: &str, item: &Item, now: WallTime) -> bool {
+    let Some(Value::Number(expiry)) = item.get(attribute) else { return false };
     let seconds = now.as_millis() / 1_000;
     (Number::from(seconds.saturating_sub(AGE_MAX_SECONDS))..=Number::from(seconds)).contains(expiry)
 }

@@ -14,14 +14,14 @@ use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, Ret
 /// The time limit of one S3 request. It lets all concurrent uploads share a link of 2 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of retries of the first S3 request. They take a few seconds, so a wrong endpoint is reported quickly.
-pub(super) const RETRIES_ON_OPEN: usize = 10;
-/// The number of retries once the server has answered. It is so high that [`RETRY_TIMEOUT`] ends them.
-pub(super) const RETRIES_AFTER_OPEN: usize = 1_000;
+pub const RETRIES_ON_OPEN: usize = 10;
+/// The number of retries once the server has answered. It is so high that `RETRY_TIMEOUT` ends them.
+pub const RETRIES_AFTER_OPEN: usize = 1_000;
 /// The time for which an S3 request is retried. It exceeds [`REQUEST_TIMEOUT`], so a stalled request is retried too,
 /// and is below the 15 minutes for which a signature is valid.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The place where a repository is stored. It is parsed from a path or from `s3://BUCKET/PREFIX`.
+/// The place where a repository or an export is stored. It is parsed from a path or from `s3://BUCKET/PREFIX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
     /// A directory, by its absolute path.
@@ -36,24 +36,14 @@ pub enum Location {
 }
 
 impl Location {
-    pub(super) fn connect(&self, max_retries: usize) -> Result<Box<dyn ObjectStore>, Box<dyn Error + Send + Sync>> {
+    /// Returns a store whose paths are relative to this location. A directory must exist.
+    pub fn connect(&self, max_retries: usize) -> Result<Box<dyn ObjectStore>, Box<dyn Error + Send + Sync>> {
         let (bucket, prefix) = match self {
             Self::Directory(path) => return Ok(Box::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true))),
             Self::S3 { bucket, prefix } => (bucket, prefix),
         };
-        // reqwest uses the default provider of the process. An error means that it is already installed.
-        drop(rustls::crypto::ring::default_provider().install_default());
-        let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
-        if let Some(path) = env::var_os("AWS_CA_BUNDLE") {
-            let invalid = |reason: &dyn fmt::Display| format!("invalid AWS_CA_BUNDLE {}: {reason}", path.display());
-            let roots = Certificate::from_pem_bundle(&fs::read(&path).map_err(|error| invalid(&error))?)?;
-            if roots.is_empty() {
-                return Err(invalid(&"it has no certificate in PEM format").into());
-            }
-            options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
-        }
         // `AmazonS3Builder::from_env` cannot be combined with client options, which would replace `AWS_ALLOW_HTTP`.
-        let mut builder = AmazonS3Builder::new().with_client_options(options);
+        let mut builder = AmazonS3Builder::new().with_client_options(http_options()?);
         for (name, value) in env::vars_os() {
             let name = name.to_str().filter(|name| name.starts_with("AWS_")).map(str::to_ascii_lowercase);
             if let Some((key, value)) = name.and_then(|name| name.parse::<AmazonS3ConfigKey>().ok()).zip(value.to_str())
@@ -67,7 +57,8 @@ impl Location {
     }
 
     /// Returns advice for an error that the S3 credentials may have caused.
-    pub(super) fn remedy(&self, error: &object_store::Error) -> Option<&'static str> {
+    #[must_use]
+    pub fn remedy(&self, error: &object_store::Error) -> Option<&'static str> {
         use object_store::Error::{PermissionDenied, Unauthenticated};
         match (self, error) {
             (Self::S3 { .. }, _) if env::var_os("AWS_ACCESS_KEY_ID").is_none() => {
@@ -79,6 +70,22 @@ impl Location {
             _ => None,
         }
     }
+}
+
+/// Returns the options of an HTTP client that also trusts the certificates in `AWS_CA_BUNDLE`.
+pub fn http_options() -> Result<ClientOptions, Box<dyn Error + Send + Sync>> {
+    // reqwest uses the default provider of the process. An error means that it is already installed.
+    drop(rustls::crypto::ring::default_provider().install_default());
+    let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
+    if let Some(path) = env::var_os("AWS_CA_BUNDLE") {
+        let invalid = |reason: &dyn fmt::Display| format!("invalid AWS_CA_BUNDLE {}: {reason}", path.display());
+        let roots = Certificate::from_pem_bundle(&fs::read(&path).map_err(|error| invalid(&error))?)?;
+        if roots.is_empty() {
+            return Err(invalid(&"it has no certificate in PEM format").into());
+        }
+        options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
+    }
+    Ok(options)
 }
 
 /// Rejects an endpoint for which `object_store` would report an obscure error, or print a password.

@@ -1,0 +1,348 @@
+//! The files of a full DynamoDB export, as AWS lays them out, and a reader that verifies them.
+//!
+//! ```text
+//!   AWSDynamoDB/ID/manifest-summary.json   the format and the number of items; its presence completes the export
+//!   AWSDynamoDB/ID/manifest-files.json     one line per data file, with its MD5 and its number of items
+//!   AWSDynamoDB/ID/manifest-*.md5          the MD5 of each manifest, in base64
+//!   AWSDynamoDB/ID/data/NAME.json.gz       one line per item: {"Item": {...}}
+//! ```
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use bytes::buf::Writer;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use flate2::write::MultiGzDecoder;
+use futures_util::stream::{self, LocalBoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future};
+use md5::{Digest as _, Md5};
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use quorate_backup::{Location, RETRIES_AFTER_OPEN, RETRIES_ON_OPEN};
+use quorate_dynamodb::key::{EncodedKey, KeySchema};
+use quorate_dynamodb::value::{Item, ItemParameter, decode_request};
+use serde::{Deserialize, Serialize};
+use serde_json::Value as Json;
+
+use crate::output;
+use crate::progress_bar::ProgressReporter;
+
+/// The directory that holds the exports of a location.
+pub(super) const EXPORTS: &str = "AWSDynamoDB";
+pub(super) const SUMMARY: &str = "manifest-summary";
+pub(super) const FILE_LIST: &str = "manifest-files";
+/// Maximum size of a manifest, which is enough for about a million data files.
+const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+/// Maximum length of a line. An item of 400 KB can take 17 MB as JSON.
+const LINE_BYTES_MAX: usize = 32 << 20;
+/// The size of one read. Each is a request of its own, because a slow import would outlast any timeout of a download.
+const READ_BYTES: u64 = 8 << 20;
+/// The number of lines at which a batch ends, which is the limit of `BatchWriteItem`.
+const BATCH_LINES: usize = 25;
+/// The size at which a batch ends. It bounds the memory of the requests in flight.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// A directory or a prefix in a bucket, whose errors name the file.
+pub(super) struct FileStore {
+    pub(super) location: Location,
+    store: Box<dyn ObjectStore>,
+    /// The directories in [`EXPORTS`].
+    exports: Vec<Path>,
+}
+
+impl FileStore {
+    pub(super) async fn open(location: Location) -> anyhow::Result<Self> {
+        let failure = || format!("cannot open {location}");
+        let connect = |retries| location.connect(retries).map_err(anyhow::Error::from_boxed).with_context(failure);
+        let listed = connect(RETRIES_ON_OPEN)?.list_with_delimiter(Some(&EXPORTS.into())).await;
+        let listed = listed.map_err(|error| match location.remedy(&error) {
+            Some(remedy) => anyhow!("{}: {error}; {remedy}", failure()),
+            None => anyhow!("{}: {error}", failure()),
+        })?;
+        Ok(Self { store: connect(RETRIES_AFTER_OPEN)?, exports: listed.common_prefixes, location })
+    }
+
+    /// Returns the full name of a file, for messages.
+    pub(super) fn name(&self, path: &str) -> String {
+        format!("{}/{path}", self.location)
+    }
+
+    /// Reads a manifest or a file of similar size. Returns `None` if it does not exist.
+    pub(super) async fn read(&self, path: &str) -> anyhow::Result<Option<Bytes>> {
+        let failure = || format!("cannot read {}", self.name(path));
+        let file = match self.store.get(&Path::parse(path)?).await {
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            result => result.with_context(failure)?,
+        };
+        ensure!(file.meta.size <= MANIFEST_BYTES_MAX, "{}: it exceeds {} MiB", failure(), MANIFEST_BYTES_MAX >> 20);
+        file.bytes().await.map(Some).with_context(failure)
+    }
+
+    /// Replaces a file atomically and durably.
+    pub(super) async fn write(&self, path: &str, content: Vec<u8>) -> anyhow::Result<()> {
+        let written = self.store.put(&Path::parse(path)?, content.into()).await;
+        written.map(drop).with_context(|| format!("cannot write {}", self.name(path)))
+    }
+
+    pub(super) async fn delete(&self, path: &str) -> anyhow::Result<()> {
+        self.store.delete(&Path::parse(path)?).await.with_context(|| format!("cannot delete {}", self.name(path)))
+    }
+
+    /// Writes `STEM.md5`, and then `STEM.json`.
+    pub(super) async fn write_manifest(&self, stem: &str, content: String) -> anyhow::Result<()> {
+        self.write(&format!("{stem}.md5"), output::base64(&Md5::digest(&content)).into()).await?;
+        self.write(&format!("{stem}.json"), content.into()).await
+    }
+
+    /// Reads `STEM.json` and verifies its checksum.
+    async fn read_manifest(&self, stem: &str) -> anyhow::Result<Bytes> {
+        let name = self.name(stem);
+        let content = self.read(&format!("{stem}.json")).await?;
+        let content = content.with_context(|| format!("{name}.json is missing, so this is not a finished export"))?;
+        // AWS's manual has both extensions.
+        for extension in ["md5", "checksum"] {
+            if let Some(checksum) = self.read(&format!("{stem}.{extension}")).await? {
+                let is_intact = checksum.trim_ascii() == output::base64(&Md5::digest(&content)).as_bytes();
+                ensure!(is_intact, "{name}.json does not match {name}.{extension}; one was truncated or altered");
+                return Ok(content);
+            }
+        }
+        bail!("{name}.md5 is missing; copy all files of the export")
+    }
+}
+
+/// A line of `manifest-files.json`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct DataFile {
+    pub(super) item_count: u64,
+    pub(super) md5_checksum: String,
+    #[serde(default)]
+    pub(super) etag: String,
+    /// The key in the bucket to which the export was first written. Only its last component is used.
+    pub(super) data_file_s3_key: String,
+}
+
+impl DataFile {
+    /// Returns the name of the file in `data`, unless its key points elsewhere.
+    fn name(&self) -> Option<&str> {
+        let (directory, name) = self.data_file_s3_key.rsplit_once('/')?;
+        let is_inside = directory.rsplit('/').next() == Some("data") && !directory.split('/').any(|part| part == "..");
+        (is_inside && !name.is_empty() && Path::parse(name).is_ok()).then_some(name)
+    }
+}
+
+/// The data files of one export.
+pub(super) struct Export<'a> {
+    pub(super) store: &'a FileStore,
+    /// The path of the export in `store`. It is empty or ends with a slash.
+    pub(super) directory: String,
+    pub(super) files: Vec<DataFile>,
+}
+
+impl<'a> Export<'a> {
+    /// Reads the manifests of the export that `store` is, or of the only one in its [`EXPORTS`].
+    pub(super) async fn open(store: &'a FileStore) -> anyhow::Result<Self> {
+        let directory = match &store.exports[..] {
+            [] => String::new(),
+            [only] => format!("{only}/"),
+            several => {
+                let names: Vec<_> = several.iter().map(|path| store.name(path.as_ref())).collect();
+                bail!("{} has several exports; name one of them:\n  {}", store.location, names.join("\n  "));
+            }
+        };
+        let summary_name = store.name(&format!("{directory}{SUMMARY}.json"));
+        let summary = store.read_manifest(&format!("{directory}{SUMMARY}")).await?;
+        let summary: Json = serde_json::from_slice(&summary).with_context(|| format!("invalid {summary_name}"))?;
+        for (field, supported) in [("outputFormat", "DYNAMODB_JSON"), ("exportType", "FULL_EXPORT")] {
+            if let Some(found) = summary.get(field).filter(|found| *found != supported) {
+                bail!("{summary_name}: the {field} {found} is not supported; export the table again with {supported}");
+            }
+        }
+        let list_name = store.name(&format!("{directory}{FILE_LIST}.json"));
+        let list = store.read_manifest(&format!("{directory}{FILE_LIST}")).await?;
+        let mut files = Vec::new();
+        let mut names = BTreeSet::new();
+        for (number, line) in (1_u64..).zip(list.split_inclusive(|byte| *byte == b'\n')) {
+            let place = format!("{list_name}, line {number}");
+            let file: DataFile = serde_json::from_slice(line).with_context(|| place.clone())?;
+            let key = &file.data_file_s3_key;
+            let name = file.name().with_context(|| format!("{place}: {key} is not in the export's data directory"))?;
+            ensure!(names.insert(name.to_owned()), "{place}: {name} is listed twice");
+            files.push(file);
+        }
+        let export = Self { store, directory, files };
+        let expected = &summary["itemCount"];
+        let found = export.item_count();
+        ensure!(*expected == found, "{summary_name} has the itemCount {expected}, but {list_name} lists {found}");
+        Ok(export)
+    }
+
+    pub(super) fn item_count(&self) -> u64 {
+        self.files.iter().fold(0, |sum, file| file.item_count.saturating_add(sum))
+    }
+
+    /// Returns the batches that end after the first `skip` items, and shows a progress bar until the stream is dropped.
+    /// Each file is checked against the manifest when its end is reached.
+    pub(super) fn batches<'b>(
+        &'b self,
+        schema: &'b KeySchema,
+        verb: &'static str,
+        skip: u64,
+    ) -> LocalBoxStream<'b, anyhow::Result<Batch>> {
+        let mut reporter = ProgressReporter::new(verb, "items", self.item_count(), skip);
+        let starts = self.files.iter().scan(0_u64, |next, file| {
+            let start = *next;
+            *next = start.saturating_add(file.item_count);
+            Some((file, start))
+        });
+        let files = starts.filter(move |(file, start)| skip == 0 || start.saturating_add(file.item_count) > skip);
+        stream::iter(files)
+            .then(move |(file, start)| DataReader::open(self, file, start))
+            .map_ok(move |reader| stream::try_unfold(reader, move |reader| reader.next_batch(schema)))
+            .try_flatten()
+            .try_filter(move |batch| future::ready(batch.end > skip))
+            .inspect_ok(move |batch| reporter.update(batch.end, String::new))
+            .boxed_local()
+    }
+}
+
+/// Consecutive lines of one data file.
+pub(super) struct Batch {
+    file: String,
+    pub(super) lines: Vec<Line>,
+    /// The number of items in the export up to the end of this batch.
+    pub(super) end: u64,
+}
+
+impl Batch {
+    /// Returns the file and the number of one of the lines, for messages.
+    pub(super) fn place(&self, line: &Line) -> String {
+        format!("{}, line {}", self.file, line.number)
+    }
+}
+
+/// A line of a data file with a valid item.
+pub(super) struct Line {
+    number: u64,
+    pub(super) text: String,
+    pub(super) item: Item,
+    pub(super) key: EncodedKey,
+}
+
+impl Line {
+    fn parse(number: u64, text: &[u8], schema: &KeySchema) -> anyhow::Result<Self> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase", deny_unknown_fields)]
+        struct Fields {
+            item: ItemParameter,
+        }
+        let item = decode_request::<Fields>(text).context("not a valid item of at most 400 KB")?.item.0;
+        let key = schema.encode_item_key(&item).with_context(|| {
+            let keys: Vec<_> = schema.attributes().map(|key| format!("{} ({})", key.name, key.kind)).collect();
+            format!("the item does not fit the table's key, which is {}", keys.join(" and "))
+        })?;
+        Ok(Self { number, text: str::from_utf8(text)?.to_owned(), item, key })
+    }
+}
+
+/// A reader of one data file, whose memory does not depend on the size of the file or on its compression ratio.
+struct DataReader<'a> {
+    store: &'a FileStore,
+    file: &'a DataFile,
+    path: Path,
+    /// The number of items in the files before this one.
+    start: u64,
+    size: u64,
+    offset: u64,
+    md5: Md5,
+    /// The bytes that were read but not yet decompressed.
+    input: Bytes,
+    decoder: MultiGzDecoder<Writer<BytesMut>>,
+    is_decompressed: bool,
+    lines: u64,
+}
+
+impl<'a> DataReader<'a> {
+    async fn open(export: &Export<'a>, file: &'a DataFile, start: u64) -> anyhow::Result<Self> {
+        let store = export.store;
+        let name = file.name().with_context(|| format!("invalid name of a data file: {}", file.data_file_s3_key))?;
+        let path = Path::parse(format!("{}data/{name}", export.directory))?;
+        let size = match store.store.head(&path).await {
+            Err(object_store::Error::NotFound { .. }) => {
+                bail!("{} is missing; copy all files of the export", store.name(path.as_ref()))
+            }
+            result => result.with_context(|| format!("cannot read {}", store.name(path.as_ref())))?.size,
+        };
+        Ok(Self {
+            store,
+            file,
+            path,
+            start,
+            size,
+            offset: 0,
+            md5: Md5::new(),
+            input: Bytes::new(),
+            decoder: MultiGzDecoder::new(BytesMut::new().writer()),
+            // An empty file has no gzip header.
+            is_decompressed: size == 0,
+            lines: 0,
+        })
+    }
+
+    async fn next_batch(mut self, schema: &KeySchema) -> anyhow::Result<Option<(Batch, Self)>> {
+        let file = self.store.name(self.path.as_ref());
+        let expected = self.file.item_count;
+        let mut lines = Vec::new();
+        let mut bytes = 0;
+        while lines.len() < BATCH_LINES && bytes < BATCH_BYTES {
+            let number = self.lines + 1;
+            let place = || format!("{file}, line {number}");
+            let Some(text) = self.next_line().await.with_context(place)? else { break };
+            ensure!(number <= expected, "{}: the file has more than the {expected} lines in the manifest", place());
+            lines.push(Line::parse(number, &text, schema).with_context(place)?);
+            bytes += text.len();
+            self.lines = number;
+        }
+        if !lines.is_empty() {
+            return Ok(Some((Batch { file, lines, end: self.start.saturating_add(self.lines) }, self)));
+        }
+        let found = self.lines;
+        ensure!(
+            found == expected,
+            "{file}, line {}: the file ends, but the manifest lists {expected} lines",
+            found + 1
+        );
+        let is_intact = output::base64(&self.md5.finalize()) == self.file.md5_checksum;
+        ensure!(is_intact, "{file}, lines 1 to {found}: the file does not match the md5Checksum in the manifest");
+        Ok(None)
+    }
+
+    async fn next_line(&mut self) -> anyhow::Result<Option<BytesMut>> {
+        let mut searched = 0;
+        loop {
+            let text = self.decoder.get_mut().get_mut();
+            if let Some(position) = text[searched..].iter().position(|byte| *byte == b'\n') {
+                return Ok(Some(text.split_to(searched + position + 1)));
+            }
+            if self.is_decompressed {
+                return Ok(Some(text.split()).filter(|rest| !rest.is_empty()));
+            }
+            searched = text.len();
+            ensure!(searched <= LINE_BYTES_MAX, "the line exceeds {} MiB, which no item needs", LINE_BYTES_MAX >> 20);
+            if self.input.is_empty() && self.offset < self.size {
+                let end = self.size.min(self.offset + READ_BYTES);
+                self.input = self.store.store.get_range(&self.path, self.offset..end).await?;
+                self.md5.update(&self.input);
+                self.offset = end;
+            }
+            // One call produces at most 32 KiB.
+            let result = match self.input.is_empty() {
+                true => self.decoder.try_finish().map(|()| self.is_decompressed = true),
+                false => self.decoder.write(&self.input).map(|consumed| self.input.advance(consumed)),
+            };
+            result.context("the file is truncated or corrupt from here on")?;
+        }
+    }
+}
