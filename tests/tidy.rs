@@ -139,6 +139,20 @@ fn deterministic_crates_name_no_system_module() {
     assert_none(&violations);
 }
 
+/// The rules of a table belong in its `TableClass`.
+#[test]
+fn shard_names_no_api_or_internal_table() {
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        if path.starts_with("src/core/shard/") && !path.contains("/tests") && !path.ends_with("/level2_rewrites.rs") {
+            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            let names = ["TableOwner", "BackupRule", "TableGrant", "_TABLE", "DYNAMODB", "dynamodb", "\"quorate."];
+            violations.extend(names.iter().filter(|name| code.contains(**name)).map(|name| format!("{path}: {name}")));
+        }
+    }
+    assert_none(&violations);
+}
+
 /// See "Code" in `src/docs/contributing.md`.
 #[test]
 fn core_rules_have_no_hidden_conditions_or_embedded_bugs() {

@@ -15,7 +15,7 @@ use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
 use quorate_protocol::wire::{
     CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply,
-    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
+    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WritePurpose,
 };
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -42,12 +42,13 @@ pub struct ClientItemStore {
     request_timeout: Duration,
     /// Overall deadline for all requests.
     deadline: Option<Instant>,
+    purpose: WritePurpose,
 }
 
 impl ClientItemStore {
     /// Creates a handle for reading and writing items through the client, with a separate timeout for each request.
     pub(crate) fn new(shared: &Arc<ClientInner>, request_timeout: Duration) -> Self {
-        Self { shared: shared.clone(), by_model: false, request_timeout, deadline: None }
+        Self { shared: shared.clone(), by_model: false, request_timeout, deadline: None, purpose: WritePurpose::Store }
     }
 
     /// Creates a handle for reading and writing items. All of its requests must finish within `timeout` from now.
@@ -183,6 +184,15 @@ impl RegisterStore for ClientItemStore {
 
     fn session(&self) -> &RegisterSession {
         &self.shared.register_session
+    }
+
+    fn with_purpose(&self, purpose: WritePurpose) -> Self {
+        let is_enabled = self.shared.format_level >= FormatLevel::V3;
+        Self { purpose: if is_enabled { purpose } else { WritePurpose::Store }, ..self.clone() }
+    }
+
+    fn purpose(&self) -> WritePurpose {
+        self.purpose
     }
 
     fn local_error(failure: Failure) -> ClientError {

@@ -72,6 +72,7 @@ const PUBLIC_SETTINGS: &[&str] = &[
     "storage.read_threads",
     "storage.hint_bytes_max",
     "storage.disk_reserve",
+    "storage.stream_bytes_max",
     "feed.retention",
     "feed.bytes_max",
 ];

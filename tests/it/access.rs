@@ -12,7 +12,7 @@ use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body, ChangesRequest, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, LogStart, PutRequest,
     RangeRequest, ScanReply, ScanRequest, TableAdminCheck, TableChange, UpdateRequest, UsageRequest, WriteMode,
-    decode_control, encode_control,
+    WritePurpose, decode_control, encode_control,
 };
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
@@ -157,6 +157,7 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
                     change,
                     revision_floor: None,
                     receipt_key: ReceiptKey::WriteId,
+                    purpose: WritePurpose::Store,
                 }
                 .to_body(),
                 AccessLevel::Write,

@@ -340,7 +340,7 @@ fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
 
 #[test]
 #[ignore = "system"]
-fn dynamodb_table_is_deleted_and_purged_when_every_disk_is_full() {
+fn dynamodb_items_streams_and_tables_are_deleted_when_every_disk_is_full() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk; 3]);
     let client = cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
@@ -361,11 +361,20 @@ fn dynamodb_table_is_deleted_and_purged_when_every_disk_is_full() {
             }
         });
     };
+    let stream = json!({"StreamEnabled": true, "StreamViewType": "OLD_IMAGE"});
+    client.call("UpdateTable", json!({"TableName": "things", "StreamSpecification": stream})).expect("add a stream");
     wait_for_bytes(&cluster, 3_000_000..u64::MAX);
     raise_reserves(&mut cluster);
     wait_for_bytes(&cluster, 3_000_000..u64::MAX);
     assert_eq!(put(10).unwrap_err().status, 507);
+    for id in 0..8 {
+        let key = json!({"TableName": "things", "Key": {"id": {"S": id.to_string()}}});
+        client.call("DeleteItem", key).expect("delete an item");
+    }
+    // Two items are left, and the full disks cut the records of the others to a megabyte.
+    wait_for_bytes(&cluster, 600_000..1_800_000);
     client.call("DeleteTable", json!({"TableName": "things"})).expect("delete the table");
+    cluster.quorate().args(["dynamodb", "trim-stream", "things", "--yes", "--admin", "ops"]).run().expect_code(0);
     wait_for_bytes(&cluster, 0..100_000);
 }
 

@@ -12,7 +12,7 @@ use quorate_protocol::types::{Address, Consistency, Expiry, PartitionId, WriteId
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
-    WriteMode, decode_control,
+    WriteMode, WritePurpose, decode_control,
 };
 use tokio::runtime::Runtime;
 
@@ -425,6 +425,7 @@ fn update_request(correlation: u64, quorum: u8) -> Frame {
         change: Change::put(vec![7; if quorum == 3 { 512 << 10 } else { 32 }]),
         revision_floor: None,
         receipt_key: ReceiptKey::WriteId,
+        purpose: WritePurpose::Store,
     };
     request.checksum = request.expected_checksum();
     frame_of(Kind::Update, correlation, 60_000, request.to_body().into())

@@ -13,11 +13,12 @@ use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, Instant, TableName, WallTime};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, LogStart, PutReply, PutRequest,
-    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest,
+    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
 };
 
 use crate::system::random;
@@ -61,6 +62,7 @@ pub struct NodeItemStore {
     /// The start of the operation, if its age limits the time of its linearizable requests.
     started: Option<Instant>,
     accounting: Option<Arc<dyn StoreAccounting>>,
+    purpose: WritePurpose,
 }
 
 impl NodeItemStore {
@@ -74,7 +76,7 @@ impl NodeItemStore {
 
     /// Creates a store whose requests count against the quota of `client`, and may each take `timeout`.
     pub const fn new(shards: Arc<ShardClient>, client: ClientIdentity, timeout: Duration) -> Self {
-        Self { shards, client, timeout, deadline: None, started: None, accounting: None }
+        Self { shards, client, timeout, deadline: None, started: None, accounting: None, purpose: WritePurpose::Store }
     }
 
     /// Creates a store for the node's own background tasks.
@@ -248,6 +250,16 @@ impl RegisterStore for NodeItemStore {
 
     fn session(&self) -> &RegisterSession {
         &self.shards.session
+    }
+
+    fn with_purpose(&self, purpose: WritePurpose) -> Self {
+        let is_enabled = || self.shards.backend.view().is_some_and(|view| view.formats.enabled() >= FormatLevel::V3);
+        let is_known = purpose == WritePurpose::Store || is_enabled();
+        Self { purpose: if is_known { purpose } else { WritePurpose::Store }, ..self.clone() }
+    }
+
+    fn purpose(&self) -> WritePurpose {
+        self.purpose
     }
 
     fn try_reserve_write(&self, bytes: usize) -> Option<impl Send> {

@@ -24,6 +24,7 @@ impl DynamoDbShared {
         let mut sweeper = Sweeper::new(self.database.clone(), &NodeItemStore::for_node(shards))
             .with_clock(move || backend.agreed_time());
         let failure_log = RateLimitedLog::default();
+        let cut_log = RateLimitedLog::default();
         loop {
             tokio::time::sleep(Sweeper::<NodeItemStore>::INTERVAL).await;
             let Some(view) = self.backend.view() else {
@@ -40,6 +41,11 @@ impl DynamoDbShared {
             }
             for table in &round.backfilled {
                 tracing::info!(%table, "backfilled the new indexes of a DynamoDB table");
+            }
+            for (table, cause) in self.database.stream_sizes.take_cuts() {
+                if let Some(count) = cut_log.record() {
+                    tracing::warn!(%table, ?cause, count, "dropped records of a DynamoDB stream before their 24 hours");
+                }
             }
             if round.purged_tables > 0 {
                 tracing::info!(finished = round.purged_tables, "purged deleted DynamoDB tables, indexes or streams");

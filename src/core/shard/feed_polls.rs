@@ -21,7 +21,7 @@ use quorate_protocol::epoch::Verification;
 use quorate_protocol::replica::{
     FeedEntry, FeedRange, FeedRow, FeedRowHeader, FeedRowId, ReadError, ReadId, StoredFeedRow,
 };
-use quorate_protocol::types::{Instant, PartitionId, TableOwner};
+use quorate_protocol::types::{Instant, PartitionId, TableClass};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCode, FeedMembers, Frame, Header, Kind, LogEntry, LogPosition,
@@ -179,7 +179,7 @@ impl FeedPolls {
         frame: Frame,
     ) -> Result<(), Failure> {
         let request = ChangesRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        if TableOwner::of(request.table.as_bytes()) != TableOwner::Application {
+        if !TableClass::of(request.table.as_bytes()).is_watchable() {
             let message = format!("table {:?} is internal and has no change feed", request.table);
             return Err(Failure::new(FailureCode::BadInput, message));
         }

@@ -64,6 +64,8 @@ pub enum InjectedBug {
     TrimCheckOnlyAtTheEnd,
     /// A log is trimmed without a pass over the table.
     TrimWithoutSweep,
+    /// A stream that is too large is cut without a pass over the table.
+    CutWithoutPass,
     /// `GetRecords` reads past a slot that it did not see.
     ReaderSkipsGap,
     /// `GetRecords` returns slots below the trim point.
@@ -105,6 +107,7 @@ impl InjectedBug {
         Self::NoRereadAfterTrim,
         Self::TrimCheckOnlyAtTheEnd,
         Self::TrimWithoutSweep,
+        Self::CutWithoutPass,
         Self::ReaderSkipsGap,
         Self::ReaderIgnoresTrimPoint,
         Self::ExpireByOwnClock,

@@ -8,7 +8,7 @@ use quorate_protocol::access::AccessLevel;
 
 use crate::indexes::Removals;
 use crate::items::ItemWaits;
-use crate::streams::{Batchers, NoticedEvents, StreamLimits};
+use crate::streams::{Batchers, NoticedEvents, StreamLimits, StreamSizes};
 use crate::tables::{LeaseCache, TableName};
 use crate::transactions::Transactions;
 use crate::{Error, ErrorKind, InjectedBug, Stats};
@@ -70,6 +70,8 @@ pub struct Database {
     pub(crate) batchers: Batchers,
     pub(crate) noticed_events: NoticedEvents,
     stream_limits: std::sync::OnceLock<StreamLimits>,
+    /// The sizes of the streams that the node sweeps, and their limit.
+    pub stream_sizes: StreamSizes,
     /// The counters of the node.
     pub stats: Stats,
     #[cfg(any(test, feature = "fault-injection"))]
@@ -90,6 +92,7 @@ impl Database {
             batchers: Batchers::default(),
             noticed_events: NoticedEvents::default(),
             stream_limits: std::sync::OnceLock::new(),
+            stream_sizes: StreamSizes::default(),
             stats: Stats::default(),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: std::sync::OnceLock::new(),

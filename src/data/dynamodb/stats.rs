@@ -58,6 +58,8 @@ pub struct Stats {
 
     /// The records that were appended to streams.
     pub stream_records: Counter,
+    /// The times that records were dropped before the end of their retention.
+    pub stream_cuts: Counter,
     /// The replies to `GetRecords` that had records.
     pub stream_reads: Counter,
     /// The sum over those replies of the age of the first record, in milliseconds.

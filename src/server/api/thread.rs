@@ -52,6 +52,7 @@ impl HttpThread {
         let s3 = S3Shared::new(shared.clone(), config.s3.clone());
         let dynamodb = DynamoDbShared::new(shared.clone(), config.dynamodb.as_ref());
         shared.activity.watch(dynamodb.database());
+        dynamodb.database().stream_sizes.set_limit(crate::quota::stream_limit(&shared));
         let stats = cx.accept_policy.stats.clone();
         let monitor = Arc::new(NodeMonitor::new(
             shared.clone(),

@@ -796,6 +796,11 @@ const METRICS: &[Metric] = &[
     counter("quorate_dynamodb_stream_records_total", "Number of records appended to DynamoDB streams.", |n| {
         n.dynamodb.database.stream_records.get()
     }),
+    counter(
+        "quorate_dynamodb_stream_cuts_total",
+        "Number of times that a DynamoDB stream lost records early, because it was too large or its disks were full.",
+        |n| n.dynamodb.database.stream_cuts.get(),
+    ),
     family(
         "quorate_dynamodb_stream_lag_seconds",
         Summary,

@@ -2,7 +2,7 @@
 //!
 //! The first reachable member adds up the usage of all partitions, which their Merkle trees keep in memory. If a
 //! partition has more tables than it tracks by name, that member scans it for the others. It also scans for
-//! DynamoDB tables with their indexes and streams, which share one name there. The first reachable owner of a bucket's
+//! DynamoDB tables with their indexes, which share one name there. The first reachable owner of a bucket's
 //! manifests lists the bucket. If two nodes both measure, the later result wins.
 
 use std::collections::BTreeMap;
@@ -83,6 +83,9 @@ async fn run_tables(shared: &Arc<NodeShared>) {
             }
             for (name, sum) in &mut sums {
                 match reply.as_ref().map(|usage| (usage.tables().get(name.as_bytes()), usage.other())) {
+                    Ok((Some(usage), _)) if needs_scan(*usage, &meters.tables[*name], requests.len()) => {
+                        sum.untracked.push(partition);
+                    }
                     Ok((Some(usage), _)) => sum.add(Some(counted_bytes(*usage))),
                     Ok((None, other)) => sum.untracked.extend((other.live_items > 0).then_some(partition)),
                     Err(_) => sum.add(None),
@@ -113,7 +116,7 @@ async fn run_tables(shared: &Arc<NodeShared>) {
                     // The name is looked up each time, because it gets a new ID when its table is created again.
                     match paced(&scanner.turn, read_definition(&store, &table)).await {
                         Ok(Some(definition)) => {
-                            let tables: Vec<_> = definition.storage_ids().map(|id| id.storage().as_str()).collect();
+                            let tables: Vec<_> = definition.quota_ids().map(|id| id.storage().as_str()).collect();
                             scanner.complete(sum, &tables).await.record(&meter, started);
                         }
                         Ok(None) => meter.record(0, started),
@@ -123,6 +126,13 @@ async fn run_tables(shared: &Arc<NodeShared>) {
             });
         }
     }
+}
+
+/// Returns whether tombstones, which [`counted_bytes`] subtracts only in part, may take up much of the quota of a table
+/// that has `usage` in one of `partitions`. A scan counts none of them.
+fn needs_scan(usage: Usage, meter: &StorageMeter, partitions: usize) -> bool {
+    usage.items / 2 > usage.live_items
+        && counted_bytes(usage).saturating_mul(partitions as u64) > meter.status(Instant::now()).limit / 2
 }
 
 /// The usage of one table, added up over the partitions.
@@ -256,5 +266,8 @@ mod tests {
     fn tombstones_do_not_count() {
         assert_eq!(counted_bytes(Usage { items: 11, live_items: 1, bytes: 1_000 + 10 * RECORD_BYTES_MIN }), 1_000);
         assert_eq!(counted_bytes(Usage { items: 10, live_items: 0, bytes: 5_000 }), 0);
+        let meter = StorageMeter::new("table:carts".parse().unwrap(), 1 << 20);
+        let churned = |items| Usage { items, live_items: 1, bytes: items * 2 * RECORD_BYTES_MIN };
+        assert_eq!([10, 1_000].map(|items| needs_scan(churned(items), &meter, 16)), [false, true]);
     }
 }

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use quorate_dynamodb::streams::STREAM_BYTES_MIN;
+use quorate_dynamodb::tables::TableName;
 use quorate_frontend::StorageMeter;
 use quorate_http::MemberQuery;
 use quorate_model::objects::added_bytes;
@@ -39,6 +41,9 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const REFILL_INTERVAL: Duration = Duration::from_millis(100);
 /// The size of the smallest item record, apart from its value. It is also that of the smallest tombstone.
 const RECORD_BYTES_MIN: u64 = 78;
+
+/// The divisor of the size of the disk that gives the default of `storage.stream_bytes_max`.
+const STREAM_DISK_DIVISOR: u64 = 10;
 
 /// The source of versions. They are unique in the process, because `quorate dev` runs several nodes in one.
 static NEXT_VERSION: AtomicU64 = AtomicU64::new(1);
@@ -241,6 +246,20 @@ impl QuotaControl {
 
     fn meters(&self) -> Arc<Meters> {
         self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Returns a function that gives the maximum size of the streams of a DynamoDB table. They do not count toward its
+/// storage quota, but may be only as large as that.
+pub(crate) fn stream_limit(shared: &Arc<NodeShared>) -> impl Fn(&TableName) -> u64 + Send + Sync + use<> {
+    let shared = Arc::downgrade(shared);
+    move |table| {
+        let Some(shared) = shared.upgrade() else { return u64::MAX };
+        let disk = shared.disk_space.last();
+        let default = disk.used.map_or(u64::MAX, |used| used.saturating_add(disk.space.free) / STREAM_DISK_DIVISOR);
+        let configured = shared.config.storage.stream_bytes_max.map_or(default, quorate_config::ByteSize::as_bytes);
+        let quota = shared.quotas.dynamodb_meter(table.as_str()).map(|meter| meter.status(Instant::now()).limit);
+        configured.min(quota.unwrap_or(u64::MAX)).max(STREAM_BYTES_MIN)
     }
 }
 

@@ -21,6 +21,7 @@ mod export;
 mod export_files;
 mod import;
 mod table_client;
+mod trim_stream;
 
 pub(crate) use table_client::ErrorResponse;
 
@@ -37,6 +38,7 @@ enum DynamoDbCommand {
     Import(import::ImportArgs),
     Export(export::ExportArgs),
     Verify(VerifyArgs),
+    TrimStream(trim_stream::TrimStreamArgs),
 }
 
 /// Compare a table with its indexes, repair them, and count their items.
@@ -64,6 +66,7 @@ pub(crate) fn run(args: DynamoDbArgs, connector: &Connector) -> anyhow::Result<C
         DynamoDbCommand::Import(args) => block_on(import::run(args)),
         DynamoDbCommand::Export(args) => block_on(export::run(args)),
         DynamoDbCommand::Verify(args) => verify(args, connector),
+        DynamoDbCommand::TrimStream(args) => trim_stream::run(args, connector),
     }
 }
 

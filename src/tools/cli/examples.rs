@@ -314,6 +314,10 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[("quorate dynamodb export Orders exports --endpoint-url http://127.0.0.1:7401", "Export to a directory")],
     ),
     (
+        "dynamodb trim-stream",
+        &[("quorate dynamodb trim-stream Orders --admin alice", "Drop the records of a table's streams")],
+    ),
+    (
         "dynamodb verify",
         &[("quorate dynamodb verify Orders --admin alice", "Compare a DynamoDB table with its indexes")],
     ),

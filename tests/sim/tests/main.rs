@@ -919,6 +919,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::NoRereadAfterTrim), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::TrimCheckOnlyAtTheEnd), &[Checker::DynamoDbStreams], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::TrimWithoutSweep), &[Checker::DynamoDbStreams], 5, 100),
+    (SimBug::DynamoDb(DynamoDbBug::CutWithoutPass), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::ReaderSkipsGap), &[Checker::DynamoDbStreams], 2, 100),
     (SimBug::DynamoDb(DynamoDbBug::ReaderIgnoresTrimPoint), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::ExpireByOwnClock), &[Checker::DynamoDbTtl], 14, 200),

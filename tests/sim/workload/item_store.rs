@@ -18,13 +18,14 @@ use quorate_model::records::RecordError;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_model::row::CellError;
 use quorate_model::scan::ScanError;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest,
-    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest,
+    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
 };
 
 use super::objects::ObjectFindings;
@@ -140,6 +141,7 @@ impl ItemResponse {
 pub(crate) struct SimItemStore {
     state: Arc<Mutex<StoreState>>,
     registers: Arc<RegisterSession>,
+    purpose: WritePurpose,
 }
 
 /// The state that the tasks of a [`SimItemStore`] share with their workload.
@@ -154,6 +156,8 @@ pub(super) struct StoreState {
     wall_time: WallTime,
     rng: SimRng,
     replicas: u8,
+    /// The enabled format level, as far as the process knows.
+    pub(super) format_level: FormatLevel,
     /// The order of listings, if the store's tasks list tables.
     pub(super) scan_order: Option<ScanOrder>,
     /// The properties of the cluster, if the store's tasks watch tables.
@@ -198,6 +202,7 @@ impl SimItemStore {
             wall_time: WallTime::default(),
             rng: SimRng::new(seed, "names"),
             replicas,
+            format_level: FormatLevel::OLDEST,
             scan_order: None,
             feed_cluster: None,
             write_time_max: Duration::ZERO,
@@ -206,7 +211,7 @@ impl SimItemStore {
             call_epoch: None,
             findings: ObjectFindings::default(),
         };
-        Self { state: Arc::new(Mutex::new(state)), registers: Arc::default() }
+        Self { state: Arc::new(Mutex::new(state)), registers: Arc::default(), purpose: WritePurpose::Store }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, StoreState> {
@@ -444,6 +449,15 @@ impl RegisterStore for SimItemStore {
 
     fn session(&self) -> &RegisterSession {
         &self.registers
+    }
+
+    fn with_purpose(&self, purpose: WritePurpose) -> Self {
+        let is_enabled = self.state().format_level >= FormatLevel::V3;
+        Self { purpose: if is_enabled { purpose } else { WritePurpose::Store }, ..self.clone() }
+    }
+
+    fn purpose(&self) -> WritePurpose {
+        self.purpose
     }
 
     fn local_error(failure: Failure) -> RequestFailed {

@@ -439,6 +439,9 @@ fn chunk_dir(document: &ConfigDocument, text: &Spanned<String>, data_dir: &Path)
     Ok(chunk_dir)
 }
 
+/// The least `storage.stream_bytes_max`, which holds the largest record.
+const STREAMS_MIN: ByteSize = ByteSize::new(1 << 20);
+
 fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -> Result<StorageConfig, ConfigError> {
     let memory = match storage.memory {
         Some(_) => size_in_range(document, &storage.memory, MEMORY_MIN, MEMORY_MIN, MEMORY_MAX)?,
@@ -468,6 +471,10 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -
             Some(_) => {
                 Some(size_in_range(document, &storage.disk_reserve, DISK_RESERVE_MIN, DISK_RESERVE_MIN, MEMORY_MAX)?)
             }
+        },
+        stream_bytes_max: match storage.stream_bytes_max {
+            None => None,
+            Some(_) => Some(size_in_range(document, &storage.stream_bytes_max, STREAMS_MIN, STREAMS_MIN, MEMORY_MAX)?),
         },
     })
 }

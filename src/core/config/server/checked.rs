@@ -197,6 +197,9 @@ pub struct StorageConfig {
     /// of the reserve, replication that would enlarge an item is rejected too. The default is 2% of the disk, at least
     /// 1 GiB and at most an eighth of the disk. Compaction needs the reserve to free the space of deleted data.
     pub disk_reserve: Option<ByteSize>,
+    /// `stream_bytes_max`: the size of the streams of one DynamoDB table, 1 MiB to 1 TiB. The default is a tenth of the
+    /// disk.
+    pub stream_bytes_max: Option<ByteSize>,
 }
 
 /// The `[feed]` section, which limits the logs of the change feed.

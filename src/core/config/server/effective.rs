@@ -65,6 +65,7 @@ impl ServerConfig {
             ("storage.hint_bytes_max", Some(text(&self.storage.hint_bytes_max))),
             ("storage.chunk_dir", self.storage.chunk_dir.as_deref().map(path)),
             ("storage.disk_reserve", self.storage.disk_reserve.map(|bytes| text(&bytes))),
+            ("storage.stream_bytes_max", self.storage.stream_bytes_max.map(|bytes| text(&bytes))),
             ("feed.retention", Some(time(self.feed.retention))),
             ("feed.bytes_max", Some(text(&self.feed.bytes_max))),
             ("log.level", Some(text(&self.log.level.as_str()))),

@@ -283,6 +283,11 @@ section! {
         /// the node may be unable to flush its write-ahead log and restart on a full disk.
         /// The file system of chunk_dir has such a reserve too, below which only chunks are rejected.
         disk_reserve: Bytes = Example "\"1 GiB\"",
+
+        /// Size at which the streams of one DynamoDB table lose their oldest records before 24 hours, at least 1 MiB.
+        /// Defaults to a tenth of the disk. A lower storage quota of the table takes its place.
+        /// Use the same value on all nodes.
+        stream_bytes_max: Bytes = Example "\"100 GiB\"",
     }
 }
 

@@ -78,6 +78,7 @@ read_threads = 8
 hint_bytes_max = "2 GiB"
 chunk_dir = "/srv/chunks"
 disk_reserve = "3 GiB"
+stream_bytes_max = "4 GiB"
 
 [feed]
 retention = "2h"
@@ -211,6 +212,7 @@ fn full_file_sets_every_field() {
             read_threads: 8,
             chunk_dir: Some("/srv/chunks".into()),
             disk_reserve: Some(ByteSize::new(3 << 30)),
+            stream_bytes_max: Some(ByteSize::new(4 << 30)),
             hint_bytes_max: ByteSize::new(2 << 30),
         },
         feed: FeedLogConfig { retention: Duration::from_hours(2), bytes_max: ByteSize::new(0) },

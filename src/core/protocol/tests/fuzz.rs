@@ -44,8 +44,8 @@ use quorate_protocol::wire::{
     MergeReplies, MergeRequest, NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply,
     PreReadRequest, PrepareRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply,
     RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ScannedItem, ShardStatsReply,
-    StoredCopies, StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, decode_control,
-    decode_with_layout, encode_control, encode_with_layout,
+    StoredCopies, StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, WritePurpose,
+    decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -256,6 +256,7 @@ fn linearizable_writes_and_votes() {
     let (write_id, revision) = (WriteId::generate(now, 1), Revision::default());
     let [put, add] = [Change::put("1"), Change::add(1)]
         .map(|change| UpdateRequest::new(address(), write_id, Condition::Revision(revision), change));
+    let freeing = UpdateRequest { purpose: WritePurpose::FreeSpace, ..put.clone() };
     let mut state = RegisterState::of(&Siblings::default(), Hlc::ZERO);
     state.apply(&put, false, &clock);
     let (outcome, voters, current) = (Outcome::ConditionFailed, vec![NodeId::new(1)], Some(state.read()));
@@ -271,7 +272,7 @@ fn linearizable_writes_and_votes() {
     assert_eq!(UpdateReply::decode_for(&put, reply.to_body()).as_ref(), Ok(&reply));
     fuzz(
         "linearizable_writes_and_votes",
-        &[body!(put), body!(add), body!(reply), body!(prepare), body!(vote), body!(peek_vote)],
+        &[body!(put), body!(add), body!(reply), body!(prepare), body!(vote), body!(peek_vote), body!(freeing)],
         |bytes| {
             if let Ok(update) = UpdateRequest::decode(bytes.clone()) {
                 assert_eq!(update.to_body(), bytes);

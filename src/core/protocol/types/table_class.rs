@@ -1,7 +1,11 @@
-//! The internal tables, with the owner, the grant and the backup rule of each.
+//! The internal tables, with the owner, the grant, the backup rule and the storage rules of each.
 //!
 //! All tables whose names start with `quorate.` are internal. One that is not listed here may belong to a newer version
-//! and hold its users' data, so scans list it and backups fail on it.
+//! and hold its users' data, so scans list it and backups fail on it. The shard knows a table only by its class.
+
+use std::time::Duration;
+
+use super::limits::{DYNAMODB_VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
 
 /// The table that stores the creation time of every bucket, under a single key.
 pub const BUCKETS_TABLE: &str = "quorate.buckets.cas";
@@ -25,6 +29,12 @@ pub const DYNAMODB_CATALOG_TABLE: &str = "quorate.ddb-catalog.cas";
 pub const DYNAMODB_TRANSACTIONS_TABLE: &str = "quorate.ddb-transactions.cas";
 /// The name under which metrics and usage count all tables of the DynamoDB API. It has no items of its own.
 pub const DYNAMODB_TOTAL_TABLE: &str = "quorate.ddb.cas";
+
+/// Upper bound on the size of a GC record, which contains an object name of up to 1 KiB.
+const GC_RECORD_BYTES_MAX: usize = 2048;
+/// The factor by which the object store's receipts outlive others. That makes 30 minutes, for which the signature of
+/// a late S3 request can be valid: its date may be 15 minutes off either way.
+const OBJECT_RECEIPT_FACTOR: u32 = 6;
 
 const INTERNAL_TABLES: &[(&str, TableOwner, TableGrant, BackupRule)] = &[
     (BUCKETS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Buckets),
@@ -68,22 +78,76 @@ pub struct TableClass {
     pub grant: TableGrant,
     /// The treatment of the table's items in a backup.
     pub backup: BackupRule,
+    /// The name of the table, if it is one of the [`INTERNAL_TABLES`].
+    listed: Option<&'static str>,
 }
 
 impl TableClass {
     /// Returns the class of the table with this name.
     #[must_use]
     pub fn of(name: &[u8]) -> Self {
+        let unlisted = |owner, grant, backup| Self { owner, grant, backup, listed: None };
         if !name.starts_with(b"quorate.") {
-            return Self { owner: TableOwner::Application, grant: TableGrant::Table, backup: BackupRule::Items };
+            return unlisted(TableOwner::Application, TableGrant::Table, BackupRule::Items);
         }
         if dynamodb_digits(name).is_some() {
-            let backup = BackupRule::DynamoDbItems;
-            return Self { owner: TableOwner::DynamoDb, grant: TableGrant::AllDynamoDb, backup };
+            return unlisted(TableOwner::DynamoDb, TableGrant::AllDynamoDb, BackupRule::DynamoDbItems);
         }
         match INTERNAL_TABLES.iter().find(|(listed, ..)| listed.as_bytes() == name) {
-            Some(&(_, owner, grant, backup)) => Self { owner, grant, backup },
-            None => Self { owner: TableOwner::Unknown, grant: TableGrant::None, backup: BackupRule::Fail },
+            Some(&(listed, owner, grant, backup)) => Self { owner, grant, backup, listed: Some(listed) },
+            None => unlisted(TableOwner::Unknown, TableGrant::None, BackupRule::Fail),
+        }
+    }
+
+    /// Returns the maximum size of a value. The values of internal tables have fixed bounds, which a lower `configured`
+    /// limit does not reduce.
+    #[must_use]
+    pub fn value_bytes_max(self, configured: usize) -> usize {
+        configured.max(match self.owner {
+            TableOwner::Application => 0,
+            TableOwner::DynamoDb => DYNAMODB_VALUE_BYTES_MAX,
+            TableOwner::ObjectStore | TableOwner::Node | TableOwner::Unknown => VALUE_BYTES_MAX_DEFAULT,
+        })
+    }
+
+    /// Returns the time for which a linearizable item keeps the receipt of a write.
+    #[must_use]
+    pub fn receipt_window(self, configured: Duration) -> Duration {
+        if self.owner == TableOwner::ObjectStore { configured * OBJECT_RECEIPT_FACTOR } else { configured }
+    }
+
+    /// Returns whether the table has a change feed.
+    #[must_use]
+    pub fn is_watchable(self) -> bool {
+        self.owner == TableOwner::Application
+    }
+
+    /// Returns whether the table holds the chunks of large values, which are stored in files.
+    #[must_use]
+    pub fn holds_chunks(self) -> bool {
+        self.listed == Some(CHUNKS_TABLE)
+    }
+
+    /// Returns whether every new item is written again soon.
+    #[must_use]
+    pub fn expects_second_write(self) -> bool {
+        self.listed == Some(DYNAMODB_TRANSACTIONS_TABLE)
+    }
+
+    /// Returns whether a write may have the purpose [`FreeSpace`](crate::wire::WritePurpose::FreeSpace).
+    #[must_use]
+    pub const fn may_use_reserve(self) -> bool {
+        matches!(self.owner, TableOwner::ObjectStore | TableOwner::DynamoDb)
+    }
+
+    /// Returns whether a write that adds `bytes` is accepted however full the disk is, because deletions begin in this
+    /// table: with a GC record, a lifecycle rule or a change of the catalog.
+    #[must_use]
+    pub fn is_exempt_from_reserve(self, bytes: usize) -> bool {
+        match self.listed {
+            Some(DYNAMODB_CATALOG_TABLE | BUCKET_CONFIGS_TABLE) => true,
+            Some(OBJECT_GC_TABLE) => bytes <= GC_RECORD_BYTES_MAX,
+            _ => false,
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::WireError;
 use super::body::Body;
 use super::codec::HEADER_VERSION;
 use super::kind::Kind;
+use super::{WireError, WritePurpose};
 use crate::purge::PurgeEpoch;
 use crate::register::ReceiptKey;
 use crate::ring::LayoutId;
@@ -35,6 +35,8 @@ const FLAG_UNROUTED: u16 = 32;
 const FLAG_BATCHED_ACKS: u16 = 64;
 /// On a client's `Hello`: the session carries data requests, even if it was opened to the control port.
 const FLAG_DATA_SESSION: u16 = 128;
+/// On an `Accept`, since format level 3: [`WritePurpose::FreeSpace`].
+const FLAG_FREES_SPACE: u16 = 256;
 
 /// The fixed-size header of a wire frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,7 +164,7 @@ impl Header {
     /// Returns whether the frame has a flag that only requests between nodes may have.
     #[must_use]
     pub const fn has_node_flags(&self) -> bool {
-        self.flags & (FLAG_FORWARDED | FLAG_FSYNC | FLAG_HEADER_ONLY | FLAG_BATCHED_ACKS) != 0
+        self.flags & (FLAG_FORWARDED | FLAG_FSYNC | FLAG_HEADER_ONLY | FLAG_BATCHED_ACKS | FLAG_FREES_SPACE) != 0
     }
 
     /// Returns whether this `Hello` opens a session for a client's data requests.
@@ -204,6 +206,22 @@ impl Header {
         self
     }
 
+    /// Returns the purpose of the proposal in an `Accept`.
+    #[must_use]
+    pub const fn purpose(&self) -> WritePurpose {
+        if self.flags & FLAG_FREES_SPACE == 0 { WritePurpose::Store } else { WritePurpose::FreeSpace }
+    }
+
+    /// Sets the purpose of the proposal in an `Accept`.
+    #[must_use]
+    pub const fn with_purpose(mut self, purpose: WritePurpose) -> Self {
+        match purpose {
+            WritePurpose::Store => self.flags &= !FLAG_FREES_SPACE,
+            WritePurpose::FreeSpace => self.flags |= FLAG_FREES_SPACE,
+        }
+        self
+    }
+
     /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
     ///
     /// All flags that a receiver may ignore are taken, so the budget is nonzero instead.
@@ -222,7 +240,7 @@ impl Header {
     /// Returns the frame's critical flags that this build does not support.
     #[must_use]
     pub const fn unknown_critical_flags(&self) -> u16 {
-        self.flags & FLAGS_CRITICAL
+        self.flags & FLAGS_CRITICAL & !FLAG_FREES_SPACE
     }
 
     /// Returns whether the frame's sender was using the given partition layout.

@@ -74,7 +74,7 @@ pub use request::{
     WriteMode,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
-pub use update::{Decision, ITEM_WAIT_MAX, UpdateReply, UpdateRequest, WaitRequest};
+pub use update::{Decision, ITEM_WAIT_MAX, UpdateReply, UpdateRequest, WaitRequest, WritePurpose};
 pub use usage::{UsageRequest, decode_usage_reply};
 pub use vote::{PeekRequest, PrepareRequest, Vote};
 

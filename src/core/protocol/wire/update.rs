@@ -7,6 +7,7 @@
 //!                1 delete
 //!                2 add | expiry u64 | delta i64 | min i64 | max i64
 //!                3 resolve
+//!                4 put that frees space, with the fields of a put (since format level 3)
 //!   UpdateReply  0 renumber | sequence number u64
 //!                or outcome u8 | sum i64 | revision u64 | write id u128 | dot u128
 //!                | flags u8 (1 replayed, 2 contended)
@@ -29,9 +30,20 @@ use crate::version::{Dot, checksum};
 /// The longest time for which an owner holds a [`WaitRequest`].
 pub const ITEM_WAIT_MAX: Duration = Duration::from_millis(250);
 
+const TAG_FREEING_PUT: u8 = 4;
 const TAG_RENUMBER: u8 = 0;
 const FLAG_REPLAYED: u8 = 1;
 const FLAG_CONTENDED: u8 = 2;
+
+/// The reason for a write, which decides whether a nearly full disk accepts it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum WritePurpose {
+    /// The write stores data.
+    #[default]
+    Store,
+    /// The write is a step of a deletion, and may use a part of the disk reserve. Needs format level 3.
+    FreeSpace,
+}
 
 /// A client's request to change a linearizable item if a condition holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +62,8 @@ pub struct UpdateRequest {
     pub revision_floor: Option<Revision>,
     /// The part of `write_id` that identifies the write. It travels in the frame header, not in the body.
     pub receipt_key: ReceiptKey,
+    /// The purpose of a put. That of any other change is not sent.
+    pub purpose: WritePurpose,
 }
 
 /// The reply to an [`UpdateRequest`].
@@ -129,7 +143,9 @@ impl UpdateRequest {
     /// Creates a request and computes its checksum.
     pub fn new(address: Address, write_id: WriteId, condition: Condition, change: Change) -> Self {
         let receipt_key = ReceiptKey::WriteId;
-        let request = Self { address, write_id, checksum: 0, condition, change, revision_floor: None, receipt_key };
+        let purpose = WritePurpose::Store;
+        let request =
+            Self { address, write_id, checksum: 0, condition, change, revision_floor: None, receipt_key, purpose };
         Self { checksum: request.expected_checksum(), ..request }
     }
 
@@ -157,6 +173,7 @@ impl UpdateRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
+        let mut purpose = WritePurpose::Store;
         let request = Self {
             address: reader.address()?,
             write_id: WriteId::new(reader.u128("write ID")?),
@@ -168,12 +185,13 @@ impl UpdateRequest {
                 3 => Condition::Revision(Revision::new(reader.u64("revision")?)),
                 other => return Err(WireError::Field { what: "condition", found: other.into() }),
             },
-            change: decode_change(&mut reader)?,
+            change: decode_change(&mut reader, &mut purpose)?,
             revision_floor: match reader.is_at_end() {
                 true => None,
                 false => Some(Revision::new(reader.u64("revision floor")?)),
             },
             receipt_key: ReceiptKey::WriteId,
+            purpose,
         };
         reader.finish()?;
         Ok(request)
@@ -189,10 +207,14 @@ const fn condition_parts(condition: Condition) -> (u8, Option<Revision>) {
     }
 }
 
-fn decode_change(reader: &mut Reader) -> Result<Change, WireError> {
+fn decode_change(reader: &mut Reader, purpose: &mut WritePurpose) -> Result<Change, WireError> {
     let expiry = |found| Expiry::from_request(found).ok_or(WireError::Field { what: "expiry", found });
-    Ok(match reader.u8("change")? {
-        0 => Change::Put {
+    let tag = reader.u8("change")?;
+    if tag == TAG_FREEING_PUT {
+        *purpose = WritePurpose::FreeSpace;
+    }
+    Ok(match tag {
+        0 | TAG_FREEING_PUT => Change::Put {
             expires_at: expiry(reader.u64("expiry")?)?,
             preserved_time: super::request::preserved_time(reader)?,
             value: reader.bytes_u32("value")?,
@@ -220,7 +242,7 @@ impl Body for UpdateRequest {
         }
         match &self.change {
             Change::Put { value, expires_at, preserved_time } => {
-                out.put_u8(0);
+                out.put_u8(if self.purpose == WritePurpose::FreeSpace { TAG_FREEING_PUT } else { 0 });
                 out.put_u64(expires_at.as_millis());
                 out.put_u64(preserved_time.map_or(0, Hlc::to_bits));
                 put_bytes_u32(out, value);

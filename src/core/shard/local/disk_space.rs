@@ -9,12 +9,11 @@
 //! The chunk directory has a level of its own, which applies in the same way to the values that need a chunk file.
 //!
 //! Deletes, reads, hint delivery, outgoing anti-entropy data and compaction continue at every level. So do the writes
-//! that a deletion needs:
+//! to a table that its class exempts from the reserve.
 //!
-//! - the GC records of the object store, because deleting an object starts by writing one;
-//! - the configuration of a bucket, because a lifecycle rule is the way to empty a large one;
-//! - the rewrites by which object GC fences late requests;
-//! - the catalog of the DynamoDB API, because deleting a table is a write to it.
+//! Some deletions must first store something, such as a record of the deleted item. Such a write has the purpose
+//! `FreeSpace`, and may enlarge its item until an eighth of the reserve is left. After that, it may only add as much as
+//! a tombstone. The last eighth is for the compaction that returns the space.
 //!
 //! New data is rejected first, because a client can write through another node and a rejected hint does not count
 //! toward W. Copies of acknowledged writes are rejected last, because each missing copy reduces redundancy until
@@ -23,12 +22,6 @@
 //!
 //! To leave a level, free space must exceed its threshold by an eighth of the reserve. This keeps a single flush from
 //! making the level flap.
-
-use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{
-    BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, DYNAMODB_CATALOG_TABLE, OBJECT_GC_TABLE, OBJECTS_TABLE,
-};
-use quorate_protocol::wire::UpdateRequest;
 
 /// The free disk space relative to the configured reserve, which decides the writes that a node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -84,26 +77,8 @@ impl DiskLevel {
 /// entries.
 pub(super) const TOMBSTONE_BYTES: usize = 512;
 
-/// Upper bound on the size of a GC record, which contains an object name of up to 1 KiB.
-const GC_RECORD_BYTES_MAX: usize = 2048;
-
-/// Returns whether a write that adds `bytes` bytes to `table` may be the first step of a deletion, and is thus
-/// accepted at every disk level.
-pub(crate) fn may_start_deletion(table: &[u8], bytes: usize) -> bool {
-    table == DYNAMODB_CATALOG_TABLE.as_bytes()
-        || table == BUCKET_CONFIGS_TABLE.as_bytes()
-        || bytes <= GC_RECORD_BYTES_MAX && table == OBJECT_GC_TABLE.as_bytes()
-}
-
-/// Returns whether `update` rewrites a manifest or a bucket record that its sender has read, and is thus accepted at
-/// every disk level. Object GC cannot drop a GC record or restore a bucket otherwise. A new object has no write time to
-/// preserve, and a new bucket has another condition. The proposer still rejects a rewrite that enlarges a manifest.
-pub(crate) fn is_object_store_rewrite(update: &UpdateRequest) -> bool {
-    let table = update.address.table().as_str();
-    let keeps_time = matches!(update.change, Change::Put { preserved_time: Some(_), .. });
-    matches!(update.condition, Condition::Revision(_))
-        && (table == BUCKETS_TABLE || table == OBJECTS_TABLE && keeps_time)
-}
+/// The divisor of the reserve that gives the part which even a write that frees space must leave.
+pub(super) const UNTOUCHED_RESERVE_DIVISOR: u64 = 8;
 
 #[cfg(test)]
 mod tests {

@@ -39,7 +39,6 @@ mod vote_states;
 mod votes;
 
 pub use disk_space::{DiskLevel, DiskSpace};
-pub(crate) use disk_space::{is_object_store_rewrite, may_start_deletion};
 pub(super) use durability::{CompletedExchange, Waiter};
 pub(super) use events::ShardEvent;
 pub use feed::FeedConfig;
@@ -70,7 +69,7 @@ use quorate_protocol::version::{ConflictPolicy, Dot, DueTimes, RequestFingerprin
 use quorate_protocol::wire::{Failure, FailureCode, ReplicaVotes};
 use rand_core::Rng;
 
-use self::disk_space::TOMBSTONE_BYTES;
+use self::disk_space::{TOMBSTONE_BYTES, UNTOUCHED_RESERVE_DIVISOR};
 use self::files::StoredRow;
 use self::hint_usage::{HINT_OVERHEAD_BYTES, HintUsage};
 use self::hints::HINTS_FULL_RETRY_AFTER;
@@ -410,6 +409,18 @@ impl ShardContext<'_> {
             DiskLevel::Emergency if after <= before + TOMBSTONE_BYTES => Ok(()),
             DiskLevel::Emergency => Err(self.disk_full("replicated writes that enlarge an item")),
         }
+    }
+
+    /// Like [`Self::check_space_for_merge`], for a write that frees space.
+    pub(crate) fn check_space_for_freeing(&self, before: usize, after: usize) -> Result<(), Failure> {
+        let DiskSpace { free, reserve } = self.local.disk_space;
+        if self.local.disk_level < DiskLevel::Emergency
+            || free > reserve / UNTOUCHED_RESERVE_DIVISOR
+            || after <= before + TOMBSTONE_BYTES
+        {
+            return Ok(());
+        }
+        Err(self.disk_full("the data that a deletion needs"))
     }
 
     /// Like [`Self::check_space_for_merge`], but also checks the chunk directory if the item at `key` may need it.

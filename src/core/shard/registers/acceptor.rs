@@ -6,17 +6,16 @@
 use bytes::Bytes;
 use quorate_protocol::register::{Ballot, ProposalId};
 use quorate_protocol::replica::{ItemKey, decode_verified};
-use quorate_protocol::types::{Address, PartitionId};
+use quorate_protocol::types::{Address, PartitionId, TableClass};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote,
+    Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote, WritePurpose,
 };
 
 use super::request::validate_linearizable;
 use crate::env::{Destination, InjectedBug, ShardEnv, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{
     ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, StoredItem, VoteState, latch_full_failure,
-    may_start_deletion,
 };
 
 /// The decoded body of a request for a vote.
@@ -179,8 +178,13 @@ fn vote(
     if let Some(changed) = changed {
         // Only the value counts, so that reads and deletes keep working on a nearly full disk.
         let bytes = changed.item.value_bytes();
-        if let Err(failure) = cx.check_space_for_merge(stored.as_ref().map_or(0, StoredItem::stored_bytes), bytes)
-            && !may_start_deletion(ItemKey::table_of(key.as_bytes()), bytes)
+        let before = stored.as_ref().map_or(0, StoredItem::stored_bytes);
+        let space = match header.purpose() {
+            WritePurpose::Store => cx.check_space_for_merge(before, bytes),
+            WritePurpose::FreeSpace => cx.check_space_for_freeing(before, bytes),
+        };
+        if let Err(failure) = space
+            && !TableClass::of(ItemKey::table_of(key.as_bytes())).is_exempt_from_reserve(bytes)
         {
             return Err(failure);
         }

@@ -5,7 +5,7 @@
 //! proposals" in `src/docs/linearizability.md`.
 
 use quorate_protocol::register::{Ballot, ProposalKind, RegisterState};
-use quorate_protocol::types::{DYNAMODB_TRANSACTIONS_TABLE, TableName};
+use quorate_protocol::types::{TableClass, TableName};
 use quorate_protocol::version::Siblings;
 
 use crate::env::{InjectedBug, ShardEnv};
@@ -45,8 +45,12 @@ pub(super) fn next_kind(
         return kind;
     }
     let Some(previous) = base.proposal_summary() else {
-        // Most items are written once, but a transaction always changes its record.
-        return if table.as_str() == DYNAMODB_TRANSACTIONS_TABLE { ProposalKind::Open } else { ProposalKind::Sealed };
+        // Most items are written once.
+        return if TableClass::of(table.as_bytes()).expects_second_write() {
+            ProposalKind::Open
+        } else {
+            ProposalKind::Sealed
+        };
     };
     let is_same_ballot = base.proposal_id().ballot == ballot;
     let kind = if !state.is_changed() && !is_same_ballot {

@@ -12,6 +12,7 @@
 //! | `vote_collector` | The collection of votes for one message |
 //! | `acceptor` | This node's votes in the rounds of other owners |
 //! | `request` | Validation of a client request, and its reply |
+//! | `level2_rewrites` | The writes that a full disk accepts from senders that state no purpose |
 //! | `stats` | Counters and histograms |
 //!
 //! # Invariants
@@ -23,6 +24,7 @@
 
 mod acceptor;
 mod ballot_reuse;
+mod level2_rewrites;
 mod proposer;
 mod request;
 mod stats;

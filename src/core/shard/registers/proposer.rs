@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::{ItemKey, decode_verified};
-use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableOwner, backoff};
+use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableClass, backoff};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -43,10 +43,6 @@ const REPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// Bounds on the assumed duration of a vote. Timers are no more precise, and a stall must not cause long pauses.
 const VOTE_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
-
-/// The factor by which the object store's receipts outlive others. That makes 30 minutes, for which the signature of
-/// a late S3 request can be valid: its date may be 15 minutes off either way.
-const OBJECT_RECEIPT_FACTOR: u32 = 6;
 
 /// The state that all proposers of a shard share.
 #[derive(Debug, Default)]
@@ -249,14 +245,16 @@ impl Proposer {
         }
     }
 
-    /// Fails the unproposed rewrites that would enlarge a manifest on a full disk, as new tags do. Their validation
-    /// could not tell them from those of object GC, because it does not have the stored item.
+    /// Fails the unproposed writes that would enlarge the item too much for a nearly full disk. Their validation could
+    /// not tell, because it does not have the stored item.
     fn reject_growth_on_full_disk(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>) {
         let Err(failure) = cx.shard.check_space_for_new("new values") else { return };
         let item = stored.map(|stored| &stored.item);
         let mut queue = Vec::from(std::mem::take(&mut self.queue));
-        let is_rejected = |request: &mut RegisterRequest| request.enlarges_manifest(item);
-        for request in self.batch.extract_if(.., is_rejected).chain(queue.extract_if(.., is_rejected)) {
+        let is_rejected = |request: &mut RegisterRequest| request.lacks_space(cx.shard, item);
+        let rejected: Vec<_> =
+            self.batch.extract_if(.., is_rejected).chain(queue.extract_if(.., is_rejected)).collect();
+        for request in rejected {
             cx.shared.release(request).fail(cx.shard, cx.monitor, failure.clone());
         }
         self.queue = queue.into();
@@ -389,7 +387,9 @@ impl Proposer {
         let kind = next_kind(cx.env(), self.address.table(), ballot, base, &state);
         let id = ProposalId::new(ballot, kind, self.step_id);
         let item = state.into_proposal(&self.address, id, &self.clock(cx));
-        let frame = MergeRequest::encode_frame(self.header(cx, Kind::Accept), &self.address, &item);
+        let purpose = self.batch.iter().map(RegisterRequest::purpose).max().unwrap_or_default();
+        let frame =
+            MergeRequest::encode_frame(self.header(cx, Kind::Accept).with_purpose(purpose), &self.address, &item);
         let record = frame.slice(frame.len() - item.record_bytes()..);
         let cause = StoreCause::Acknowledged(cx.log_acknowledged(&self.key, stored, &item));
         cx.cache_next_write();
@@ -419,10 +419,7 @@ impl Proposer {
     fn clock(&self, cx: &ShardContext<'_>) -> RegisterClock {
         let (env, now) = (cx.env(), cx.env().corrected_wall_time(cx.now()));
         let default_expiry = env.view.default_expiry(self.address.table(), now);
-        let receipt_window = match TableOwner::of(self.address.table().as_bytes()) {
-            TableOwner::ObjectStore => env.config.receipt_window * OBJECT_RECEIPT_FACTOR,
-            _ => env.config.receipt_window,
-        };
+        let receipt_window = TableClass::of(self.address.table().as_bytes()).receipt_window(env.config.receipt_window);
         let lead = env.clock_lead(Now { wall_time: now, ..cx.now() });
         RegisterClock { now, lead, cut: env.purge.cut, receipt_window, default_expiry }
     }

@@ -1,13 +1,16 @@
 //! A client's request for a linearizable item: its validation, evaluation and reply.
 
 use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState, Revision};
-use quorate_protocol::types::{Address, Expiry, Instant, NodeId, OBJECTS_TABLE, PartitionId};
+use quorate_protocol::types::{Address, Expiry, Instant, NodeId, PartitionId, TableClass};
 use quorate_protocol::version::{Dot, Siblings};
-use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest};
+use quorate_protocol::wire::{
+    Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest, WritePurpose,
+};
 
 use super::RegisterResult;
+use super::level2_rewrites::{enlarges_manifest, is_object_store_rewrite};
 use crate::env::{InjectedBug, ShardEnv, Source, deadline_of};
-use crate::local::{ShardContext, is_object_store_rewrite, may_start_deletion};
+use crate::local::ShardContext;
 use crate::requests::{RequestMonitor, Verb, checksum_mismatch, forward_after, validate_times, validate_value_size};
 
 /// A read or a write that is waiting for a round or is part of one.
@@ -83,18 +86,29 @@ impl RegisterRequest {
         matches!(self.evaluation, Some(Evaluation::Replayed(receipt)) if receipt.outcome.is_applied())
     }
 
-    /// Returns whether this is a write that has not been proposed, and would make the manifest in `item` larger.
-    pub(super) fn enlarges_manifest(&self, item: Option<&Siblings>) -> bool {
-        if self.is_proposed {
-            return false;
-        }
+    pub(super) fn purpose(&self) -> WritePurpose {
+        self.update.as_ref().map_or(WritePurpose::Store, |update| update.purpose)
+    }
+
+    /// Returns whether this is a write that has not been proposed, and would enlarge `item` more than a nearly full
+    /// disk allows.
+    pub(super) fn lacks_space(&self, cx: &ShardContext<'_>, item: Option<&Siblings>) -> bool {
         let Some(update) = &self.update else { return false };
-        let Condition::Revision(revision) = update.condition else { return false };
         let stored = item.and_then(|item| item.versions().first());
         // A write for an older revision can only fail or be replayed.
-        update.address.table().as_str() == OBJECTS_TABLE
-            && stored.is_none_or(|version| version.hlc.to_bits() <= revision.as_u64())
-            && update.change.value().is_some_and(|value| value.len() > item.map_or(0, Siblings::value_bytes))
+        let is_outdated = matches!(update.condition, Condition::Revision(revision)
+            if stored.is_some_and(|version| version.hlc.to_bits() > revision.as_u64()));
+        let bytes = update.change.value().map_or(0, bytes::Bytes::len);
+        let class = TableClass::of(update.address.table().as_bytes());
+        if self.is_proposed || is_outdated || class.is_exempt_from_reserve(bytes) {
+            return false;
+        }
+        match update.purpose {
+            WritePurpose::Store => is_object_store_rewrite(update) && enlarges_manifest(update, item),
+            WritePurpose::FreeSpace => {
+                cx.check_space_for_freeing(item.map_or(0, Siblings::value_bytes), bytes).is_err()
+            }
+        }
     }
 
     /// Applies the request to `state`, and keeps the result until the round has its quorum.
@@ -234,7 +248,11 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
     if update.checksum != update.expected_checksum() {
         return Err(checksum_mismatch());
     }
-    let table = update.address.table().as_bytes();
+    let class = TableClass::of(update.address.table().as_bytes());
+    let frees_space = update.purpose == WritePurpose::FreeSpace;
+    if frees_space && !class.may_use_reserve() {
+        return invalid("a write to this table cannot use the disk reserve; send an ordinary put");
+    }
     if let Some(floor) = update.revision_floor {
         if matches!(update.change, Change::Add { .. } | Change::Resolve) {
             return invalid("only a put or a delete can have a revision floor");
@@ -255,7 +273,7 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
         Change::Delete | Change::Resolve => return Ok(()),
     };
     validate_times(cx, expires_at, preserved_time)?;
-    if may_start_deletion(table, bytes) || is_object_store_rewrite(update) {
+    if frees_space || class.is_exempt_from_reserve(bytes) || is_object_store_rewrite(update) {
         Ok(())
     } else {
         cx.check_space_for_new("new values")

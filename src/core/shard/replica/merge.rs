@@ -3,14 +3,14 @@
 use quorate_protocol::replica::{HintId, ItemKey, decode_verified};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::limits::{MERGED_RECORD_BYTES_MAX, MERGED_VERSIONS_MAX, VECTOR_ENTRIES_MAX};
-use quorate_protocol::types::{Address, PartitionId};
+use quorate_protocol::types::{Address, PartitionId, TableClass};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest};
 
 use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, deadline_of, decode_failure};
 use crate::local::{
     IncomingValues, ItemRef, LocalCopy, LocalRead, ReadNeed, ShardContext, StoreCause, StoredItem, latch_full_failure,
-    may_start_deletion, replaces_values,
+    replaces_values,
 };
 
 /// A peer's merge or hint request that is waiting for the local copy to be read from disk.
@@ -220,7 +220,7 @@ impl ReplicaWriter {
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
             if let Err(failure) = cx.check_space_for_item(key, before, after)
-                && !may_start_deletion(address.table().as_bytes(), after.saturating_sub(before))
+                && !TableClass::of(address.table().as_bytes()).is_exempt_from_reserve(after.saturating_sub(before))
             {
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }

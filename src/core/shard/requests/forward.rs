@@ -31,7 +31,7 @@ use bytes::Bytes;
 use quorate_protocol::latency::{Congestion, Distance, POSTPONEMENT, PeerRank, WaitingRequest};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
-use quorate_protocol::types::{CHUNKS_TABLE, Consistency, PartitionId, Strictness};
+use quorate_protocol::types::{Consistency, PartitionId, Strictness, TableClass};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply,
@@ -99,7 +99,7 @@ pub(crate) fn forward_after(
 /// Returns whether `put` stores a chunk of an object in a file.
 pub(super) fn is_chunk_write(cx: &ShardContext<'_>, put: &PutRequest) -> bool {
     let table = put.address.table().as_bytes();
-    cx.needs_file(table, put.value.len()) && table == CHUNKS_TABLE.as_bytes()
+    cx.needs_file(table, put.value.len()) && TableClass::of(table).holds_chunks()
 }
 
 /// Forwards requests to owners and relays their replies.

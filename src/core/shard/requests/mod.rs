@@ -160,7 +160,7 @@ pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};
 
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId};
+use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId, TableClass};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, decode_control};
@@ -179,7 +179,7 @@ use self::replicate::Replicator;
 use self::timers::TimerKind;
 use self::write::{apply_write, covers_context, keeps_unread_value, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source, decode_failure};
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, latch_full_failure, may_start_deletion};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, latch_full_failure};
 
 /// The state machine that coordinates or forwards the gets and puts of one shard.
 #[derive(Debug)]
@@ -283,7 +283,8 @@ impl RequestCoordinator {
         hash: KeyHash,
     ) -> Result<(), Failure> {
         // Deletes are accepted on a nearly full disk, because they are the way to free space.
-        if !request.mode.is_delete() && !may_start_deletion(request.address.table().as_bytes(), request.value.len()) {
+        let class = TableClass::of(request.address.table().as_bytes());
+        if !request.mode.is_delete() && !class.is_exempt_from_reserve(request.value.len()) {
             cx.check_space_for_new("new values")?;
             cx.check_space_for_file(request.address.table().as_bytes(), request.value.len())?;
         }

@@ -9,8 +9,8 @@
 //!
 //! Steps 2 to 4 run while the shard handles a single input, so no other write to the item can come between them.
 
-use quorate_protocol::types::limits::{DYNAMODB_VALUE_BYTES_MAX, HLC_AHEAD_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX_DEFAULT};
-use quorate_protocol::types::{Address, Expiry, Hlc, TableOwner, WallTime};
+use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
+use quorate_protocol::types::{Address, Expiry, Hlc, TableClass, WallTime};
 use quorate_protocol::version::{
     CausalContext, Dot, Receipt, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector, checksum,
 };
@@ -48,14 +48,8 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
 
 pub(crate) fn validate_value_size(cx: &ShardContext<'_>, address: &Address, value: &[u8]) -> Result<(), Failure> {
     let value_bytes = value.len();
-    let limit = cx.env().view.value_bytes_max;
-    // The values of internal tables have fixed bounds, so a lower limit must not apply to them.
-    let is_exempt = || match TableOwner::of(address.table().as_bytes()) {
-        TableOwner::Application => false,
-        TableOwner::DynamoDb => value_bytes <= DYNAMODB_VALUE_BYTES_MAX,
-        TableOwner::ObjectStore | TableOwner::Node | TableOwner::Unknown => value_bytes <= VALUE_BYTES_MAX_DEFAULT,
-    };
-    if value_bytes > limit && !is_exempt() {
+    let limit = TableClass::of(address.table().as_bytes()).value_bytes_max(cx.env().view.value_bytes_max);
+    if value_bytes > limit {
         let message = format!(
             "value of {value_bytes} bytes is too large; the limit is {limit} (value_bytes_max); split the \
                  value or store it as an object"

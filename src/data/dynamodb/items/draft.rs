@@ -13,7 +13,6 @@ use crate::capacity::{Capacity, IndexCapacity, ReturnConsumedCapacity};
 use crate::envelope::Cause;
 use crate::expression::{Condition, Update};
 use crate::indexes::IndexDefinition;
-use crate::streams::StreamViewType;
 use crate::tables::TableDefinition;
 use crate::value::{Item, Value, item_size, json_size};
 use crate::{Error, ErrorKind, ResponseQuota, StorageQuota, indexes, sweeper};
@@ -173,19 +172,10 @@ impl ItemQuota {
     }
 
     /// Admits a change that leaves an item. Only growth counts, so that clients can still shrink items and renew locks
-    /// in a full table. With a stream, every change is growth.
+    /// in a full table. Stream records have a limit of their own.
     fn admit(&mut self, table: &TableDefinition, old: Option<&Item>, new: &Item) -> Result<(), Error> {
-        let record_bytes = table.open_stream().map_or(0, |stream| {
-            let images = match stream.view {
-                StreamViewType::KeysOnly => [None, None],
-                StreamViewType::NewImage => [None, Some(new)],
-                StreamViewType::OldImage => [old, None],
-                StreamViewType::NewAndOldImages => [old, Some(new)],
-            };
-            self.overhead + images.into_iter().flatten().map(item_size).sum::<usize>()
-        });
         let old_bytes = old.map_or(0, |old| self.stored_bytes(table, old));
-        let growth = self.stored_bytes(table, new).saturating_sub(old_bytes) + record_bytes;
+        let growth = self.stored_bytes(table, new).saturating_sub(old_bytes);
         if growth > self.admitted {
             self.table.admit((growth - self.admitted) as u64)?;
             self.admitted = growth;

@@ -116,7 +116,7 @@ fn add_delete_remedies(message: &mut String, table: &TableDefinition) {
     if table.open_stream().is_some() {
         message.push_str("; a delete needs space for its stream record, so disable the stream with UpdateTable first");
     } else if table.streams.iter().any(|stream| stream.status == StreamStatus::Disabling) {
-        message.push_str("; the item's last change may still need space in the stream, so delete other items first");
+        message.push_str("; the item's last change needs space in the stream, so retry once that has ended");
     }
     // A local index is backfilled only after a restore, and cannot be deleted.
     for index in table.indexes.iter().filter(|it| it.kind == IndexKind::Global && it.status == IndexStatus::Creating) {
@@ -318,6 +318,12 @@ impl<S: Store> LeasedTable<S> {
         let started = self.store.instant();
         loop {
             let mut result = self.enqueue(address, write, None, requester, deadlines).await;
+            // Stating the purpose from the start would keep deletes and puts from sharing a batch.
+            if matches!(write.action, Action::Delete { .. })
+                && matches!(&result, Err(error) if error.kind == ErrorKind::InsufficientStorage)
+            {
+                result = Box::pin(self.freeing_space().enqueue(address, write, None, requester, deadlines)).await;
+            }
             if let Err(error) = &mut result
                 && error.kind == ErrorKind::InsufficientStorage
                 && matches!(write.action, Action::Delete { .. })

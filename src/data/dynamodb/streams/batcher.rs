@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use quorate_protocol::types::Instant;
+use quorate_protocol::wire::WritePurpose;
 use tokio::sync::oneshot;
 
 use super::log::{Log, SEARCH_SLOTS, too_busy};
@@ -51,6 +52,7 @@ struct WaitingRecord {
     /// The first slot that may have the record.
     next: u64,
     deadline: Instant,
+    purpose: WritePurpose,
     reply: oneshot::Sender<Reply>,
 }
 
@@ -195,7 +197,8 @@ impl BatcherHandle {
                 return Ok(Appended::SearchFrom(next));
             }
             let deadline = now.after(TIMEOUT);
-            batcher.waiting.push(WaitingRecord { entry: Arc::downgrade(entry), next, deadline, reply });
+            let purpose = node_store.purpose();
+            batcher.waiting.push(WaitingRecord { entry: Arc::downgrade(entry), next, deadline, purpose, reply });
             std::mem::replace(&mut batcher.is_running, true)
         };
         if !was_running {
@@ -248,32 +251,37 @@ impl<S: Store> AppendTask<S> {
                 self.store.sleep_until(resume_at).await;
                 continue;
             }
+            let purpose = lock(&self.batcher).waiting.iter().map(|waiter| waiter.purpose).max().unwrap_or_default();
             // After one conflict the next slot is probably free. After two, this node may be many slots behind.
-            let result = if conflicts % 3 == 2 { self.catch_up(end).await } else { self.put(end, batch).await };
+            let result =
+                if conflicts % 3 == 2 { self.catch_up(end).await } else { self.put(end, batch, purpose).await };
             match result {
                 Ok(true) => conflicts = 0,
                 Ok(false) => conflicts = conflicts.wrapping_add(1),
-                Err(error) => self.fail(&error),
+                Err(error) => self.fail(&error, purpose),
             }
         }
     }
 
     /// Answers the records that cannot be tried again. A write with an unknown outcome is resolved by repeating it.
-    fn fail(&self, error: &Error) {
+    fn fail(&self, error: &Error, purpose: WritePurpose) {
         let resume_at = self.store.instant().after(PAUSE_MAX);
         let mut batcher = lock(&self.batcher);
         batcher.resume_at = resume_at;
         let is_final = !matches!(error.kind, ErrorKind::ServiceUnavailable | ErrorKind::Throttling);
-        for waiter in batcher.waiting.extract_if(.., |waiter| is_final || waiter.deadline <= resume_at) {
+        // A full disk may accept the record of a delete that has arrived during the write.
+        let has_failed =
+            |waiter: &mut WaitingRecord| is_final && waiter.purpose <= purpose || waiter.deadline <= resume_at;
+        for waiter in batcher.waiting.extract_if(.., has_failed) {
             drop(waiter.reply.send(Err(error.clone())));
         }
     }
 
     /// Writes the slot `end`, and returns whether it was free.
-    async fn put(&self, end: u64, batch: Vec<SlotEntry>) -> Result<bool, Error> {
+    async fn put(&self, end: u64, batch: Vec<SlotEntry>, purpose: WritePurpose) -> Result<bool, Error> {
         let began = self.store.instant();
         let ours = Slot::Records(batch);
-        let other = self.log.put(&self.store, end, &ours).await?;
+        let other = self.log.put(&self.store.with_purpose(purpose), end, &ours).await?;
         let other = other.filter(|_| !self.database.has_bug(InjectedBug::ConflictCountsAsPublished));
         let was_free = other.is_none();
         if was_free {

@@ -135,6 +135,17 @@ impl CatalogEntry {
         orphaned.chain(self.table.iter_mut().flat_map(|table| &mut table.streams))
     }
 
+    /// Moves the streams that `is_dropped` accepts to the dropped IDs, and returns their number.
+    pub(crate) fn drop_streams(&mut self, is_dropped: impl Fn(&StreamDefinition) -> bool) -> usize {
+        let before = self.dropped.len();
+        let orphaned = self.orphaned_streams.extract_if(.., |orphan| is_dropped(&orphan.stream));
+        self.dropped.extend(orphaned.map(|orphan| orphan.stream.id));
+        if let Some(table) = &mut self.table {
+            self.dropped.extend(table.streams.extract_if(.., |stream| is_dropped(stream)).map(|stream| stream.id));
+        }
+        self.dropped.len() - before
+    }
+
     /// Takes the streams out of the table, which is being deleted, and keeps them readable.
     pub(crate) fn orphan_streams(&mut self) {
         let Some(table) = &mut self.table else { return };

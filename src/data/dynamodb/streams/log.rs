@@ -7,9 +7,10 @@ use bytes::Bytes;
 use quorate_model::item_store::{ItemsPage, read_page};
 use quorate_model::registers::{self, Snapshot, WriteError};
 use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Consistency};
-use quorate_protocol::wire::{GetReply, RangeRequest};
+use quorate_protocol::wire::{GetReply, RangeRequest, ScanRequest, WritePurpose};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -169,6 +170,39 @@ impl Log {
         let request = RangeRequest { until: sort_key(end), without_values: true, ..self.range(0, SEARCH_SLOTS) };
         let page = store.range(request).await.map_err(|error| Error::from_store::<S>(&error))?;
         page.items.iter().map(|(sort, _)| parse_number(sort)).collect()
+    }
+
+    /// Returns the number and the stored size of some slots from `first` on, and whether they are the last.
+    pub(super) async fn list_sizes<S: Store>(&self, store: &S, first: u64) -> Result<(Vec<(u64, u64)>, bool), Error> {
+        let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
+        let before = first.checked_sub(1).map_or_else(|| self.key.clone(), |slot| self.address(slot));
+        let request = ScanRequest {
+            partition: order.partition(&before),
+            limit: SEARCH_SLOTS,
+            table: before.table().as_bytes().clone(),
+            after: ItemKey::new(&before, KeyHash::of(&before, order.hash_seed)).as_bytes().clone(),
+            use_quorum: true,
+        };
+        let page = store.scan(request).await.map_err(|error| Error::from_store::<S>(&error))?;
+        let mut sizes = Vec::new();
+        for item in &page.items {
+            let Some((_, address)) = ItemKey::parse(&item.key).filter(|(_, at)| at.key() == before.key()) else {
+                return Ok((sizes, true));
+            };
+            sizes.push((parse_number(address.sort())?, u64::from(item.bytes) + item.key.len() as u64));
+        }
+        Ok((sizes, !page.more))
+    }
+
+    /// Returns whether all owners of the log refuse new values. They do so before they check the condition of this
+    /// write, which never holds.
+    pub(super) async fn is_disk_full<S: Store>(&self, store: &S) -> Result<bool, Error> {
+        let store = store.with_purpose(WritePurpose::Store);
+        let write = registers::write(&store, self.key.clone(), Condition::Present, Change::put(vec![0]));
+        match write.await.map_err(|error| write_error::<S>(&error)) {
+            Err(error) if error.kind == ErrorKind::InsufficientStorage => Ok(true),
+            result => result.map(|_| false),
+        }
     }
 
     /// Returns an end that the log has reached. It is that at the start of the call or a later one, unless the log is

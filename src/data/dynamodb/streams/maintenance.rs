@@ -4,6 +4,7 @@
 //! settled every item, because no envelope then has an event that is in an earlier slot. When a mark is older than the
 //! retention, its slots become the trim points. Only the sweeper's clock counts, and never that of a writer.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,14 +13,16 @@ use futures_util::{StreamExt as _, stream};
 use quorate_model::registers::{self, Snapshot};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, WallTime};
+use quorate_protocol::wire::WritePurpose;
 use serde::{Deserialize, Serialize};
 
 use super::log::{Log, TrimPoint, read_state, too_busy, write_error};
+use super::size_limit::{self, CutCause};
 use super::slot::Slot;
 use super::{StreamDefinition, StreamStatus};
 use crate::tables::catalog::{self, CatalogEntry};
 use crate::tables::{LEASE_WAIT, LeasedTable, TableDefinition, TableId, TableName, definition};
-use crate::{Database, Error, InjectedBug, Store};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store};
 
 /// The number of marks within the retention, which is one every 15 minutes.
 const MARKS_PER_RETENTION: u32 = 96;
@@ -70,6 +73,12 @@ async fn read_marks<S: Store>(store: &S, address: &Address) -> Result<(Vec<Mark>
     Ok((marks.inspect_err(|error| store.report_undecodable(address, error)).unwrap_or_default(), stored))
 }
 
+/// Returns the slots of the latest mark of a stream, or none.
+pub(super) async fn latest_mark<S: Store>(store: &S, stream: &StreamDefinition) -> Result<Vec<u64>, Error> {
+    let (mut marks, _) = read_marks(store, &marks_address(stream)).await?;
+    Ok(marks.pop().map(|mark| mark.slots).unwrap_or_default())
+}
+
 /// Replaces the item that `basis` read. Returns the result, or `None` if another sweeper came first.
 async fn replace<S: Store>(
     store: &S,
@@ -100,7 +109,7 @@ pub(crate) fn is_pass_urgent<S: Store>(table: &LeasedTable<S>, began_at: WallTim
 
 /// Runs before a pass of the sweeper lists its first item. `now` is the time, if the cluster agrees on it.
 pub(crate) async fn begin_pass<S: Store>(table: &LeasedTable<S>, now: Option<WallTime>) -> Result<PassStart, Error> {
-    let store = &table.store;
+    let store = &table.store.with_purpose(WritePurpose::FreeSpace);
     let began = store.instant();
     let definition = table.definition();
     let closed = definition.streams.iter().filter(|stream| stream.status == StreamStatus::Disabling);
@@ -126,12 +135,16 @@ pub(crate) async fn begin_pass<S: Store>(table: &LeasedTable<S>, now: Option<Wal
 }
 
 /// Returns the last slot of a log. Appends an empty one if necessary, so that all current records can be trimmed.
-async fn mark_log<S: Store>(store: &S, log: &Log) -> Result<u64, Error> {
+pub(super) async fn mark_log<S: Store>(store: &S, log: &Log) -> Result<u64, Error> {
     let end = log.find_end(store).await?;
     if !end.has_records {
         return Ok(end.next.saturating_sub(1));
     }
-    log.put(store, end.next, &Slot::Records(Vec::new())).await.map(|_| end.next)
+    match log.put(store, end.next, &Slot::Records(Vec::new())).await {
+        // At format level 2, a full disk refuses even this slot. The earlier ones can still be trimmed.
+        Err(error) if error.kind == ErrorKind::InsufficientStorage => Ok(end.next - 1),
+        result => result.map(|_| end.next),
+    }
 }
 
 /// Runs after a pass has settled every item: stores its mark, and seals the streams that were closed before it.
@@ -140,7 +153,7 @@ pub(crate) async fn end_pass<S: Store>(table: &LeasedTable<S>, start: PassStart)
         return Ok(());
     }
     // A pass can take so long that a stream has been purged.
-    let mut table = table.clone();
+    let mut table = table.freeing_space();
     table.renew(0).await?;
     let store = &table.store;
     let name = &table.definition().name;
@@ -173,6 +186,35 @@ async fn seal<S: Store>(store: &S, name: &TableName, stream: &StreamDefinition) 
     .await
 }
 
+/// Seals the stream of a deleted table. Its items cannot be settled, so that needs no pass.
+pub(super) async fn seal_orphan<S: Store>(
+    database: &Database,
+    store: &S,
+    name: &TableName,
+    stream: &StreamDefinition,
+) -> Result<(), Error> {
+    store.sleep(LEASE_WAIT).await;
+    match seal(store, name, stream).await {
+        Err(error) if error.kind == ErrorKind::InsufficientStorage => drop_unsealed(database, store, name).await,
+        result => result,
+    }
+}
+
+/// Drops the closed streams of `name` that await their seal, because a full disk has refused that or one of their
+/// records. They would otherwise hold their space, and block the deletion of the items that have their events.
+pub(crate) async fn drop_unsealed<S: Store>(database: &Database, store: &S, name: &TableName) -> Result<(), Error> {
+    let mut count = 0;
+    catalog::update(store, name, &mut |entry: &mut CatalogEntry| {
+        count = entry.drop_streams(|stream| stream.status == StreamStatus::Disabling);
+        Ok(())
+    })
+    .await?;
+    if count > 0 {
+        size_limit::report_cut(database, name, CutCause::DiskFull);
+    }
+    Ok(())
+}
+
 async fn seal_log<S: Store>(store: &S, log: &Log) -> Result<u64, Error> {
     for _ in 0..SEAL_TRIES_MAX {
         let end = log.find_end(store).await?;
@@ -198,16 +240,16 @@ pub(crate) async fn finish_enabling<S: Store>(store: &S, table: &TableDefinition
 
 /// Does the work on the streams of one name that needs no pass. Returns the time until it should run again.
 ///
-/// `now` is the time, if the cluster agrees on it. Nothing is deleted without it.
+/// `now` is the time, if the cluster agrees on it. Nothing is deleted for its age without it.
 pub(crate) async fn maintain<S: Store>(
-    database: &Database,
+    database: &Arc<Database>,
     store: &S,
     name: &TableName,
     now: Option<WallTime>,
 ) -> Result<Duration, Error> {
     let retention = database.stream_limits().retention;
+    let store = &store.with_purpose(WritePurpose::FreeSpace);
     let mut entry = CatalogEntry::default();
-    // This comes first, because it frees a disk that is too full for a seal.
     catalog::update(store, name, &mut |current: &mut CatalogEntry| {
         if let Some(now) = now {
             expire(current, retention, now);
@@ -216,7 +258,8 @@ pub(crate) async fn maintain<S: Store>(
         Ok(())
     })
     .await?;
-    let mut pause = (retention / MARKS_PER_RETENTION).clamp(PAUSE_MIN, PAUSE_MAX);
+    let pause = (retention / MARKS_PER_RETENTION).clamp(PAUSE_MIN, PAUSE_MAX);
+    let mut is_unfinished = false;
     if let Some((table, stream)) = entry.table.as_ref().and_then(|table| Some((table, table.open_stream()?))) {
         if stream.status == StreamStatus::Enabling {
             store.sleep(LEASE_WAIT).await;
@@ -230,26 +273,20 @@ pub(crate) async fn maintain<S: Store>(
                 marks.drain(..=due);
                 replace(store, &address, &basis, definition::encode(&marks)).await?;
             } else {
-                pause = Duration::ZERO;
+                is_unfinished = true;
             }
         }
     }
-    // The items of a deleted table cannot be settled, so its stream is sealed without a pass.
     for orphan in entry.orphaned_streams.iter().filter(|orphan| orphan.stream.status == StreamStatus::Disabling) {
-        store.sleep(LEASE_WAIT).await;
-        seal(store, name, &orphan.stream).await?;
+        seal_orphan(database, store, name, &orphan.stream).await?;
     }
-    Ok(pause)
+    let pause = Box::pin(size_limit::enforce(database, store, name, &entry, pause)).await?;
+    Ok(if is_unfinished { Duration::ZERO } else { pause })
 }
 
 /// Starts the retention of the streams that were closed, and drops those whose retention has ended.
 fn expire(entry: &mut CatalogEntry, retention: Duration, now: WallTime) {
-    let is_expired = |stream: &StreamDefinition| stream.closed_at.is_some_and(|at| is_older(at, retention, now));
-    let orphaned = entry.orphaned_streams.extract_if(.., |orphan| is_expired(&orphan.stream));
-    entry.dropped.extend(orphaned.map(|orphan| orphan.stream.id));
-    if let Some(table) = &mut entry.table {
-        entry.dropped.extend(table.streams.extract_if(.., |stream| is_expired(stream)).map(|stream| stream.id));
-    }
+    entry.drop_streams(|stream| stream.closed_at.is_some_and(|at| is_older(at, retention, now)));
     for stream in entry.streams_mut().filter(|stream| !stream.is_open()) {
         // A time far in the future came from a wrong clock, and must not keep the stream forever.
         stream.closed_at = stream.closed_at.filter(|at| !is_older(now, retention, *at)).or(Some(now));
@@ -257,7 +294,7 @@ fn expire(entry: &mut CatalogEntry, retention: Duration, now: WallTime) {
 }
 
 /// Raises the trim points to `slots`, and deletes below them for a limited time. Returns whether that has finished.
-async fn trim_to<S: Store>(
+pub(super) async fn trim_to<S: Store>(
     store: &S,
     name: &TableName,
     stream: &StreamDefinition,

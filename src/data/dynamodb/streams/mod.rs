@@ -18,6 +18,7 @@
 //! | `publish` | The creation and the publication of events |
 //! | `batcher` | The task that appends the records of one node to one log |
 //! | `maintenance` | The sweeper's part: trimming, sealing and expiry |
+//! | `size_limit` | The limit on the bytes of streams, and [`trim`] |
 //! | `iterator` | Shard iterators, shard IDs and sequence numbers |
 //! | `describe` | `ListStreams` and `DescribeStream` |
 //! | `read` | `GetShardIterator` and `GetRecords` |
@@ -30,6 +31,7 @@ mod log;
 mod maintenance;
 mod publish;
 mod read;
+mod size_limit;
 mod slot;
 
 pub(crate) use batcher::Batchers;
@@ -37,7 +39,9 @@ pub(crate) use definition::{OrphanedStream, StreamLimits, StreamSpecification, d
 pub use definition::{StreamDefinition, StreamStatus, StreamViewType};
 pub(crate) use describe::{DescribeStream, ListStreams};
 pub(crate) use maintenance::{
-    PassStart, awaits_seal, begin_pass, end_pass, finish_enabling, is_pass_urgent, maintain, needs_passes,
+    PassStart, awaits_seal, begin_pass, drop_unsealed, end_pass, finish_enabling, is_pass_urgent, maintain,
+    needs_passes,
 };
 pub(crate) use publish::{NoticedEvents, new_event, notice, publish};
 pub(crate) use read::{GetRecords, GetShardIterator};
+pub use size_limit::{CutCause, STREAM_BYTES_MIN, StreamSizes, trim};

@@ -52,6 +52,9 @@ pub(crate) async fn publish<S: Store>(
     event: &Event,
     new_image: Option<&Arc<Item>>,
 ) -> Result<(), Error> {
+    // The disks of the log can be full although those of the deleted item were not.
+    let freeing = new_image.is_none().then(|| table.freeing_space());
+    let table = freeing.as_ref().unwrap_or(table);
     let definition = table.definition();
     let stream = definition.streams.iter().find(|stream| stream.id.as_u128() == event.stream);
     let Some(stream) = stream.filter(|stream| stream.status != StreamStatus::Disabled) else { return Ok(()) };

@@ -30,9 +30,11 @@ mod ttl;
 mod worker;
 
 pub use check::{Findings, Verification, verify};
+pub(crate) use page::Cursor;
 pub use schedule::SweepStats;
 pub(crate) use state::state_address;
 pub use state::{BackfillProgress, Counts, SweepStatus, read_status};
+pub(crate) use sweep::clear_events;
 pub use ttl::is_expired_by;
 pub(crate) use ttl::{DescribeTimeToLive, UpdateTimeToLive, is_expired};
 pub use worker::Sweeper;

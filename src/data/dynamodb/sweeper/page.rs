@@ -23,7 +23,7 @@ const BATCHES_MAX: usize = 16;
 
 /// The stored key of the last item that a pass has covered. The default is the start of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cursor {
+pub(crate) struct Cursor {
     key: Vec<u8>,
     sort: Vec<u8>,
     /// The share of all key hashes that precede the item, from 0 to 99.

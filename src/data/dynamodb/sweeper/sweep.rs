@@ -98,7 +98,7 @@ impl Sweep {
 
         let now = cx.agreed_time();
         let handler = |table, address, item: StoredItem| async move {
-            let has_event = matches!(item.envelope.pending, Some(Pending::Event(_)));
+            let has_event = has_event(&item);
             let result = sweep_item(table, address, item, now).await;
             // Only a failure that may leave an event behind counts as one of the visit, and holds up the streams.
             if has_event { result.map(Ok) } else { Ok(result) }
@@ -114,6 +114,9 @@ impl Sweep {
         slice.is_productive = credit.is_some() || streams::is_pass_urgent(&table, began_at);
         slice.warning = slice.warning.or_else(|| visits.undecodable.pop());
         let has_left_event = !visits.failures.is_empty();
+        if visits.failures.iter().any(|error| error.kind == ErrorKind::InsufficientStorage) {
+            slice.note(streams::drop_unsealed(&cx.database, &cx.store, &table.definition().name).await);
+        }
         if let Some(error) = visits.failures.pop().or_else(|| visits.results.into_iter().find_map(Result::err)) {
             self.tries += 1;
             if self.tries < TRIES_MAX {
@@ -149,6 +152,25 @@ impl Sweep {
     }
 }
 
+const fn has_event(item: &StoredItem) -> bool {
+    matches!(item.envelope.pending, Some(Pending::Event(_)))
+}
+
+/// Clears the events of the page after `cursor`, for a pass that does nothing else. Returns the next cursor, if any.
+pub(crate) async fn clear_events<S: Store>(
+    mut table: LeasedTable<S>,
+    cursor: &Cursor,
+) -> Result<Option<Cursor>, Error> {
+    let page = ItemPage::read(&table.store, &table.definition().id, cursor).await?;
+    table.renew(0).await?;
+    let handler = |table, address, item: StoredItem| async move {
+        if has_event(&item) { sweep_item(table, address, item, None).await } else { Ok(false) }
+    };
+    let visits = visit(&table, page.items, handler).await;
+    // An unreadable item may hold an event.
+    visits.failures.into_iter().chain(page.unreadable).next().map_or(Ok(page.next), Err)
+}
+
 /// Settles an item, and deletes it if it has expired at `now`. Returns whether it was deleted.
 async fn sweep_item<S: Store>(
     mut table: LeasedTable<S>,
@@ -156,6 +178,12 @@ async fn sweep_item<S: Store>(
     item: StoredItem,
     now: Option<WallTime>,
 ) -> Result<bool, Error> {
+    let expiry = item.envelope.content.image.as_ref().zip(now);
+    // The missing entries of other items must not get into the disk reserve.
+    if item.envelope.pending.is_some() || expiry.is_some_and(|(image, now)| is_expired(table.definition(), image, now))
+    {
+        table = table.freeing_space();
+    }
     let result = async {
         let image = table.settle(&address, item, Purpose::Clean).await?.envelope.content.image;
         let Some((image, now)) = image.zip(now).filter(|(image, now)| is_expired(table.definition(), image, *now))

@@ -23,8 +23,8 @@ use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::streams::OrphanedStream;
 use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
-/// Maximum number of names that have a table or dropped IDs. It is the highest quota that AWS grants, and bounds the
-/// work of `ListTables`. Each of several concurrent creations can exceed it by one.
+/// Maximum number of tables. It is the highest quota that AWS grants, and bounds the work of `ListTables`. Each of
+/// several concurrent creations can exceed it by one.
 pub(crate) const NAMES_MAX: usize = 10_000;
 /// The number of dropped IDs of one name from which only `DeleteTable` can add more. A client that creates and deletes
 /// a table in a loop causes about 150, and as many for each index.
@@ -193,6 +193,31 @@ pub(crate) async fn alter_table<S: Store>(
     Ok(altered.expect("a successful change has run its function"))
 }
 
+/// Fails if there are [`NAMES_MAX`] tables besides `new`. The names of deleted tables do not count, but those beyond
+/// the limit lose their streams, so that they end with their purges.
+async fn make_room<S: Store>(store: &S, new: &TableName) -> Result<(), Error> {
+    let mut names = list_names(store, None).await?;
+    names.remove(new);
+    let mut excess = (names.len() + 1).saturating_sub(NAMES_MAX);
+    let read = |name| async move { read_listed(store, &name).await.map(|entry| (name, entry)) };
+    let mut entries = stream::iter(names).map(read).buffered(READS_MAX);
+    while excess > 0 {
+        let Some((name, entry)) = entries.try_next().await? else {
+            return Err(Error::new(ErrorKind::LimitExceeded, format!("The cluster has {NAMES_MAX} tables")));
+        };
+        excess -= usize::from(entry.table.is_none());
+        if entry.table.is_none() && !entry.orphaned_streams.is_empty() {
+            let mut evict = |entry: &mut CatalogEntry| {
+                let is_deleted = entry.table.is_none();
+                entry.drop_streams(|_| is_deleted);
+                Ok(())
+            };
+            update(store, &name, &mut evict).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Adds a table to the catalog if its name is free, and returns its definition.
 pub(super) async fn create<S: Store>(
     store: &S,
@@ -209,12 +234,8 @@ pub(super) async fn create<S: Store>(
         if entry.dropped.len() >= DROPPED_IDS_MAX {
             return Err(too_many_dropped(&name));
         }
-        if entry.dropped.is_empty() {
-            if list_names(store, None).await?.len() >= NAMES_MAX {
-                let message = format!("The cluster has {NAMES_MAX} tables, counting those that are still being purged");
-                return Err(Error::new(ErrorKind::LimitExceeded, message));
-            }
-        } else if !has_bug(InjectedBug::SkipLeaseWait) {
+        make_room(store, &name).await?;
+        if !entry.dropped.is_empty() && !has_bug(InjectedBug::SkipLeaseWait) {
             store.sleep(LEASE_WAIT).await;
         }
         if has_bug(InjectedBug::ReuseTableId) {

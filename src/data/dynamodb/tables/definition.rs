@@ -111,8 +111,12 @@ impl TableDefinition {
     /// Returns the IDs of the internal tables that hold the items, the entries of the indexes and the logs of the
     /// streams, in this order.
     pub fn storage_ids(&self) -> impl DoubleEndedIterator<Item = &TableId> {
-        let indexes = self.indexes.iter().map(|index| &index.id);
-        iter::once(&self.id).chain(indexes).chain(self.streams.iter().map(|stream| &stream.id))
+        self.quota_ids().chain(self.streams.iter().map(|stream| &stream.id))
+    }
+
+    /// Returns the IDs of the internal tables that count toward a storage quota: those of the items and the indexes.
+    pub fn quota_ids(&self) -> impl DoubleEndedIterator<Item = &TableId> {
+        iter::once(&self.id).chain(self.indexes.iter().map(|index| &index.id))
     }
 
     /// Returns each attribute that is part of the primary key or of the key of an index, once.

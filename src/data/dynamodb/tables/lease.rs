@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::types::Instant;
+use quorate_protocol::wire::WritePurpose;
 
 use super::{TableDefinition, TableName, TableStatus, catalog};
 use crate::indexes::IndexDefinition;
@@ -244,6 +245,12 @@ impl<S: Store> LeasedTable<S> {
     /// Returns the same lease for work that has neither the deadline nor the quotas of a request.
     pub(crate) fn for_node(&self) -> Self {
         Self { store: self.node_store.with_timeout(REFRESH_TIMEOUT), ..self.clone() }
+    }
+
+    /// Returns the same lease for the steps of a deletion, which may use a part of the disk reserve.
+    pub(crate) fn freeing_space(&self) -> Self {
+        let [store, node_store] = [&self.store, &self.node_store].map(|it| it.with_purpose(WritePurpose::FreeSpace));
+        Self { store, node_store, ..self.clone() }
     }
 
     /// Replaces the lease if it has ended, or if it is older than `version`, which an envelope names.

@@ -10,6 +10,7 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, create_table_request};
+use crate::tables::catalog::read;
 use crate::tables::{
     CACHE_MAX, CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, TableDefinition, TableId, TableName, abort_restore,
     begin_restore, catalog_address, finish_restore, list_definitions,
@@ -302,17 +303,20 @@ fn limits_refuse_a_creation_but_never_a_deletion() {
     cluster.call("DeleteTable", things()).unwrap();
     assert_eq!(cluster.call("CreateTable", create_request()).unwrap_err().kind, ErrorKind::LimitExceeded);
 
-    for number in 2..NAMES_MAX {
-        store_entry(
-            &cluster,
-            &format!("table{number}"),
-            &CatalogEntry { dropped: dropped(1), ..CatalogEntry::default() },
-        );
+    let mut request = create_table_request("streamed", ("pk", "S"), None);
+    request["StreamSpecification"] = json!({"StreamEnabled": true, "StreamViewType": "KEYS_ONLY"});
+    cluster.call("CreateTable", request).unwrap();
+    let model = cluster.definition("streamed");
+    for text in (1..NAMES_MAX).map(|number| format!("table{number}")) {
+        let table = Some(TableDefinition { name: name(&text), ..model.clone() });
+        store_entry(&cluster, &text, &CatalogEntry { table, ..CatalogEntry::default() });
     }
+    // A deleted table does not count, and its stream cannot keep its name in the catalog.
+    cluster.call("DeleteTable", json!({"TableName": "streamed"})).unwrap();
     let create = |name| cluster.call("CreateTable", create_table_request(name, ("pk", "S"), None));
     create("last").unwrap();
-    assert_eq!(create("excess").unwrap_err().kind, ErrorKind::LimitExceeded);
-    create("table2").unwrap();
+    assert_eq!(cluster.run(read(&cluster.nodes[0].store, &name("streamed"))).unwrap().orphaned_streams, []);
+    assert_eq!(create("streamed").unwrap_err().kind, ErrorKind::LimitExceeded);
 }
 
 #[test]

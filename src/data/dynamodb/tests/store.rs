@@ -20,7 +20,7 @@ use quorate_protocol::types::{Address, Hlc, Instant, WallTime, WriteId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{
     Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, PutReply, PutRequest, RangeReply, RangeRequest,
-    ScanReply, ScanRequest, ScannedItem, UpdateReply, UpdateRequest, WaitRequest,
+    ScanReply, ScanRequest, ScannedItem, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
 };
 use tokio::sync::oneshot;
 
@@ -50,6 +50,7 @@ pub(crate) struct StoreRequest {
     pub(crate) table: Bytes,
     /// The size of the value that a write stores, or 0.
     pub(crate) value_bytes: usize,
+    pub(crate) purpose: WritePurpose,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -248,6 +249,7 @@ pub(crate) struct TestStore {
     session: Arc<RegisterSession>,
     node: usize,
     is_for_caller: bool,
+    purpose: WritePurpose,
 }
 
 fn no_reply() -> Failure {
@@ -256,7 +258,13 @@ fn no_reply() -> Failure {
 
 impl TestStore {
     pub(super) fn new(shared: &Arc<Shared>, node: usize) -> Self {
-        Self { shared: shared.clone(), session: Arc::default(), node, is_for_caller: false }
+        Self {
+            shared: shared.clone(),
+            session: Arc::default(),
+            node,
+            is_for_caller: false,
+            purpose: WritePurpose::Store,
+        }
     }
 
     pub(super) fn for_caller(&self) -> Self {
@@ -275,6 +283,7 @@ impl TestStore {
             kind,
             table: table.clone(),
             value_bytes,
+            purpose: self.purpose,
         };
         let mut state = self.shared.lock();
         let fault = (state.hook)(&request);
@@ -413,6 +422,14 @@ impl RegisterStore for TestStore {
 
     fn session(&self) -> &RegisterSession {
         &self.session
+    }
+
+    fn with_purpose(&self, purpose: WritePurpose) -> Self {
+        Self { purpose, ..self.clone() }
+    }
+
+    fn purpose(&self) -> WritePurpose {
+        self.purpose
     }
 
     fn local_error(failure: Failure) -> Failure {

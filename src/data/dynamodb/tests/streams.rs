@@ -6,12 +6,12 @@ use futures_util::future::{join, join_all};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
-use quorate_protocol::wire::FailureCode;
+use quorate_protocol::wire::{FailureCode, WritePurpose};
 use serde_json::{Value as Json, json};
 
 use super::write_path::LimitedRequester;
 use super::{Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
-use crate::streams::{PassStart, begin_pass, end_pass, maintain};
+use crate::streams::{CutCause, PassStart, begin_pass, end_pass, maintain, trim};
 use crate::sweeper::Sweeper;
 use crate::tables::LeasedTable;
 use crate::{Error, ErrorKind, InjectedBug};
@@ -144,6 +144,15 @@ impl Fixture {
         });
         assert_eq!(kind(self.increment(0, k)), ErrorKind::InternalServerError);
         self.cluster.set_hook(|_| None);
+    }
+
+    /// Refuses all values outside the catalog. With `has_reserve`, accepts those that free space.
+    fn fill_disks(&self, has_reserve: bool) {
+        self.cluster.set_hook(move |request| {
+            let is_exempt =
+                request.table == DYNAMODB_CATALOG_TABLE || has_reserve && request.purpose == WritePurpose::FreeSpace;
+            (request.value_bytes > 0 && !is_exempt).then_some(Fault::Fail(FailureCode::DiskFull))
+        });
     }
 
     /// Returns the number of requests to the store since the last call, apart from those to the catalog.
@@ -615,15 +624,12 @@ fn interrupted_trimming_resumes_even_on_a_full_disk() {
 }
 
 #[test]
-fn delete_on_a_full_disk_names_the_stream_and_succeeds_once_it_is_disabled() {
+fn delete_without_a_reserve_names_the_stream_and_succeeds_once_it_is_disabled() {
     let fixture = Fixture::new(BOTH, 1, None);
     let cluster = &fixture.cluster;
     fixture.increment(0, "settled").unwrap();
     fixture.abandon("unpublished", 1);
-    cluster.set_hook(|request| {
-        let is_refused = request.value_bytes > 0 && request.table != DYNAMODB_CATALOG_TABLE;
-        is_refused.then_some(Fault::Fail(FailureCode::DiskFull))
-    });
+    fixture.fill_disks(false);
     let refusal = |k: &str| {
         let error = cluster.call("DeleteItem", key(k)).unwrap_err();
         assert_eq!(error.kind, ErrorKind::InsufficientStorage, "{error}");
@@ -635,7 +641,128 @@ fn delete_on_a_full_disk_names_the_stream_and_succeeds_once_it_is_disabled() {
     cluster.advance(Duration::from_secs(1));
     cluster.call("DeleteItem", key("settled")).unwrap();
     assert_eq!(cluster.call("GetItem", key("settled")).unwrap().get("Item"), None);
-    assert!(refusal("unpublished").contains("delete other items first"));
+    assert!(refusal("unpublished").contains("retry once that has ended"));
+    fixture.sweep(3);
+    cluster.call("DeleteItem", key("unpublished")).unwrap();
+    assert_eq!(kind(fixture.describe()), ErrorKind::ResourceNotFound);
+    assert_eq!(cluster.nodes[1].database.stats.stream_cuts.get(), 1);
+}
+
+#[test]
+fn every_delete_works_on_a_full_disk_and_has_its_record() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    for k in ["single", "batch", "transaction", "expired"] {
+        fixture.increment(0, k).unwrap();
+    }
+    fixture.abandon("unpublished", 1);
+    let index = json!({
+        "IndexName": "by-n",
+        "KeySchema": [{"AttributeName": "n", "KeyType": "HASH"}],
+        "Projection": {"ProjectionType": "ALL"},
+    });
+    let attributes = json!([{"AttributeName": "n", "AttributeType": "N"}]);
+    let updates = json!([{"Create": index}]);
+    let request =
+        json!({"TableName": "things", "AttributeDefinitions": attributes, "GlobalSecondaryIndexUpdates": updates});
+    cluster.call("UpdateTable", request).unwrap();
+    let expiry = json!({"Value": {"N": (cluster.nodes[0].store.now().as_millis() / 1_000 - 1).to_string()}});
+    let request = json!({"TableName": "things", "Key": key("expired")["Key"], "AttributeUpdates": {"ttl": expiry}});
+    cluster.call("UpdateItem", request).unwrap();
+    let mut iterator = fixture.iterator("LATEST");
+    fixture.fill_disks(true);
+
+    // The update must not get into the reserve through the batch of the delete.
+    let node = &cluster.nodes[0];
+    let updates = join_all((0..20).map(|delay| async move {
+        cluster.sleep(delay * LATENCY).await;
+        kind(node.call("UpdateItem", increment("single")).await)
+    }));
+    let (deleted, updated) = cluster.run(join(node.call("DeleteItem", key("single")), updates));
+    assert_eq!((deleted.map(drop), updated), (Ok(()), vec![ErrorKind::InsufficientStorage; 20]));
+    let deletes = ["batch", "unpublished"].map(|k| json!({"DeleteRequest": {"Key": key(k)["Key"]}}));
+    cluster.call("BatchWriteItem", json!({"RequestItems": {"things": deletes}})).unwrap();
+    cluster.call("TransactWriteItems", json!({"TransactItems": [{"Delete": key("transaction")}]})).unwrap();
+    let ttl = json!({"Enabled": true, "AttributeName": "ttl"});
+    cluster.call("UpdateTimeToLive", json!({"TableName": "things", "TimeToLiveSpecification": ttl})).unwrap();
+    fixture.sweep(3);
+    assert_eq!(cluster.call("Scan", json!({"TableName": "things"})).unwrap()["Count"], 0);
+    let records = fixture.page(&mut iterator, 10).unwrap();
+    assert_eq!((records.len(), records.iter().filter(|it| it["eventName"] == "REMOVE").count()), (6, 5));
+}
+
+#[test]
+fn i31_cut_keeps_the_newest_records_and_repeats_none() {
+    for (bug, repeats) in [(None, 0), (Some(InjectedBug::CutWithoutPass), 1)] {
+        let fixture = Fixture::new(BOTH, 1, bug);
+        let (cluster, node) = (&fixture.cluster, &fixture.cluster.nodes[1]);
+        node.database.stream_sizes.set_limit(|_| 2_000);
+        // The record is in the log, but its event is still in the item.
+        fixture.abandon("published", 2);
+        for _ in 0..100 {
+            fixture.increment(0, "a").unwrap();
+        }
+        let mut early = fixture.iterator("TRIM_HORIZON");
+        let name = "things".parse().unwrap();
+        while cluster.elapsed() < RETENTION / 10 {
+            cluster.advance(cluster.run(maintain(&node.database, &node.store, &name, None)).unwrap());
+        }
+        assert_eq!(kind(fixture.page(&mut early, 1)), ErrorKind::TrimmedDataAccess);
+        let kept = counts(&fixture.records());
+        assert!((10..20).contains(&kept.len()) && kept.ends_with(&[100]), "{kept:?}");
+        assert_eq!(node.database.stream_sizes.take_cuts(), [(name, CutCause::SizeLimit)].into());
+        fixture.increment(0, "published").unwrap();
+        assert_eq!(fixture.records().len(), kept.len() + 1 + repeats);
+    }
+}
+
+#[test]
+fn full_disks_cut_open_and_closed_streams_to_a_megabyte() {
+    for has_reserve in [true, false] {
+        for request in [None, Some("UpdateTable"), Some("DeleteTable")] {
+            let fixture = Fixture::new("NEW_IMAGE", 1, None);
+            let cluster = &fixture.cluster;
+            cluster.nodes[1].database.stream_sizes.set_limit(|_| u64::MAX);
+            for n in 1..=9 {
+                let item = json!({"k": {"S": "a"}, "n": {"N": n.to_string()}, "v": {"S": "v".repeat(300_000)}});
+                cluster.call("PutItem", json!({"TableName": "things", "Item": item})).unwrap();
+            }
+            fixture.sweep(3);
+            assert_eq!(cluster.nodes[1].database.stats.stream_cuts.get(), 0);
+            fixture.fill_disks(has_reserve);
+            match request {
+                Some("UpdateTable") => drop(fixture.set_stream(None).unwrap()),
+                Some(operation) => drop(cluster.call(operation, json!({"TableName": "things"})).unwrap()),
+                None => {}
+            }
+            fixture.sweep(10);
+            if request == Some("DeleteTable") && !has_reserve {
+                assert_eq!(kind(fixture.describe()), ErrorKind::ResourceNotFound);
+            } else {
+                assert_eq!(counts(&fixture.records()), [7, 8, 9], "{request:?}, {has_reserve}");
+            }
+        }
+    }
+}
+
+#[test]
+fn trim_drops_the_records_of_the_chosen_streams() {
+    let mut fixture = Fixture::new(BOTH, 1, None);
+    fixture.increment(0, "a").unwrap();
+    let mut of_deleted = fixture.iterator("TRIM_HORIZON");
+    fixture.cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
+    fixture.arn = create(&fixture.cluster, "things", BOTH);
+    fixture.abandon("a", 2);
+    let mut iterators = ["TRIM_HORIZON", "LATEST"].map(|kind| fixture.iterator(kind));
+    let (cluster, name) = (&fixture.cluster, "things".parse().unwrap());
+    fixture.fill_disks(true);
+    assert_eq!(cluster.run(trim(&cluster.nodes[1].store, &name, |stream| !stream.is_open())), Ok(1));
+    assert_eq!((kind(fixture.page(&mut of_deleted, 1)), fixture.records().len()), (ErrorKind::TrimmedDataAccess, 1));
+    assert_eq!(cluster.run(trim(&cluster.nodes[1].store, &name, |_| true)), Ok(2));
+    assert_eq!((kind(fixture.page(&mut iterators[0], 1)), fixture.stored_items()), (ErrorKind::TrimmedDataAccess, 1));
+    cluster.set_hook(|_| None);
+    fixture.increment(0, "a").unwrap();
+    assert_eq!(counts(&fixture.page(&mut iterators[1], 10).unwrap()), [2]);
 }
 
 #[test]

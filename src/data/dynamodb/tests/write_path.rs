@@ -427,7 +427,7 @@ fn write_that_is_repeated_after_a_conflict_counts_once_toward_the_quota() {
 }
 
 #[test]
-fn index_entries_and_stream_records_are_admitted_by_the_quota() {
+fn index_entries_count_toward_the_quota_but_stream_records_do_not() {
     let cluster = warm_cluster();
     let admitted_kilobytes = |operation, request| {
         let requester = MeteredRequester::default();
@@ -449,7 +449,7 @@ fn index_entries_and_stream_records_are_admitted_by_the_quota() {
     }));
     assert_eq!([put("x"), put("y")], [4, 0]);
     update_table(json!({"StreamSpecification": {"StreamEnabled": true, "StreamViewType": "NEW_AND_OLD_IMAGES"}}));
-    assert_eq!([put("y"), put("z"), admitted_kilobytes("DeleteItem", key_request("a"))], [0, 4, 0]);
+    assert_eq!([put("y"), put("z"), admitted_kilobytes("DeleteItem", key_request("a"))], [0, 0, 0]);
 }
 
 #[test]

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers::UpdateDeadlines;
 use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::wire::WritePurpose;
 use serde::Serialize;
 
 use super::driver::{self, Beginning, StoredIntents, Target, Verdict};
@@ -140,6 +141,11 @@ pub(super) async fn run<S: Store>(
     session: &Session<'_, S>,
     request: WriteTransaction,
 ) -> Result<TransactWriteResponse, Error> {
+    let only_deletes =
+        request.writes.iter().all(|it| matches!(it.action, Action::Delete { .. } | Action::Check { .. }));
+    let purpose = if only_deletes { WritePurpose::FreeSpace } else { WritePurpose::Store };
+    let node_store = &session.node_store.with_purpose(purpose);
+    let session = &Session { store: session.store.with_purpose(purpose), node_store, ..*session };
     let result = run_attempts(session, request).await;
     if let Err(Error { kind: ErrorKind::TransactionCanceled, reasons, .. }) = &result {
         let stats = &session.database.stats;

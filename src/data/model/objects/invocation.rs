@@ -97,6 +97,7 @@ impl<I: RegisterStore> Target<'_, I> {
         let write_id = WriteId::of_caller(caller, now.max(self.last_sequence.tick(now.wall_time())));
         let mut request = UpdateRequest::new(self.address.clone(), write_id, condition, change);
         request.receipt_key = ReceiptKey::Caller;
+        request.purpose = items.purpose();
         let decision = registers::write_in_range(items, &mut request).await.map_err(write_error)?;
         self.last_sequence = request.write_id.sequence();
         Ok(match decision.current {

@@ -8,7 +8,7 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, Expiry, Strictness};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
+use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode, WritePurpose};
 
 use super::chunking::{Chunk, HEADROOM_BYTES};
 use super::error::ObjectError;
@@ -50,6 +50,10 @@ impl<I: RegisterStore> ObjectStore<I> {
     #[must_use]
     pub const fn with_grace_periods(items: I, grace: GcGracePeriods) -> Self {
         Self { items, grace, invocation: None }
+    }
+
+    pub(super) fn with_purpose(&self, purpose: WritePurpose) -> Self {
+        Self { items: self.items.with_purpose(purpose), ..self.clone() }
     }
 
     /// Returns strict majority quorums, so that any two quorums overlap.
@@ -98,7 +102,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         let (value, preserved_time) = (version.value.clone(), Some(version.write_time()));
         let change = Change::Put { value, expires_at: Expiry::NEVER, preserved_time };
-        self.write_if(address, if_unchanged(found)?, change).await
+        self.with_purpose(WritePurpose::FreeSpace).write_if(address, if_unchanged(found)?, change).await
     }
 
     /// Writes a chunk at an address that has not been used before.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::register::Change;
 use quorate_protocol::types::Expiry;
+use quorate_protocol::wire::WritePurpose;
 
 use super::error::ObjectError;
 use super::invocation::TargetWrite;
@@ -78,7 +79,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<(), StoreError<I>> {
         validate_tags(&tags).map_err(LabelError::Tags)?;
         let address = manifest_address(bucket, name);
-        let mut target = self.target(address.clone());
+        let store = self.with_purpose(if tags.is_empty() { WritePurpose::FreeSpace } else { WritePurpose::Store });
+        let mut target = store.target(address.clone());
         let mut found = self.read(address).await?;
         let mut first_seen = None;
         for _ in 0..CAS_ATTEMPTS_MAX {

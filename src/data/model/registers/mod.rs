@@ -23,7 +23,7 @@ use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, WriteId};
 use quorate_protocol::wire::{
-    Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest, WaitRequest,
+    Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
 };
 
 use self::callers::CallerPool;
@@ -63,6 +63,17 @@ pub trait RegisterStore: ItemStore {
 
     /// Converts a failure that was detected before or between requests.
     fn local_error(failure: Failure) -> Self::Error;
+
+    /// Returns a store whose writes state `purpose`. A store that cannot state one stays as it is.
+    #[must_use]
+    fn with_purpose(&self, _purpose: WritePurpose) -> Self {
+        self.clone()
+    }
+
+    /// Returns the purpose that writes state. It is [`WritePurpose::Store`] until format level 3 is enabled.
+    fn purpose(&self) -> WritePurpose {
+        WritePurpose::Store
+    }
 
     /// Reserves memory for one more concurrent write of `bytes` until the guard is dropped. Returns `None` if memory is
     /// scarce, in which case the caller finishes its writes first. By default, there is no limit.
@@ -245,6 +256,7 @@ pub async fn write_above<S: RegisterStore>(
     let callers = &store.session().callers;
     let write_id = callers.take(&address, store.now(), || store.new_write_id().caller());
     let mut request = UpdateRequest { revision_floor, ..UpdateRequest::new(address, write_id, condition, change) };
+    request.purpose = store.purpose();
     // After an error, the caller is not used again. Its next write would replace the receipt of this one.
     let decision = write_in_range(store, &mut request).await?;
     callers.put_back(&request.address, request.write_id);

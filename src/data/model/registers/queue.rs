@@ -315,7 +315,11 @@ fn apply_calls<S: SpawningStore, U: QueuedUpdate<S>>(
     draft: &mut U::Draft,
 ) -> Option<Batch<S, U>> {
     let mut calls = std::mem::take(batch).into_iter().peekable();
-    while let Some(mut call) = calls.next_if(|call| batch.is_empty() || call.update.can_follow(draft)) {
+    // The write has the purpose of the oldest call, with which others must not get into the disk reserve.
+    let purpose = calls.peek()?.store.purpose();
+    while let Some(mut call) =
+        calls.next_if(|call| batch.is_empty() || call.store.purpose() == purpose && call.update.can_follow(draft))
+    {
         match catch_unwind(AssertUnwindSafe(|| call.update.apply(&call.store, draft))) {
             Ok(output) => {
                 call.tentative = Some(output);

@@ -96,6 +96,9 @@ impl Frontend {
         if options.changes.shards > 0 {
             database.set_stream_limits(Duration::from_millis(options.changes.retention_ms), options.changes.shards);
         }
+        if let Some(bytes_max) = options.changes.stream_bytes_max {
+            database.stream_sizes.set_limit(move |_| bytes_max);
+        }
         let interval = Duration::from_millis(options.sweep_ms);
         let clock_error_ms = if index == 0 && sim.phase == RunPhase::Load { options.changes.wrong_clock_ms } else { 0 };
         let clock = store.clone();
@@ -133,6 +136,7 @@ impl Frontend {
     pub(super) fn poll(&mut self, node: &SimNode, now: u64) {
         let clocks = node.clocks(now);
         self.store.set_time(clocks.instant, WallTime::from_millis(clocks.wall_time.as_millis() + self.clock_error_ms));
+        self.store.state().format_level = node.view.formats.enabled();
         self.view.borrow_mut().clone_from(&node.view);
         // The HTTP server cancels the request of a client that has left.
         self.calls.retain(|(connection, _)| !connection.is_closed());

@@ -10,7 +10,7 @@ pub use log::FeedConfig;
 pub(crate) use log::FeedLog;
 use quorate_protocol::register::Revision;
 use quorate_protocol::replica::{FeedState, ItemKey};
-use quorate_protocol::types::TableOwner;
+use quorate_protocol::types::TableClass;
 use quorate_protocol::version::{Siblings, Version};
 
 use super::{ShardContext, StoredItem};
@@ -105,7 +105,7 @@ impl ShardContext<'_> {
 
     /// Returns whether the item at `key` belongs in the feed logs of the owners that keep one.
     pub(crate) fn may_be_watched(key: &ItemKey) -> bool {
-        !key.is_hint() && TableOwner::of(ItemKey::table_of(key.as_bytes())) == TableOwner::Application
+        !key.is_hint() && TableClass::of(ItemKey::table_of(key.as_bytes())).is_watchable()
     }
 
     fn append_entry(&mut self, key: &ItemKey, state: FeedState<'_>) {

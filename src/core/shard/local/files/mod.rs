@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{FileJob, FileName, FileRow, FileTask, ItemKey, ReadId};
-use quorate_protocol::types::{CHUNKS_TABLE, Instant, PartitionId, TableName};
+use quorate_protocol::types::{Instant, PartitionId, TableClass, TableName};
 use quorate_protocol::version::Version;
 
 pub(super) use self::corruption::SparedFiles;
@@ -123,7 +123,7 @@ impl ShardContext<'_> {
     pub(crate) fn uses_files(&self, table: &[u8]) -> bool {
         let is_selected = match self.env.config.chunk_files.tables {
             FileTables::Ordinary => !TableName::is_linearizable_name(table),
-            FileTables::None | FileTables::Chunks => table == CHUNKS_TABLE.as_bytes(),
+            FileTables::None | FileTables::Chunks => TableClass::of(table).holds_chunks(),
         };
         is_selected && self.has_chunk_files()
     }

@@ -1,6 +1,7 @@
-//! The writes of the object store that a full disk accepts.
+//! The writes to internal tables that a full disk accepts.
 
-use quorate_protocol::types::{Expiry, OBJECTS_TABLE};
+use quorate_protocol::types::{Expiry, OBJECTS_TABLE, TableName};
+use quorate_protocol::wire::WritePurpose;
 
 use super::*;
 use crate::{DiskLevel, DiskSpace};
@@ -8,7 +9,11 @@ use crate::{DiskLevel, DiskSpace};
 /// Sends a write to node 0, and returns the code of its failure, if any.
 fn failure(scenario: &mut Scenario, condition: Condition, change: Change) -> Option<FailureCode> {
     let request = scenario.request(condition, change);
-    let id = scenario.send(0, &request);
+    failure_of(scenario, &request)
+}
+
+fn failure_of(scenario: &mut Scenario, request: &UpdateRequest) -> Option<FailureCode> {
+    let id = scenario.send(0, request);
     match scenario.finish(id, &ALL).unwrap() {
         Response::Update(_) => None,
         other => Some(other.unwrap_failure().code),
@@ -32,5 +37,26 @@ fn full_disks_accept_only_rewrites_that_do_not_enlarge_a_manifest() {
             let change = Change::Put { value: vec![7; bytes].into(), expires_at: Expiry::NEVER, preserved_time };
             assert_eq!(failure(&mut scenario, unchanged, change), expected, "{bytes} bytes at {level:?}");
         }
+    }
+}
+
+#[test]
+fn write_that_frees_space_may_use_all_but_an_eighth_of_the_reserve() {
+    use FailureCode::{BadInput, DiskFull};
+    let internal = TableName::of_dynamodb(1);
+    for (table, free, purpose, bytes, expected) in [
+        (internal.as_str(), 101, WritePurpose::Store, 1, Some(DiskFull)),
+        (internal.as_str(), 101, WritePurpose::FreeSpace, 10_000, None),
+        (internal.as_str(), 100, WritePurpose::FreeSpace, 10_000, Some(DiskFull)),
+        (internal.as_str(), 100, WritePurpose::FreeSpace, 100, None),
+        ("t.cas", 101, WritePurpose::FreeSpace, 1, Some(BadInput)),
+    ] {
+        let mut scenario = Scenario::new(three_nodes(Durability::Os));
+        scenario.k = table_address(table, "k");
+        for node in &mut scenario.cluster.nodes {
+            node.shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace { free, reserve: 800 });
+        }
+        let request = UpdateRequest { purpose, ..scenario.request(Condition::None, Change::put(vec![7; bytes])) };
+        assert_eq!(failure_of(&mut scenario, &request), expected, "{purpose:?} of {bytes} bytes with {free} free");
     }
 }

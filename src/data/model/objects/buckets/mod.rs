@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, BUCKETS_TABLE, OBJECT_GC_TABLE, WallTime};
-use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
+use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 
 use super::error::ObjectError;
 use super::gc_record::gc_record_address;
@@ -196,7 +196,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             self.bump_revision(address, &found).await?.is_ok()
         } else if self.has_objects(&name).await? {
             let restore = Change::put(record::encode(&created.as_millis()));
-            self.write_if(address, if_unchanged(&found)?, restore).await?.is_ok()
+            self.with_purpose(WritePurpose::FreeSpace).write_if(address, if_unchanged(&found)?, restore).await?.is_ok()
         } else {
             !has_uploads && !self.has_items(gc_record_address(&name, WallTime::from_millis(0), 0)).await?
         };

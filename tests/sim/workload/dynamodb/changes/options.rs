@@ -9,6 +9,8 @@ use crate::rng::SimRng;
 
 /// A retention period that outlasts every run, except by a wrong clock.
 const LONG_RETENTION_MS: u64 = WRONG_CLOCK_MS / 2;
+/// The retention period of streams with a size limit. Their sizes are measured about a hundred times within it.
+const CUT_RETENTION_MS: u64 = 10_000;
 /// The amount by which a wrong clock is ahead. To that clock, a new index entry looks old enough for a fence.
 const WRONG_CLOCK_MS: u64 = 3_600 * 1_000;
 /// The most by which a clock drifts during a run.
@@ -53,6 +55,8 @@ pub struct ChangeOptions {
     pub shards: u8,
     /// The time for which a stream keeps its records, in milliseconds.
     pub retention_ms: u64,
+    /// The size from which streams lose their records earlier.
+    pub stream_bytes_max: Option<u64>,
     /// The amount by which the wall clock of the first front end is ahead of its node's, in milliseconds.
     pub wrong_clock_ms: u64,
     /// The most by which any other clock is wrong, in milliseconds.
@@ -95,7 +99,11 @@ pub(crate) fn generate(options: &mut SimOptions, scenario: DynamoDbScenario) {
         retention_ms: rng.pick(&[0, 1_000, LONG_RETENTION_MS]),
         wrong_clock_ms: rng.pick(&[0, 0, WRONG_CLOCK_MS]),
         clock_error_ms: *skew / 2 + DRIFT_MS_MAX,
+        stream_bytes_max: rng.pick(&[None, None, None, None, Some(0), Some(2_000)]),
     };
+    if dynamodb.changes.stream_bytes_max.is_some() {
+        dynamodb.changes.retention_ms = CUT_RETENTION_MS;
+    }
 }
 
 /// Adjusts the options of a run without faults so that `bug` is likely to be detected, if it belongs to this scenario.
@@ -117,6 +125,7 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
         | Bug::NoRereadAfterTrim
         | Bug::TrimCheckOnlyAtTheEnd
         | Bug::TrimWithoutSweep
+        | Bug::CutWithoutPass
         | Bug::ReaderSkipsGap
         | Bug::ReaderIgnoresTrimPoint
         | Bug::ExpireByOwnClock => (Lifetime::Never, Lifetime::Always),
@@ -188,6 +197,11 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
             changes.retention_ms = 0;
             dynamodb.sweep_speed = 50;
             dynamodb.restarts = if bug == Bug::TrimWithoutSweep { 20_000 } else { 0 };
+        }
+        Bug::CutWithoutPass => {
+            changes.retention_ms = CUT_RETENTION_MS;
+            changes.stream_bytes_max = Some(0);
+            dynamodb.restarts = 20_000;
         }
         Bug::ReaderSkipsGap => dynamodb.torn_ranges = 300_000,
         Bug::ExpireByOwnClock => {
