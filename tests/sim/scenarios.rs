@@ -219,7 +219,12 @@ fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
     let load = &mut options.load;
     load.dynamodb.clients = 8;
     load.dynamodb.table_clients = 0;
+    load.dynamodb.retried_writes = 0;
     match bug {
+        DynamoDbBug::RepeatWithoutReceipt | DynamoDbBug::DeleteDropsReceipts => {
+            load.dynamodb.retried_writes = 900_000;
+            load.dynamodb.restarts = 20_000;
+        }
         DynamoDbBug::SkipLeaseWait | DynamoDbBug::KeepLease | DynamoDbBug::ReuseTableId => {
             load.dynamodb.clients = 4;
             load.dynamodb.table_clients = 4;

@@ -4,11 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Error, ErrorKind, Operation, Requester, ResponseQuota, StorageQuota};
+use quorate_dynamodb::{Error, ErrorKind, Invocation, Operation, Requester, ResponseQuota, StorageQuota};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::{Backend, ClientIdentity, StorageMeter};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::formats::FormatLevel;
 
 use crate::error::from_failure;
 
@@ -21,6 +22,7 @@ pub(crate) struct SignedRequester<'a> {
     /// The `Host` of the request.
     endpoint: &'a str,
     response_quota: Arc<dyn ResponseQuota>,
+    invocation: Option<Invocation>,
     /// The audit entry. It starts with the authorization, which is the first step that knows the table.
     action: OnceLock<PendingActions>,
     /// Whether the authorization failed. The error may not show that, because a node without a majority returns a
@@ -36,6 +38,7 @@ impl<'a> SignedRequester<'a> {
         operation: Operation,
         endpoint: &'a str,
         response_quota: Arc<dyn ResponseQuota>,
+        invocation: Option<Invocation>,
     ) -> Self {
         Self {
             backend,
@@ -44,6 +47,7 @@ impl<'a> SignedRequester<'a> {
             operation,
             endpoint,
             response_quota,
+            invocation,
             action: OnceLock::new(),
             is_denied: AtomicBool::new(false),
         }
@@ -95,6 +99,14 @@ impl Requester for SignedRequester<'_> {
 
     fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
         Some(self.response_quota.clone())
+    }
+
+    fn format_level(&self) -> FormatLevel {
+        self.backend.view().map_or(FormatLevel::OLDEST, |view| view.formats.enabled())
+    }
+
+    fn invocation(&self) -> Option<Invocation> {
+        self.invocation
     }
 
     fn storage_quota(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>> {

@@ -30,7 +30,7 @@ use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutco
 use crate::error::{Rejection, RequestError};
 use crate::memory::{RequestMemory, RequestMemoryGuard};
 use crate::requester::SignedRequester;
-use crate::signature::parse_signature;
+use crate::signature::{parse_invocation, parse_signature};
 use crate::state::DynamoDbShared;
 
 /// Maximum size of a request body in bytes, as at AWS.
@@ -203,8 +203,10 @@ impl DynamoDbService {
         // A large body can take minutes, in which the key may have been revoked.
         let (principal, secret) = self.find_key(&signature)?;
         // `x-amz-content-sha256` is an ordinary header here, so `UNSIGNED-PAYLOAD` cannot exempt a body.
-        let signed = SignedRequest { head: request, query: &[], payload: &hex_digest(&buffered.value) };
+        let payload = hex_digest(&buffered.value);
+        let signed = SignedRequest { head: request, query: &[], payload: &payload };
         self.signing_keys.verify(&signature, &secret, &signed)?;
+        let invocation = parse_invocation(&request.headers, &signature, operation, &payload);
 
         peer.set_authenticated(&principal);
         backend.admit_request(&principal)?;
@@ -218,8 +220,9 @@ impl DynamoDbService {
         let store = NodeItemStore::new(self.shared.shards.clone(), client, REQUEST_TIMEOUT);
         let store = store.with_shared_timeout().with_accounting(memory.accounting());
         let endpoint = single_header(&request.headers, "host")?.unwrap_or_default();
+        let quota = memory.response_quota();
         let requester =
-            SignedRequester::new(backend, &principal, peer.identity(), operation, endpoint, memory.response_quota());
+            SignedRequester::new(backend, &principal, peer.identity(), operation, endpoint, quota, invocation);
         let session =
             Session { database: &self.shared.database, store, node_store: &self.node_store, requester: &requester };
         let call = decoded.map(|decoded| session.start(decoded));

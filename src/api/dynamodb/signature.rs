@@ -1,7 +1,10 @@
 //! The rules of the DynamoDB API for signatures, which [`quorate_frontend::sigv4`] verifies.
 
 use axum::http::HeaderMap;
+use quorate_dynamodb::{Invocation, Operation};
 use quorate_frontend::sigv4::{AwsService, Signature, SignatureError, single_header};
+use quorate_model::item_store::Attempt;
+use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::WallTime;
 
 use crate::error::{Rejection, RequestError};
@@ -29,6 +32,25 @@ pub(crate) fn parse_signature(headers: &HeaderMap, now: WallTime) -> Result<Sign
     Ok(signature)
 }
 
+/// Identifies a write by the headers with which the AWS SDKs describe their retries. `payload` is the body's digest.
+///
+/// An ID that returns with another access key, operation or body belongs to another request.
+pub(crate) fn parse_invocation(
+    headers: &HeaderMap,
+    signature: &Signature<'_>,
+    operation: Operation,
+    payload: &str,
+) -> Option<Invocation> {
+    if operation.level() != AccessLevel::Write {
+        return None;
+    }
+    let id = headers.get("amz-sdk-invocation-id").filter(|id| !id.is_empty())?;
+    let retry = headers.get("amz-sdk-request").and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let attempt = if retry.split(';').any(|it| it.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
+    let parts = [signature.key_id().as_bytes(), id.as_bytes(), operation.name().as_bytes(), payload.as_bytes()];
+    Some(Invocation::new(&parts, signature.signed_at()?, attempt))
+}
+
 impl From<SignatureError> for RequestError {
     fn from(error: SignatureError) -> Self {
         let rejection = match error {
@@ -43,5 +65,31 @@ impl From<SignatureError> for RequestError {
             _ => Rejection::IncompleteSignature,
         };
         rejection.with(error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn id_with_another_key_operation_or_body_is_another_request() {
+        let parse = |key: &str, id: &str, operation, payload| {
+            let scope = format!("{key}/20250720/us-east-1/dynamodb/aws4_request");
+            let hex = "0".repeat(64);
+            let authorization = format!("AWS4-HMAC-SHA256 Credential={scope}, SignedHeaders=host, Signature={hex}");
+            let mut headers = HeaderMap::new();
+            headers.insert("authorization", authorization.parse().unwrap());
+            headers.insert("x-amz-date", "20250720T082640Z".parse().unwrap());
+            headers.insert("amz-sdk-invocation-id", id.parse().unwrap());
+            let signature = Signature::from_headers(AwsService::DynamoDb, &headers).unwrap();
+            parse_invocation(&headers, &signature, operation, payload)
+        };
+        let request = parse("KEY", "id", Operation::PutItem, "body");
+        assert!(request.is_some() && request == parse("KEY", "id", Operation::PutItem, "body"));
+        assert_ne!(request, parse("OTHER", "id", Operation::PutItem, "body"));
+        assert_ne!(request, parse("KEY", "id", Operation::UpdateItem, "body"));
+        assert_ne!(request, parse("KEY", "id", Operation::PutItem, "other"));
+        assert_eq!(parse("KEY", "", Operation::PutItem, "body"), None);
     }
 }

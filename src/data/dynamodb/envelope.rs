@@ -1,15 +1,18 @@
 //! The stored form of an item.
 //!
 //! ```text
-//! envelope = format definition_version sections image? entries? (intent | event)?
+//! envelope = format definition_version sections image? entries? (intent | event steps?)? receipts?
 //! entries  = count (index_id nonce)+
 //! intent   = record_key attempt_id has_change (sections image? entries?)?
 //! event    = id stream_id slot time cause sections old_image?
+//! steps    = count (cause sections old_image?)+
+//! receipts = time count digest* length answers has_link (revision time)?
 //! ```
 //!
 //! `format` is the byte 1. Versions, counts, lengths, slots and times are LEB128, and IDs and nonces are big-endian.
 //! The byte `sections` has one bit for each section that follows, in the order of the bits. A decoder refuses a format
 //! or a section that it does not know, so a node never rewrites an envelope without a part that a newer node stored.
+//! Steps and receipts need format level 3.
 
 use std::sync::Arc;
 
@@ -18,13 +21,18 @@ use quorate_protocol::types::WallTime;
 
 use crate::value::stored::{Reader, write_image, write_integer};
 use crate::value::{Item, item_size};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, Receipts};
 
 const FORMAT: u8 = 1;
 const SECTION_IMAGE: u8 = 1;
 const SECTION_ENTRIES: u8 = 2;
 const SECTION_INTENT: u8 = 4;
 const SECTION_EVENT: u8 = 8;
+const SECTION_STEPS: u8 = 16;
+const SECTION_EVENT_WITH_STEPS: u8 = SECTION_EVENT | SECTION_STEPS;
+const SECTION_RECEIPTS: u8 = 32;
+/// Maximum number of changes in an event. Their records share one slot of the log.
+pub(crate) const EVENT_CHANGES_MAX: usize = 256;
 /// Maximum number of entries that an envelope names: one for each index that a table can have.
 const ENTRIES_MAX: u64 = 25;
 
@@ -37,6 +45,8 @@ pub struct Envelope {
     pub content: Content,
     /// The work that must be finished before the item can change again.
     pub pending: Option<Pending>,
+    /// The answers to the latest writes, for their retries.
+    pub receipts: Receipts,
 }
 
 /// An item with its index entries.
@@ -84,7 +94,7 @@ pub struct Intent {
     pub change: Option<Content>,
 }
 
-/// A change of an item, for the table's stream. The new image is that of the envelope.
+/// The changes of one compare-and-set, for the table's stream. The last new image is that of the envelope.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// A random number, by which a publisher finds the event in the log.
@@ -95,9 +105,20 @@ pub struct Event {
     pub slot: u64,
     /// The time of the change, by the clock of its writer.
     pub time: WallTime,
+    /// The origin of the first change.
+    pub cause: Cause,
+    /// The item before the first change.
+    pub old_image: Option<Arc<Item>>,
+    /// The changes after the first.
+    pub steps: Vec<Step>,
+}
+
+/// One of the changes of an [`Event`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
     /// The origin of the change.
     pub cause: Cause,
-    /// The item before the change.
+    /// The item before the change, which is the result of the previous one.
     pub old_image: Option<Arc<Item>>,
 }
 
@@ -115,7 +136,7 @@ impl Envelope {
     #[must_use]
     pub fn of_image(definition_version: u64, image: Item) -> Self {
         let content = Content { image: Some(Arc::new(image)), entries: Vec::new() };
-        Self { definition_version, content, pending: None }
+        Self { definition_version, content, ..Self::default() }
     }
 
     /// Returns the image, whatever the outcome of an intent.
@@ -128,7 +149,17 @@ impl Envelope {
     /// Returns whether the envelope holds nothing, so that its register can be deleted.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
+        self.is_vacant() && self.receipts.is_empty()
+    }
+
+    /// Returns whether the envelope holds nothing but possibly receipts.
+    pub(crate) const fn is_vacant(&self) -> bool {
         self.content.image.is_none() && self.pending.is_none()
+    }
+
+    /// Returns whether the envelope has pending work, or is a tombstone but for receipts that must be archived.
+    pub(crate) const fn is_transient(&self) -> bool {
+        self.pending.is_some() || self.is_vacant() && !self.receipts.is_empty()
     }
 
     /// Returns the stored form. The images must be within the limits of size and depth, or it cannot be decoded.
@@ -136,19 +167,24 @@ impl Envelope {
     pub fn encode(&self) -> Bytes {
         // The estimate saves reallocations unless the item has many small nested values.
         let image_bytes = self.content.image.as_ref().map_or(0, |image| item_size(image) + 4 * image.len());
-        let mut output = Vec::with_capacity(16 + image_bytes);
+        let mut output = Vec::with_capacity(48 + image_bytes + self.receipts.bytes());
         output.push(FORMAT);
         write_integer(self.definition_version, &mut output);
+        let receipts_section = if self.receipts == Receipts::default() { 0 } else { SECTION_RECEIPTS };
         match &self.pending {
-            None => self.content.write(0, &mut output),
+            None => self.content.write(receipts_section, &mut output),
             Some(Pending::Intent(intent)) => {
-                self.content.write(SECTION_INTENT, &mut output);
+                self.content.write(SECTION_INTENT | receipts_section, &mut output);
                 intent.write(&mut output);
             }
             Some(Pending::Event(event)) => {
-                self.content.write(SECTION_EVENT, &mut output);
+                let sections = if event.steps.is_empty() { SECTION_EVENT } else { SECTION_EVENT_WITH_STEPS };
+                self.content.write(sections | receipts_section, &mut output);
                 event.write(&mut output);
             }
+        }
+        if receipts_section != 0 {
+            self.receipts.write(&mut output);
         }
         output.into()
     }
@@ -167,13 +203,18 @@ impl Envelope {
         }
         let definition_version = reader.integer()?;
         let (content, other_sections) = Content::read(reader)?;
-        let pending = match other_sections {
+        let pending = match other_sections & !SECTION_RECEIPTS {
             0 => None,
             SECTION_INTENT => Some(Pending::Intent(Intent::read(reader)?)),
             SECTION_EVENT => Some(Pending::Event(Event::read(reader)?)),
+            SECTION_EVENT_WITH_STEPS => Some(Pending::Event(Event::read_with_steps(reader)?)),
             _ => return None,
         };
-        reader.is_at_end().then_some(Self { definition_version, content, pending })
+        let receipts = match other_sections & SECTION_RECEIPTS {
+            0 => Receipts::default(),
+            _ => Receipts::read(reader).filter(|receipts| *receipts != Receipts::default())?,
+        };
+        reader.is_at_end().then_some(Self { definition_version, content, pending, receipts })
     }
 }
 
@@ -238,13 +279,31 @@ impl Intent {
 }
 
 impl Event {
+    /// Returns an event of its own for each change. Their IDs are consecutive.
+    pub(crate) fn split(&self) -> Vec<Self> {
+        let first = Step { cause: self.cause, old_image: self.old_image.clone() };
+        let event = |(Step { cause, old_image }, offset): (Step, u128)| Self {
+            id: self.id.wrapping_add(offset),
+            cause,
+            old_image,
+            steps: Vec::new(),
+            ..*self
+        };
+        std::iter::once(first).chain(self.steps.iter().cloned()).zip(0..).map(event).collect()
+    }
+
     fn write(&self, output: &mut Vec<u8>) {
         output.extend(self.id.to_be_bytes());
         output.extend(self.stream.to_be_bytes());
         write_integer(self.slot, output);
         write_integer(self.time.as_millis(), output);
-        output.push(self.cause as u8);
-        Content { image: self.old_image.clone(), entries: Vec::new() }.write(0, output);
+        Step { cause: self.cause, old_image: self.old_image.clone() }.write(output);
+        if !self.steps.is_empty() {
+            write_integer(self.steps.len() as u64, output);
+        }
+        for step in &self.steps {
+            step.write(output);
+        }
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -252,9 +311,27 @@ impl Event {
         let stream = u128::from_be_bytes(reader.array()?);
         let slot = reader.integer()?;
         let time = WallTime::from_millis(reader.integer()?);
+        let Step { cause, old_image } = Step::read(reader)?;
+        Some(Self { id, stream, slot, time, cause, old_image, steps: Vec::new() })
+    }
+
+    fn read_with_steps(reader: &mut Reader<'_>) -> Option<Self> {
+        let event = Self::read(reader)?;
+        let count = reader.integer().filter(|count| (1..EVENT_CHANGES_MAX as u64).contains(count))?;
+        Some(Self { steps: (0..count).map(|_| Step::read(reader)).collect::<Option<_>>()?, ..event })
+    }
+}
+
+impl Step {
+    fn write(&self, output: &mut Vec<u8>) {
+        output.push(self.cause as u8);
+        Content { image: self.old_image.clone(), entries: Vec::new() }.write(0, output);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let cause = *[Cause::User, Cause::Ttl].get(usize::from(reader.byte()?))?;
         let old_image = Content::read_alone(reader).filter(|old| old.entries.is_empty())?.image;
-        Some(Self { id, stream, slot, time, cause, old_image })
+        Some(Self { cause, old_image })
     }
 }
 
@@ -265,25 +342,42 @@ mod tests {
 
     /// The stored form of the image in [`examples`].
     const IMAGE: &[u8] = b"\x01\x01v\x00";
+    /// The stored form of [`Receipts::example`].
+    const RECEIPTS: &[u8] = b"\x07\x01\0\0\0\0\0\0\0\x05\x02\x01\x02\x01\0\0\0\0\0\0\0\x09\x06";
 
     /// Returns an envelope with each kind of section, and its stored form.
-    fn examples() -> [(Envelope, Vec<u8>); 4] {
+    fn examples() -> [(Envelope, Vec<u8>); 6] {
         let image = Some(Arc::new(Item::from([("v".to_owned(), Value::Null)])));
         let content = Content { image: image.clone(), entries: vec![EntryName { index: 7, nonce: 8 }] };
         let listed = [IMAGE, &[1], &7_u128.to_be_bytes(), &8_u64.to_be_bytes()].concat();
         let intent = |change| Pending::Intent(Intent { attempt: Attempt { record: "key".into(), id: 5 }, change });
         let attempt = [&b"\x03key"[..], &5_u128.to_be_bytes()].concat();
         let time = WallTime::from_millis(300);
-        let event = Pending::Event(Event { id: 5, stream: 6, slot: 9, time, cause: Cause::Ttl, old_image: image });
+        let event = |steps| {
+            Pending::Event(Event {
+                id: 5,
+                stream: 6,
+                slot: 9,
+                time,
+                cause: Cause::Ttl,
+                old_image: image.clone(),
+                steps,
+            })
+        };
+        let steps = vec![Step { cause: Cause::User, old_image: None }];
         let ids = [5_u128.to_be_bytes(), 6_u128.to_be_bytes()].concat();
+        let first = [&ids[..], b"\x09\xac\x02\x01\x01", IMAGE].concat();
         [
             (content.clone(), None, [&[3][..], &listed].concat()),
             (content.clone(), Some(intent(None)), [&[7][..], &listed, &attempt, &[0]].concat()),
             (Content::default(), Some(intent(Some(content))), [&[4][..], &attempt, &[1, 3], &listed].concat()),
-            (Content::default(), Some(event), [&[8][..], &ids, b"\x09\xac\x02\x01\x01", IMAGE].concat()),
+            (Content::default(), Some(event(Vec::new())), [&[8][..], &first].concat()),
+            (Content::default(), Some(event(steps)), [&[24][..], &first, &[1, 0, 0]].concat()),
+            (Content::default(), None, [&[32][..], RECEIPTS].concat()),
         ]
         .map(|(content, pending, rest)| {
-            (Envelope { definition_version: 2, content, pending }, [vec![1, 2], rest].concat())
+            let receipts = if rest.ends_with(RECEIPTS) { Receipts::example() } else { Receipts::default() };
+            (Envelope { definition_version: 2, content, pending, receipts }, [vec![1, 2], rest].concat())
         })
     }
 

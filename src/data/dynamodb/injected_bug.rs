@@ -72,6 +72,10 @@ pub enum InjectedBug {
     ReaderIgnoresTrimPoint,
     /// The sweeper deletes by its node's clock instead of the time on which the members agree.
     ExpireByOwnClock,
+    /// A repeat that changes nothing leaves no receipt, so a late first attempt can still take effect.
+    RepeatWithoutReceipt,
+    /// A writer that finds a tombstone does not search the item's archived receipts.
+    DeleteDropsReceipts,
 }
 
 impl InjectedBug {
@@ -111,5 +115,7 @@ impl InjectedBug {
         Self::ReaderSkipsGap,
         Self::ReaderIgnoresTrimPoint,
         Self::ExpireByOwnClock,
+        Self::RepeatWithoutReceipt,
+        Self::DeleteDropsReceipts,
     ];
 }

@@ -14,6 +14,7 @@
 //! | `operations` | The list of operations. [`Session::call`] decodes, authorizes and runs a request |
 //! | [`tables`] | Table definitions, the catalog that stores them, and the operations on tables |
 //! | [`items`] | The write path, and the operations on single items and batches |
+//! | `receipts` | The recognition of retried writes |
 //! | [`queries`] | `Query` and `Scan` |
 //! | [`indexes`] | Secondary indexes, whose entries point to items |
 //! | `transactions` | `TransactWriteItems` and `TransactGetItems` |
@@ -35,6 +36,7 @@ pub mod items;
 pub mod key;
 mod operations;
 pub mod queries;
+mod receipts;
 mod session;
 mod stats;
 pub mod streams;
@@ -49,6 +51,7 @@ pub use error::{Error, ErrorKind};
 pub use injected_bug::InjectedBug;
 pub use items::REQUEST_TIMEOUT;
 pub use operations::{Call, DecodedRequest, Operation};
+pub use receipts::{Invocation, Receipts};
 pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, Store};
 pub use stats::{Counter, Stats};
 pub use transactions::CancellationReason;

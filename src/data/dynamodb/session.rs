@@ -5,9 +5,11 @@ use std::sync::Arc;
 use quorate_model::item_store::ScanStore;
 use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
+use quorate_protocol::formats::FormatLevel;
 
 use crate::indexes::Removals;
 use crate::items::ItemWaits;
+use crate::receipts::{ArchiveCache, Invocation};
 use crate::streams::{Batchers, NoticedEvents, StreamLimits, StreamSizes};
 use crate::tables::{LeaseCache, TableName};
 use crate::transactions::Transactions;
@@ -41,6 +43,16 @@ pub trait Requester: Send + Sync {
     fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
         None
     }
+
+    /// Returns the level whose formats the request may write. By default, it is the one that every node can read.
+    fn format_level(&self) -> FormatLevel {
+        FormatLevel::OLDEST
+    }
+
+    /// Returns the identity by which the retries of a write are recognized, if the request has one.
+    fn invocation(&self) -> Option<Invocation> {
+        None
+    }
 }
 
 /// A limit on the memory of one response. The JSON of an item can take forty times its size.
@@ -67,6 +79,7 @@ pub struct Database {
     pub(crate) transactions: Transactions,
     pub(crate) item_waits: ItemWaits,
     pub(crate) removals: Removals,
+    pub(crate) archive: ArchiveCache,
     pub(crate) batchers: Batchers,
     pub(crate) noticed_events: NoticedEvents,
     stream_limits: std::sync::OnceLock<StreamLimits>,
@@ -89,6 +102,7 @@ impl Database {
             transactions: Transactions::default(),
             item_waits: ItemWaits::default(),
             removals: Removals::default(),
+            archive: ArchiveCache::default(),
             batchers: Batchers::default(),
             noticed_events: NoticedEvents::default(),
             stream_limits: std::sync::OnceLock::new(),

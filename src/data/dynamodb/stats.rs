@@ -45,6 +45,13 @@ pub struct Stats {
     /// The index entries that were missing, and were written again.
     pub index_entries_repaired: Counter,
 
+    /// The attempts of writes that were answered from the receipt of another attempt.
+    pub replayed_writes: Counter,
+    /// The writes that could be applied twice, because a receipt was dropped or not all receipts were searched.
+    pub unprotected_writes: Counter,
+    /// The batches of writes that were acknowledged although their item could not be settled in time.
+    pub unsettled_writes: Counter,
+
     /// The write transactions that committed.
     pub transactions_committed: Counter,
     /// The transactions that were canceled because another one held an item.

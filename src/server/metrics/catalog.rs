@@ -776,6 +776,18 @@ const METRICS: &[Metric] = &[
         |n| n.dynamodb.database.index_entries_repaired.get(),
     ),
     family(
+        "quorate_dynamodb_irregular_writes_total",
+        Counter,
+        &["kind"],
+        "Number of DynamoDB writes that were replayed for a retry, unprotected against one, or acknowledged unsettled.",
+        |n, out| {
+            let stats = &n.dynamodb.database;
+            out.push(&["replayed"], stats.replayed_writes.get() as f64);
+            out.push(&["unprotected"], stats.unprotected_writes.get() as f64);
+            out.push(&["unsettled"], stats.unsettled_writes.get() as f64);
+        },
+    ),
+    family(
         "quorate_dynamodb_transactions_total",
         Counter,
         &["outcome"],

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_dynamodb::Receipts;
 use quorate_dynamodb::envelope::Envelope;
 use quorate_dynamodb::tables::{TableDefinition, TableName};
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ const FILE_BYTES: usize = 256 << 10;
 /// intent is gone. An envelope that cannot be decoded stays as it is, so that a restore reports it.
 pub(crate) fn keep_image(stored: &mut Bytes) -> bool {
     let Ok(envelope) = Envelope::decode(stored) else { return true };
-    if envelope.pending.is_none() && envelope.content.entries.is_empty() {
+    if envelope.pending.is_none() && envelope.content.entries.is_empty() && envelope.receipts == Receipts::default() {
         return !envelope.is_empty();
     }
     let version = envelope.definition_version;
@@ -171,14 +172,29 @@ mod tests {
         let attempt = Attempt { record: "r".into(), id: 3 };
         let intent = Pending::Intent(Intent { attempt, change: Some(indexed("later")) });
         let old_image = Some(Arc::new(item("earlier")));
-        let event = Event { id: 4, stream: 5, slot: 6, time: WallTime::from_millis(7), cause: Cause::User, old_image };
+        let event = Event {
+            id: 4,
+            stream: 5,
+            slot: 6,
+            time: WallTime::from_millis(7),
+            cause: Cause::User,
+            old_image,
+            steps: Vec::new(),
+        };
         for pending in [None, Some(intent), Some(Pending::Event(event))] {
             let saved = |content| {
-                let mut stored = Envelope { definition_version: 8, content, pending: pending.clone() }.encode();
+                let mut stored =
+                    Envelope { definition_version: 8, content, pending: pending.clone(), ..Envelope::default() }
+                        .encode();
                 keep_image(&mut stored).then_some(stored)
             };
             assert_eq!(saved(indexed("now")), Some(Envelope::of_image(8, item("now")).encode()));
             assert_eq!(saved(Content::default()), None);
         }
+        let receipts = b"\x07\x01receipt!\x01\x00\x00";
+        let plain = Envelope::of_image(8, item("now")).encode();
+        let mut stored = Bytes::from([&[1, 8, 33][..], &plain[3..], &receipts[..]].concat());
+        assert!(keep_image(&mut stored) && stored == plain);
+        assert!(!keep_image(&mut Bytes::from([&[1, 8, 32][..], &receipts[..]].concat())));
     }
 }

@@ -923,6 +923,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::ReaderSkipsGap), &[Checker::DynamoDbStreams], 2, 100),
     (SimBug::DynamoDb(DynamoDbBug::ReaderIgnoresTrimPoint), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::ExpireByOwnClock), &[Checker::DynamoDbTtl], 14, 200),
+    (SimBug::DynamoDb(DynamoDbBug::RepeatWithoutReceipt), &[Checker::DynamoDbItems], 0, 60),
+    (SimBug::DynamoDb(DynamoDbBug::DeleteDropsReceipts), &[Checker::DynamoDbItems], 0, 60),
 ];
 
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.

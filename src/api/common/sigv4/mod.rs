@@ -224,6 +224,13 @@ impl<'a> Signature<'a> {
         self.credential.key_id
     }
 
+    /// Returns the time of the signature by its client's clock, unless the date is invalid.
+    #[must_use]
+    pub fn signed_at(&self) -> Option<WallTime> {
+        let elapsed = parse_date(self.date)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        elapsed.as_millis().try_into().ok().map(WallTime::from_millis)
+    }
+
     /// Returns the names of the headers that the signature claims to cover.
     #[must_use]
     pub fn signed_headers(&self) -> &[&'a str] {

@@ -1,6 +1,7 @@
 //! `BatchWriteItem`.
 //!
-//! It never returns unprocessed items, because widely used programs discard that field. It retries them instead.
+//! Widely used programs discard `UnprocessedItems`, so the node retries each write for as long as it can. Only those
+//! that it cannot apply by then are returned, and only if others were applied, which an error would deny.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use futures_util::future::join_all;
 use quorate_model::registers::UpdateDeadlines;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::{Address, backoff};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::collection::ItemCollectionMetrics;
 use super::draft::{Action, ItemWrite, Written};
@@ -20,8 +21,8 @@ use super::write::deadlines;
 use crate::capacity::{Capacity, ConsumedCapacity, IndexCapacity};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
-use crate::value::{ItemParameter, UniqueMap, Value};
-use crate::{Error, ErrorKind, Session, Store};
+use crate::value::{Item, ItemParameter, UniqueMap, Value, json_size};
+use crate::{Error, ErrorKind, Invocation, Requester, Session, Store};
 
 /// Maximum number of writes in a batch, as at AWS.
 const WRITES_MAX: usize = 25;
@@ -62,12 +63,32 @@ struct DeleteRequest {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct BatchWriteResponse {
-    /// Always empty.
-    unprocessed_items: serde_json::Map<String, serde_json::Value>,
+    unprocessed_items: BTreeMap<TableName, Vec<Unprocessed>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     consumed_capacity: Vec<ConsumedCapacity>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     item_collection_metrics: BTreeMap<TableName, Vec<ItemCollectionMetrics>>,
+}
+
+/// A write that was not applied, which is serialized as its `WriteRequest`.
+struct Unprocessed(Arc<ItemWrite>);
+
+impl Unprocessed {
+    /// Returns the names of the request and of its parameter, and the item or key.
+    fn parts(&self) -> (&'static str, &'static str, &Item) {
+        match &self.0.action {
+            Action::Put(item) => ("PutRequest", "Item", item),
+            Action::Delete { key } => ("DeleteRequest", "Key", key),
+            _ => unreachable!("a batch has only puts and deletes"),
+        }
+    }
+}
+
+impl Serialize for Unprocessed {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (request, parameter, item) = self.parts();
+        serializer.collect_map([(request, BTreeMap::from([(parameter, item)]))])
+    }
 }
 
 type WritesByTable = BTreeMap<TableName, Vec<Arc<ItemWrite>>>;
@@ -150,7 +171,7 @@ impl Request for BatchWriteItem {
         require_distinct(elements.iter().map(|element| &element.address))?;
         // A failure waits for all other writes too, so that none of them begins after the answer.
         let results = join_all(elements.iter().map(|element| write_with_retries(session, element, deadlines))).await;
-        respond(&elements, &results, options)
+        respond(session.requester, &elements, &results, options)
     }
 }
 
@@ -179,26 +200,49 @@ async fn write_with_retries<S: Store>(
     }
 }
 
+/// Returns the writes that have failed, or the error of the whole request.
+fn unprocessed<S: Store>(
+    requester: &dyn Requester,
+    elements: &[Element<'_, S>],
+    results: &[Result<Written, Error>],
+) -> Result<BTreeMap<TableName, Vec<Unprocessed>>, Error> {
+    let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+    let mut unprocessed = BTreeMap::<_, Vec<_>>::new();
+    let Some(&error) = errors.iter().find(|error| error.kind == ErrorKind::InternalServerError).or(errors.first())
+    else {
+        return Ok(unprocessed);
+    };
+    // Every kind but `InternalServerError` promises that the request had no effect. That holds if no write changed its
+    // item, as when a client repeats a batch. The repeat must report the cause, or the client would go on forever.
+    if !results.iter().flatten().any(|written| written.is_change) {
+        return Err(error.clone());
+    }
+    for (element, _) in elements.iter().zip(results).filter(|(_, result)| result.is_err()) {
+        unprocessed.entry(element.name.clone()).or_default().push(Unprocessed(element.write.clone()));
+    }
+    // A write that a repeat could not apply may still be applied by an earlier attempt.
+    let is_open =
+        error.kind == ErrorKind::InternalServerError || requester.invocation().is_some_and(Invocation::is_repeat);
+    let bytes = unprocessed.values().flatten().map(|write| json_size(write.parts().2)).sum();
+    if !is_open && requester.response_quota().is_none_or(|quota| quota.reserve(bytes).is_ok()) {
+        return Ok(unprocessed);
+    }
+    let applied = results.len() - errors.len();
+    let message = format!("only {applied} of {} writes are known to have been applied: {error}", results.len());
+    Err(Error::new(ErrorKind::InternalServerError, message))
+}
+
 fn respond<S: Store>(
+    requester: &dyn Requester,
     elements: &[Element<'_, S>],
     results: &[Result<Written, Error>],
     options: ReturnOptions,
 ) -> Result<BatchWriteResponse, Error> {
-    let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
-    if let Some(&error) = errors.iter().find(|error| error.kind == ErrorKind::InternalServerError).or(errors.first()) {
-        // Every kind but `InternalServerError` promises that the request had no effect. That holds if no write changed
-        // its item, as when a client retries a batch that was applied in part. Such a retry must report the cause, or
-        // the client would retry forever.
-        if !results.iter().flatten().any(|written| written.is_change) {
-            return Err(error.clone());
-        }
-        let applied = results.len() - errors.len();
-        let message = format!("only {applied} of {} writes are known to have been applied: {error}", results.len());
-        return Err(Error::new(ErrorKind::InternalServerError, message));
-    }
+    let unprocessed_items = unprocessed(requester, elements, results)?;
     let mut capacities = BTreeMap::<_, (Capacity, IndexCapacity)>::new();
     let mut collections = BTreeMap::<_, Vec<_>>::new();
-    for (element, written) in elements.iter().zip(results.iter().flatten()) {
+    for (element, result) in elements.iter().zip(results) {
+        let Ok(written) = result else { continue };
         let (table, indexes) = capacities.entry(element.name).or_default();
         *table += written.capacity;
         *indexes += &written.index_capacity;
@@ -212,7 +256,7 @@ fn respond<S: Store>(
         .into_iter()
         .filter_map(|(name, (table, indexes))| Some(table.report(name, options.capacity)?.with_indexes(&indexes)));
     Ok(BatchWriteResponse {
-        unprocessed_items: serde_json::Map::new(),
+        unprocessed_items,
         consumed_capacity: reports.collect(),
         item_collection_metrics: collections,
     })

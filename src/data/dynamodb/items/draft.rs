@@ -10,7 +10,7 @@ use quorate_protocol::types::{Address, WallTime};
 
 use super::options::{ReturnOptions, ReturnValues};
 use crate::capacity::{Capacity, IndexCapacity, ReturnConsumedCapacity};
-use crate::envelope::Cause;
+use crate::envelope::{Cause, EVENT_CHANGES_MAX, Step};
 use crate::expression::{Condition, Update};
 use crate::indexes::IndexDefinition;
 use crate::tables::TableDefinition;
@@ -20,6 +20,9 @@ use crate::{Error, ErrorKind, ResponseQuota, StorageQuota, indexes, sweeper};
 /// The total size of the items after which a batch takes no more writes: ten of the largest. An update copies its item,
 /// so this bounds both the time for which a batch occupies its thread and the memory of its return values.
 const BATCH_BYTES_MAX: usize = 4_000 * 1024;
+/// The total size of the old and new images of an event after which a batch takes no more writes. With one more of the
+/// largest size, the envelope and the slot with the records still fit the 2 MiB of a value.
+const EVENT_BYTES_MAX: usize = 128 * 1024;
 /// The approximate size of a stored item apart from its address and its attributes.
 const RECORD_BYTES: usize = 100;
 
@@ -129,11 +132,10 @@ impl ItemWrite {
         }
         let item = old.filter(|_| self.options.values_on_failure == ReturnValues::AllOld);
         reserve_response(response, item)?;
-        let item = item.cloned();
-        Err(Error { item, ..Error::new(ErrorKind::ConditionalCheckFailed, "The conditional request failed") })
+        Err(condition_failed(item.cloned()))
     }
 
-    fn returned_attributes(&self, old: Option<&Item>, new: Option<&Item>) -> Option<Item> {
+    pub(super) fn returned_attributes(&self, old: Option<&Item>, new: Option<&Item>) -> Option<Item> {
         let attributes = match (self.options.values, &self.action) {
             (ReturnValues::AllOld, _) => old?.clone(),
             (ReturnValues::AllNew, _) => new?.clone(),
@@ -143,6 +145,11 @@ impl ItemWrite {
         };
         (!attributes.is_empty()).then_some(attributes)
     }
+}
+
+/// Returns the error of a failed condition, which carries `item`.
+pub(super) fn condition_failed(item: Option<Item>) -> Error {
+    Error { item, ..Error::new(ErrorKind::ConditionalCheckFailed, "The conditional request failed") }
 }
 
 /// Reserves the memory for a response that returns `item`.
@@ -197,18 +204,33 @@ pub(super) struct ItemDraft {
     is_changed: bool,
     /// The sum of the item's sizes in all writes so far, and of the work of their conditions.
     batch_bytes: usize,
+    /// The changes so far, if the table has a stream.
+    steps: Vec<Step>,
+    /// The size of their old images.
+    step_bytes: usize,
 }
 
 impl ItemDraft {
     /// Starts a batch on the stored image, or on an envelope that cannot be decoded.
     pub(super) fn new(image: Result<Option<Arc<Item>>, Error>) -> Self {
         let bytes = image.iter().flatten().map(|image| item_size(image)).sum();
-        Self { image, bytes, cause: Cause::User, is_changed: false, batch_bytes: 0 }
+        Self { image, bytes, cause: Cause::User, is_changed: false, batch_bytes: 0, steps: Vec::new(), step_bytes: 0 }
     }
 
     /// Returns whether the batch has done enough work, so that other writes must wait for the next one.
     pub(super) const fn is_full(&self) -> bool {
-        self.batch_bytes >= BATCH_BYTES_MAX
+        let is_event_full = self.steps.len() >= EVENT_CHANGES_MAX || self.step_bytes + self.bytes >= EVENT_BYTES_MAX;
+        self.batch_bytes >= BATCH_BYTES_MAX || !self.steps.is_empty() && is_event_full
+    }
+
+    /// Counts a write that is answered without being applied, which may copy the item too.
+    pub(super) const fn count_replay(&mut self) {
+        self.batch_bytes += self.bytes;
+    }
+
+    /// Returns the changes that need a stream record.
+    pub(super) fn steps(&self) -> &[Step] {
+        &self.steps
     }
 
     pub(super) const fn is_changed(&self) -> bool {
@@ -261,6 +283,11 @@ impl ItemDraft {
         if is_change {
             self.is_changed = true;
             self.cause = if matches!(write.action, Action::Expire { .. }) { Cause::Ttl } else { Cause::User };
+            // Both images are absent if the write removes an envelope that cannot be decoded.
+            if table.open_stream().is_some() && (stored.is_some() || new.is_some()) {
+                self.steps.push(Step { cause: self.cause, old_image: stored.cloned() });
+                self.step_bytes += self.bytes;
+            }
         }
         let old_bytes = std::mem::replace(&mut self.bytes, new_bytes);
         self.batch_bytes += self.bytes.saturating_sub(old_bytes);

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `write` | The write path, which every change of an item takes |
 //! | `settle` | The resolution of intents and events, for readers and for writers |
+//! | `complete` | The work that follows the compare-and-set of a write |
+//! | `answer` | The result of a write, as its receipt keeps it for a retry |
 //! | `draft` | The effect of a write on an item, as a pure function |
 //! | `read` | `GetItem` and `BatchGetItem` |
 //! | `single` | `PutItem`, `UpdateItem` and `DeleteItem` |
@@ -11,8 +13,10 @@
 //! | `collection` | `ItemCollectionMetrics` |
 //! | `options` | The parameters that select the contents of a response |
 
+mod answer;
 mod batch;
 mod collection;
+mod complete;
 mod draft;
 mod options;
 mod read;

@@ -6,13 +6,13 @@
 
 use quorate_model::registers::{self, Snapshot, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::types::{Address, Expiry, Instant};
 
 use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending};
 use crate::streams::StreamStatus;
 use crate::tables::LeasedTable;
 use crate::transactions::{self, AttemptState};
-use crate::{Error, ErrorKind, InjectedBug, Store, indexes, streams};
+use crate::{Error, ErrorKind, InjectedBug, Receipts, Store, indexes, receipts, streams};
 
 /// Maximum number of times that one call finds the item changed by another writer.
 const ROUNDS_MAX: usize = 32;
@@ -34,7 +34,7 @@ pub(crate) enum Replacement {
 }
 
 impl Replacement {
-    fn into_item(self) -> StoredItem {
+    pub(super) fn into_item(self) -> StoredItem {
         let (Self::Applied(item) | Self::Conflict(item) | Self::Unknown(item)) = self;
         item
     }
@@ -107,8 +107,13 @@ impl<S: Store> LeasedTable<S> {
 
     /// Returns the write that stores `envelope`, once it may be sent.
     pub(super) async fn change_to(&self, envelope: &Envelope) -> Change {
-        if !envelope.is_empty() {
+        if !envelope.is_vacant() {
             return Change::put(envelope.encode());
+        }
+        if !envelope.is_empty() {
+            // The writer archives the receipts next. If it crashes, the envelope ends with them.
+            let expires_at = Expiry::relative(receipts::WINDOW).expect("the TTL is valid");
+            return Change::Put { value: envelope.encode(), expires_at, preserved_time: None };
         }
         // An absent item names no version. A node with an older lease could change it next, and leave a gap among the
         // item's records in a stream that only one of the two nodes writes to.
@@ -120,13 +125,16 @@ impl<S: Store> LeasedTable<S> {
         Change::Delete
     }
 
-    /// Stores `envelope` if the item still has the revision `basis`.
+    /// Stores `envelope` if the item still has the revision `basis`. The receipts must be those of that revision.
     pub(crate) async fn replace(
         &self,
         address: &Address,
         basis: Revision,
-        envelope: Envelope,
+        mut envelope: Envelope,
     ) -> Result<Replacement, Error> {
+        if envelope.is_vacant() && !envelope.is_empty() {
+            envelope.receipts = Box::pin(receipts::archive(self, address, basis, &envelope.receipts)).await?;
+        }
         let change = self.change_to(&envelope).await;
         match registers::write(&self.store, address.clone(), Condition::Revision(basis), change).await {
             Ok(decision) => match decision.current.map(Snapshot::from_reply::<S>) {
@@ -149,7 +157,7 @@ impl<S: Store> LeasedTable<S> {
         purpose: Purpose<'_>,
     ) -> Result<StoredItem, Error> {
         self.renew(item.envelope.definition_version).await?;
-        if item.envelope.pending.is_none() && indexes::is_complete(self.definition(), &item.envelope.content) {
+        if !item.envelope.is_transient() && indexes::is_complete(self.definition(), &item.envelope.content) {
             return Ok(item);
         }
         Box::pin(self.finish_pending(address, item, purpose)).await
@@ -185,7 +193,7 @@ impl<S: Store> LeasedTable<S> {
             let is_complete = indexes::is_complete(self.definition(), &item.envelope.content)
                 || is_write && self.has_bug(InjectedBug::NoChangeSkipsSettle);
             let must_clear = match item.envelope.pending.take() {
-                None => false,
+                None => !is_write && item.envelope.is_transient(),
                 Some(Pending::Intent(intent)) => {
                     item = self.resolve_intent(address, item, intent, purpose).await?;
                     continue;
@@ -215,7 +223,8 @@ impl<S: Store> LeasedTable<S> {
     /// Stores the item with all of its entries, and without pending work. Returns the item after that attempt.
     async fn add_missing_entries(&self, address: &Address, item: StoredItem) -> Result<StoredItem, Error> {
         let content = indexes::add_entries(self, address, &item, item.envelope.content.image.clone()).await?;
-        let replacement = self.replace(address, item.revision, self.envelope(content.clone(), None)).await?;
+        let envelope = self.envelope(content.clone(), None, &item.envelope.receipts);
+        let replacement = self.replace(address, item.revision, envelope).await?;
         if matches!(replacement, Replacement::Conflict(_)) {
             indexes::delete_entries(self, address, &content, &item.envelope.content);
         }
@@ -234,7 +243,7 @@ impl<S: Store> LeasedTable<S> {
             Purpose::Finish(attempt, state) if *attempt == intent.attempt => state,
             _ => transactions::read_state(self, &intent.attempt).await?,
         };
-        let old = item.envelope.content;
+        let Envelope { content: old, receipts, .. } = item.envelope;
         let (kept, dropped, event) = match (state, intent.change) {
             (AttemptState::Pending, _) => {
                 return Err(Error { held_at: Some(item.revision), ..Error::transaction_conflict() });
@@ -247,15 +256,17 @@ impl<S: Store> LeasedTable<S> {
             (_, change) => (old, change.unwrap_or_default(), None),
         };
         let may_stay = matches!(purpose, Purpose::Write) && event.is_none();
-        let replacement = match self.replace(address, item.revision, self.envelope(kept.clone(), event)).await {
-            // A delete needs no space, and replaces the intent too. The read checks the revision instead.
-            Err(error) if may_stay && error.kind == ErrorKind::InsufficientStorage => {
-                let current = self.get(address).await?;
-                let resolved = StoredItem { revision: item.revision, envelope: self.envelope(kept, None) };
-                return Ok(if current.revision == item.revision { resolved } else { current });
-            }
-            result => result?,
-        };
+        let replacement =
+            match self.replace(address, item.revision, self.envelope(kept.clone(), event, &receipts)).await {
+                // A delete needs no space, and replaces the intent too. The read checks the revision instead.
+                Err(error) if may_stay && error.kind == ErrorKind::InsufficientStorage => {
+                    let current = self.get(address).await?;
+                    let resolved =
+                        StoredItem { revision: item.revision, envelope: self.envelope(kept, None, &receipts) };
+                    return Ok(if current.revision == item.revision { resolved } else { current });
+                }
+                result => result?,
+            };
         if matches!(replacement, Replacement::Applied(_)) {
             indexes::delete_entries(self, address, &dropped, &kept);
         }
@@ -273,8 +284,24 @@ impl<S: Store> LeasedTable<S> {
         Box::pin(streams::new_event(self, stream, address, old.image.clone(), cause)).await.map(Some)
     }
 
-    /// Returns an envelope of the current definition.
-    pub(super) fn envelope(&self, content: Content, event: Option<Event>) -> Envelope {
-        Envelope { definition_version: self.definition().version, content, pending: event.map(Pending::Event) }
+    /// Removes the expired receipts of a settled item, if they are worth a write.
+    pub(crate) async fn remove_expired_receipts(&self, address: &Address, item: &StoredItem) -> Result<(), Error> {
+        if item.envelope.receipts.are_wasteful(self.store.now()) {
+            // Settling may have left the event of a later write, and only the stored envelope shows that.
+            let StoredItem { revision, mut envelope } = self.get(address).await?;
+            envelope.receipts = envelope.receipts.unexpired(self.store.now());
+            self.replace(address, revision, envelope).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns an envelope of the current definition, which keeps `receipts` unless they have expired.
+    pub(super) fn envelope(&self, content: Content, event: Option<Event>, receipts: &Receipts) -> Envelope {
+        Envelope {
+            definition_version: self.definition().version,
+            content,
+            pending: event.map(Pending::Event),
+            receipts: receipts.unexpired(self.store.now()),
+        }
     }
 }

@@ -3,32 +3,36 @@
 //! A write joins the queue of its item ([`run_queued`]). For each batch of waiting writes, the queue:
 //!
 //! 1. Reads the item and [settles](super::settle) it.
-//! 2. Applies the writes to an [`ItemDraft`].
+//! 2. Applies the writes to an [`ItemDraft`], except those that have a [receipt](crate::receipts).
 //! 3. Writes an entry to each index whose key changes.
 //! 4. Stores the result if the revision is unchanged. That condition is what keeps a delayed write from taking effect
 //!    after a later one, so an absent item is written by its revision too.
-//! 5. Settles the result, under a definition that is current after step 4. An acknowledged write is therefore in every
-//!    index and in the stream.
+//! 5. [Settles the result](super::complete), under a definition that is current after step 4. An acknowledged write is
+//!    therefore in every index and in the stream.
 //!
-//! Only `InternalServerError` leaves the outcome open. After any other error, the write never takes effect.
+//! Only `InternalServerError` leaves the outcome open. After any other error, the attempt never takes effect.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::registers::{Draft, DraftOutcome, QueuedUpdate, Snapshot, UpdateDeadlines, WriteError, run_queued};
-use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{Failure, FailureCode};
 
+use super::answer;
+use super::complete::{WrittenItem, is_outdated};
 use super::draft::{Action, ItemDraft, ItemQuota, ItemWrite, Written};
-use super::settle::{Purpose, Replacement, StoredItem};
-use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
+use super::settle::{Purpose, StoredItem};
+use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending};
 use crate::indexes::{IndexKind, IndexStatus};
+use crate::receipts::{self, BatchReceipts, Invocation};
 use crate::streams::StreamStatus;
 use crate::tables::{LeasedTable, TableDefinition};
 use crate::value::Item;
-use crate::{Error, ErrorKind, InjectedBug, Requester, ResponseQuota, Store, indexes};
+use crate::{Error, ErrorKind, InjectedBug, Receipts, Requester, ResponseQuota, Store, indexes};
 
 /// The time limit of a request. The store of a [`Session`](crate::Session) enforces it too.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +57,13 @@ struct QueuedWrite<S> {
     /// The storage quota of the table, if it has one.
     quota: Option<ItemQuota>,
     response: Option<Arc<dyn ResponseQuota>>,
+    /// The level whose formats the write may produce.
+    level: FormatLevel,
+    invocation: Option<Invocation>,
+    /// Whether the write stores a receipt for its invocation. That takes space, which a delete may not have.
+    leaves_receipt: bool,
+    /// The time by which the request must be answered.
+    deadline: Instant,
 }
 
 /// The result of a write whose batch has not committed yet.
@@ -65,7 +76,7 @@ struct PendingResult {
 
 impl PendingResult {
     fn new(mut result: Result<Written, Error>) -> Self {
-        let returned = returned_item(&mut result).take().map(|item| Envelope::of_image(0, item).encode());
+        let returned = returned_item(&mut result).take().map(answer::encode_attributes);
         Self { result, returned }
     }
 
@@ -92,6 +103,9 @@ struct WriteBatch<S> {
     basis: StoredItem,
     /// The changes, or the error with which all writes of the batch fail.
     draft: Result<ItemDraft, Error>,
+    receipts: BatchReceipts,
+    /// The time by which the oldest write must be answered.
+    deadline: Instant,
     /// The transaction of the batch's only write, if it is an intent.
     attempt: Option<Attempt>,
     /// The envelope that was sent.
@@ -124,6 +138,58 @@ fn add_delete_remedies(message: &mut String, table: &TableDefinition) {
     }
 }
 
+impl<S: Store> QueuedWrite<S> {
+    /// Settles the item, and returns it with the receipts that this write needs.
+    async fn settle(
+        &self,
+        table: &mut LeasedTable<S>,
+        address: &Address,
+        item: StoredItem,
+    ) -> Result<(StoredItem, BatchReceipts), Error> {
+        let mut item = table.settle(address, item, Purpose::Write).await?;
+        if item.envelope.is_empty() {
+            item.envelope.receipts = receipts::find_archived(table, address, item.revision).await?;
+        }
+        let mut receipts = BatchReceipts::new(&item.envelope.receipts, table.store.now());
+        if let Some(invocation) = self.invocation {
+            receipts.load(table, address, invocation).await?;
+        }
+        Ok((item, receipts))
+    }
+
+    /// Returns whether `batch` has the archived receipts that this write needs, or can take them from the cache.
+    fn load_cached(&self, batch: &mut WriteBatch<S>) -> bool {
+        self.invocation.is_none_or(|it| batch.receipts.load_cached(&batch.table.database, &batch.address, it))
+    }
+
+    /// Applies the write and adds its receipt, or answers it from the receipt of another attempt.
+    fn apply_once(
+        &mut self,
+        write: &ItemWrite,
+        table: &LeasedTable<S>,
+        draft: &mut ItemDraft,
+        receipts: &mut BatchReceipts,
+    ) -> PendingResult {
+        let response = self.response.as_deref();
+        if let Some(answer) = self.invocation.and_then(|invocation| receipts.find(&table.database, invocation)) {
+            table.database.stats.replayed_writes.add(1);
+            draft.count_replay();
+            let image = draft.image();
+            return PendingResult::new(answer.and_then(|it| answer::replay(write, &it, image.as_deref(), response)));
+        }
+        let output = PendingResult::new(draft.apply(write, table.definition(), self.quota.as_mut(), response));
+        let is_change = matches!(output.result, Ok(Written { is_change: true, .. }));
+        if self.leaves_receipt
+            && let Some(invocation) = self.invocation
+            && (is_change || invocation.is_repeat() && !table.has_bug(InjectedBug::RepeatWithoutReceipt))
+            && let Some(answer) = answer::encode(write, &output.result, output.returned.as_deref().unwrap_or_default())
+        {
+            receipts.add(invocation, &answer);
+        }
+        output
+    }
+}
+
 impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
     type Draft = WriteBatch<S>;
     type Output = PendingResult;
@@ -131,11 +197,12 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
     async fn load(&mut self, _: &S, address: &Address, stored: Snapshot) -> Result<WriteBatch<S>, S::Error> {
         let mut table = self.table.clone();
         let mut basis = StoredItem { revision: stored.revision, envelope: Envelope::default() };
+        let mut receipts = BatchReceipts::default();
         let draft = match table.decode(address, &stored) {
             Ok(item) => {
                 let stored_image = item.envelope.content.image.clone();
-                table.settle(address, item, Purpose::Write).await.map(|settled| {
-                    basis = settled;
+                self.settle(&mut table, address, item).await.map(|settled| {
+                    (basis, receipts) = settled;
                     let mut draft = ItemDraft::new(Ok(basis.envelope.content.image.clone()));
                     // A full disk has left an intent uninstalled. No write may be answered from an image that a backup
                     // would not find.
@@ -150,28 +217,42 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
         if let Some(error) = draft.as_ref().err().and_then(queue_error::<S>) {
             return Err(error);
         }
-        Ok(WriteBatch { table, address: address.clone(), basis, draft, attempt: None, sent: None, stored_intent: None })
+        Ok(WriteBatch {
+            table,
+            address: address.clone(),
+            basis,
+            draft,
+            receipts,
+            deadline: self.deadline,
+            attempt: None,
+            sent: None,
+            stored_intent: None,
+        })
     }
 
-    fn can_follow(&self, batch: &WriteBatch<S>) -> bool {
+    fn can_follow(&self, batch: &mut WriteBatch<S>) -> bool {
         let Ok(draft) = &batch.draft else { return true };
-        // An envelope has room for one intent, or for the event of one change.
-        let is_sealed = self.attempt.is_some() || batch.table.definition().open_stream().is_some();
-        batch.attempt.is_none() && !draft.is_full() && !(is_sealed && draft.is_changed())
+        // An envelope has room for one intent or one event. Below level 3, that event has only one change.
+        let is_sealed =
+            self.attempt.is_some() && draft.is_changed() || self.level < FormatLevel::V3 && !draft.steps().is_empty();
+        if is_sealed || batch.attempt.is_some() || draft.is_full() || batch.receipts.is_full() {
+            return false;
+        }
+        self.load_cached(batch)
     }
 
     fn apply(&mut self, _: &S, batch: &mut WriteBatch<S>) -> PendingResult {
-        let result = match (&mut batch.draft, self.write.upgrade()) {
-            (Err(error), _) => Err(error.clone()),
-            (_, None) => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
-            (Ok(draft), Some(write)) => {
-                draft.apply(&write, batch.table.definition(), self.quota.as_mut(), self.response.as_deref())
-            }
+        // The queue can drop the write for which it has loaded the batch, and then starts with the next one.
+        let is_loaded = self.load_cached(batch);
+        let output = match (&mut batch.draft, self.write.upgrade()) {
+            (Err(error), _) => PendingResult::new(Err(error.clone())),
+            (Ok(draft), Some(write)) if is_loaded => self.apply_once(&write, &batch.table, draft, &mut batch.receipts),
+            _ => PendingResult::new(Err(Error::new(ErrorKind::ServiceUnavailable, "the write lost its turn; retry"))),
         };
-        if result.is_ok() {
+        if output.result.is_ok() {
             batch.attempt.clone_from(&self.attempt);
         }
-        PendingResult::new(result)
+        output
     }
 
     fn amend(&self, output: &mut PendingResult, batch: &WriteBatch<S>) {
@@ -211,29 +292,30 @@ impl<S: Store> Draft<S> for WriteBatch<S> {
 
     async fn finish(&mut self, outcome: DraftOutcome) {
         let old = &self.basis.envelope.content;
-        let result = match (outcome, self.sent.take(), &mut self.stored_intent) {
+        match (outcome, self.sent.take(), &mut self.stored_intent) {
             (DraftOutcome::Written(revision), _, Some(intent)) => {
                 // The transaction checks the definition itself, once it has all of its intents.
                 intent.revision = revision;
-                Ok(())
             }
             (DraftOutcome::Written(revision), Some(envelope), None) => {
                 indexes::delete_entries(&self.table, &self.address, old, &envelope.content);
-                self.complete(revision, envelope).await.map_err(|error| {
-                    let message = format!("the item was written, but may not be in its indexes and stream: {error}");
-                    Error::new(ErrorKind::InternalServerError, message)
-                })
+                if envelope.is_transient() || is_outdated(&self.table) {
+                    let written = WrittenItem {
+                        table: self.table.clone(),
+                        address: self.address.clone(),
+                        item: StoredItem { revision, envelope },
+                        old: old.clone(),
+                        cause: self.draft.as_ref().map_or(Cause::User, ItemDraft::cause),
+                    };
+                    Box::pin(written.complete(self.deadline)).await;
+                }
             }
             (DraftOutcome::Conflict, Some(Envelope { content, pending, .. }), _) => {
                 let new = if let Some(Pending::Intent(intent)) = pending { intent.change } else { Some(content) };
                 indexes::delete_entries(&self.table, &self.address, &new.unwrap_or_default(), old);
-                Ok(())
             }
             // The item was settled under a definition that was current after its read.
-            _ => Ok(()),
-        };
-        if let Err(error) = result {
-            self.draft = Err(error);
+            _ => {}
         }
     }
 }
@@ -248,61 +330,20 @@ impl<S: Store> WriteBatch<S> {
             image => Some(Box::pin(indexes::add_entries(table, address, basis, image)).await?),
         };
         let old = &basis.envelope.content;
-        Ok(match (self.attempt.clone(), change) {
-            (Some(attempt), change) => {
-                let pending = Some(Pending::Intent(Intent { attempt, change }));
-                Some(Envelope { pending, ..table.envelope(old.clone(), None) })
+        let (content, pending) = match (self.attempt.clone(), change, draft.steps().split_first()) {
+            (Some(attempt), change, _) => (old.clone(), Some(Pending::Intent(Intent { attempt, change }))),
+            (None, Some(new), Some((first, later))) => {
+                let event = table.event_for(address, old, first.cause).await?;
+                (new, event.map(|event| Pending::Event(Event { steps: later.to_vec(), ..event })))
             }
-            // Both images are absent if the batch has removed an envelope that cannot be decoded.
-            (None, Some(new)) if new.image.is_none() && old.image.is_none() => Some(table.envelope(new, None)),
-            (None, Some(new)) => Some(table.envelope(new, table.event_for(address, old, draft.cause()).await?)),
-            (None, None) => None,
-        })
-    }
-
-    /// Settles the envelope that was stored at `revision`.
-    async fn complete(&self, revision: Revision, envelope: Envelope) -> Result<(), Error> {
-        let now = self.table.store.instant();
-        let is_current = !self.table.has_ended(now) || self.table.has_bug(InjectedBug::NoCheckAfterWrite);
-        if is_current && envelope.pending.is_none() {
-            return Ok(());
-        }
-        match Box::pin(self.settle_written(StoredItem { revision, envelope }, now.after(APPLY_TIMEOUT))).await {
-            // The write began under a lease, and so precedes the deletion. A read may have seen it.
-            Err(error) if error.kind == ErrorKind::ResourceNotFound => Ok(()),
-            result => result,
-        }
-    }
-
-    async fn settle_written(&self, mut item: StoredItem, deadline: Instant) -> Result<(), Error> {
-        let Self { address, basis, draft: Ok(draft), .. } = self else { return Ok(()) };
-        // The write has taken effect, so the rest must not depend on a quota.
-        let mut table = self.table.for_node();
-        table.renew(0).await?;
-        if item.envelope.pending.is_none() && table.definition().version == self.table.definition().version {
-            return Ok(());
-        }
-        let stream = table.definition().open_stream().map(|stream| stream.id.as_u128());
-        if stream.is_some() && stream != self.table.definition().open_stream().map(|stream| stream.id.as_u128()) {
-            // A stream was enabled during the write. A consumer may have scanned the table before the write arrived.
-            let event = table.event_for(address, &basis.envelope.content, draft.cause()).await?;
-            let late = table.envelope(item.envelope.content, event);
-            let Replacement::Applied(replaced) = table.replace(address, item.revision, late).await? else {
-                return Err(Error::new(ErrorKind::InternalServerError, "a stream was enabled during the write"));
-            };
-            item = replaced;
-        }
-        match table.settle(address, item, Purpose::Clean).await {
-            // An intent is stored only on an item whose event is published, but maybe under the same old definition.
-            Err(error) if error.kind == ErrorKind::TransactionConflict => {
-                if table.definition().version != self.table.definition().version {
-                    let current = table.get(address).await?;
-                    table.settle_by(address, current, deadline).await?;
-                }
-                Ok(())
-            }
-            result => result.map(drop),
-        }
+            (None, Some(new), None) => (new, None),
+            (None, None, _) if self.receipts.is_changed() => (old.clone(), None),
+            (None, None, _) => return Ok(None),
+        };
+        let definition_version = table.definition().version;
+        let mut envelope = Envelope { definition_version, content, pending, receipts: Receipts::default() };
+        envelope.receipts = self.receipts.merge(table, address, basis.revision, envelope.is_vacant()).await?;
+        Ok(Some(envelope))
     }
 }
 
@@ -360,6 +401,12 @@ impl<S: Store> LeasedTable<S> {
         mut deadlines: UpdateDeadlines,
     ) -> Result<Written, Error> {
         let has_bug = |bug| self.has_bug(bug);
+        let deadline = deadlines.resolve;
+        let level = requester.map_or(FormatLevel::OLDEST, Requester::format_level);
+        // A transaction is recognized by its token instead.
+        let is_recognized = level >= FormatLevel::V3 && attempt.is_none();
+        let invocation = if is_recognized { requester.and_then(Requester::invocation) } else { None };
+        let mut leaves_receipt = invocation.is_some();
         if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) || has_bug(InjectedBug::ReportUnknownAsUnavailable) {
             deadlines.resolve = Instant::default();
         }
@@ -371,12 +418,24 @@ impl<S: Store> LeasedTable<S> {
                 attempt: attempt.cloned(),
                 quota: quota.map(|quota| ItemQuota::new(quota, address)),
                 response: requester.and_then(Requester::response_quota),
+                level,
+                invocation,
+                leaves_receipt,
+                deadline,
             };
             match run_queued(&self.store, address.clone(), deadlines, queued).await {
                 Ok(pending) => return pending.into_result(),
                 Err(WriteError::OutcomeUnknown { .. }) if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) => {}
                 Err(WriteError::OutcomeUnknown { cause, .. }) if has_bug(InjectedBug::ReportUnknownAsUnavailable) => {
                     return Err(Error::new(ErrorKind::ServiceUnavailable, cause.to_string()));
+                }
+                Err(WriteError::NotApplied(cause))
+                    if leaves_receipt
+                        && matches!(write.action, Action::Delete { .. })
+                        && S::failure_code(&cause) == Some(FailureCode::DiskFull) =>
+                {
+                    self.database.stats.unprotected_writes.add(1);
+                    leaves_receipt = false;
                 }
                 Err(error) => return Err(Error::from_write::<S>(&error)),
             }

@@ -22,7 +22,7 @@ use crate::{Database, Error, ErrorKind, InjectedBug, Store};
 
 /// The time for which the known end of a log is used for new events. It bounds the slots that their searches pass.
 const END_AGE_MAX: Duration = Duration::from_millis(200);
-/// The size up to which records share a slot. A larger record has its own, which fits the 2 MiB of a value.
+/// The size up to which records share a slot. A larger event has its own, which fits the 2 MiB of a value.
 const SLOT_BYTES_MAX: usize = 256 << 10;
 /// The number of event IDs that a batcher remembers: two full slots, in 16 KiB.
 const RECENT_IDS_MAX: usize = 2 * SLOT_RECORDS_MAX;
@@ -44,11 +44,11 @@ pub(super) enum Appended {
 
 type Reply = Result<Appended, Error>;
 
-/// A record that waits for its slot.
+/// The records of one event, which wait for a slot that takes all of them.
 #[derive(Debug)]
 struct WaitingRecord {
-    /// The record, which its request owns. If the client disconnects, the memory is freed.
-    entry: Weak<SlotEntry>,
+    /// The records, which their request owns. If the client disconnects, the memory is freed.
+    entries: Weak<[SlotEntry]>,
     /// The first slot that may have the record.
     next: u64,
     deadline: Instant,
@@ -116,18 +116,19 @@ impl Batcher {
         let mut batch: Vec<SlotEntry> = Vec::new();
         let mut bytes = 0;
         for mut waiter in std::mem::take(&mut self.waiting) {
-            let Some(entry) = waiter.entry.upgrade() else { continue };
-            if let Some(answer) = self.answer(&waiter, entry.id, now) {
+            let Some(entries) = waiter.entries.upgrade() else { continue };
+            let id = entries[0].id;
+            if let Some(answer) = self.answer(&waiter, id, now) {
                 drop(waiter.reply.send(answer));
                 continue;
             }
             waiter.next = waiter.next.max(self.end);
             self.waiting.push(waiter);
-            bytes += entry.record.len();
-            let fits = batch.is_empty() || bytes <= SLOT_BYTES_MAX && batch.len() < SLOT_RECORDS_MAX;
+            bytes += entries.iter().map(|entry| entry.record.len()).sum::<usize>();
+            let fits = batch.is_empty() || bytes <= SLOT_BYTES_MAX && batch.len() + entries.len() <= SLOT_RECORDS_MAX;
             // A writer and a reader on this node can publish the same event.
-            if fits && batch.iter().all(|other| other.id != entry.id) {
-                batch.push(SlotEntry::clone(&entry));
+            if fits && batch.iter().all(|other| other.id != id) {
+                batch.extend_from_slice(&entries);
             }
         }
         if let Some((slot, _)) = self.recent.drain(..self.recent.len().saturating_sub(RECENT_IDS_MAX)).next_back() {
@@ -180,13 +181,13 @@ impl BatcherHandle {
         }
     }
 
-    /// Appends a record that is not before the slot `next`, unless a later slot has it.
+    /// Appends the records of an event that is not before the slot `next`, unless a later slot has them.
     pub(super) async fn append<S: Store>(
         &self,
         database: &Arc<Database>,
         node_store: &S,
         log: &Log,
-        entry: &Arc<SlotEntry>,
+        entries: &Arc<[SlotEntry]>,
         next: u64,
     ) -> Reply {
         let now = node_store.instant();
@@ -198,7 +199,7 @@ impl BatcherHandle {
             }
             let deadline = now.after(TIMEOUT);
             let purpose = node_store.purpose();
-            batcher.waiting.push(WaitingRecord { entry: Arc::downgrade(entry), next, deadline, purpose, reply });
+            batcher.waiting.push(WaitingRecord { entries: Arc::downgrade(entries), next, deadline, purpose, reply });
             std::mem::replace(&mut batcher.is_running, true)
         };
         if !was_running {

@@ -42,7 +42,15 @@ pub(crate) async fn new_event<S: Store>(
         batcher.record_end(end, store.instant());
         end
     };
-    Ok(Event { id: store.random_id(), stream: stream.id.as_u128(), slot, time: store.now(), cause, old_image })
+    Ok(Event {
+        id: store.random_id(),
+        stream: stream.id.as_u128(),
+        slot,
+        time: store.now(),
+        cause,
+        old_image,
+        steps: Vec::new(),
+    })
 }
 
 /// Returns once `event` is in its log, or its stream has ended. Any number of nodes may do this at the same time.
@@ -58,11 +66,17 @@ pub(crate) async fn publish<S: Store>(
     let definition = table.definition();
     let stream = definition.streams.iter().find(|stream| stream.id.as_u128() == event.stream);
     let Some(stream) = stream.filter(|stream| stream.status != StreamStatus::Disabled) else { return Ok(()) };
-    let new_image = new_image.map(|image| &**image);
-    let Some(record) = StreamRecord::encode(event, new_image, &definition.key_schema, stream.view) else {
+    let changes = event.split();
+    let new_images = event.steps.iter().map(|step| step.old_image.as_ref()).chain([new_image]);
+    let entries = changes.iter().zip(new_images).filter_map(|(change, new)| {
+        let record = StreamRecord::encode(change, new.map(|image| &**image), &definition.key_schema, stream.view)?;
+        Some(SlotEntry { id: change.id, record })
+    });
+    // The records share one slot, so the ID of the first, which is that of the event, stands for all.
+    let entries: Arc<[SlotEntry]> = entries.collect();
+    if entries.is_empty() {
         return Ok(());
-    };
-    let entry = Arc::new(SlotEntry { id: event.id, record });
+    }
     let log = stream.log(&definition.name, stream.shard_of(address));
     let batcher = table.database.batchers.get(log.stream, log.shard);
     let mut next = event.slot;
@@ -70,7 +84,7 @@ pub(crate) async fn publish<S: Store>(
         if table.has_bug(InjectedBug::NoSearch) {
             next = log.find_end(&table.store).await?.next;
         }
-        let first = match batcher.append(&table.database, &table.node_store, &log, &entry, next).await? {
+        let first = match batcher.append(&table.database, &table.node_store, &log, &entries, next).await? {
             Appended::Done => return Ok(()),
             Appended::SearchFrom(first) => first,
         };

@@ -13,7 +13,7 @@ use quorate_protocol::types::WallTime;
 use serde::Serialize;
 
 use super::StreamViewType;
-use crate::envelope::{Cause, Event};
+use crate::envelope::{Cause, EVENT_CHANGES_MAX, Event};
 use crate::key::KeySchema;
 use crate::value::Item;
 use crate::value::stored::{Reader, write_image, write_integer};
@@ -24,6 +24,7 @@ const KIND_RECORDS: u8 = 0;
 const KIND_SEAL: u8 = 1;
 /// Maximum number of records in a slot. A sequence number has three digits for a record's place.
 pub(super) const SLOT_RECORDS_MAX: usize = 256;
+const _: () = assert!(EVENT_CHANGES_MAX <= SLOT_RECORDS_MAX);
 
 fn corrupt() -> Error {
     let message = "cannot decode a stream record: it is corrupt, or was written by a newer release";
@@ -162,7 +163,15 @@ mod tests {
     /// Returns a slot with the record of a TTL deletion.
     fn sample() -> Vec<u8> {
         let old_image = Some(Item::from([("k".to_owned(), Value::Null)]).into());
-        let event = Event { id: 7, stream: 1, slot: 0, time: WallTime::from_millis(9), cause: Cause::Ttl, old_image };
+        let event = Event {
+            id: 7,
+            stream: 1,
+            slot: 0,
+            time: WallTime::from_millis(9),
+            cause: Cause::Ttl,
+            old_image,
+            steps: Vec::new(),
+        };
         let schema = KeySchema { partition: KeyAttribute { name: "k".to_owned(), kind: KeyType::S }, sort: None };
         let record = StreamRecord::encode(&event, None, &schema, StreamViewType::OldImage).unwrap();
         Slot::Records(vec![SlotEntry { id: event.id, record }]).encode()

@@ -162,6 +162,8 @@ async fn check_item<S: Store>(
         .filter(|index| lists(after, index) && !lists(&before, index) && after.image == before.image)
         .count();
     let restored = Box::pin(indexes::restore_entries(&table, &address, &settled)).await?;
+    // This only saves space, and a full disk refuses it. The next check tries again.
+    Box::pin(table.remove_expired_receipts(&address, &settled)).await.unwrap_or_default();
     Ok(CheckedItem { bytes: size(after), missing_entries: restored + added as u64 })
 }
 

@@ -8,6 +8,7 @@ mod index_definitions;
 mod indexes;
 mod items;
 mod queries;
+mod retries;
 mod store;
 mod streams;
 mod sweeper;

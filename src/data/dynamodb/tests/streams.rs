@@ -1,14 +1,18 @@
 //! Tests of streams: records, iterators, publishing under faults, trimming and the life cycle.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::{FailureCode, WritePurpose};
 use serde_json::{Value as Json, json};
 
+use super::retries::Sdk;
 use super::write_path::LimitedRequester;
 use super::{Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
 use crate::streams::{CutCause, PassStart, begin_pass, end_pass, maintain, trim};
@@ -142,7 +146,7 @@ impl Fixture {
             done += usize::from(request.kind == RequestKind::Write);
             (done > writes).then_some(Fault::Fail(FailureCode::Stopping))
         });
-        assert_eq!(kind(self.increment(0, k)), ErrorKind::InternalServerError);
+        self.increment(0, k).unwrap();
         self.cluster.set_hook(|_| None);
     }
 
@@ -379,7 +383,7 @@ fn fault_at_any_step_of_a_write_leaves_each_change_once() {
         let item = fixture.cluster.call("GetItem", key("a")).unwrap();
         let n: u64 = item["Item"]["n"]["N"].as_str().unwrap().parse().unwrap();
         let is_truthful = match result {
-            Ok(_) => published == 3,
+            Ok(_) => n == 4 && (published == 3 || fault.is_none()),
             Err(error) => error.kind == ErrorKind::InternalServerError || n == 3,
         };
         is_truthful && counts(&fixture.records()) == (1..=n).collect::<Vec<_>>()
@@ -393,7 +397,7 @@ fn fault_at_any_step_of_a_write_leaves_each_change_once() {
 }
 
 #[test]
-fn write_that_stalls_while_a_stream_is_enabled_is_in_it_or_not_acknowledged() {
+fn write_that_stalls_while_a_stream_is_enabled_succeeds_and_is_in_it_unless_overwritten() {
     let stall = Duration::from_secs(2);
     for (fault, is_overwritten, expected) in
         [(Fault::DelayRequest(stall), false, 1), (Fault::DelayReply(stall), true, 2)]
@@ -411,9 +415,37 @@ fn write_that_stalls_while_a_stream_is_enabled_is_in_it_or_not_acknowledged() {
             }
             reply
         }));
-        assert_eq!(result.err().map(|error| error.kind), is_overwritten.then_some(ErrorKind::InternalServerError));
+        result.unwrap();
         fixture.arn = reply["TableDescription"]["LatestStreamArn"].take();
         assert_eq!(counts(&fixture.records()), [expected]);
+    }
+}
+
+#[test]
+fn writes_of_a_hot_item_share_an_event_of_bounded_size() {
+    use FormatLevel::{V2, V3};
+    for (level, padding, count, batches) in [(V3, 0, 300, 2), (V3, 30_000, 12, 3), (V2, 0, 5, 5)] {
+        let fixture = Fixture::new(BOTH, 1, None);
+        let cluster = &fixture.cluster;
+        let image = |n: usize| json!({"k": {"S": "a"}, "n": {"N": n.to_string()}, "pad": {"S": "x".repeat(padding)}});
+        cluster.call("PutItem", json!({"TableName": "things", "Item": image(0)})).unwrap();
+        // The item is absent in the middle of a batch.
+        let images: Vec<_> = (0..=count).map(|n| if n == 2 { Json::Null } else { image(n) }).collect();
+        let caller = Sdk(level, None);
+        let calls = images[1..].iter().map(|image| match image {
+            Json::Null => cluster.nodes[0].call_as(&caller, "DeleteItem", key("a")),
+            _ => cluster.nodes[0].call_as(&caller, "PutItem", json!({"TableName": "things", "Item": image})),
+        });
+        // Unlike `join_all`, this polls many futures in order.
+        let mut calls: Vec<_> = calls.map(Box::pin).collect();
+        assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
+        assert!(cluster.run(join_all(calls)).iter().all(Result::is_ok));
+        let records = fixture.records();
+        let changes: Vec<_> =
+            records[1..].iter().map(|it| ["OldImage", "NewImage"].map(|name| &it["dynamodb"][name])).collect();
+        assert!(changes.into_iter().eq(images.windows(2).map(|pair| [&pair[0], &pair[1]])));
+        assert_eq!(records.iter().map(|it| it["eventID"].to_string()).collect::<BTreeSet<_>>().len(), count + 1);
+        assert_eq!(fixture.stored_items(), 1 + batches, "{level} with {padding} bytes");
     }
 }
 

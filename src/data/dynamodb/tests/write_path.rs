@@ -20,16 +20,16 @@ use crate::{Error, ErrorKind, InjectedBug, Operation, Requester, ResponseQuota, 
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn increment() -> Json {
+pub(super) fn increment() -> Json {
     let update = json!({"UpdateExpression": "ADD n :n", "ExpressionAttributeValues": {":n": {"N": "1"}}});
     with(with(key_request("a"), &update), &json!({"ReturnValues": "UPDATED_NEW"}))
 }
 
-fn create_request() -> Json {
+pub(super) fn create_request() -> Json {
     with(put_request(&key("a")), &json!({"ConditionExpression": "attribute_not_exists(pk)"}))
 }
 
-fn counter(item: &Json) -> usize {
+pub(super) fn counter(item: &Json) -> usize {
     item["n"]["N"].as_str().map_or(0, |number| number.parse().unwrap())
 }
 
@@ -37,7 +37,7 @@ fn failure<T>(result: Result<T, Error>) -> Option<ErrorKind> {
     result.err().map(|error| error.kind)
 }
 
-fn address(cluster: &TestCluster) -> Address {
+pub(super) fn address(cluster: &TestCluster) -> Address {
     let table = cluster.definition("things");
     let key = Item::from([("pk".to_owned(), Value::String("a".to_owned()))]);
     table.key_schema.encode_key(&key).unwrap().address(table.storage())
@@ -72,7 +72,7 @@ fn leave_unknown(cluster: &TestCluster, fault: Fault) {
     on_write(cluster, move |number, _| Some(if number == 0 { fault } else { Fault::Fail(FailureCode::NotApplied) }));
 }
 
-fn count_writes(cluster: &TestCluster) -> usize {
+pub(super) fn count_writes(cluster: &TestCluster) -> usize {
     cluster.take_requests().iter().filter(|request| request.kind == RequestKind::Write).count()
 }
 
@@ -307,9 +307,18 @@ fn envelope_of_a_newer_definition_forces_a_read_of_the_catalog() {
 
 #[test]
 fn write_that_outlasts_its_lease_adds_the_entry_of_a_new_index() {
-    for (bug, entries) in [(None, 1), (Some(InjectedBug::NoCheckAfterWrite), 0)] {
+    // The node's requests after the write fail for a moment, or until after the answer.
+    for (bug, failures, entries) in
+        [(None, 0, 1), (None, 3, 1), (None, 20, 1), (Some(InjectedBug::NoCheckAfterWrite), 0, 0)]
+    {
         let cluster = cluster_with(bug);
-        cluster.fail_next(RequestKind::Write, Fault::DelayRequest(2 * SECOND));
+        let outage = std::iter::repeat_n(Fault::Fail(FailureCode::QuorumNotMet), failures);
+        let mut faults = std::iter::once(Fault::DelayRequest(2 * SECOND)).chain(outage);
+        let mut has_written = false;
+        cluster.set_hook(move |request| {
+            has_written |= request.kind == RequestKind::Write;
+            if has_written && request.node == 0 { faults.next() } else { None }
+        });
         let request = json!({
             "TableName": "things",
             "AttributeDefinitions": [{"AttributeName": "n", "AttributeType": "N"}],
@@ -324,6 +333,10 @@ fn write_that_outlasts_its_lease_adds_the_entry_of_a_new_index() {
             cluster.nodes[1].call("UpdateTable", request).await.unwrap()
         }));
         written.unwrap();
+        assert_eq!(cluster.nodes[0].database.stats.unsettled_writes.get(), u64::from(failures == 20));
+        if failures == 20 {
+            cluster.advance(20 * SECOND);
+        }
         let item = address(&cluster);
         let index = cluster.definition("things").indexes[0].id.storage().clone();
         let state = cluster.state();
@@ -361,8 +374,9 @@ fn batch_write_retries_and_never_claims_that_nothing_happened() {
         (0..usize::MAX, Overloaded, Some(Throttling), 0),
         (0..usize::MAX, DiskFull, Some(InsufficientStorage), 0),
         (0..usize::MAX, TimedOut, Some(InternalServerError), 0),
-        (1..usize::MAX, Overloaded, Some(InternalServerError), 1),
-        (0..1, DiskFull, Some(InternalServerError), 2),
+        (1..usize::MAX, TimedOut, Some(InternalServerError), 1),
+        (1..usize::MAX, Overloaded, None, 1),
+        (0..1, DiskFull, None, 2),
     ] {
         let cluster = cluster();
         on_write(&cluster, move |number, _| failing.contains(&number).then_some(Fault::Fail(code)));
@@ -374,12 +388,12 @@ fn batch_write_retries_and_never_claims_that_nothing_happened() {
 }
 
 #[test]
-fn repeat_of_a_batch_that_fits_only_in_part_reports_the_cause() {
+fn batch_that_fits_only_in_part_returns_the_rest_and_its_repeat_the_cause() {
     let cluster = cluster();
     on_write(&cluster, |number, _| (number > 0).then_some(Fault::Fail(FailureCode::DiskFull)));
-    for expected in [ErrorKind::InternalServerError, ErrorKind::InsufficientStorage] {
-        assert_eq!(failure(cluster.call("BatchWriteItem", batch_of_puts(3))), Some(expected));
-    }
+    let rest = json!({"things": [{"PutRequest": {"Item": key(1)}}, {"PutRequest": {"Item": key(2)}}]});
+    assert_eq!(cluster.call("BatchWriteItem", batch_of_puts(3)).unwrap()["UnprocessedItems"], rest);
+    assert_eq!(failure(cluster.call("BatchWriteItem", batch_of_puts(3))), Some(ErrorKind::InsufficientStorage));
 }
 
 /// A caller that may do everything, and whose quota counts the bytes that it admits.

@@ -49,7 +49,8 @@ pub trait QueuedUpdate<S: SpawningStore>: Send + 'static {
     ) -> impl Future<Output = Result<Self::Draft, S::Error>> + Send;
 
     /// Returns whether the update can be applied after those in `draft`. If not, it starts the next batch.
-    fn can_follow(&self, _draft: &Self::Draft) -> bool {
+    /// It may add to the draft what the update needs, but must not block.
+    fn can_follow(&self, _draft: &mut Self::Draft) -> bool {
         true
     }
 

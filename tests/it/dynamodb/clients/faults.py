@@ -4,8 +4,8 @@ Usage: python3 faults.py ENDPOINT..., with an access key in the environment. `fa
 
 A register is an item with a `val` and a `rev`. Every write raises `rev`, which gives the checker its revisions. A
 deleted item would lose its `rev`, so each register also has a slot: an item that is only replaced, deleted and read.
-`ledger.py` has the other workloads. The SDK's retries are off: a retry after a lost reply is a second write, here as at
-AWS.
+`ledger.py` has the other workloads. The SDK's retries are off, so that every attempt is logged. Only the calls for a
+second counter are retried, each attempt on the next node.
 """
 
 import functools
@@ -21,8 +21,8 @@ import traceback
 
 import boto3
 from botocore.config import Config
-from botocore.exceptions import ClientError, ConnectionClosedError, ConnectTimeoutError, EndpointConnectionError
-from botocore.exceptions import ReadTimeoutError, ResponseStreamingError
+from botocore.exceptions import BotoCoreError, ClientError, ConnectionClosedError, ConnectTimeoutError
+from botocore.exceptions import EndpointConnectionError, ReadTimeoutError, ResponseStreamingError
 from ledger import Ledger, create_table, key, number
 
 TABLE = "faults"
@@ -31,7 +31,7 @@ OPERATIONS_MAX, UNKNOWN_MAX = 150, 2
 # One client gives up on a paused node, and the other outlasts the server's own time limit.
 TIMEOUTS = [2, 20]
 # The longest pause after a request, where it is not 30 ms. The processes must keep up on two cores.
-PAUSES = {"add": 0.06, "transfer": 0.1, "audit": 0.2, "note": 0.2}
+PAUSES = {"add": 0.06, "retried_add": 0.06, "transfer": 0.1, "audit": 0.2, "note": 0.2}
 CONDITIONS = {
     "none": None,
     "absent": "attribute_not_exists(val)",
@@ -147,6 +147,31 @@ def use_counter(client, node):
         perform({"node": node, "kind": "add"}, lambda: client.update_item(**request)["Attributes"])
 
 
+def use_retried_counter(client, node):
+    """Adds through a client with the default retries, whose attempts rotate like those behind a load balancer."""
+    request = {"UpdateExpression": "ADD val :one", "ExpressionAttributeValues": {":one": number(1)}}
+    request |= {"TableName": TABLE, "Key": key("retried"), "ReturnValues": "UPDATED_NEW"}
+    attempts = 0
+
+    def choose_node(request, **_):
+        nonlocal attempts
+        request.url = endpoints[(node + attempts) % len(endpoints)] + "/"
+        attempts += 1
+
+    def add():
+        nonlocal attempts
+        attempts = 0
+        try:
+            return client.update_item(**request)["Attributes"] | {"attempts": number(attempts)}
+        except (BotoCoreError, ClientError) as error:
+            assert attempts >= 10, error
+            raise ReadTimeoutError(endpoint_url="all nodes") from error
+
+    client.meta.events.register("before-sign.dynamodb", choose_node)
+    while not pathlib.Path("stop").exists():
+        perform({"kind": "retried_add"}, add)
+
+
 def repeat(step):
     while not pathlib.Path("stop").exists():
         step()
@@ -171,6 +196,9 @@ threads = [
     for timeout in TIMEOUTS
     for workload in [use_registers, use_counter]
 ]
+for node, endpoint in enumerate(endpoints):
+    client = boto3.client("dynamodb", endpoint_url=endpoint, config=Config(read_timeout=min(TIMEOUTS)))
+    threads.append(threading.Thread(target=use_retried_counter, args=(client, node)))
 steps = [lambda: ledger.follow(*random.choice([(client, node) for node, client in enumerate(streams)]))]
 for node, client in enumerate(impatient):
     steps.append(functools.partial(ledger.transfer, impatient, node))
@@ -185,4 +213,5 @@ for register in range(current["register"] + 1):
     assert perform({"kind": "read", "register": register}, lambda: read(first, register))["reply"] == "ok"
     assert perform({"kind": "read_slot", "register": register}, lambda: read(first, f"slot{register}"))["reply"] == "ok"
 assert perform({"kind": "total"}, lambda: read(first, "counter"))["reply"] == "ok"
+assert perform({"kind": "retried_total"}, lambda: read(first, "retried"))["reply"] == "ok"
 ledger.check(first, first_streams)

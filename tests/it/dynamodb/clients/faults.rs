@@ -59,6 +59,9 @@ enum Kind {
     Poll,
     /// The last read of the counter.
     Total,
+    /// A call that adds to a second counter, with all of the SDK's retries.
+    RetriedAdd,
+    RetriedTotal,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -91,6 +94,7 @@ struct Event {
     reply: Reply,
     val: Option<i64>,
     rev: u64,
+    attempts: Option<u32>,
 }
 
 impl Event {
@@ -226,6 +230,19 @@ fn check(events: &[Event]) {
     check_counter(&sums, unknown, total).unwrap_or_else(|error| panic!("{error}"));
     assert!(sums.len() > 5 * unknown, "{unknown} unknown outcomes say too little about {} additions", sums.len());
     eprintln!("{replies} replies of registers; a total of {total} after {} + {unknown} unknown additions", sums.len());
+
+    // I40 (DynamoDB retries apply once). A call fails only if no node answers for as long as the SDK retries.
+    let calls = || events.iter().filter(|event| event.kind == Kind::RetriedAdd);
+    let sums: Vec<_> = calls().filter_map(|event| event.val).collect();
+    let failed = calls().count() - sums.len();
+    let retried = calls().filter(|event| event.attempts > Some(1)).count();
+    let total = events.iter().find(|event| event.kind == Kind::RetriedTotal).and_then(|event| event.val);
+    check_counter(&sums, failed, total.expect("the counter was read")).unwrap_or_else(|error| panic!("{error}"));
+    assert!(retried >= 10 && failed <= MEMBERS.len(), "{retried} calls were retried, and {failed} have failed");
+    eprintln!(
+        "a total of {total:?} after {} calls, of which {retried} were retried, and {failed} failures",
+        sums.len()
+    );
 }
 
 #[test]

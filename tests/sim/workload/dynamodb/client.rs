@@ -10,9 +10,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use quorate_dynamodb::{ErrorKind, Operation, Session};
-use quorate_model::item_store::ItemStore as _;
-use quorate_protocol::types::Instant;
+use quorate_dynamodb::{ErrorKind, Invocation, Operation, Session};
+use quorate_model::item_store::{Attempt, ItemStore as _};
+use quorate_protocol::types::{Instant, WallTime};
 use serde_json::{Value, json};
 
 use super::frontend::{Administrator, Connection, Job};
@@ -20,6 +20,7 @@ use super::options::DynamoDbOptions;
 use crate::checkers::dynamodb::NEVER;
 use crate::checkers::violation::{Checker, Violation};
 use crate::event::MS;
+use crate::node::WALL_START_MS;
 use crate::report::DynamoDbStats;
 use crate::rng::SimRng;
 use crate::workload::item_store::SimItemStore;
@@ -30,6 +31,10 @@ pub(super) const PARTITION_KEYS: usize = 2;
 const BURST_NS: u64 = 400 * MS;
 /// The time after which a patient client gives up. It outlasts the time limit of a request.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of attempts of a write that the client retries like an SDK.
+const ATTEMPTS_MAX: usize = 4;
+/// The member of a response which shows that its node has acknowledged a write that it could not settle in time.
+pub(super) const UNSETTLED: &str = "Unsettled";
 
 /// The state that all clients share with their workload.
 #[derive(Default)]
@@ -56,6 +61,8 @@ pub(super) struct Client {
     pub(super) clock: SimItemStore,
     pub(super) shared: Rc<RefCell<Shared>>,
     pub(super) options: DynamoDbOptions,
+    /// The connection of a first attempt that has arrived after its request was answered.
+    pub(super) late_attempt: Option<Rc<Connection>>,
 }
 
 impl Client {
@@ -63,17 +70,49 @@ impl Client {
     ///
     /// Reports an error that is neither in `expected` nor one of the three that faults cause.
     pub(super) async fn send(&mut self, operation: Operation, request: &Value, expected: &[ErrorKind]) -> Reply {
-        let body = request.to_string();
-        let job: Job = Box::new(move |database, store| {
-            async move {
-                let requester = &Administrator;
-                let session = Session { database: &database, store: store.clone(), node_store: &store, requester };
-                let response = session.call(operation, body.as_bytes()).await?;
-                Ok(serde_json::from_slice(&response).expect("a response is JSON"))
+        self.send_attempt(operation, request, expected, None).await
+    }
+
+    /// Like [`Self::send`], but may retry the write on other nodes under one invocation ID, as an SDK does.
+    ///
+    /// All attempts count as one call. The first one may be held up until the call has ended.
+    pub(super) async fn send_write(&mut self, operation: Operation, request: &Value, expected: &[ErrorKind]) -> Reply {
+        if self.options.retried_writes == 0 || !self.rng.chance(self.options.retried_writes) {
+            return self.send(operation, request, expected).await;
+        }
+        let id = self.rng.next_u64().to_be_bytes();
+        let sign = |now: u64, attempt| {
+            Invocation::new(&[&id], WallTime::from_millis(WALL_START_MS.cast_unsigned() + now / MS), attempt)
+        };
+        let first = sign(self.now(), Attempt::First);
+        let is_held_up = self.rng.chance(200_000);
+        let mut unknown = None;
+        for number in usize::from(is_held_up)..ATTEMPTS_MAX {
+            let invocation = if number == 0 { first } else { sign(self.now(), Attempt::Repeat) };
+            match self.send_attempt(operation, request, expected, Some(invocation)).await {
+                Reply::Unknown(ended) => unknown = unknown.max(Some(ended)),
+                reply @ (Reply::Success(_) | Reply::Refused(ErrorKind::ConditionalCheckFailed, _)) => {
+                    if is_held_up {
+                        self.late_attempt = Some(self.connect(job(operation, request, Some(first))));
+                    }
+                    return reply;
+                }
+                refused if unknown.is_none() => return refused,
+                Reply::Refused(..) => {}
             }
-            .boxed_local()
-        });
-        let reply = self.run(job).await;
+            self.pause().await;
+        }
+        Reply::Unknown(unknown.unwrap_or(NEVER))
+    }
+
+    async fn send_attempt(
+        &mut self,
+        operation: Operation,
+        request: &Value,
+        expected: &[ErrorKind],
+        invocation: Option<Invocation>,
+    ) -> Reply {
+        let reply = self.run(job(operation, request, invocation)).await;
         if let Reply::Refused(kind, error) = &reply
             && !expected.contains(kind)
             && !matches!(kind, ErrorKind::Throttling | ErrorKind::ServiceUnavailable)
@@ -89,8 +128,7 @@ impl Client {
             true => Duration::from_nanos(self.rng.between(1, 20 * MS)),
             false => TIMEOUT,
         };
-        let connection = Rc::new(Connection { job: Cell::new(Some(job)), ..Connection::default() });
-        self.shared.borrow_mut().connections.push(connection.clone());
+        let connection = self.connect(job);
         let mut timer = pin!(self.clock.sleep(timeout));
         let response = poll_fn(|context| match connection.response.take() {
             Some(response) => Poll::Ready(Ok(response)),
@@ -106,6 +144,12 @@ impl Client {
             }
             Err(ended) => Reply::Unknown(ended),
         }
+    }
+
+    fn connect(&self, job: Job) -> Rc<Connection> {
+        let connection = Rc::new(Connection { job: Cell::new(Some(job)), ..Connection::default() });
+        self.shared.borrow_mut().connections.push(connection.clone());
+        connection
     }
 
     /// Sends a `CreateTable` request until a response shows that the table exists.
@@ -139,6 +183,32 @@ impl Client {
     pub(super) fn report(&self, checker: Checker, message: impl Into<String>) {
         self.shared.borrow_mut().violation.get_or_insert_with(|| Violation::new(checker, message.into()));
     }
+}
+
+fn job(operation: Operation, request: &Value, invocation: Option<Invocation>) -> Job {
+    let body = request.to_string();
+    Box::new(move |database, store| {
+        async move {
+            let requester = &Administrator(invocation);
+            let session = Session { database: &database, store: store.clone(), node_store: &store, requester };
+            let unsettled = database.stats.unsettled_writes.get();
+            let response = session.call(operation, body.as_bytes()).await?;
+            let mut response: Value = serde_json::from_slice(&response).expect("a response is JSON");
+            if database.stats.unsettled_writes.get() > unsettled {
+                response[UNSETTLED] = true.into();
+            }
+            Ok(response)
+        }
+        .boxed_local()
+    })
+}
+
+/// Returns whether the response to a `BatchWriteItem` on `table` returns the write of `item` as unprocessed.
+pub(super) fn is_unprocessed(reply: &Reply, table: &str, item: usize) -> bool {
+    let Reply::Success(response) = reply else { return false };
+    let sort = &key(item)["s"];
+    let mut writes = response["UnprocessedItems"][table].as_array().into_iter().flatten();
+    writes.any(|write| write["PutRequest"]["Item"]["s"] == *sort || write["DeleteRequest"]["Key"]["s"] == *sort)
 }
 
 pub(super) fn create_table(name: &str) -> Value {

@@ -10,9 +10,10 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use quorate_dynamodb::sweeper::Sweeper;
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Database, Error, Requester};
+use quorate_dynamodb::{Database, Error, Invocation, Requester};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::view::View;
@@ -47,8 +48,8 @@ impl Connection {
     }
 }
 
-/// A caller that has every grant.
-pub(super) struct Administrator;
+/// A caller that has every grant, with the invocation of its request.
+pub(super) struct Administrator(pub(super) Option<Invocation>);
 
 impl Requester for Administrator {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
@@ -65,6 +66,14 @@ impl Requester for Administrator {
 
     fn endpoint(&self) -> &'static str {
         "localhost"
+    }
+
+    fn format_level(&self) -> FormatLevel {
+        FormatLevel::LATEST
+    }
+
+    fn invocation(&self) -> Option<Invocation> {
+        self.0
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use quorate_dynamodb::{ErrorKind, Operation};
 use serde_json::{Value, json};
 
-use super::client::{Client, PARTITION_KEYS, Reply, create_table, key, number, parse_number};
+use super::client::{Client, PARTITION_KEYS, Reply, create_table, is_unprocessed, key, number, parse_number};
 use super::{Scenario, Task};
 use crate::checkers::dynamodb::{Effect, Found, ItemCall, ItemHistory, NEVER, Period, State, TableCall, TableHistory};
 use crate::checkers::violation::Checker;
@@ -188,7 +188,7 @@ impl User {
             None => {}
         }
         let call = self.begin_write(item, expected.map_or(Found::Any, Found::Exactly), effect);
-        let reply = self.send(operation, request).await;
+        let reply = self.client.send_write(operation, &request, &[ErrorKind::ConditionalCheckFailed]).await;
         let found = match &reply {
             Reply::Success(response) => Some((state(&response["Attributes"]), true)),
             Reply::Refused(ErrorKind::ConditionalCheckFailed, error) => Some((state(&error["Item"]), false)),
@@ -222,8 +222,9 @@ impl User {
             });
         }
         let reply = self.send(Operation::BatchWriteItem, json!({"RequestItems": {STABLE_TABLE: writes}})).await;
+        let refused = Reply::Refused(ErrorKind::Throttling, Value::Null);
         for (item, call) in calls {
-            self.end_write(item, call, &reply);
+            self.end_write(item, call, if is_unprocessed(&reply, STABLE_TABLE, item) { &refused } else { &reply });
         }
     }
 

@@ -218,6 +218,12 @@ impl DynamoDbWorkload {
 
     fn new_client(&mut self) -> Client {
         let rng = SimRng::new(self.rng.next_u64(), "DynamoDB client");
-        Client { rng, clock: self.clock.clone(), shared: self.shared.clone(), options: self.requests.options.clone() }
+        Client {
+            rng,
+            clock: self.clock.clone(),
+            shared: self.shared.clone(),
+            options: self.requests.options.clone(),
+            late_attempt: None,
+        }
     }
 }

@@ -46,6 +46,8 @@ pub struct DynamoDbOptions {
     pub readers: u16,
     /// Whether transactions have a `ClientRequestToken`.
     pub uses_tokens: bool,
+    /// The probability that a write of one item has an invocation ID, and is retried under it.
+    pub retried_writes: u32,
     /// The parameters of [`DynamoDbScenario::Indexes`] and [`DynamoDbScenario::Streams`].
     pub changes: ChangeOptions,
     /// The time at which the clients stop, in milliseconds.
@@ -126,6 +128,7 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
         readers: 0,
         // A token is remembered for ten minutes, by the clock of any node.
         uses_tokens: options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX,
+        retried_writes: 0,
         duration_ms: if options.nemesis.lull_ms > 0 {
             12_000
         } else {
@@ -161,5 +164,10 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
                 dynamodb.duration_ms += 12_000;
             }
         }
+    }
+    // Receipts expire by the clock of any node, like tokens.
+    let dynamodb = &mut options.load.dynamodb;
+    if dynamodb.uses_tokens && dynamodb.changes.wrong_clock_ms == 0 {
+        dynamodb.retried_writes = rng.pick(&[0, 300_000, 900_000]);
     }
 }

@@ -3,7 +3,7 @@
 use quorate_dynamodb::{ErrorKind, Operation};
 use serde_json::{Value, json};
 
-use super::super::client::{Reply, key, number};
+use super::super::client::{Reply, UNSETTLED, is_unprocessed, key, number};
 use super::indexes::INDEX_PARTITIONS;
 use super::{TABLE, User, encode_image, parse_image};
 use crate::checkers::dynamodb::{NEVER, Period};
@@ -61,7 +61,7 @@ impl User {
         request["ReturnValues"] = "ALL_OLD".into();
         let operation = if write.image.is_some() { Operation::PutItem } else { Operation::DeleteItem };
         let began = self.client.now();
-        let reply = self.client.send(operation, &request, &[ErrorKind::TransactionConflict]).await;
+        let reply = self.client.send_write(operation, &request, &[ErrorKind::TransactionConflict]).await;
         self.end_write(write, &reply);
         if let Reply::Success(response) = reply {
             let old = parse_image(&response["Attributes"]);
@@ -90,8 +90,9 @@ impl User {
             if is_batch { json!({"RequestItems": {TABLE: elements}}) } else { json!({"TransactItems": elements}) };
         let expected = [ErrorKind::TransactionConflict, ErrorKind::TransactionCanceled];
         let reply = self.client.send(operation, &request, &expected).await;
+        let refused = Reply::Refused(ErrorKind::Throttling, Value::Null);
         for write in writes {
-            self.end_write(write, &reply);
+            self.end_write(write, if is_unprocessed(&reply, TABLE, write.item) { &refused } else { &reply });
         }
     }
 
@@ -154,6 +155,10 @@ impl User {
     fn end_write(&self, open: OpenWrite, reply: &Reply) {
         let write = &mut self.records.borrow_mut().writes.items[open.item][open.index];
         match (write.outcome, reply) {
+            // I30 and I31 promise of such a write only what they do of one whose outcome is unknown.
+            (Outcome::Unknown, Reply::Success(response)) if response[UNSETTLED] == true => {
+                write.period.ended = self.client.now();
+            }
             (Outcome::Unknown, Reply::Success(_)) => {
                 self.client.stats().writes += 1;
                 write.outcome = Outcome::Acknowledged;

@@ -1,0 +1,93 @@
+//! The answer in a [receipt](crate::receipts), from which a retry gets the result of the attempt that was applied.
+//!
+//! An answer is a tag and a payload, or empty for a success that returns nothing. Attributes that are too large to keep
+//! are replaced by their hash. A retry then takes them from the item if it still has them, and otherwise fails, because
+//! other attributes would be a wrong answer that no client could detect.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::draft::{Action, ItemWrite, Written, condition_failed, reserve_response};
+use crate::capacity::{Capacity, IndexCapacity};
+use crate::envelope::Envelope;
+use crate::value::{Item, item_size};
+use crate::{Error, ErrorKind, ResponseQuota};
+
+const APPLIED: u8 = 0;
+const CONDITION_FAILED: u8 = 2;
+const INVALID: u8 = 4;
+/// The bit of a tag that marks the payload as a hash.
+const HASHED: u8 = 1;
+/// Maximum size of the attributes in an answer. They stay in the envelope, and crowd out the item's other receipts.
+const ATTRIBUTES_BYTES_MAX: usize = 1 << 10;
+/// The same for a delete. Its answer is archived at once, and cannot be taken from the item.
+const DELETED_BYTES_MAX: usize = 64 << 10;
+
+/// Encodes the attributes that a write returns.
+pub(super) fn encode_attributes(attributes: Item) -> Bytes {
+    Envelope::of_image(0, attributes).encode()
+}
+
+/// Returns the answer for `result`, whose attributes are `returned`. There is none for an error that SDKs retry.
+pub(super) fn encode(write: &ItemWrite, result: &Result<Written, Error>, returned: &[u8]) -> Option<Vec<u8>> {
+    let tag = match result {
+        Ok(_) if returned.is_empty() => return Some(Vec::new()),
+        Ok(_) => APPLIED,
+        Err(Error { kind: ErrorKind::ConditionalCheckFailed, .. }) => CONDITION_FAILED,
+        Err(Error { kind: ErrorKind::Validation, message, .. }) => {
+            return Some([&[INVALID][..], message.as_bytes()].concat());
+        }
+        Err(_) => return None,
+    };
+    let is_deleted = tag == APPLIED && matches!(write.action, Action::Delete { .. });
+    if returned.len() > if is_deleted { DELETED_BYTES_MAX } else { ATTRIBUTES_BYTES_MAX } {
+        return Some([&[tag | HASHED][..], &xxh3_64(returned).to_be_bytes()[..]].concat());
+    }
+    Some([&[tag][..], returned].concat())
+}
+
+/// Returns the result that `answer` describes. `image` is the current item, by which the capacity is reported.
+pub(super) fn replay(
+    write: &ItemWrite,
+    answer: &Bytes,
+    image: Option<&Item>,
+    response: Option<&dyn ResponseQuota>,
+) -> Result<Written, Error> {
+    let (tag, payload) = answer.split_first().map_or((APPLIED, &[][..]), |(tag, payload)| (*tag, payload));
+    if tag == INVALID {
+        return Err(Error::validation(String::from_utf8_lossy(payload).into_owned()));
+    }
+    let is_applied = tag & !HASHED == APPLIED;
+    let attributes = match tag {
+        APPLIED | CONDITION_FAILED if payload.is_empty() => None,
+        APPLIED | CONDITION_FAILED => Envelope::decode(&answer.slice_ref(payload))?.into_image(),
+        _ => {
+            let current = if is_applied { write.returned_attributes(image, image) } else { image.cloned() };
+            let is_same = |current: &Item| xxh3_64(&encode_attributes(current.clone())).to_be_bytes() == *payload;
+            Some(current.filter(is_same).ok_or_else(|| lost_attributes(is_applied))?)
+        }
+    };
+    reserve_response(response, attributes.as_ref())?;
+    if !is_applied {
+        return Err(condition_failed(attributes));
+    }
+    let bytes = image.map_or(0, item_size);
+    let capacity = Capacity::write(bytes);
+    Ok(Written {
+        attributes,
+        capacity,
+        bytes,
+        index_capacity: IndexCapacity::default(),
+        is_change: false,
+        intent: None,
+    })
+}
+
+fn lost_attributes(is_applied: bool) -> Error {
+    let outcome = if is_applied { "was applied, and is not applied again" } else { "has failed its condition" };
+    let message = format!(
+        "an earlier attempt of this request {outcome}, but the attributes that it returned were too large to keep for \
+         a retry; read the item, and ask for at most {ATTRIBUTES_BYTES_MAX} bytes of return values"
+    );
+    Error::new(ErrorKind::InternalServerError, message)
+}
