@@ -6,9 +6,9 @@
 //!
 //! # Limitations
 //!
-//! A scan is not a snapshot and may or may not include concurrent writes. Deleted items are listed until they are
-//! purged; use a get to check. Items written with a W below the cluster's, or to fallbacks, may be missed until their
-//! owners have caught up.
+//! A scan is not a snapshot and may or may not include concurrent writes. Deleted items can be listed until they
+//! are purged; use a get to check. Items written with a W below the cluster's, or to fallbacks, may be missed until
+//! their owners have caught up.
 
 use std::sync::Arc;
 

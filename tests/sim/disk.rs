@@ -446,7 +446,9 @@ impl SimDisk {
     /// Reads one page of a partition's item keys from the simulated disk.
     pub(crate) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
         let Some(map) = self.committed.get(&partition) else { return ScanPage::default() };
-        range.read(&mut MapCursor::new(map))
+        let mut page = range.read(&mut MapCursor::new(map));
+        range.add_tombstones(&mut page, || MapCursor::new(map));
+        page
     }
 
     /// Lists a page of the digest index for a shard.

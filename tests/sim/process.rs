@@ -113,6 +113,10 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
                 if let Some(shard_bug) = sim.options.bug.and_then(SimBug::shard_bug) {
                     new_shard.inject_bug(shard_bug);
                 }
+                // Simulated pages are short. The other seeds always read them from the disk.
+                if sim.options.seed % 2 == 1 {
+                    new_shard.cache_short_runs();
+                }
                 if node.supported_level < quorate_protocol::formats::FormatLevel::V3 {
                     new_shard.propose_unmarked();
                 }

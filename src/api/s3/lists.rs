@@ -121,9 +121,8 @@ impl PageSize {
 pub(super) async fn objects(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
     let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
-    // AWS sends `NextMarker` only with a delimiter, so many clients need a last key to continue from.
     let options = list_options(request, size, query.get("marker"))?;
-    let page = request.objects().list_nonempty(request.bucket(), options).await.map_err(to_s3_error)?;
+    let page = request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("ListBucketResult");
     xml.text("Name", request.bucket().as_str());
     xml.text("Prefix", &encoding.parameter(query, "prefix").unwrap_or_default());

@@ -727,6 +727,13 @@ impl Shard {
         self.env.injected_bug = Some(bug);
     }
 
+    /// Empties the cache of tombstone runs, and makes it take runs of any length.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub fn cache_short_runs(&mut self) {
+        std::mem::take(self.local.runs_mut());
+        self.local.runs_mut().takes_short_runs = true;
+    }
+
     /// Makes a new shard propose and reuse ballots as release 0.3 does.
     #[cfg(any(test, feature = "fault-injection"))]
     pub fn propose_unmarked(&mut self) {

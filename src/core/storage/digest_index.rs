@@ -128,7 +128,9 @@ pub(crate) fn read_scan_page(
         Some(buckets) => Cursor { iter: database.db().raw_iterator_cf_opt(&handle, options), buckets },
         None => Cursor { iter: iter_partition(database, partition, options)?, buckets: Vec::new() },
     };
-    let page = range.read(&mut cursor);
+    let mut page = range.read(&mut cursor);
+    let records = || Cursor { iter: database.iter_prefix(&handle, ReadOptions::default()), buckets: Vec::new() };
+    range.add_tombstones(&mut page, records);
     cursor.finish(database, partition, page)
 }
 

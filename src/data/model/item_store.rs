@@ -15,7 +15,7 @@ use quorate_protocol::wire::{
 
 /// Maximum number of concurrent gets of one [`read_page`]. More would take much of a client's quota if the values are
 /// large.
-const REREADS_MAX: usize = 16;
+pub(crate) const REREADS_MAX: usize = 16;
 
 /// A marker of whether a write is a first attempt or a possible retry, which must be deduplicated (see
 /// `quorate_protocol::version::Receipts`).
@@ -205,8 +205,6 @@ pub struct ItemsPage {
     pub items: Vec<(Bytes, GetReply)>,
     /// The last sort key that the page covers, or `None` at the end of the range.
     pub last_key: Option<Bytes>,
-    /// The time that the point reads have taken. They repair their items, so a second read of the page is faster.
-    pub reread_time: Duration,
 }
 
 /// Reads a page of the items of one key, with the same consistency as individual reads.
@@ -229,13 +227,11 @@ pub(crate) async fn read_page_with<I: ItemStore>(
 ) -> Result<ItemsPage, I::Error> {
     assert!(request.grouping.is_none(), "grouped ranges need a reader that searches groups");
     let reply = items.range(request.clone()).await?;
-    let listed_at = items.instant();
     let disputed: Vec<_> =
         reply.items.iter().filter(|(_, item)| item.is_none()).map(|(sort, _)| sort.clone()).collect();
     let mut rereads = stream::iter(disputed).map(|sort| reread(items, &request, sort)).buffered(REREADS_MAX);
     let mut reread_bytes = 0;
-    let mut page =
-        ItemsPage { items: Vec::with_capacity(reply.items.len()), last_key: None, reread_time: Duration::ZERO };
+    let mut page = ItemsPage { items: Vec::with_capacity(reply.items.len()), last_key: None };
     for (sort, mut item) in reply.items {
         if reread_bytes > request.bytes as usize {
             page.last_key = page.items.last().map(|(last, _)| last.clone());
@@ -246,7 +242,6 @@ pub(crate) async fn read_page_with<I: ItemStore>(
                 Ok(found) => item = found,
                 Err(error) => on_unreadable(sort.clone(), error)?,
             }
-            page.reread_time = items.instant().since(listed_at);
             reread_bytes += item.iter().flat_map(|item| &item.versions).map(|it| it.value.len()).sum::<usize>();
         }
         page.items.extend(item.filter(|item| !item.versions.is_empty()).map(|item| (sort, item)));

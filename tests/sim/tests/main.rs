@@ -754,6 +754,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 5, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
+    (SimBug::Shard(InjectedBug::OmitDisputedTombstone), &[Checker::AckedWrites, Checker::Linearizability], 0, 200),
+    (SimBug::Shard(InjectedBug::KeepTombstoneRun), &[Checker::AckedWrites, Checker::Linearizability], 1, 200),
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
     (SimBug::Shard(InjectedBug::GroupEndsAtTombstone), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::GroupIgnoresPeerRows), &[Checker::AckedWrites], 19, 400),

@@ -25,14 +25,17 @@ use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{FileRow, ItemPage, KeyKind, Mutation, ScanPage, ScanRange};
-use crate::merkle::{LeafSet, ListedItem, index_order};
-use crate::types::{PartitionId, TableOwner};
+use super::{FileRow, ItemKey, ItemPage, KeyKind, Mutation, ScanPage, ScanRange};
+use crate::merkle::{LeafSet, ListedItem, index_order, item_hash};
+use crate::types::{PartitionId, TableName, TableOwner};
+use crate::version::Tombstone;
 
 const HASH_BYTES: usize = 8;
 const VALUE_BYTES: usize = 8 + 4 + 1;
 /// The size of the buffers from which rows and listed keys are cut, enough for about a hundred of them.
 const BUFFER_BYTES: usize = 4096;
+/// The size of the keys at which a scan page takes no more than its limit, even if they are deleted.
+const SCAN_KEY_BYTES: usize = 1024 * 1024;
 /// Approximate limit on the keys that a scrub page holds in memory. Only keys far longer than their records reach it.
 const SCRUB_KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Size of a scrub page's last record up to which the next one is read too. Large values would all be read twice.
@@ -246,6 +249,12 @@ impl DigestRange {
 }
 
 impl ScanRange {
+    /// Selects up to `limit` keys, whether or not their items are deleted.
+    #[must_use]
+    pub const fn new(table: Bytes, after: Option<ItemKey>, limit: usize) -> Self {
+        Self { table, after, limit, rows_max: 0, with_tombstones: false }
+    }
+
     /// Returns the prefix of the index rows that the scan selects.
     #[must_use]
     pub fn prefix(&self) -> Vec<u8> {
@@ -258,6 +267,9 @@ impl ScanRange {
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScanPage {
         let (mut page, mut codec, prefix) = (ScanPage::default(), DigestCodec::default(), self.prefix());
         let after = self.after.as_ref().map_or_else(Vec::new, |key| row_key_after(key.as_bytes()));
+        let limit = self.limit.max(1);
+        let mut live_items = 0;
+        let mut key_bytes = 0;
         cursor.seek((&after).max(&prefix));
         while let Some((key, value)) = index_row(cursor).filter(|(key, _)| key.table_prefix.starts_with(&prefix)) {
             if self.table.is_empty()
@@ -267,14 +279,46 @@ impl ScanRange {
                 cursor.seek(&target);
                 continue;
             }
-            if page.items.len() >= self.limit.max(1) {
+            let rows_max = if key_bytes < SCAN_KEY_BYTES { self.rows_max } else { 0 };
+            if live_items >= limit || page.items.len() >= limit.max(rows_max) {
                 page.more = true;
                 break;
             }
-            page.items.push(codec.decode(key, value));
+            let item = codec.decode(key, value);
+            live_items += usize::from(item.live || item.is_absent());
+            key_bytes += item.key.len();
+            page.items.push(item);
             cursor.advance();
         }
         page
+    }
+
+    /// Fills [`ScanPage::tombstones`] if that was requested. The index does not show whether a linearizable item is at
+    /// rest, so its record is read through the cursor that `open` returns. That may be of a later snapshot, or fail.
+    pub fn add_tombstones<C: RowCursor>(&self, page: &mut ScanPage, open: impl Fn() -> C) {
+        if !self.with_tombstones {
+            return;
+        }
+        let mut records = None;
+        let tombstone = |item: &ListedItem| {
+            if item.live || item.is_absent() {
+                return None;
+            }
+            if !TableName::is_linearizable_name(ItemKey::table_of(&item.key)) {
+                return Some(Tombstone::default());
+            }
+            let records = records.get_or_insert_with(&open);
+            // The items of one key are adjacent, and a step costs a fraction of a seek.
+            if records.row().is_some_and(|(key, _)| key.get(..=HASH_BYTES) == item.key.get(..=HASH_BYTES)) {
+                records.advance();
+            }
+            if records.row().is_none_or(|(key, _)| key != item.key.as_ref()) {
+                records.seek(&item.key);
+            }
+            let (key, record) = records.row()?;
+            if item_hash(key, record) == item.hash { Tombstone::of(record) } else { None }
+        };
+        page.tombstones = page.items.iter().map(tombstone).collect();
     }
 }
 

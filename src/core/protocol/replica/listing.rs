@@ -132,7 +132,7 @@ pub struct Listing {
 /// The next step in listing a table: an item, a page to fetch, or the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListingStep {
-    /// An item that at least one owner stores. It may be a tombstone.
+    /// An item that at least one owner stores. It may be a tombstone, although most of those are omitted.
     Item(ScanEntry),
     /// The caller must send this request and pass the reply to [`Listing::add_page`], or use
     /// [`Listing::with_read_ahead`].
@@ -396,7 +396,7 @@ impl FromStr for KeysCursor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::Body;
+    use crate::wire::{Body, ShortScanReply};
 
     /// Lists a table of `keys` items, and checks the result. Reading ahead fails for the partition `failing`. Returns
     /// the number of requests in each round trip.
@@ -472,6 +472,18 @@ mod tests {
         for more in [false, true] {
             assert_eq!(ScanReply::decode_for(&request, ScanReply { more, items: Vec::new() }.to_body()).is_err(), more);
         }
+    }
+
+    #[test]
+    fn short_scan_reply_has_its_golden_encoding() {
+        let partition = PartitionId::new(0);
+        let request = ScanRequest { partition, limit: 1, table: Bytes::new(), after: Bytes::new(), use_quorum: false };
+        let page = ScanReply { more: false, items: Vec::new() };
+        let reply = ShortScanReply { digest: 7, proposer: Some(crate::types::ActorId::new(9)), page };
+        let body = Bytes::from_static(b"\0\0\0\0\0\0\0\x07\x01\0\0\0\0\0\0\0\x09\0\0\0");
+        assert_eq!(reply.to_body(), body);
+        assert!((0..body.len()).all(|end| ShortScanReply::decode_for(&request, body.slice(..end)).is_err()));
+        assert_eq!(ShortScanReply::decode_for(&request, body).unwrap(), reply);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::key::group_end;
 use super::{FileRow, KeyRange, RANGE_ROWS_MAX};
 use crate::merkle::encode_and_hash_item;
 use crate::types::WallTime;
-use crate::version::has_no_live_value;
+use crate::version::{Tombstone, has_no_live_value};
 
 /// A borrowed item in a page of a range read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,8 +23,10 @@ pub struct RangeRow<'a> {
     pub key: &'a [u8],
     /// The [`item_hash`](crate::merkle::item_hash) of the key and record.
     pub hash: u64,
-    /// The item record or file row, or empty if only hashes were requested.
+    /// The item record or file row, or empty if only hashes were requested or the row has a `tombstone`.
     pub record: &'a [u8],
+    /// The summary that replaces the record of a deleted item.
+    pub tombstone: Option<Tombstone>,
 }
 
 /// One page of the result of a range read: stored items that share a partition key, in the requested sort key order.
@@ -43,6 +45,7 @@ struct RowSpan {
     key_end: usize,
     end: usize,
     hash: u64,
+    tombstone: Option<Tombstone>,
 }
 
 /// The initial buffer size for a page of range read results, enough for a hundred small items. Growing from zero would
@@ -79,10 +82,10 @@ impl RangePage {
     fn row(&self, span: &RowSpan) -> RangeRow<'_> {
         let slice = |from: usize, to: usize| self.bytes.get(from..to).unwrap_or_default();
         let key = slice(span.start + LENGTH_BYTES, span.key_end);
-        RangeRow { key, hash: span.hash, record: slice(span.key_end, span.end) }
+        RangeRow { key, hash: span.hash, record: slice(span.key_end, span.end), tombstone: span.tombstone }
     }
 
-    /// Appends an item to the page. With `only_hash`, its record is hashed but not kept.
+    /// Appends an item to the page. With `only_hash`, or for a tombstone, its record is hashed but not kept.
     pub fn push(&mut self, key: &[u8], record: &[u8], only_hash: bool) {
         if self.spans.is_empty() {
             self.bytes.reserve(INITIAL_CAPACITY);
@@ -91,10 +94,11 @@ impl RangePage {
         let hash = encode_and_hash_item(key, record, &mut self.bytes);
         let hash = FileRow::decode(key, record).map_or(hash, |row| row.digest().hash);
         let key_end = start + LENGTH_BYTES + key.len();
-        if only_hash {
+        let tombstone = Tombstone::of(record);
+        if only_hash || tombstone.is_some() {
             self.bytes.truncate(key_end);
         }
-        self.spans.push(RowSpan { start, key_end, end: self.bytes.len(), hash });
+        self.spans.push(RowSpan { start, key_end, end: self.bytes.len(), hash, tombstone });
     }
 }
 
@@ -115,18 +119,18 @@ impl<'a> PageBuilder<'a> {
     }
 
     /// Appends a row. If the page is full, records that more rows follow and returns `false`. The byte limit never
-    /// excludes the first row, and only the row limit applies to a page of hashes.
+    /// excludes the first row, and only the row limit applies to tombstones and to a page of hashes.
     pub fn try_push(&mut self, key: &[u8], record: &[u8]) -> bool {
         let (range, rows) = (self.range, self.page.len());
         if self.live_items >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && self.record_bytes >= range.bytes {
             self.page.more = true;
             return false;
         }
-        if !range.only_hashes {
+        self.page.push(key, record, range.only_hashes);
+        if !range.only_hashes && self.page.spans.last().is_some_and(|span| span.tombstone.is_none()) {
             self.live_items += usize::from(!has_no_live_value(record, range.now));
             self.record_bytes += record.len();
         }
-        self.page.push(key, record, range.only_hashes);
         true
     }
 

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::merkle::{ListedItem, item_hash};
 use crate::types::{Grouping, NodeId, PartitionId, WallTime};
+use crate::version::Tombstone;
 
 /// A caller-chosen ID for an asynchronous storage read, which is returned with the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -68,8 +69,12 @@ pub struct ScanRange {
     pub table: Bytes,
     /// The exclusive lower bound, or `None` to start at the first key.
     pub after: Option<ItemKey>,
-    /// The maximum number of keys.
+    /// The maximum number of keys, apart from those that `rows_max` adds.
     pub limit: usize,
+    /// The number of keys up to which deleted items do not count toward `limit`.
+    pub rows_max: usize,
+    /// Whether to fill [`ScanPage::tombstones`].
+    pub with_tombstones: bool,
 }
 
 /// A page of item keys in the order of the digest index.
@@ -77,6 +82,8 @@ pub struct ScanRange {
 pub struct ScanPage {
     /// The index row of each item.
     pub items: Vec<ListedItem>,
+    /// The tombstone of each item that has one, if they were requested.
+    pub tombstones: Vec<Option<Tombstone>>,
     /// Whether more keys may follow this page.
     pub more: bool,
 }

@@ -47,7 +47,7 @@ pub use purge::DueTimes;
 pub use receipts::{EvictedReceipts, Receipt, Receipts};
 pub(crate) use record::{FORMAT, verify_header};
 pub use record::{ItemHeader, RecordError, has_no_live_value};
-pub use register::RegisterHeader;
+pub use register::{RegisterHeader, Tombstone};
 pub use siblings::{Siblings, Version, VisibleItem, checksum};
 pub use single_value::SingleValue;
 pub use vector::{VectorEntry, VersionVector};

@@ -13,11 +13,11 @@
 use bytes::{Buf, BufMut};
 
 use super::record::{count_u16, decode_count, decode_version, header_of};
-use super::{Dot, RecordError, Siblings, Version};
+use super::{Dot, FORMAT, RecordError, Siblings, Version, has_no_live_value, verify_header};
 use crate::register::{
     Ballot, CALLERS_MAX, CallerReceipt, CallerReceipts, Outcome, ProposalId, ProposalKind, ProposalSummary, Revision,
 };
-use crate::types::{Hlc, WriteId};
+use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
 const FIXED_BYTES: usize = 42;
 /// The offset of `purge_at` in the acceptor state.
@@ -206,6 +206,33 @@ impl Siblings {
             true => Ok(item),
             false => Err(RecordError::Canonical("the acceptor state does not match the versions")),
         }
+    }
+}
+
+/// An intact record of a deleted item, which a listing may omit if a quorum has it: I41 (only agreed deletes are
+/// skipped). A linearizable item must be at rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Tombstone {
+    /// The proposal of a linearizable item. Unless it is final, the quorum must include its proposer.
+    pub proposal: Option<ProposalSummary>,
+}
+
+impl Tombstone {
+    /// Returns the tombstone in `record`, or `None` if it is anything else. Does not allocate.
+    #[must_use]
+    pub fn of(record: &[u8]) -> Option<Self> {
+        if !has_no_live_value(record, WallTime::from_millis(0)) || verify_header(record).is_err() {
+            return None;
+        }
+        if record.first() == Some(&FORMAT) {
+            return Some(Self::default());
+        }
+        let mut header = header_of(record).ok()?.strip_prefix(&[0, 0, 0, 1])?;
+        let (Version { dot, expires_at, .. }, _) = decode_version(&mut header).ok()?;
+        let promised = Ballot::from_bits(header.try_get_u128().ok()?);
+        let ballot = Ballot { number: Hlc::from_bits(header.try_get_u64().ok()?), proposer: dot.actor() };
+        let proposal = summarize(dot, Hlc::from_bits(header.try_get_u64().ok()?));
+        (promised == ballot && expires_at == Expiry::NEVER).then_some(Self { proposal: Some(proposal) })
     }
 }
 

@@ -25,7 +25,7 @@ const FLAG_FSYNC: u16 = 2;
 /// reply, it confirms that the write's ID was stored with the item, so that duplicate attempts take no effect.
 const FLAG_REPEAT: u16 = 4;
 /// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
-/// values elsewhere.
+/// values elsewhere. On a `Scan` and its reply, it selects the [`ShortScanReply`](super::ShortScanReply).
 const FLAG_HEADER_ONLY: u16 = 8;
 /// On an `Update`: [`ReceiptKey::Caller`].
 const FLAG_MATCH_CALLER: u16 = 16;

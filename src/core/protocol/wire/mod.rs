@@ -70,8 +70,8 @@ pub use replica_config::{ReplicaConfigReply, ReplicaConfigRequest};
 pub use replica_health::{LOST_ITEMS_PAGE_MAX, ReplicaHealth};
 pub use replication::{HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult};
 pub use request::{
-    GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, ScannedItem, StoredCopies, StoredCopy,
-    WriteMode,
+    GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, ScannedItem, ShortScanReply, StoredCopies,
+    StoredCopy, WriteMode,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
 pub use update::{Decision, ITEM_WAIT_MAX, UpdateReply, UpdateRequest, WaitRequest, WritePurpose};

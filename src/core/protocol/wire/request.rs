@@ -13,6 +13,7 @@
 //!   PutReply   dot u128 | write id u128 | versions u16 | token len u32 | token | count u16 | (node u128 | flags u8)*
 //!   Scan       partition u16 | limit u16 | table len u16 | table | after len u16 | after | quorum u8
 //!   ScanReply  more u8 | count u16 | (key len u16 | key | hash u64, 0 for none | record len u32 | live u8)*
+//!   ShortScanReply  digest u64 | has proposer u8 | [proposer u64] | ScanReply body
 //! ```
 //!
 //! An expiry is in Unix milliseconds. In a put, an expiry with the highest bit set is a TTL in milliseconds.
@@ -25,7 +26,7 @@ use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
 use crate::merkle::index_order;
 use crate::register::Revision;
-use crate::types::{Address, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
+use crate::types::{ActorId, Address, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, SingleValue, TokenSigner, Version};
 
 /// A client's request to read an item.
@@ -186,6 +187,18 @@ pub struct ScanReply {
     pub more: bool,
     /// The items, sorted by [`index_order`].
     pub items: Vec<ScannedItem>,
+}
+
+/// An owner's reply to the coordinator of a scan, with a digest in place of the deleted items. Since format level 3.
+/// The request and the reply have the flag [`Header::wants_header_only`](super::Header::wants_header_only).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShortScanReply {
+    /// The wrapping sum of the hashes of the omitted records.
+    pub digest: u64,
+    /// The owner's proposer ID for the partition, from after it has read the page.
+    pub proposer: Option<ActorId>,
+    /// The other items. If more keys follow, it ends with the last key that was read, even if that is deleted.
+    pub page: ScanReply,
 }
 
 /// An item in a [`ScanReply`], as the digest indexes of the owners that replied describe it.
@@ -505,6 +518,31 @@ impl Body for ScanReply {
             out.put_u32(item.bytes);
             out.put_u8(item.live.into());
         }
+    }
+}
+
+impl Body for ShortScanReply {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u64(self.digest);
+        out.put_u8(self.proposer.is_some().into());
+        if let Some(proposer) = self.proposer {
+            out.put_u64(proposer.as_u64());
+        }
+        self.page.encode(out);
+    }
+}
+
+impl ShortScanReply {
+    /// Decodes and checks the reply to `request`, like [`ScanReply::decode_for`].
+    pub fn decode_for(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let digest = reader.u64("digest")?;
+        let proposer = match reader.u8("has proposer")? {
+            0 => None,
+            1 => Some(ActorId::new(reader.u64("proposer")?)),
+            other => return Err(WireError::Field { what: "has proposer", found: other.into() }),
+        };
+        Ok(Self { digest, proposer, page: ScanReply::decode_for(request, reader.rest())? })
     }
 }
 

@@ -74,6 +74,10 @@ pub enum InjectedBug {
     ScanWithoutQuorum,
     /// Violates I20 (scans hide no writes): a scan reports the first owner's record hash although another one differs.
     ScanKeepsFirstHash,
+    /// Violates I41 (only agreed deletes are skipped): a scan omits all items that the coordinator has as deleted.
+    OmitDisputedTombstone,
+    /// Violates I41 (only agreed deletes are skipped): a cached tombstone run outlives a write in its interval.
+    KeepTombstoneRun,
     /// Deliberately violates I4 (unknown is not absent) and I5 (checksums are end to end): when a replica returns an
     /// item's metadata without the values, the coordinator treats the reply as the complete item.
     TreatHeaderAsItem,
@@ -258,7 +262,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 109] = [
+    pub const ALL: [Self; 111] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -290,6 +294,8 @@ impl InjectedBug {
         Self::GroupIgnoresPeerRows,
         Self::ScanWithoutQuorum,
         Self::ScanKeepsFirstHash,
+        Self::OmitDisputedTombstone,
+        Self::KeepTombstoneRun,
         Self::TreatHeaderAsItem,
         Self::DropSiblingValues,
         Self::VerifyBeforeFsync,

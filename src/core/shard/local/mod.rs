@@ -34,6 +34,7 @@ mod reads;
 mod repair;
 mod scrub;
 mod state;
+mod tombstone_runs;
 mod vote_check;
 mod vote_states;
 mod votes;
@@ -57,6 +58,7 @@ pub(super) use pending::{
 pub(super) use reads::CompletedRead;
 pub(super) use repair::PeerCopy;
 pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutation};
+pub(super) use tombstone_runs::{RunKind, RunScope, TombstoneRun, WatchedRead};
 pub use vote_states::VoteState;
 
 use bytes::Bytes;

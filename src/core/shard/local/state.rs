@@ -29,6 +29,7 @@ use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
 use super::repair::Repairs;
 use super::scrub::Scrubs;
+use super::tombstone_runs::TombstoneRuns;
 use super::vote_check::VoteCheck;
 use super::vote_states::{VoteState, VoteStates};
 use crate::anti_entropy::ExchangePair;
@@ -51,6 +52,7 @@ pub(crate) struct LocalState {
     pub(super) files: ChunkFiles,
     pub(super) trees: MerkleTrees,
     pub(super) scrubs: Scrubs,
+    pub(super) runs: TombstoneRuns,
     pub(super) digest_codec: DigestCodec,
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
@@ -130,6 +132,7 @@ impl LocalState {
             files: ChunkFiles::new(boot),
             trees,
             scrubs,
+            runs: TombstoneRuns::default(),
             digest_codec: DigestCodec::default(),
             incarnations: Incarnations::new(env.rng.next_u64()),
             readiness,
@@ -236,6 +239,10 @@ impl LocalState {
 
     pub(crate) fn repairs_mut(&mut self) -> &mut Repairs {
         &mut self.repairs
+    }
+
+    pub(crate) fn runs_mut(&mut self) -> &mut TombstoneRuns {
+        &mut self.runs
     }
 
     pub(crate) fn incarnation(&self, partition: PartitionId) -> u64 {
@@ -486,6 +493,7 @@ impl LocalState {
             }
         }
         let mut batch = std::mem::take(&mut self.batch);
+        self.runs.invalidate(env, &batch.mutations);
         batch.feed = self.feed.take_writes(now.instant, env, self.disk_level);
         self.durability.turn_waiters.extend(batch.feed.rows.last().map(|(id, _)| Waiter::FeedRows(id.sequence)));
         self.trees.write_checkpoints(&self.partitions, env.view.layout.partition_bits(), &mut batch);

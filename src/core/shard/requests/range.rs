@@ -26,7 +26,7 @@
 //! A linearizable item that is not final also needs one unless its proposer is counted, so that owner is asked too.
 //!
 //! Deleted items are compared like any others but are not returned. A page may therefore be empty without being the
-//! last one.
+//! last one. The read pool classifies them, and a page of nothing else is cached (see `local::tombstone_runs`).
 //!
 //! Fallbacks take no part in a range read, because they know only the writes that were sent to them.
 //!
@@ -49,16 +49,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_protocol::latency::WaitingRequest;
 use quorate_protocol::merkle::running_hash;
-use quorate_protocol::register::Revision;
+use quorate_protocol::register::{ProposalSummary, Revision};
 use quorate_protocol::replica::{
     ITEM_KEY_BYTES_MAX, ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row,
     sort_key_suffix,
 };
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{
-    ActorId, Address, Grouping, Hlc, Instant, PartitionId, SortKey, WallTime, end_of_prefix, plural,
+    ActorId, Address, Grouping, Hlc, Instant, PartitionId, SortKey, TableName, WallTime, end_of_prefix, plural,
 };
-use quorate_protocol::version::{Siblings, SingleValue, TokenSigner};
+use quorate_protocol::version::{Siblings, SingleValue, TokenSigner, Tombstone};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, Header, KeysReply, Kind, PageStatus,
@@ -71,7 +71,7 @@ use crate::env::{
     Correlation, Destination, InjectedBug, Output, Owners, RETRY_AFTER, Source, deadline_of, decode_failure,
     remaining_ms,
 };
-use crate::local::{ShardContext, ShardEvent};
+use crate::local::{RunKind, RunScope, ShardContext, ShardEvent, TombstoneRun, WatchedRead};
 use crate::quorum::{Slot, SlotSet};
 use crate::registers::confirms_read;
 
@@ -97,7 +97,7 @@ pub(crate) struct RangeCoordinator {
     /// The range reads that this shard is coordinating, by query ID.
     queries: BTreeMap<u64, RangeQuery>,
     /// The local query or peer that is waiting for each unfinished range read from storage.
-    pending_reads: BTreeMap<ReadId, RangeReader>,
+    pending_reads: BTreeMap<ReadId, (RangeReader, WatchedRead)>,
     /// The most recently assigned query ID.
     last_id: u64,
 }
@@ -133,6 +133,8 @@ struct RangeQuery {
     range: KeyRange,
     /// The rows of the range in this node's own copy, up to one page. Empty until storage delivers them.
     page: RangePage,
+    /// The summary that stands for `page` while the owners agree on it. If it is from the cache, `page` has no rows.
+    run: Option<TombstoneRun>,
     /// Owners that were asked or were skipped because they are down, including this node.
     contacted: SlotSet,
     /// The replicas from which the range read expects no further reply, because they have answered, failed or are down.
@@ -229,11 +231,18 @@ impl RangeCoordinator {
         let local_slot = local_slot.expect("a range is routed here only if this node owns its partition");
         let range = key_range(&request, partition, hash, cx.now().wall_time)?;
         let deadline = deadline_of(source, &frame.header);
-        let (read_id, query_id) = (cx.next_read_id(), self.last_id + 1);
-        self.last_id = query_id;
-        let was_unverified = cx.is_key_unverified(partition, &range.from);
-        self.pending_reads.insert(read_id, RangeReader::Local { query_id, was_unverified });
-        cx.read_range(read_id, range.clone());
+        self.last_id += 1;
+        let query_id = self.last_id;
+        let scope = scope_of(&range);
+        let run = cx.find_run(&scope);
+        let mut page = RangePage::default();
+        if let Some(run) = &run {
+            page.more = !run.covers(&scope);
+        } else {
+            let was_unverified = cx.is_key_unverified(partition, &range.from);
+            self.read(cx, range.clone(), RangeReader::Local { query_id, was_unverified });
+        }
+        let is_cached = run.is_some();
         let query = RangeQuery {
             source,
             frame,
@@ -244,7 +253,8 @@ impl RangeCoordinator {
             started_at: cx.now().instant,
             deadline,
             range,
-            page: RangePage::default(),
+            page,
+            run,
             contacted: [local_slot].into_iter().collect(),
             replied: SlotSet::default(),
             timed_out: SlotSet::default(),
@@ -260,7 +270,16 @@ impl RangeCoordinator {
         };
         cx.env_mut().track_request(partition, query.started_at);
         self.queries.insert(query_id, query);
+        if is_cached {
+            self.compare_page(cx, query_id, false);
+        }
         Ok(())
+    }
+
+    fn read(&mut self, cx: &mut ShardContext<'_>, range: KeyRange, reader: RangeReader) {
+        let read_id = cx.next_read_id();
+        self.pending_reads.insert(read_id, (reader, cx.watch_read(scope_of(&range))));
+        cx.read_range(read_id, range);
     }
 
     /// Handles the rows that storage has read for a range, by answering the peer or continuing the query that was
@@ -271,13 +290,16 @@ impl RangeCoordinator {
         read_id: ReadId,
         page: Result<RangePage, ReadError>,
     ) {
-        match (self.pending_reads.remove(&read_id), page) {
-            (None, _) => {}
-            (Some(RangeReader::Peer { source, correlation, .. }), Err(error)) => {
+        let Some((reader, read)) = self.pending_reads.remove(&read_id) else { return };
+        let run = page.as_ref().ok().and_then(|page| {
+            cx.cache_run(read, page.rows().map(|row| (row.key, row.tombstone)), page.more, || hash_of(page))
+        });
+        match (reader, page) {
+            (RangeReader::Peer { source, correlation, .. }, Err(error)) => {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
                 cx.env_mut().reply_failure(source, correlation, &failure);
             }
-            (Some(RangeReader::Peer { partition, source, correlation, hash, was_unverified }), Ok(page)) => {
+            (RangeReader::Peer { partition, source, correlation, hash, was_unverified }, Ok(page)) => {
                 cx.env_mut().counters.range_peer_rows += page.len() as u64;
                 let unverified = was_unverified || cx.is_unverified(partition) || !cx.env().owns(partition);
                 let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, it)| it.table().is_linearizable());
@@ -293,24 +315,44 @@ impl RangeCoordinator {
                     false => cx.env_mut().reply(source, bytes),
                 }
             }
-            (Some(RangeReader::Local { query_id, .. }), Err(error)) => {
+            (RangeReader::Local { query_id, .. }, Err(error)) => {
                 let Some(query) = self.queries.remove(&query_id) else { return };
                 query.fail(cx, Failure::new(FailureCode::Unreadable, error.to_string()));
             }
-            (Some(RangeReader::Local { query_id, was_unverified }), Ok(page)) => {
+            (RangeReader::Local { query_id, was_unverified }, Ok(page)) => {
                 cx.env_mut().counters.range_rows += page.len() as u64;
                 let Some(query) = self.queries.get_mut(&query_id) else { return };
-                // An unverified owner still coordinates if the request was forwarded to it or no other owner is up. The
-                // peers are compared with its page, but the page itself does not count toward R.
-                let is_unverified = was_unverified || cx.is_unverified(query.range.partition);
-                query.replied = query.contacted;
-                query.counted = if is_unverified { SlotSet::default() } else { query.contacted };
                 query.page = page;
-                query.read_time = cx.now().instant.since(query.started_at);
-                query.require_proposers(cx);
-                self.request_digests(cx, query_id);
+                query.run = run;
+                self.compare_page(cx, query_id, was_unverified);
             }
         }
+    }
+
+    /// Continues a query that has its local page.
+    fn compare_page(&mut self, cx: &mut ShardContext<'_>, query_id: u64, was_unverified: bool) {
+        let Some(query) = self.queries.get_mut(&query_id) else { return };
+        // An unverified owner still coordinates if the request was forwarded to it or no other owner is up. The peers
+        // are compared with its page, but the page itself does not count toward R.
+        let is_unverified = was_unverified || cx.is_unverified(query.range.partition);
+        query.replied = query.contacted;
+        query.counted = if is_unverified { SlotSet::default() } else { query.contacted };
+        query.read_time = cx.now().instant.since(query.started_at);
+        query.require_proposers(cx);
+        self.request_digests(cx, query_id);
+    }
+
+    /// Makes a query treat its tombstones one by one. If they are from the cache, it starts again to read them, and the
+    /// result is `true`.
+    fn abandon_run(&mut self, cx: &mut ShardContext<'_>, query_id: u64) -> bool {
+        let Some(query) = self.queries.get_mut(&query_id) else { return false };
+        let Some(run) = query.run.take() else { return false };
+        if !query.page.is_empty() {
+            return false;
+        }
+        cx.local_mut().runs_mut().remove(&scope_of(&query.range), &run);
+        self.restart(cx, query_id);
+        true
     }
 
     /// Asks more replicas to compare their rows with the local result of a range read. Contacts only as many as the
@@ -345,7 +387,7 @@ impl RangeCoordinator {
                 remaining_ms(now, query.deadline),
                 query.range.partition,
             );
-            let request = request.get_or_insert_with(|| digest_request(&query.range, &query.page));
+            let request = request.get_or_insert_with(|| digest_request(&query.range, &query.page, query.run.as_ref()));
             let bytes = Frame::encode(header, request);
             let partition = query.range.partition;
             let peers = &cx.env().peers;
@@ -362,7 +404,9 @@ impl RangeCoordinator {
             cx.env_mut().ping(peer, partition, now.instant);
         }
         if quorums.missing(query.counted).0 == 0 && query.awaited_proposers().count() == 0 {
-            self.finish_range(cx, query_id);
+            if query.missing_proposers.is_empty() || !self.abandon_run(cx, query_id) {
+                self.finish_range(cx, query_id);
+            }
         } else if query.contacted.difference(query.replied).count() == 0 {
             self.fail_range(cx, query_id);
         }
@@ -390,8 +434,14 @@ impl RangeCoordinator {
         }
         query.replied.insert(slot);
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::RangeDigestReply));
-        if let Some(Ok(RangeDigestReply { unverified: false, keys, proposer })) =
-            reply.map(|reply_frame| RangeDigestReply::decode(reply_frame.body.clone()))
+        let reply = reply.and_then(|frame| RangeDigestReply::decode(frame.body.clone()).ok());
+        let reply = reply.filter(|reply| !reply.unverified);
+        let differs = reply.as_ref().is_some_and(|reply| reply.keys.status != PageStatus::Same);
+        if differs && self.abandon_run(cx, query_id) {
+            return;
+        }
+        let Some(query) = self.queries.get_mut(&query_id) else { return };
+        if let Some(RangeDigestReply { keys, proposer, .. }) = reply
             && query.record_differences(keys)
         {
             query.counted.insert(slot);
@@ -416,15 +466,21 @@ impl RangeCoordinator {
         let header = cx.env_mut().route_peer_partition(source, partition, frame)?;
         let Some(header) = header else { return Ok(()) };
         self.check_capacity()?;
-        let read_id = cx.next_read_id();
         let correlation = header.correlation;
         let was_unverified = cx.is_key_unverified(partition, &from);
-        self.pending_reads.insert(read_id, RangeReader::Peer { partition, source, correlation, hash, was_unverified });
         let (limit, bytes, now) = (usize::MAX, usize::MAX, cx.now().wall_time);
-        cx.read_range(
-            read_id,
-            KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, grouping, now },
-        );
+        let range = KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, grouping, now };
+        let scope = scope_of(&range);
+        if cx.find_run(&scope).is_some_and(|run| run.covers(&scope) && run.digest == hash) {
+            let is_vote = TableName::is_linearizable_name(&scope.table);
+            let proposer = if is_vote { cx.reported_proposer(partition) } else { None };
+            let keys = KeysReply { status: PageStatus::Same, items: Vec::new() };
+            let reply = RangeDigestReply { unverified: !cx.env().owns(partition), keys, proposer };
+            let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
+            cx.env_mut().reply(source, Frame::encode(header, &reply));
+        } else {
+            self.read(cx, range, RangeReader::Peer { partition, source, correlation, hash, was_unverified });
+        }
         Ok(())
     }
 
@@ -434,11 +490,15 @@ impl RangeCoordinator {
         let query_ids = self.queries.iter().filter(|(_, query)| query.range.partition == partition);
         let query_ids: Vec<u64> = query_ids.map(|(query_id, _)| *query_id).collect();
         for query_id in query_ids {
-            let Some(query) = self.queries.remove(&query_id) else { continue };
-            let (source, correlation) = (query.source, query.frame.header.correlation);
-            if let Err(failure) = self.handle_range(cx, source, query.frame) {
-                cx.env_mut().reply_failure(source, correlation, &failure);
-            }
+            self.restart(cx, query_id);
+        }
+    }
+
+    fn restart(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
+        let Some(RangeQuery { source, frame, .. }) = self.queries.remove(&query_id) else { return };
+        let correlation = frame.header.correlation;
+        if let Err(failure) = self.handle_range(cx, source, frame) {
+            cx.env_mut().reply_failure(source, correlation, &failure);
         }
     }
 
@@ -551,6 +611,10 @@ impl RangeCoordinator {
             }
             let needs_point_read = query.mismatched_keys.contains(key) || cx.is_unsynced(key);
             let row = row.filter(|row| !needs_point_read && row.record.len() <= query.record_bytes_max());
+            if row.and_then(|row| row.tombstone).is_some_and(|it| !query.lacks_proposer(cx, it.proposal)) {
+                continue;
+            }
+            let row = row.filter(|row| row.tombstone.is_none());
             if let Some(mut single) = row.and_then(|row| query.decode_single_value(row)) {
                 if query.request.without_values {
                     single.value = &[];
@@ -616,7 +680,15 @@ impl RangeQuery {
             return;
         }
         let partition = self.range.partition;
-        for proposal in self.page.rows().filter_map(|row| Siblings::proposal_summary_of(row.record)) {
+        let of_row = |row: RangeRow<'_>| match row.tombstone {
+            Some(tombstone) => tombstone.proposal,
+            None => Siblings::proposal_summary_of(row.record),
+        };
+        let proposals = match &self.run {
+            Some(run) => run.proposals.clone(),
+            None => self.page.rows().filter_map(of_row).collect(),
+        };
+        for proposal in proposals {
             let proposer = proposal.proposer;
             if cx.needs_proposer(partition, proposal, self.horizon) && self.missing_proposers.insert(proposer) {
                 self.proposer_candidates = self.proposer_candidates.union(cx.proposer_candidates(partition, proposer));
@@ -642,17 +714,21 @@ impl RangeQuery {
         if cx.env().has_bug(InjectedBug::RangeIgnoresPromise) {
             is_confirmed = true;
         }
+        !is_confirmed
+            || self.lacks_proposer(cx, item.proposal_summary())
+            || item.versions().iter().any(|version| version.expires_at.is_expired(cx.now().wall_time))
+    }
+
+    /// Returns whether `proposal` may have a successor that only an uncounted owner has.
+    fn lacks_proposer(&self, cx: &ShardContext<'_>, proposal: Option<ProposalSummary>) -> bool {
         let mut horizon = self.horizon;
         if cx.env().has_bug(InjectedBug::TakeHorizonLast) {
             horizon = cx.env().purge.horizon;
         }
-        let lacks_proposer = item.proposal_summary().is_some_and(|proposal| {
+        proposal.is_some_and(|proposal| {
             self.missing_proposers.contains(&proposal.proposer)
                 && cx.needs_proposer(self.range.partition, proposal, horizon)
-        });
-        !is_confirmed
-            || lacks_proposer
-            || item.versions().iter().any(|version| version.expires_at.is_expired(cx.now().wall_time))
+        })
     }
 
     fn wake_at(&self) -> Instant {
@@ -690,8 +766,12 @@ impl RangeQuery {
     }
 
     /// Returns the item keys that this node or a peer in the read quorum has, in the order of the range. Each key comes
-    /// with its local row, if there is one.
+    /// with its local row, if there is one. Only the last key of an agreed run matters.
     fn merged_keys(&self) -> Vec<(&[u8], Option<RangeRow<'_>>)> {
+        if let Some(run) = &self.run {
+            let row = RangeRow { key: &run.last, hash: 0, record: &[], tombstone: Some(Tombstone::default()) };
+            return vec![(row.key, Some(row))];
+        }
         let mut keys: Vec<_> = self.page.rows().map(|row| (row.key, Some(row))).collect();
         if self.mismatched_keys.is_empty() {
             return keys;
@@ -853,9 +933,12 @@ fn storage_bounds(request: &RangeRequest, hash: KeyHash) -> Result<(Bytes, Bytes
 ///
 /// If `page` ends before the range does, the request covers only the keys up to the last local row, so that both nodes
 /// hash the same interval.
-fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
+fn digest_request(range: &KeyRange, page: &RangePage, run: Option<&TombstoneRun>) -> RangeDigestRequest {
     let (mut from, mut until) = (range.from.clone(), range.until.clone());
-    if page.more
+    if let Some(run) = run {
+        from = run.from.clone();
+        until = run.until.clone();
+    } else if page.more
         && let Some(last) = page.rows().next_back()
     {
         match range.reverse {
@@ -863,7 +946,7 @@ fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
             false => until = [last.key, &[0]].concat().into(),
         }
     }
-    let hash = running_hash(page.rows().map(|row| (row.key, row.hash)));
+    let hash = run.map_or_else(|| hash_of(page), |run| run.digest);
     let grouping = range.grouping.clone();
     RangeDigestRequest { partition: range.partition, from, until, reverse: range.reverse, hash, grouping }
 }
@@ -872,11 +955,25 @@ fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
 /// rows in the range and they hash to the coordinator's `hash`. Otherwise it lists the key and hash of every row in
 /// `page`.
 fn digest_reply(page: &RangePage, hash: u64) -> KeysReply {
-    if !page.more && running_hash(page.rows().map(|row| (row.key, row.hash))) == hash {
+    if !page.more && hash_of(page) == hash {
         return KeysReply { status: PageStatus::Same, items: Vec::new() };
     }
     let status = if page.more { PageStatus::More } else { PageStatus::All };
     KeysReply { status, items: page.rows().map(|row| (Bytes::copy_from_slice(row.key), row.hash)).collect() }
+}
+
+fn hash_of(page: &RangePage) -> u64 {
+    running_hash(page.rows().map(|row| (row.key, row.hash)))
+}
+
+fn scope_of(range: &KeyRange) -> RunScope {
+    RunScope {
+        kind: if range.reverse { RunKind::ReverseRange } else { RunKind::Range },
+        partition: range.partition,
+        table: range.from.slice_ref(ItemKey::table_of(&range.from)),
+        from: range.from.clone(),
+        until: range.until.clone(),
+    }
 }
 
 const _: () = assert!(RANGE_ROWS_MAX >= RANGE_ITEMS_MAX as usize, "a storage page must fit the largest client page");

@@ -215,7 +215,10 @@ impl Storage for TestDisk {
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
-        self.scans.push((id, range.read(&mut MapCursor::new(&self.rows(partition)))));
+        let rows = self.rows(partition);
+        let mut page = range.read(&mut MapCursor::new(&rows));
+        range.add_tombstones(&mut page, || MapCursor::new(&rows));
+        self.scans.push((id, page));
     }
 
     fn list_digests(&mut self, id: ReadId, range: DigestRange) {

@@ -46,7 +46,7 @@ fn check_partition(
     partition: PartitionId,
     missing: &mut MissingFiles,
 ) -> io::Result<()> {
-    let mut range = ScanRange { table: CHUNKS_TABLE.into(), after: None, limit: PAGE_ROWS };
+    let mut range = ScanRange::new(CHUNKS_TABLE.into(), None, PAGE_ROWS);
     let read_page = |range: &ScanRange| match read_scan_page(database, partition, range) {
         Err(ReadError(error)) if database.is_corrupt(CfName::Partition(partition)) => {
             tracing::warn!(%partition, error, "cannot check all chunk files; the next scrub checks the rest");

@@ -141,7 +141,7 @@ fn scan_all(
 ) -> Vec<Bytes> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        storage.scan(ReadId::new(2), partition, ScanRange { table: table.clone(), after, limit });
+        storage.scan(ReadId::new(2), partition, ScanRange::new(table.clone(), after, limit));
         let Event::Completed(ReadCompletion::Scan { result, .. }) = next_event(events) else {
             unreachable!("expected a scan completion");
         };

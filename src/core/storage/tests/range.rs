@@ -136,8 +136,8 @@ fn page_limit_ignores_tombstones_and_always_admits_one_row() {
     };
     assert_eq!(sorts(KeyRange { limit: 1, ..full_range() }), ("ab".to_owned(), true));
     assert_eq!(sorts(KeyRange { limit: 1, reverse: true, ..full_range() }), ("fe".to_owned(), true));
-    assert_eq!(sorts(KeyRange { bytes: 1, ..full_range() }), ("a".to_owned(), true));
-    assert_eq!(sorts(KeyRange { bytes: 1, reverse: true, ..full_range() }), ("f".to_owned(), true));
+    assert_eq!(sorts(KeyRange { bytes: 1, ..full_range() }), ("ab".to_owned(), true));
+    assert_eq!(sorts(KeyRange { bytes: 1, reverse: true, ..full_range() }), ("fe".to_owned(), true));
     assert_eq!(sorts(full_range()), ("abcdef".to_owned(), false));
     assert_eq!(sorts(KeyRange { until: full_range().from, ..full_range() }), (String::new(), false));
 }

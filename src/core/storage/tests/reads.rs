@@ -117,7 +117,7 @@ fn corrupt_table_file_is_an_error_and_never_absent() {
         }
         assert!((1..=16).contains(&unreadable), "{unreadable} unreadable; expected one or two blocks");
     }
-    let all = ScanRange { table: Bytes::new(), after: None, limit: 1000 };
+    let all = ScanRange::new(Bytes::new(), None, 1000);
     assert_eq!(scan(&mut storage, &events, all).items.len(), 200, "a scan must not read records");
     // A scrub must fail instead of reporting the remaining records as lost.
     storage.scrub(ReadId::new(5), ScrubRange { partition: ZERO, after: Bytes::new(), bytes: u64::MAX });
@@ -189,7 +189,7 @@ fn scan_of_a_small_table_does_not_sort_the_memtable() {
         let (mut found, mut after) = (Vec::new(), None);
         loop {
             let table = Bytes::from_static(b"rare");
-            let page = scan(&mut storage, &events, ScanRange { table, after: after.clone(), limit });
+            let page = scan(&mut storage, &events, ScanRange::new(table, after.clone(), limit));
             assert!(page.items.len() <= limit.max(1));
             assert!(!page.more || !page.items.is_empty(), "an empty page with `more` would loop forever");
             found.extend(keys_of(&page));
@@ -203,10 +203,10 @@ fn scan_of_a_small_table_does_not_sort_the_memtable() {
     }
     let unflushed = store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     assert!(unflushed > SCAN_MEMTABLE_ENTRIES_MAX, "scans that sort this memtable also flush it");
-    let large = scan(&mut storage, &events, ScanRange { table: "t".into(), after: None, limit: usize::MAX });
+    let large = scan(&mut storage, &events, ScanRange::new("t".into(), None, usize::MAX));
     assert_eq!(large.items.len() as u64, SCAN_MEMTABLE_ENTRIES_MAX + 1);
-    let none = scan(&mut storage, &events, ScanRange { table: Bytes::from_static(b"rar"), after: None, limit: 9 });
-    assert_eq!(none, ScanPage { items: Vec::new(), more: false }, "a prefix of a table's name is another table");
+    let none = scan(&mut storage, &events, ScanRange::new(Bytes::from_static(b"rar"), None, 9));
+    assert_eq!(none, ScanPage::default(), "a prefix of a table's name is another table");
 }
 
 /// All items of a key share one memtable bucket, which turns from a list into a skip list as it grows.
@@ -233,9 +233,9 @@ fn key_with_many_sort_keys_is_read_and_scanned_in_order() {
                 assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"2"[..]), "in {location}");
             }
         }
-        let all = scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: usize::MAX });
+        let all = scan(&mut storage, &events, ScanRange::new(Bytes::new(), None, usize::MAX));
         assert!(keys_of(&all) == expected, "wrong keys or order in {location}: found {}", all.items.len());
-        let rest = ScanRange { table: Bytes::new(), after: ItemKey::from_bytes(expected[700].clone()), limit: 500 };
+        let rest = ScanRange::new(Bytes::new(), ItemKey::from_bytes(expected[700].clone()), 500);
         assert_eq!(keys_of(&scan(&mut storage, &events, rest)), expected[701..1201], "in {location}");
         flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
     }
@@ -250,7 +250,7 @@ fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
     let shard_handle = store.shard_handle(callbacks);
     let mut storage = shard_handle.storage();
     let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
-    let all = || ScanRange { table: Bytes::new(), after: None, limit: usize::MAX };
+    let all = || ScanRange::new(Bytes::new(), None, usize::MAX);
     storage
         .commit(&indexed_batch((0..2).map(|n| put(0, &item_key("t", n, b""), &random_bytes(n, 1 << 20))).collect()))
         .unwrap();
@@ -281,7 +281,7 @@ fn repeatedly_scanned_memtable_is_flushed() {
     let entries = unflushed();
     for _ in 0..=SORTED_ENTRIES_MAX / entries {
         assert_eq!(unflushed(), entries);
-        scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
+        scan(&mut storage, &events, ScanRange::new(Bytes::new(), None, 1));
     }
     assert_eq!(unflushed(), 0);
 }
@@ -314,7 +314,7 @@ fn scan_starts_no_flush_while_one_is_pending() {
     for unflushed in [0, 2 * (1 + SCAN_MEMTABLE_ENTRIES_MAX)] {
         storage.commit(&oversized_memtable_batch(0)).unwrap();
         for _ in 0..=SORTED_ENTRIES_MAX / SCAN_MEMTABLE_ENTRIES_MAX {
-            scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
+            scan(&mut storage, &events, ScanRange::new(Bytes::new(), None, 1));
         }
         assert_eq!(number(NUM_ENTRIES_ACTIVE_MEM_TABLE), unflushed);
         assert_eq!(number(NUM_IMMUTABLE_MEM_TABLE), 1);
@@ -369,7 +369,7 @@ fn full_read_queue_fails_reads_without_blocking() {
     };
     let shard_handle = store.shard_handle(ShardCallbacks { completed: Arc::new(completed), ..callbacks });
     let mut storage = shard_handle.storage();
-    let range = ScanRange { table: Bytes::new(), after: None, limit: 1 };
+    let range = ScanRange::new(Bytes::new(), None, 1);
     storage.scan(ReadId::new(0), ZERO, range.clone());
     entered.recv_timeout(DEADLINE).unwrap();
     for n in 1..=u64::try_from(JOBS_MAX).unwrap() {

@@ -24,7 +24,7 @@ use crate::value::{Item, Number, Value};
 
 /// Maximum number of operands on the right of `IN`, as at AWS.
 const IN_OPERANDS_MAX: usize = 100;
-/// The [work](Condition::work) at which a page ends. A condition that needs more for an empty item is refused.
+/// The [work](Condition::work) at which a page pauses. A condition that needs more for an empty item is refused.
 pub(crate) const WORK_BYTES_MAX: usize = 32 << 20;
 /// The types that have an order.
 pub(super) const ORDERED_TYPES: &[&str] = &["S", "N", "B"];

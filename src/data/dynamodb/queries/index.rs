@@ -10,10 +10,10 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use quorate_model::item_store::read_page;
 use quorate_model::registers::Snapshot;
-use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::types::Address;
 use quorate_protocol::wire::GetReply;
 
-use super::page::{PAGE_BYTES, PAGE_TIME, Page, PageBuilder, Select, parse_stored_key_cursor, stored_key_cursor};
+use super::page::{PAGE_BYTES, Page, PageBuilder, Select};
 use super::range::{KeyRange, Position, check_start, invalid_sort_key};
 use super::scan::Segment;
 use crate::capacity::{Capacity, IndexCapacity};
@@ -41,7 +41,6 @@ pub(super) struct IndexRead<'a, S> {
     table: LeasedTable<S>,
     requester: &'a dyn Requester,
     page: IndexPage,
-    deadline: Instant,
 }
 
 /// The state of an [`IndexRead`].
@@ -82,7 +81,7 @@ impl<'a, S: Store> IndexRead<'a, S> {
             index = find(&table);
         }
         let page = IndexPage::new(builder, index.ok_or_else(|| no_such_index(name))?, &table.definition().key_schema)?;
-        Ok(Self { deadline: table.store.instant().after(PAGE_TIME), table, requester, page })
+        Ok(Self { table, requester, page })
     }
 
     /// Runs a `Query`. `name` is the table's name as the request has it.
@@ -113,13 +112,11 @@ impl<'a, S: Store> IndexRead<'a, S> {
                 address.set_sort(sort).map(|()| address).map_err(|_| invalid_sort_key())
             };
             let found = read_page(&self.table.store, request).await.map_err(|error| Error::from_store::<S>(&error))?;
-            self.deadline = self.deadline.after(found.reread_time);
             let entries = found.items.into_iter().map(|(sort, reply)| Ok((at(sort)?, reply)));
             let entries = entries.collect::<Result<_, Error>>()?;
             cursor = self.add(entries).await?;
             let Some(last) = found.last_key else { break };
-            let position = at(last.clone())?;
-            cursor = cursor.or_else(|| self.early_end(&position));
+            cursor = cursor.or_else(|| self.early_end());
             range.advance(last);
         }
         self.finish(name, cursor).await
@@ -137,8 +134,7 @@ impl<'a, S: Store> IndexRead<'a, S> {
             let skipped = self.page.skipped();
             cursor = self.add(entries).await?;
             walk.discount(self.page.skipped() - skipped);
-            let position = walk.position().filter(|_| !walk.is_finished());
-            cursor = cursor.or_else(|| self.early_end(position?));
+            cursor = cursor.or_else(|| self.early_end().filter(|_| !walk.is_finished()));
         }
         self.finish(name, cursor).await
     }
@@ -154,11 +150,13 @@ impl<'a, S: Store> IndexRead<'a, S> {
                 let entry = Entry::decode(&definition, index, address.clone(), &reply);
                 batch.push(entry.inspect_err(|_| indexes::repair_later(&self.table, index, &address))?);
             }
-            let Some(last) = batch.last() else { return Ok(None) };
+            if batch.is_empty() {
+                return Ok(None);
+            }
             if self.add_batch(&batch).await? {
                 return Ok(self.page.last_key(&definition.key_schema));
             }
-            if let Some(cursor) = self.early_end(&last.address).filter(|_| entries.len() > 0) {
+            if let Some(cursor) = self.early_end().filter(|_| entries.len() > 0) {
                 return Ok(Some(cursor));
             }
         }
@@ -188,12 +186,13 @@ impl<'a, S: Store> IndexRead<'a, S> {
         Ok(false)
     }
 
-    /// Returns a `LastEvaluatedKey` if the page must end at the entry `position`, although it is not full.
-    fn early_end(&self, position: &Address) -> Option<Item> {
-        let must_end = self.page.read_bytes >= READ_BYTES_MAX || self.table.store.instant() >= self.deadline;
-        let schema = &self.table.definition().key_schema;
-        // The keys of an item cannot be recovered from a deleted entry.
-        must_end.then(|| self.page.last_key(schema).unwrap_or_else(|| stored_key_cursor(position)))
+    /// Returns a `LastEvaluatedKey` if the page must end, although it is not full.
+    fn early_end(&self) -> Option<Item> {
+        if self.page.read_bytes >= READ_BYTES_MAX {
+            self.page.last_key(&self.table.definition().key_schema)
+        } else {
+            None
+        }
     }
 
     /// Completes the page. Fails if the index has been deleted, because writes have then stopped maintaining it.
@@ -322,9 +321,6 @@ impl IndexPage {
     /// Returns the place of an `ExclusiveStartKey`, which has exactly the key attributes of the table and the index.
     fn start_address(&self, table: &TableDefinition, key: &Item, nonce: u64) -> Result<Address, Error> {
         let Self { index, bounds, .. } = self;
-        if let Some(address) = parse_stored_key_cursor(index.id.storage(), key) {
-            return Ok(address);
-        }
         let schema = &table.key_schema;
         let has_only_keys = key.keys().all(|name| schema.contains(name) || index.is_key_attribute(name));
         let (true, Ok(item), Some(index_key)) = (has_only_keys, schema.encode_item_key(key), index.key_of(key)) else {

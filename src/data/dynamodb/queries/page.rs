@@ -1,15 +1,13 @@
 //! The parameters and the result that `Query` and `Scan` share.
 //!
-//! `Limit` and the size of a page count the items that exist, before the filter and the projection. Deleted items do
-//! not shorten a page, because some applications take a short page for the last one. Only [`PAGE_TIME`] and the
-//! [work](Condition::work) of an expensive filter do.
+//! `Limit` and the size of a page count the items that exist, before the filter and the projection. Nothing else ends
+//! a page, because some applications take a short page for the last one. A page that outlasts its request fails,
+//! unless it has too many live items for any retry to succeed: see [`PageBuilder::end_in_time`].
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use quorate_model::registers::Snapshot;
-use quorate_protocol::types::{self, Address};
+use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::GetReply;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -20,18 +18,17 @@ use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BY
 use crate::items::StoredItem;
 use crate::key::{EncodedKey, KeySchema};
 use crate::tables::{LeasedTable, TableName};
-use crate::value::{Item, Value, item_size, json_size};
+use crate::value::{Item, item_size, json_size};
 use crate::{Error, Requester, Store};
 
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
-/// The time after which a page takes no further batch of items, well before its request would time out.
-///
-/// A query does not count the time for rows that need a round of their own. Applications take a short page for the
-/// last one, whereas SDKs retry after a timeout, and the retry finds those rows repaired.
-pub(super) const PAGE_TIME: Duration = Duration::from_secs(2);
-/// The only attribute of a cursor that holds a stored key. Its value is a list, which no key attribute can be.
-const STORED_KEY_ATTRIBUTE: &str = "QuorateStoredKey";
+/// The time for which a page leaves the thread to other requests, after each [`WORK_BYTES_MAX`] of its filter.
+const FILTER_PAUSE: Duration = Duration::from_millis(1);
+/// The time after which a page that gets its items one by one ends, if it has [`SLOW_PAGE_ITEMS`].
+const SLOW_PAGE_TIME: Duration = Duration::from_secs(8);
+/// The number of live items that shows a page to be slow for another reason than tombstones.
+const SLOW_PAGE_ITEMS: usize = 1_000;
 
 /// The contents of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,8 +79,11 @@ pub(super) struct PageBuilder {
     page: Page,
     /// The size of the items that were evaluated.
     bytes: usize,
-    /// The [work](Condition::work) of the filter on those items.
+    /// The [work](Condition::work) of the filter since the last pause.
     work: usize,
+    /// The end of [`SLOW_PAGE_TIME`], if that applies.
+    slow_at: Option<Instant>,
+    is_slow: bool,
     /// An upper bound on the JSON of the items in the page.
     json_bytes: usize,
     /// The highest version of the table's definition that an envelope has named.
@@ -114,6 +114,8 @@ impl PageBuilder {
             page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
             bytes: 0,
             work: 0,
+            slow_at: None,
+            is_slow: false,
             json_bytes: 0,
             definition_version: 0,
             limit,
@@ -125,6 +127,12 @@ impl PageBuilder {
             filter: expressions.condition,
             key_condition: expressions.key_condition,
         })
+    }
+
+    /// Lets a page with many items end shortly before its request times out. A megabyte can take 100,000 gets, which a
+    /// retry would only repeat, so the table could otherwise never be read over a slow link.
+    pub(super) fn end_in_time(&mut self, now: Instant) {
+        self.slow_at = Some(now.after(SLOW_PAGE_TIME));
     }
 
     /// Returns the number of items until the page reaches its `Limit`.
@@ -155,6 +163,12 @@ impl PageBuilder {
         address: &Address,
         item: StoredItem,
     ) -> Result<Option<Item>, Error> {
+        if self.work >= WORK_BYTES_MAX {
+            self.work = 0;
+            table.store.sleep(FILTER_PAUSE).await;
+        }
+        self.is_slow =
+            self.page.scanned_count >= SLOW_PAGE_ITEMS && self.slow_at.is_some_and(|at| table.store.instant() >= at);
         let envelope = table.visible(address, item).await?;
         self.definition_version = self.definition_version.max(envelope.definition_version);
         Ok(envelope.into_image())
@@ -178,7 +192,7 @@ impl PageBuilder {
                 items.push(to_raw_value(returned).expect("an item has strings as keys"));
             }
         }
-        Ok(self.items_left() == 0 || self.bytes_left() == 0 || self.work >= WORK_BYTES_MAX)
+        Ok(self.items_left() == 0 || self.bytes_left() == 0 || self.is_slow)
     }
 
     /// Renews the lease. Fails if the table has been deleted, because its purge may have removed items from the page.
@@ -207,23 +221,6 @@ impl PageBuilder {
     ) -> Page {
         Page { last_evaluated_key, consumed_capacity, ..self.page }
     }
-}
-
-/// Returns a cursor for an address from which no key can be recovered: that of an index entry, or of a deleted item
-/// whose partition key is known only as a digest.
-///
-/// A page that finds nothing else until its time limit would otherwise have no cursor, and never get further.
-pub(super) fn stored_key_cursor(address: &Address) -> Item {
-    let parts = [address.key(), address.sort()].map(|part| Value::String(STANDARD.encode(part)));
-    Item::from([(STORED_KEY_ATTRIBUTE.to_owned(), Value::List(parts.into()))])
-}
-
-/// Returns the address in `table` of an `ExclusiveStartKey` that is a [`stored_key_cursor`].
-pub(super) fn parse_stored_key_cursor(table: &types::TableName, key: &Item) -> Option<Address> {
-    let Value::List(parts) = key.get(STORED_KEY_ATTRIBUTE).filter(|_| key.len() == 1)? else { return None };
-    let [Value::String(partition), Value::String(sort)] = parts.as_slice() else { return None };
-    let decode = |part: &str| STANDARD.decode(part).ok().map(Into::into);
-    Address::new(table.as_bytes().clone(), decode(partition)?, decode(sort)?).ok()
 }
 
 /// Encodes an `ExclusiveStartKey`.

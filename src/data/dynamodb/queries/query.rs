@@ -2,13 +2,12 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
 use quorate_model::item_store::read_page;
 use quorate_protocol::access::AccessLevel;
 use serde::Deserialize;
 
 use super::index::IndexRead;
-use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, encode_start_key};
+use super::page::{Page, PageBuilder, PageParameters, encode_start_key};
 use super::range::{KeyRange, Position, invalid_sort_key};
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, SortCondition, Values};
 use crate::key::KeySchema;
@@ -82,6 +81,7 @@ impl Request for Query {
         let leased = session.table(&self.table_name).await?;
         let start = self.exclusive_start_key.map(|key| key.0);
         if let Some(index) = page.index_name.take() {
+            page.end_in_time(session.store.instant());
             let read = IndexRead::open(leased, session.requester, &index, page).await?;
             return read.query(&self.table_name, condition, self.scan_index_forward, start).await;
         }
@@ -96,7 +96,7 @@ impl Request for Query {
             range.resume(encode_start_key(schema, &key)?)?;
         }
         page.filter.as_ref().map(|filter| filter.check_query_filter(&|name| schema.contains(name))).transpose()?;
-        let last_key = fill(session, &leased, partition, range, &mut page).await?;
+        let last_key = fill(session, &leased, range, &mut page).await?;
         page.finish(&self.table_name, leased, last_key).await
     }
 }
@@ -105,17 +105,14 @@ impl Request for Query {
 async fn fill<S: Store>(
     session: &Session<'_, S>,
     leased: &LeasedTable<S>,
-    partition: Value,
     mut range: KeyRange,
     page: &mut PageBuilder,
 ) -> Result<Option<Item>, Error> {
     let store = &session.store;
     let table = leased.definition();
-    let mut deadline = store.instant().after(PAGE_TIME);
     while let Some(request) = range.request(table.storage(), page.items_left(), page.bytes_left()) {
         let mut address = request.first.clone();
         let found = read_page(store, request).await.map_err(|error| Error::from_store::<S>(&error))?;
-        deadline = deadline.after(found.reread_time);
         if found.items.is_empty() && session.database.has_bug(InjectedBug::QueryEndsAtEmptyRange) {
             break;
         }
@@ -128,9 +125,6 @@ async fn fill<S: Store>(
             }
         }
         let Some(last) = found.last_key else { break };
-        if store.instant() >= deadline {
-            return key_at(&table.key_schema, partition, &last).map(Some);
-        }
         range.advance(last);
     }
     Ok(None)
@@ -150,13 +144,4 @@ fn sort_range(schema: &KeySchema, condition: Option<&SortCondition>) -> Result<R
         Some(SortCondition::Between(low, high)) => at(low)?..after(high)?,
         Some(SortCondition::BeginsWith(value)) => at(value)?..Position::after_prefix(&schema.encode_sort(value)?),
     })
-}
-
-/// Returns the primary key with the stored sort key `sort`, whose item may be deleted.
-fn key_at(schema: &KeySchema, partition: Value, sort: &Bytes) -> Result<Item, Error> {
-    let mut key = Item::from([(schema.partition.name.clone(), partition)]);
-    if let Some(attribute) = &schema.sort {
-        key.insert(attribute.name.clone(), attribute.decode(sort).ok_or_else(invalid_sort_key)?);
-    }
-    Ok(key)
 }

@@ -10,8 +10,7 @@ use quorate_protocol::wire::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeRequest};
 use crate::key::EncodedKey;
 use crate::{Error, ErrorKind};
 
-/// The size that a range read may have beyond the rest of the page. Records are larger than their items, and deleted
-/// items have records too.
+/// The size that a range read may have beyond the rest of the page. Records are larger than their items.
 const RANGE_SPARE_BYTES: usize = 256 * 1024;
 
 /// A place in the order of stored sort keys.

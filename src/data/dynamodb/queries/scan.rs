@@ -12,14 +12,11 @@ use serde::Deserialize;
 
 use super::TableWalk;
 use super::index::IndexRead;
-use super::page::{
-    PAGE_TIME, Page, PageBuilder, PageParameters, encode_start_key, invalid_start_key, parse_stored_key_cursor,
-    stored_key_cursor,
-};
+use super::page::{Page, PageBuilder, PageParameters, encode_start_key, invalid_start_key};
 use crate::error::Violations;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
 use crate::operations::Request;
-use crate::tables::{LeasedTable, TableDefinition, TableName};
+use crate::tables::{LeasedTable, TableName};
 use crate::value::{Item, UniqueMap, Value};
 use crate::{Error, Session, Store};
 
@@ -76,6 +73,7 @@ impl Request for Scan {
                 ..Parameters::default()
             },
         })?;
+        page.end_in_time(session.store.instant());
         let segment = Segment::new(self.segment, self.total_segments)?;
         let leased = session.table(&self.table_name).await?;
         let start = self.exclusive_start_key.map(|key| key.0);
@@ -84,7 +82,8 @@ impl Request for Scan {
             return read.scan(&self.table_name, segment, start).await;
         }
         let table = leased.definition();
-        let start = start.map(|key| start_address(table, &key)).transpose()?;
+        let start = start.map(|key| encode_start_key(&table.key_schema, &key)).transpose()?;
+        let start = start.map(|key| key.address(table.storage()));
         let walk = segment.walk(&session.store, table.storage(), start.as_ref())?.expecting(page.items_left());
         let last_key = fill(session, &leased, walk, &mut page).await?;
         page.finish(&self.table_name, leased, last_key).await
@@ -98,32 +97,16 @@ async fn fill<S: Store>(
     mut walk: TableWalk<S>,
     page: &mut PageBuilder,
 ) -> Result<Option<Item>, Error> {
-    let store = &session.store;
-    let table = leased.definition();
-    let schema = &table.key_schema;
-    let deadline = store.instant().after(PAGE_TIME);
-    let mut last_item_key = None;
     while let Some(batch) = walk.next_batch().await? {
         for (address, reply) in batch {
-            let Some(item) = page.decode(leased, &address, reply).await? else { continue };
-            last_item_key = Some(schema.key_of(&item));
-            if page.add(&item, session.requester)? {
-                return Ok(last_item_key);
+            if let Some(item) = page.decode(leased, &address, reply).await?
+                && page.add(&item, session.requester)?
+            {
+                return Ok(Some(leased.definition().key_schema.key_of(&item)));
             }
-        }
-        if let Some(position) = walk.position().filter(|_| store.instant() >= deadline && !walk.is_finished()) {
-            return Ok(Some(schema.decode(position).or(last_item_key).unwrap_or_else(|| stored_key_cursor(position))));
         }
     }
     Ok(None)
-}
-
-/// Returns the address of an `ExclusiveStartKey`, which may be a [`stored_key_cursor`].
-fn start_address(table: &TableDefinition, key: &Item) -> Result<Address, Error> {
-    if let Some(address) = parse_stored_key_cursor(table.storage(), key) {
-        return Ok(address);
-    }
-    Ok(encode_start_key(&table.key_schema, key)?.address(table.storage()))
 }
 
 /// One of the parts of a parallel scan.

@@ -1,8 +1,8 @@
 //! Iteration over the items of a table, in the order of their key hashes.
 //!
-//! A walk lists keys from a majority of each partition's owners, and then gets every listed item. It also gets those
-//! that are listed as deleted, because that delete may never be chosen. Each item is therefore read linearizably, at
-//! some time during the walk. An item that exists throughout is returned exactly once.
+//! A walk lists keys from a majority of each partition's owners, and then gets every listed item. The listing omits
+//! agreed tombstones. The walk gets the other deleted items too, because their deletes may never be chosen. Each item
+//! is thus read linearizably, at some time during the walk. An item that exists throughout is returned exactly once.
 //!
 //! The walk reads little ahead of its caller. Listings start short and grow with the number of keys passed, and several
 //! partitions are listed at a time only while they turn out to have few keys.
@@ -157,7 +157,7 @@ struct KeyQueue {
     wanted: usize,
     /// The number of items that were read and had a value.
     found: usize,
-    /// The number of items that were read and had none.
+    /// The number of items that were read and had none, and an estimate of those that listings have omitted.
     absent: usize,
     position: Option<Address>,
 }
@@ -215,6 +215,9 @@ impl KeyQueue {
     /// Adds the reply to the next of [`Self::scans`]. Returns whether the reply after it is needed too.
     fn add_page(&mut self, order: ScanOrder, page: ScanReply) -> bool {
         let Some(mut next) = self.next.take() else { return false };
+        if page.more && page.items.last().is_some_and(|last| !last.live) {
+            self.absent += usize::from(self.keys_wanted()).saturating_sub(page.items.len());
+        }
         for item in page.items {
             // Skip malformed keys, which no request could address.
             if let Some((hash, address)) = ItemKey::parse(&item.key) {

@@ -437,7 +437,7 @@ fn dead_entries_neither_show_nor_shorten_a_page_and_are_removed() {
 }
 
 #[test]
-fn page_that_times_out_among_dead_entries_still_advances() {
+fn slow_page_does_not_end_among_dead_entries() {
     let things = Things::new();
     things.put(&thing(1, b"m"));
     for (id, r) in (2..100).zip([b"a", b"z"].into_iter().cycle()) {
@@ -452,7 +452,7 @@ fn page_that_times_out_among_dead_entries_still_advances() {
         [("Query", json!({})), ("Query", json!({"ScanIndexForward": false})), ("Scan", json!({}))]
     {
         let pages = things.pages(operation, parameters);
-        assert!(pages.len() > 3 && pages[0]["LastEvaluatedKey"]["QuorateStoredKey"].is_object());
+        assert_eq!(pages.len(), 1);
         assert_eq!(ids(&pages), [1]);
     }
 }

@@ -232,7 +232,6 @@ fn invalid_requests_get_the_errors_of_aws() {
         (json!({"Unknown": 1}), "Unknown"),
         (json!({"ExclusiveStartKey": {}}), "The provided starting key is invalid"),
         (json!({"ExclusiveStartKey": {"p": {"S": "a"}, "s": {"S": "1"}}}), "The provided starting key is invalid"),
-        (json!({"ExclusiveStartKey": {"QuorateStoredKey": {"L": [{"S": ""}, {"S": ""}]}}}), "starting key is invalid"),
     ];
     let above = |value: Json, start: Json| {
         let values = json!({":p": {"S": "a"}, ":v": value});
@@ -323,40 +322,25 @@ fn deleted_items_do_not_shorten_a_page() {
 }
 
 #[test]
-fn rows_that_need_rounds_do_not_end_a_query_early() {
-    let things = Things::new(Some("N"));
-    (0..100).for_each(|number| things.delete(&key("a", number)));
-    things.put(&key("a", 100));
-    things.cluster.state().are_owners_divided = true;
-    let table = things.table.storage().as_bytes().clone();
-    things.cluster.set_hook(move |request| {
-        let is_point_read = request.table == table && request.kind == RequestKind::Get;
-        is_point_read.then_some(Fault::DelayReply(Duration::from_millis(500)))
-    });
-    assert_eq!(things.call("Query", &json!({"Limit": 1})).unwrap()["Count"], 1);
+fn slow_page_does_not_end_among_deleted_items() {
+    for are_owners_divided in [false, true] {
+        let things = Things::numbered(100);
+        (1..99).for_each(|number| things.delete(&key("a", number)));
+        things.cluster.state().are_owners_divided = are_owners_divided;
+        things.slow_down(Duration::from_millis(500));
+        for operation in ["Query", "Scan"] {
+            let page = things.call(operation, &json!({"Limit": 2})).unwrap();
+            assert_eq!(items_of(&[page]), [key("a", 0), key("a", 99)], "{operation}");
+        }
+    }
 }
 
 #[test]
-fn slow_page_ends_at_a_deleted_item_and_the_next_one_continues() {
-    for partition in ["a".to_owned(), "a".repeat(2_048)] {
-        let things = Things::new(Some("N"));
-        (0..300).for_each(|number| things.delete(&key(&partition, number)));
-        let live = [key(&partition, 0), key(&partition, 299)];
-        for image in &live {
-            things.put(image);
-        }
-        things.slow_down(Duration::from_millis(400));
-        let query = json!({"KeyConditionExpression": "p = :p", "ExpressionAttributeValues": {":p": {"S": partition}}});
-        for (operation, mut request) in [("Query", query), ("Scan", json!({}))] {
-            request["Limit"] = 2.into();
-            let pages = things.pages(operation, request);
-            assert_eq!(items_of(&pages), live);
-            assert!(pages.len() > 2, "{operation} has {} pages", pages.len());
-            let is_key = |page: &Json| page.get("LastEvaluatedKey").is_none_or(|key| key["p"]["S"] == partition);
-            assert!(is_key(&pages[0]));
-            assert_eq!(pages.iter().all(is_key), operation == "Query" || partition == "a");
-        }
-    }
+fn scan_of_too_many_live_items_ends_before_its_request_times_out() {
+    let things = Things::numbered(1_300);
+    things.slow_down(Duration::from_millis(210));
+    let page = things.call("Scan", &json!({"Select": "COUNT"})).unwrap();
+    assert!(page["Count"].as_u64() > Some(1_000) && page["LastEvaluatedKey"].is_object(), "{page}");
 }
 
 #[test]
@@ -438,29 +422,33 @@ fn page_fails_if_its_table_is_deleted_while_it_is_read() {
 }
 
 #[test]
-fn filter_that_searches_a_large_value_shortens_the_page() {
+fn expensive_filter_pauses_a_page_instead_of_shortening_it() {
     let things = Things::numbered(40);
     let large = json!({":v": {"S": "a".repeat(1 << 20)}});
-    for operation in ["Query", "Scan"] {
-        for (filter, scanned) in [("contains(x, :v)", 40), ("contains(:v, x)", 32), ("NOT :v IN (x, y) OR x = y", 16)] {
-            let request = json!({"FilterExpression": filter, "ExpressionAttributeValues": large});
-            let page = things.call(operation, &request).unwrap();
-            assert_eq!(page["ScannedCount"], scanned, "{operation} {filter}");
-            assert_eq!(page.get("LastEvaluatedKey").is_some(), scanned < 40, "{operation} {filter}");
-        }
-    }
+    things.call("Query", &json!({})).unwrap();
+    let filters = ["contains(x, :v)", "contains(:v, x)", "NOT :v IN (x, y) OR x = y"];
+    let times = filters.map(|filter| {
+        let start = things.cluster.elapsed();
+        let page = things.call("Query", &json!({"FilterExpression": filter, "ExpressionAttributeValues": large}));
+        assert_eq!(page.unwrap()["ScannedCount"], 40, "{filter}");
+        things.cluster.elapsed().saturating_sub(start)
+    });
+    assert!(times[0] < times[1] && times[1] < times[2], "{times:?}");
 }
 
 #[test]
-fn filter_that_searches_each_item_many_times_shortens_the_page() {
+fn filter_that_searches_each_item_many_times_pauses_the_page() {
     let things = Things::new(Some("N"));
     for number in 0..4 {
         let mut image = key("a", number);
         image["x"] = json!({"S": "a".repeat(200_000)});
         things.put(&image);
     }
-    for (term, count, scanned) in [("contains(x, y)", 10, 4), ("contains(x, y)", 100, 2), ("size(y) = z", 100, 2)] {
-        let page = things.call("Scan", &json!({"FilterExpression": vec![term; count].join(" OR ")})).unwrap();
-        assert_eq!(page["ScannedCount"], scanned, "{count} times {term}");
+    things.call("Query", &json!({})).unwrap();
+    for (term, count, pauses) in [("contains(x, y)", 10, 0), ("contains(x, y)", 100, 1), ("size(y) = z", 100, 1)] {
+        let start = things.cluster.elapsed();
+        let page = things.call("Query", &json!({"FilterExpression": vec![term; count].join(" OR ")})).unwrap();
+        assert_eq!(page["ScannedCount"], 4);
+        assert_eq!(things.cluster.elapsed(), start + (2 + pauses) * LATENCY, "{count} times {term}");
     }
 }

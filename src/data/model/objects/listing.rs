@@ -5,17 +5,18 @@
 //! the cost does not depend on the number of objects in it. If that item turns out to be deleted or undecodable, the
 //! listing searches the rest of its group with ordinary range reads.
 //!
-//! Deleted objects leave tombstones that a listing has to read. A page therefore ends after [`ROW_BUDGET`], even if it
-//! is still empty.
+//! Deleted objects do not shorten a page, because many clients take a short page for the last one. A page that takes
+//! longer than [`PAGE_TIME_MAX`] fails instead, and the owners' cache of tombstone runs lets its retry get further.
 
-use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::RANGE_ROWS_MAX;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, stream};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-use quorate_protocol::types::{Address, Grouping, end_of_prefix};
+use quorate_protocol::types::{Address, Grouping, Instant, end_of_prefix};
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeReply, RangeRequest};
+use quorate_protocol::wire::{Failure, FailureCode, GetReply, RANGE_ITEMS_MAX, RangeReply, RangeRequest};
 
 use super::manifest::Manifest;
 use super::names::{BucketName, ObjectName};
@@ -23,20 +24,15 @@ use super::read::ObjectInfo;
 use super::record::FormatError;
 use super::store::{ObjectStore, StoreError, store_error, successor, with_sort_key};
 use super::upload::{FIRST_NAME, first_manifest_address};
+use crate::item_store::REREADS_MAX;
 use crate::registers::RegisterStore;
 
-/// The number of rows after which a page ends, which take a fraction of a second to read. Each range read is charged
-/// the most rows that it can visit.
-const ROW_BUDGET: usize = 32 * RANGE_ROWS_MAX;
-/// The number of rows charged for a point read, which takes about as long.
-const POINT_READ_ROWS: usize = 128;
+/// The time after which a page fails. AWS's SDKs wait 30 seconds or more for a response.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(20);
 /// The memory for labels at which a page ends. Only a page whose objects average over 4 KiB of labels reaches it.
 const LABEL_BUDGET_BYTES: usize = 4 << 20;
-/// The suffix of a marker that continues within a group, which a plain name would skip. No listed entry can be mistaken
-/// for such a marker, because entries end at their first delimiter.
+/// The suffix with which release 0.3 marks a page that has ended within a group, which a plain name would skip.
 const RESUME_SUFFIX: &str = "[quorate:resume]";
-/// The number of pages that [`ObjectStore::list_nonempty`] reads at most, which takes a few seconds.
-const EMPTY_PAGES_MAX: usize = 16;
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -61,7 +57,7 @@ pub struct ObjectListing {
     pub common_prefixes: Vec<String>,
     /// The names that were skipped because their manifests cannot be decoded.
     pub undecodable: Vec<String>,
-    /// The marker of the next page, or `None` on the last page. Any page can be short or empty.
+    /// The marker of the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
@@ -97,29 +93,14 @@ impl<I: RegisterStore> ObjectStore<I> {
             objects: self,
             first: first_manifest_address(bucket),
             grouping: Grouping::new(options.prefix.len(), options.delimiter.clone().into()),
-            rows: 0,
+            deadline: self.items.instant().after(PAGE_TIME_MAX),
+            spare_items: 0,
             page: ObjectListing::default(),
         };
         if options.limit > 0 && options.prefix.len() <= SORT_KEY_BYTES_MAX {
             reader.page.next = reader.fill_page(options).await?;
         }
         Ok(reader.page)
-    }
-
-    /// Like [`Self::list`], but skips a limited number of empty pages, for clients that continue from the last entry.
-    pub async fn list_nonempty(
-        &self,
-        bucket: &BucketName,
-        mut options: ListOptions,
-    ) -> Result<ObjectListing, StoreError<I>> {
-        for _ in 1..EMPTY_PAGES_MAX {
-            let page = self.list(bucket, &options).await?;
-            match page.next {
-                Some(next) if page.objects.is_empty() && page.common_prefixes.is_empty() => options.after = next,
-                _ => return Ok(page),
-            }
-        }
-        self.list(bucket, &options).await
     }
 }
 
@@ -129,36 +110,35 @@ struct ListingReader<'a, I> {
     /// The lowest address of a manifest in the bucket.
     first: Address,
     grouping: Option<Grouping>,
-    /// The rows charged to [`ROW_BUDGET`] so far.
-    rows: usize,
+    deadline: Instant,
+    /// The number of items that a range asks for beyond those that the page needs. Deleted items count toward its limit
+    /// if they need a get, so every further range asks for more.
+    spare_items: u16,
     page: ObjectListing,
 }
 
-/// The first object of a group, if any, or the next page's marker if the row budget ran out before the search ended.
-type GroupSearch = ControlFlow<String, Option<ObjectInfo>>;
+/// The results of the gets for one range reply.
+type Gets<'a, I> = BoxStream<'a, Result<GetReply, StoreError<I>>>;
 
-impl<I: RegisterStore> ListingReader<'_, I> {
+impl<'a, I: RegisterStore> ListingReader<'a, I> {
     /// Adds entries to the page, and returns the marker of the next page.
     async fn fill_page(&mut self, options: &ListOptions) -> Result<Option<String>, StoreError<I>> {
         let (mut from, mut wanted, mut label_bytes) = (self.start_of(&options.after), options.limit, 0);
         while let Some(range) = self.range(options.prefix.as_bytes(), from.as_deref())? {
             // One more entry than fits shows that there is a next page.
-            let limit = u16::try_from(wanted).unwrap_or(u16::MAX).saturating_add(1).min(RANGE_ITEMS_MAX);
+            let limit = u16::try_from(wanted).unwrap_or(u16::MAX).saturating_add(1);
             let reply = self.read(RangeRequest { limit, grouping: self.grouping.clone(), ..range }).await?;
-            let mut last = reply.last_sort_key;
-            let mut suffix = if self.group_of(&last).is_some() { RESUME_SUFFIX } else { "" };
-            from = successor(&last);
+            from = successor(&reply.last_sort_key);
+            let mut gets = self.get_disputed(&reply);
             for (sort, item) in reply.items {
-                let (mut object, group) = (self.resolve(&sort, item).await?, self.group_of(&sort));
+                let mut object = self.resolve(&sort, item, &mut gets).await?;
+                let group = self.group_of(&sort);
                 if let Some(group) = &group {
                     if object.is_none() {
-                        match self.search(group, sort).await? {
-                            ControlFlow::Continue(found) => object = found,
-                            ControlFlow::Break(marker) => return Ok(Some(marker)),
-                        }
+                        object = self.search(group, sort).await?;
                     }
-                    if last.starts_with(group) {
-                        (last, suffix, from) = (group.clone(), "", Some(end_of_prefix(group)));
+                    if reply.last_sort_key.starts_with(group) {
+                        from = Some(end_of_prefix(group));
                     }
                 }
                 let Some(object) = object else { continue };
@@ -177,27 +157,18 @@ impl<I: RegisterStore> ListingReader<'_, I> {
             if reply.end {
                 break;
             }
-            if self.rows >= ROW_BUDGET
-                && let Ok(name) = str::from_utf8(&last)
-            {
-                return Ok(Some(format!("{name}{suffix}")));
-            }
         }
         Ok(None)
     }
 
     /// Searches the group with the prefix `group` for an object after the sort key `after`.
-    async fn search(&mut self, group: &[u8], mut after: Bytes) -> Result<GroupSearch, StoreError<I>> {
+    async fn search(&mut self, group: &[u8], mut after: Bytes) -> Result<Option<ObjectInfo>, StoreError<I>> {
         while let Some(range) = self.range(group, successor(&after).as_deref())? {
-            if self.rows >= ROW_BUDGET
-                && let Ok(name) = str::from_utf8(&after)
-            {
-                return Ok(ControlFlow::Break(format!("{name}{RESUME_SUFFIX}")));
-            }
             let reply = self.read(range).await?;
+            let mut gets = self.get_disputed(&reply);
             for (sort, item) in reply.items {
-                if let Some(object) = self.resolve(&sort, item).await? {
-                    return Ok(ControlFlow::Continue(Some(object)));
+                if let Some(object) = self.resolve(&sort, item, &mut gets).await? {
+                    return Ok(Some(object));
                 }
             }
             if reply.end {
@@ -205,7 +176,7 @@ impl<I: RegisterStore> ListingReader<'_, I> {
             }
             after = reply.last_sort_key;
         }
-        Ok(ControlFlow::Continue(None))
+        Ok(None)
     }
 
     fn group_of(&self, sort: &Bytes) -> Option<Bytes> {
@@ -232,18 +203,38 @@ impl<I: RegisterStore> ListingReader<'_, I> {
     }
 
     async fn read(&mut self, range: RangeRequest) -> Result<RangeReply, StoreError<I>> {
-        self.rows += RANGE_ROWS_MAX;
-        self.objects.items.range(range).await.map_err(store_error)
+        if self.objects.items.instant() >= self.deadline {
+            let message = format!(
+                "failed to list a page in {} s, probably because of many deleted objects; a retry gets further",
+                PAGE_TIME_MAX.as_secs()
+            );
+            return Err(store_error(I::local_error(Failure::new(FailureCode::TimedOut, message))));
+        }
+        let limit = range.limit.saturating_add(self.spare_items).min(RANGE_ITEMS_MAX);
+        self.spare_items = (2 * self.spare_items + 1).min(RANGE_ITEMS_MAX);
+        self.objects.items.range(RangeRequest { limit, ..range }).await.map_err(store_error)
+    }
+
+    /// Gets the items that `reply` leaves to gets, in order and several at a time.
+    fn get_disputed(&self, reply: &RangeReply) -> Gets<'a, I> {
+        let objects = self.objects;
+        let disputed = reply.items.iter().filter(|(_, item)| item.is_none());
+        let addresses: Vec<_> = disputed.map(|(sort, _)| with_sort_key(&self.first, sort.clone())).collect();
+        let gets = stream::iter(addresses).map(move |address| async move { objects.read(address?).await });
+        gets.buffered(REREADS_MAX).boxed()
     }
 
     /// Returns the object for an item of a range reply, or `None` if it is deleted or undecodable.
-    async fn resolve(&mut self, sort: &Bytes, item: Option<GetReply>) -> Result<Option<ObjectInfo>, StoreError<I>> {
+    async fn resolve(
+        &mut self,
+        sort: &Bytes,
+        item: Option<GetReply>,
+        gets: &mut Gets<'a, I>,
+    ) -> Result<Option<ObjectInfo>, StoreError<I>> {
         let address = with_sort_key(&self.first, sort.clone())?;
-        let found = if let Some(found) = item {
-            found
-        } else {
-            self.rows += POINT_READ_ROWS;
-            self.objects.read(address.clone()).await?
+        let found = match item {
+            Some(found) => found,
+            None => gets.next().await.expect("every disputed item has a get")?,
         };
         let Some(version) = found.versions.first() else { return Ok(None) };
         let object = self.objects.skip_undecodable(&address, decode_object(sort, version));

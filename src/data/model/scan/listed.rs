@@ -4,7 +4,7 @@ use std::slice;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_protocol::replica::{Listing, ListingStep};
+use quorate_protocol::replica::{Listing, ListingStep, RANGE_ROWS_MAX};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::wire::{ScanReply, ScanRequest};
 
@@ -31,6 +31,11 @@ pub async fn fetch_pages<E, F: Future<Output = Result<ScanReply, E>>>(
         }
     }
     Ok(pages)
+}
+
+/// Returns the number of rows that the owners may have read for `page`. One that omits many ends with a tombstone.
+fn work_of(page: &ScanReply) -> usize {
+    if page.more && page.items.last().is_some_and(|last| !last.live) { RANGE_ROWS_MAX } else { page.items.len() }
 }
 
 impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
@@ -87,7 +92,7 @@ impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
                 let store = self.store;
                 let pages = fetch_pages(listing.with_read_ahead(request), |request| store.scan(request)).await?;
                 // Empty partitions are free, because no cursor could mark the progress through them.
-                self.work_left = self.work_left.saturating_sub(pages.iter().map(|(_, page)| page.items.len()).sum());
+                self.work_left = self.work_left.saturating_sub(pages.iter().map(|(_, page)| work_of(page)).sum());
                 listing.add_pages(pages);
             }
         }

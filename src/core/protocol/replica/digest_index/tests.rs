@@ -98,6 +98,6 @@ fn scan_of_all_tables_skips_only_those_of_the_nodes() {
         .map(|table| key(table, 1, 1));
     let mut rows = BTreeMap::new();
     write_rows(&mut rows, &keys.clone().map(|key| ListedItem::of(key, &[0])));
-    let page = ScanRange { table: Bytes::new(), after: None, limit: 9 }.read(&mut MapCursor::new(&rows));
+    let page = ScanRange::new(Bytes::new(), None, 9).read(&mut MapCursor::new(&rows));
     assert_eq!(page.items, [0, 3, 4, 5].map(|at| ListedItem::of(keys[at].clone(), &[0])));
 }

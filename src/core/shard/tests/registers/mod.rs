@@ -11,6 +11,7 @@ mod rewrites;
 mod rounds;
 mod settling;
 mod sites;
+mod tombstones;
 mod waits;
 
 use std::fmt::Debug;

@@ -22,14 +22,13 @@ fn store(fixture: &Fixture, name: &str, state: State) {
     }
 }
 
-/// Returns the names and common prefixes of each page, and checks that no page exceeds the limit or the row budget.
+/// Returns the names and common prefixes of each page, and checks that all pages but the last are full.
 fn pages(fixture: &Fixture, mut options: ListOptions) -> Vec<Vec<String>> {
     let mut pages = Vec::new();
     loop {
         let page = poll_once(fixture.objects.list(&fixture.bucket, &options)).unwrap();
-        assert!(fixture.memory.take_range_reads() <= 32);
         let mut names: Vec<_> = page.objects.into_iter().map(|info| info.name).chain(page.common_prefixes).collect();
-        assert!(names.len() <= options.limit);
+        assert!(names.len() == options.limit || names.len() < options.limit && page.next.is_none());
         names.sort();
         // Every other page continues from the last returned name, as older S3 clients do.
         let last = names.last().filter(|_| pages.len() % 2 == 0).cloned();
@@ -78,25 +77,11 @@ fn page_of_directories_takes_one_range_read() {
     assert_eq!((page.common_prefixes.len(), page.next, fixture.memory.take_range_reads()), (50, None, 1));
 }
 
-/// The budget runs out before, at and after the deleted object `z/`, whose plain name as a marker would skip `z/`.
 #[test]
-fn row_budget_ends_a_page_without_hiding_a_directory() {
-    for (before, after) in [("", ""), ("", "/"), ("", "/x"), ("z/", "")] {
-        let fixture = Fixture::new();
-        fixture.memory.limit_pages(1);
-        store(&fixture, "z/", State::Deleted);
-        store(&fixture, "z/live", State::Live);
-        for n in 0..40 {
-            store(&fixture, &format!("{before}{n}{after}"), State::Deleted);
-            // The IDs issued so far determine whether the replicas disagree.
-            for _ in 0..3 {
-                crate::item_store::ItemStore::random_id(&fixture.memory);
-                let pages = pages(&fixture, directories());
-                assert_eq!(pages.concat(), ["z/"]);
-                assert!(n < 35 || pages[0].is_empty());
-            }
-        }
-    }
+fn marker_of_release_0_3_resumes_within_its_directory() {
+    let fixture = Fixture::new();
+    store(&fixture, "z/live", State::Live);
+    assert_eq!(pages(&fixture, ListOptions { after: "z/[quorate:resume]".to_owned(), ..directories() }), [["z/"]]);
 }
 
 #[test]
@@ -128,12 +113,17 @@ fn marker_within_a_directory_omits_it_and_a_full_last_page_has_no_marker() {
 }
 
 #[test]
-fn nonempty_listing_reads_beyond_the_row_budget() {
+fn deleted_objects_fail_a_slow_page_instead_of_shortening_it() {
     let fixture = Fixture::new();
     fixture.memory.limit_pages(1);
     (0..100).for_each(|n| store(&fixture, &n.to_string(), State::Deleted));
     store(&fixture, "a", State::Live);
     let options = ListOptions { limit: 1, ..ListOptions::default() };
-    assert!(pages(&fixture, options.clone())[0].is_empty());
-    assert_eq!(poll_once(fixture.objects.list_nonempty(&fixture.bucket, options)).unwrap().objects.len(), 1);
+    assert_eq!(pages(&fixture, options.clone()), [["a"]]);
+    fixture.memory.stall_after(Some(10));
+    let mut listing = Box::pin(fixture.objects.list(&fixture.bucket, &options));
+    assert!(futures_util::FutureExt::now_or_never(&mut listing).is_none());
+    fixture.memory.advance(20_000);
+    fixture.memory.stall_after(None);
+    assert!(matches!(poll_once(listing), Err(ObjectError::Store(_))));
 }

@@ -13,8 +13,8 @@ use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
 use quorate_protocol::wire::{
-    Decision, Failure, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies, UpdateReply,
-    UpdateRequest, WriteMode,
+    Decision, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies,
+    UpdateReply, UpdateRequest, WriteMode,
 };
 
 use crate::item_store::{Attempt, ItemStore};
@@ -250,7 +250,8 @@ impl RegisterStore for MemoryStore {
     }
 
     fn local_error(failure: Failure) -> MemoryError {
-        panic!("{failure}")
+        assert_eq!(failure.code, FailureCode::TimedOut, "{failure}");
+        MemoryError::Unavailable
     }
 }
 

@@ -1,0 +1,158 @@
+//! Tests of I41 (only agreed deletes are skipped).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::merkle::ListedItem;
+use quorate_protocol::register::{Ballot, ProposalKind};
+use quorate_protocol::replica::{Batch, DigestCodec, Mutation, RANGE_ROWS_MAX, ScanOrder};
+use quorate_protocol::types::{Address, Hlc, PartitionId};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::wire::{Body, Kind, RangeRequest, ScanReply, ScanRequest};
+
+use super::{ALL, Scenario, check};
+use crate::InjectedBug;
+use crate::tests::anti_entropy::run_exchanges;
+use crate::tests::cluster::Response;
+use crate::tests::purge::restart;
+
+fn partition(s: &Scenario) -> PartitionId {
+    ScanOrder::of(&s.cluster.views[0].layout).partition(&s.k)
+}
+
+/// Replaces a record on the disk of node `at`, behind the back of its shard.
+fn plant(s: &mut Scenario, at: usize, address: &Address, item: &Siblings) {
+    let key = s.cluster.item_key(address);
+    let value = (!item.is_empty()).then(|| item.to_record());
+    let listed = value.as_ref().map_or_else(|| ListedItem::absent(key.clone()), |it| ListedItem::of(key.clone(), it));
+    let partition = partition(s);
+    let mutations = vec![DigestCodec::default().encode(partition, &listed), Mutation { partition, key, value }];
+    s.cluster.nodes[at].disk.commit(&Batch { mutations, ..Batch::default() });
+}
+
+fn send_scan(s: &mut Scenario, after: Bytes) -> u64 {
+    let request = ScanRequest { partition: partition(s), limit: 2, table: "t.cas".into(), after, use_quorum: true };
+    s.cluster.send_request(1, Kind::Scan, request.to_body().into())
+}
+
+fn scan(s: &mut Scenario, after: Bytes) -> ScanReply {
+    let id = send_scan(s, after);
+    let Some(Response::Scan(page)) = s.finish(id, &ALL) else { panic!("the scan has failed") };
+    page
+}
+
+/// Returns whether a scan, a range and a reverse range through node 1 each list an item.
+fn is_listed(s: &mut Scenario) -> [bool; 3] {
+    let [ascending, descending] = [false, true].map(|reverse| {
+        let request = RangeRequest { reverse, ..RangeRequest::from(s.k.clone()) };
+        let id = s.cluster.send_request(1, Kind::Range, request.to_body().into());
+        let Some(Response::Range(page)) = s.finish(id, &ALL) else { panic!("the range has failed") };
+        !page.items.is_empty()
+    });
+    [!scan(s, Bytes::new()).items.is_empty(), ascending, descending]
+}
+
+/// Returns the copies that an owner can have of an item whose proposer is node 0.
+fn possible_copies(s: &mut Scenario) -> Vec<Siblings> {
+    let mut copies = vec![Siblings::default()];
+    for _ in 0..2 {
+        s.add(0, &ALL);
+        copies.push(s.stored(0));
+        s.delete();
+        copies.push(s.stored(0));
+    }
+    let ballot = Ballot { number: Hlc::from_bits(s.stored(0).promised().number.to_bits() + 1), ..Ballot::NONE };
+    for mut promised in copies.clone() {
+        assert!(promised.promise(ballot));
+        copies.push(promised);
+    }
+    s.cluster.deliver_all();
+    copies
+}
+
+/// An exhaustive model: every pair of copies, with and without the proposer, at both format levels, from the disk and
+/// from the cache of either owner. An item may be omitted exactly if a get would find it absent without a round.
+#[test]
+fn i41_listings_omit_an_item_only_if_the_quorum_proves_it_absent() {
+    for (peer, level) in [(0, FormatLevel::V3), (2, FormatLevel::V3), (2, FormatLevel::V2)] {
+        check(&[InjectedBug::OmitDisputedTombstone], Vec::new(), |s| {
+            let copies = possible_copies(s);
+            if level == FormatLevel::V2 {
+                for at in 0..3 {
+                    Arc::make_mut(&mut s.cluster.views[at]).formats = ClusterFormats::at(level);
+                    restart(&mut s.cluster, at);
+                }
+                run_exchanges(&mut s.cluster);
+                s.cluster.inject_bug(s.bug);
+            }
+            s.cluster.crash(2 - peer);
+            let pairs = (0..copies.len()).flat_map(|a| (0..copies.len()).map(move |b| [a, b]));
+            let mut wrong = Vec::new();
+            for (pair, changed) in pairs.flat_map(|pair| [(pair, 1), (pair, peer)]) {
+                let [old, new] = pair.map(|index| &copies[index]);
+                for (owners, copy) in [(&[1, peer][..], old), (&[changed][..], new)] {
+                    for at in owners {
+                        plant(s, *at, &s.k.clone(), copy);
+                        s.cluster.nodes[*at].shard.as_mut().unwrap().cache_short_runs();
+                    }
+                    let is_final = old.proposal_summary().is_none_or(|it| it.kind == ProposalKind::Sealed || peer == 0);
+                    let has_value = old.versions().iter().any(|version| !version.tombstone);
+                    let is_absent = copy == old && old.is_at_rest() && is_final && !has_value;
+                    if [is_listed(s), is_listed(s)] != [[!is_absent; 3]; 2] {
+                        wrong.push((pair, owners.to_vec()));
+                    }
+                }
+            }
+            wrong
+        });
+    }
+}
+
+#[test]
+fn i41_write_during_or_after_a_read_is_not_hidden_by_the_cache() {
+    for is_during in [false, true] {
+        check(&[InjectedBug::KeepTombstoneRun], [true; 3], |s| {
+            s.delete();
+            s.cluster.deliver_all();
+            for at in 0..3 {
+                s.cluster.nodes[at].shard.as_mut().unwrap().cache_short_runs();
+                s.cluster.nodes[at].disk.hold_scans = is_during;
+            }
+            if is_during {
+                send_scan(s, Bytes::new());
+            } else {
+                assert_eq!(is_listed(s), [false; 3]);
+            }
+            s.cluster.deliver_all();
+            s.add(0, &ALL);
+            s.cluster.deliver_all();
+            for at in 0..3 {
+                s.cluster.nodes[at].disk.hold_scans = false;
+                s.cluster.run_turn(at);
+            }
+            is_listed(s)
+        });
+    }
+}
+
+#[test]
+fn scan_sends_no_agreed_tombstones_and_its_retry_reads_none() {
+    check(&[], (), |s| {
+        s.delete();
+        s.cluster.deliver_all();
+        let tombstone = s.stored(0);
+        for number in 0..RANGE_ROWS_MAX + 300 {
+            let address = Address::new("t.cas".into(), "k".into(), number.to_string().into()).unwrap();
+            (0..3).for_each(|at| plant(s, at, &address, &tombstone));
+        }
+        for is_retry in [false, true] {
+            (0..3).for_each(|at| s.cluster.nodes[at].disk.hold_scans = is_retry);
+            let id = send_scan(s, Bytes::new());
+            let response = s.run(id, |packet| packet.frame.body.len() < 100);
+            let Some(Response::Scan(mut first)) = response else { panic!("{response:?}") };
+            assert!(first.more && first.items.len() == 1, "{first:?}");
+            assert_eq!(scan(s, first.items.remove(0).key), ScanReply { more: false, items: Vec::new() });
+        }
+    });
+}
