@@ -112,6 +112,8 @@ pub(crate) struct NodeShared {
     pub(crate) merged_policies: AtomicUsize,
     /// The storage quotas and rate quotas in effect.
     pub(crate) quotas: QuotaControl,
+    /// The age of the latest success of each kind of background job.
+    pub(crate) job_ages: Mutex<BTreeMap<&'static str, Duration>>,
     /// The check of sessions against the format levels.
     pub(crate) format_gate: FormatGate,
     /// The check of other nodes against the sources of a rejoin.
@@ -212,6 +214,7 @@ impl NodeShared {
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
             quotas: QuotaControl::default(),
+            job_ages: Mutex::default(),
             format_gate: FormatGate::default(),
             quarantine: Quarantine::default(),
             peer_clocks: PeerClocks::default(),

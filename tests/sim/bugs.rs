@@ -102,6 +102,8 @@ pub enum SimBug {
     SkipRevisionBump,
     /// Violates I21 (lifecycle rules spare later writes): a rule deletes a manifest regardless of its revision.
     ExpireAnyRevision,
+    /// Violates I42 (jobs outlive their first owner): only the first live owner runs a job.
+    NoStandby,
     /// Each attempt of an S3 request has its own caller. Violates I18 (conditional writes are exactly-once).
     NewCallerOnRetry,
     /// The repeat of a cell's write has another timestamp than the first attempt. Violates I3 (retries are idempotent).
@@ -139,7 +141,7 @@ pub enum SimBug {
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 50] = [
+    const HARNESS_BUGS: [Self; 51] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -174,6 +176,7 @@ impl SimBug {
         Self::HideRecoveredPeers,
         Self::SkipRevisionBump,
         Self::ExpireAnyRevision,
+        Self::NoStandby,
         Self::NewCallerOnRetry,
         Self::NewCellOnRetry,
         Self::PatchAsOverwrite,

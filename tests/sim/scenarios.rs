@@ -19,7 +19,7 @@ use crate::sites::options::{self as sites, SiteScenario};
 use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
-use crate::workload::models::options::{Model, add_clients};
+use crate::workload::models::options::{Model, ModelOptions, add_clients};
 use crate::workload::{dynamodb, registers};
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
@@ -72,6 +72,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::Shard(InjectedBug::TimeOutQueuedFrames | InjectedBug::HideBacklog) => {
             sites::use_script(options, SiteScenario::Uploads);
         }
+        SimBug::NoStandby => with_jobs(options),
         SimBug::PatchAsOverwrite => with_model(options, Model::Record),
         SimBug::KeepRemovedValue => with_model(options, Model::Set),
         SimBug::KeepDeletedCell => with_model(options, Model::Row),
@@ -732,6 +733,22 @@ fn with_faults(options: &mut SimOptions, kinds: &[Fault], durability: Durability
     }
     options.nemesis.kinds = kinds.to_vec();
     options.durability = durability;
+}
+
+/// Replaces the load and the faults with the script of the background jobs. A request stays with its node.
+fn with_jobs(options: &mut SimOptions) {
+    with_http_clients(options, &[], if options.seed.is_multiple_of(2) { 3 } else { 4 });
+    options.remove_ordinary_clients();
+    options.partitions = 8;
+    options.feed = FeedOptions::default();
+    options.disk.sync_us_max = 300;
+    let load = &mut options.load;
+    load.registers = registers::options::RegisterOptions::default();
+    load.models = ModelOptions { runs_jobs: true, ..ModelOptions::default() };
+    load.attempts_max = 1;
+    load.budget_ms_min = 1_000;
+    load.budget_ms_max = 1_000;
+    load.http = None;
 }
 
 /// Gives a run strict clients of one data model.

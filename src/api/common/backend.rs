@@ -1,5 +1,6 @@
 //! The interface through which front ends reach their node.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::task::Waker;
@@ -8,6 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_model::item_store::Attempt;
+use quorate_model::jobs::JobOwners;
+use quorate_model::objects::BucketName;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::register::ReceiptKey;
@@ -85,6 +88,15 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns the meter of a DynamoDB table that has a storage quota. Requests to shards name only its ID.
     fn dynamodb_meter(&self, table: &str) -> Option<Arc<StorageMeter>>;
+
+    /// Returns the buckets that have a storage quota.
+    fn bucket_quotas(&self) -> Vec<BucketName>;
+
+    /// Returns this node's [`JobOwners::rank`] among the members that are alive and connected to it.
+    fn job_rank(&self, owners: JobOwners) -> Option<usize>;
+
+    /// Sets the metric of the latest success for some kinds of background jobs.
+    fn record_job_ages(&self, ages: BTreeMap<&'static str, Duration>);
 
     /// Records an action that was requested at `time`. Front ends use [`crate::audit::PendingActions`].
     fn audit(&self, time: WallTime, event: AuditEvent);

@@ -11,6 +11,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_config::memory_plan::MemoryPlan;
 use quorate_model::item_store::Attempt;
+use quorate_model::jobs::JobOwners;
+use quorate_model::objects::BucketName;
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
@@ -511,6 +513,16 @@ impl Backend for FakeBackend {
     fn bucket_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
         None
     }
+
+    fn bucket_quotas(&self) -> Vec<BucketName> {
+        Vec::new()
+    }
+
+    fn job_rank(&self, _: JobOwners) -> Option<usize> {
+        Some(0)
+    }
+
+    fn record_job_ages(&self, _: BTreeMap<&'static str, Duration>) {}
 
     fn audit(&self, _: WallTime, event: AuditEvent) {
         self.state.lock().unwrap().audit_events.push(event);

@@ -22,6 +22,10 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 const SAMPLES_MAX: usize = 256;
 /// The part of the reserve that does not depend on the limit. It holds thousands of locks.
 const RESERVE_BYTES_MIN: u64 = 1024 * 1024;
+/// The time without a new measurement after which standbys measure too, in addition to three times its usual delay.
+const OVERDUE_AFTER: Duration = Duration::from_secs(10);
+/// The least time between the starts of two measurements. Two reports of one measurement differ by less.
+const MEASUREMENT_GAP_MIN: Duration = Duration::from_millis(500);
 
 /// The limit, the measured usage and the pending bytes of one storage quota. Admitting a write takes no lock.
 #[derive(Debug)]
@@ -40,6 +44,8 @@ pub struct StorageMeter {
 struct History {
     /// The start of the latest measurement.
     measured_at: Option<Instant>,
+    /// The age that the latest measurement had when it arrived.
+    delay: Duration,
     /// Pending bytes, each with the time from which a measurement includes them.
     samples: VecDeque<(Instant, u64)>,
 }
@@ -117,10 +123,18 @@ impl StorageMeter {
         if history.measured_at.is_some_and(|latest| latest >= started) {
             return;
         }
-        history.measured_at = Some(started);
+        if history.measured_at.replace(started).is_none_or(|latest| started >= latest + MEASUREMENT_GAP_MIN) {
+            history.delay = started.elapsed();
+        }
         self.measured.store(bytes, SeqCst);
         let included = history.samples.partition_point(|(at, _)| *at <= started);
         self.pending.fetch_sub(history.samples.drain(..included).map(|(_, bytes)| bytes).sum(), SeqCst);
+    }
+
+    /// Returns whether the node that should measure seems to have stopped. A slow listing does not count as that.
+    pub fn is_overdue(&self, now: Instant) -> bool {
+        let history = self.history();
+        history.measured_at.is_none_or(|at| now.saturating_duration_since(at) > OVERDUE_AFTER + history.delay * 3)
     }
 
     /// Returns the limit and the latest measurement.
@@ -221,6 +235,18 @@ mod tests {
         meter.record(100, after);
         meter.record(LIMIT, before);
         meter.admit(LIMIT - 100).unwrap();
+    }
+
+    #[test]
+    fn slow_measurement_is_overdue_later_than_a_quick_one() {
+        for (delay, overdue_after) in [(0, 10), (20, 70)] {
+            let meter = meter();
+            let started = Instant::now().checked_sub(Duration::from_secs(delay)).unwrap();
+            assert!(meter.is_overdue(started));
+            meter.record(0, started);
+            let is_overdue = |seconds| meter.is_overdue(started + Duration::from_secs(seconds));
+            assert!(!is_overdue(overdue_after) && is_overdue(overdue_after + 30));
+        }
     }
 
     #[test]

@@ -4,38 +4,31 @@ use std::sync::Arc;
 
 use quorate_dynamodb::sweeper::Sweeper;
 use quorate_frontend::{NodeItemStore, RateLimitedLog, RetryPolicy, ShardClient};
-use quorate_protocol::types::{NodeId, TableOwner};
+use quorate_protocol::types::TableOwner;
 
 use crate::state::DynamoDbShared;
 
 impl DynamoDbShared {
     /// Starts a task that sweeps each table for which this node is the first live owner of the catalog item.
-    /// `is_alive` returns whether another member is alive.
     ///
     /// A node without a listener runs this too, because the listeners may all be on nodes that do not own that item.
-    pub fn spawn_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
-        let is_alive: Arc<dyn Fn(NodeId) -> bool + Send + Sync> = is_alive.into();
-        quorate_frontend::spawn_restarting(move || self.clone().run_sweeper(is_alive.clone()));
+    pub fn spawn_sweeper(self: Arc<Self>) {
+        quorate_frontend::spawn_restarting(move || self.clone().run_sweeper());
     }
 
-    async fn run_sweeper(self: Arc<Self>, is_alive: Arc<dyn Fn(NodeId) -> bool + Send + Sync>) {
+    async fn run_sweeper(self: Arc<Self>) {
         let shards = ShardClient::new(self.backend.clone(), RetryPolicy::Persistent, TableOwner::DynamoDb);
-        let backend = self.backend.clone();
+        let clock = self.backend.clone();
+        let members = self.backend.clone();
         let mut sweeper = Sweeper::new(self.database.clone(), &NodeItemStore::for_node(shards))
-            .with_clock(move || backend.agreed_time());
+            .with_clock(move || clock.agreed_time())
+            .with_rank(move |owners| members.job_rank(owners));
         let failure_log = RateLimitedLog::default();
         let cut_log = RateLimitedLog::default();
         loop {
             tokio::time::sleep(Sweeper::<NodeItemStore>::INTERVAL).await;
-            let Some(view) = self.backend.view() else {
-                continue;
-            };
-            let has_rank = |partition, rank| {
-                let mut live = view.layout.owners(partition).filter(|node| *node == view.me || is_alive(*node));
-                live.nth(rank) == Some(view.me)
-            };
-            sweeper.stand_by(&|partition| has_rank(partition, 1));
-            let round = sweeper.run_round(&|partition| has_rank(partition, 0)).await;
+            let round = sweeper.run_round().await;
+            self.backend.record_job_ages(round.success_ages);
             for table in &round.taken_over {
                 tracing::info!(%table, "joined the background work on a DynamoDB table, which is slow or has stopped");
             }

@@ -17,6 +17,7 @@
 //! | [`feed`] | The change feed of a table |
 //! | [`scan`] | Pages of the keys, items or rows of a table, sorted if the table is ordered |
 //! | [`tables`] | Changes of table settings, and operations on all items of a key |
+//! | [`jobs`] | The runner of background jobs |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |
 //! | `chunk_window` | The limit on the object chunks in flight |
@@ -26,6 +27,7 @@ mod chunk_window;
 pub mod expiry;
 pub mod feed;
 pub mod item_store;
+pub mod jobs;
 pub mod json;
 pub mod objects;
 pub mod records;

@@ -1,7 +1,8 @@
 //! The node's implementation of [`Backend`], and the item store of its own background tasks.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,8 +11,11 @@ use quorate_frontend::{
     Backend, HttpCounters, NodeItemStore, NodeMemory, PendingReply, RetryPolicy, ShardClient, ShardRequest,
     StorageMeter,
 };
+use quorate_model::jobs::JobOwners;
+use quorate_model::objects::BucketName;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::{KeyHash, Layout, partition_of};
 use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
 use quorate_protocol::view::View;
@@ -103,6 +107,23 @@ impl Backend for NodeShared {
 
     fn dynamodb_meter(&self, table: &str) -> Option<Arc<StorageMeter>> {
         self.quotas.dynamodb_meter(table)
+    }
+
+    fn bucket_quotas(&self) -> Vec<BucketName> {
+        self.quotas.buckets()
+    }
+
+    fn job_rank(&self, owners: JobOwners) -> Option<usize> {
+        let view = self.view()?;
+        // Gossip also counts a member as alive that only others reach, although it may reach no majority of the owners.
+        owners.rank(&view, |node| {
+            self.links().get(&node).is_some_and(quorate_transport::Link::is_up)
+                && self.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive)
+        })
+    }
+
+    fn record_job_ages(&self, ages: BTreeMap<&'static str, Duration>) {
+        self.job_ages.lock().unwrap_or_else(PoisonError::into_inner).extend(ages);
     }
 
     fn audit(&self, time: WallTime, event: AuditEvent) {

@@ -158,6 +158,7 @@ impl NodeMonitor {
             findings: findings.iter().map(|it| (it.first.kind, it.first.severity, it.count)).collect(),
             access_denials: self.shared.access.denials(),
             quotas: self.quotas(),
+            job_ages: self.shared.job_ages.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             audit: self.shared.audit.stats(),
             dropped_log_lines: crate::log_queue::dropped_lines(),
             panics: crate::panic_hook::panics(),

@@ -18,7 +18,6 @@ use quorate_frontend::{
 };
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
-use quorate_protocol::membership::MemberState;
 use quorate_protocol::wire::NodeComponent;
 use quorate_s3::S3Shared;
 use tokio::sync::{oneshot, watch};
@@ -98,9 +97,6 @@ impl HttpThread {
         };
         let listeners = Listener::for_services(services, &options);
 
-        let node = shared.clone();
-        let is_alive =
-            Box::new(move |member| node.gossip().and_then(|it| it.member_state(member)) == Some(MemberState::Alive));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let commands = cx.commands.clone();
         let (done_tx, done_rx) = oneshot::channel::<()>();
@@ -119,7 +115,7 @@ impl HttpThread {
                 let node = shared.clone();
                 let poll_findings = move || crate::findings::run(node.clone());
                 spawn_on_worker(Box::pin(async { spawn_restarting(poll_findings) }));
-                spawn_on_worker(Box::pin(async move { dynamodb.spawn_sweeper(is_alive) }));
+                spawn_on_worker(Box::pin(async move { dynamodb.spawn_sweeper() }));
                 spawn_on_worker(Box::pin(async move { s3.spawn_tasks() }));
                 spawn_permanent(async move { shared.process.run().await });
                 let aborted = serve(listeners).await.expect("the listeners run until they are stopped");

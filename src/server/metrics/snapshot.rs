@@ -4,6 +4,7 @@
 
 #![expect(missing_docs, reason = "the metric help texts document the fields")]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_dynamodb_http::DynamoDbStats;
@@ -68,6 +69,8 @@ pub struct NodeStats {
     pub access_denials: u64,
     /// The quotas and their usage.
     pub quotas: Vec<QuotaStatus>,
+    /// The age of the latest success of each kind of background job.
+    pub job_ages: BTreeMap<&'static str, Duration>,
     /// The counters of the audit log.
     pub audit: crate::audit::AuditStats,
     /// The number of log lines that the process has dropped.

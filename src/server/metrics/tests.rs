@@ -129,6 +129,7 @@ fn node_stats() -> NodeStats {
         findings: vec![(FindingKind::NodeDown, Severity::Critical, 1)],
         access_denials: 1,
         quotas: Vec::new(),
+        job_ages: [("object_gc", Duration::ZERO)].into(),
         audit: crate::audit::AuditStats::default(),
         dropped_log_lines: 0,
         panics: 0,

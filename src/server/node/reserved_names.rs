@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use quorate_frontend::{ClientIdentity, RetryPolicy, ShardClient};
+use quorate_frontend::{Backend as _, ClientIdentity, RetryPolicy, ShardClient};
+use quorate_model::jobs::JobOwners;
 use quorate_pki::Role;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::Usage;
@@ -23,7 +24,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::gossip::send_metadata;
 use crate::cluster::rpc::ControlCommand;
-use crate::quota::is_responsible;
 use crate::state::NodeShared;
 
 /// The number of partitions whose usage is requested concurrently.
@@ -42,7 +42,7 @@ type IsUsed = fn(&TableName, &Usage) -> bool;
 pub(crate) async fn run(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlCommand>) {
     loop {
         sleep(ROUND_INTERVAL).await;
-        if shared.view().is_some_and(|view| is_responsible(&shared, view.roster.members().iter().map(|it| it.id))) {
+        if shared.job_rank(JobOwners::Members) == Some(0) {
             reserve(&shared, &commands, |_, _| true).await;
         }
     }

@@ -1,27 +1,23 @@
-//! Measurement of the tables and buckets that have a storage quota.
+//! The background jobs that measure the tables that have a storage quota.
 //!
-//! The first reachable member adds up the usage of all partitions, which their Merkle trees keep in memory. If a
-//! partition has more tables than it tracks by name, that member scans it for the others. It also scans for
-//! DynamoDB tables with their indexes, which share one name there. The first reachable owner of a bucket's
-//! manifests lists the bucket. If two nodes both measure, the later result wins.
+//! The first live member adds up the usage of all partitions, which their Merkle trees keep in memory. If a partition
+//! has more tables than it tracks by name, that member scans it for the others. It also scans for DynamoDB tables with
+//! their indexes, which share one name there. A standby measures only the tables whose measurements have
+//! stopped arriving. If two nodes both measure, the later result wins.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use quorate_dynamodb::tables::{TableName, read_definition};
-use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter, spawn};
-use quorate_model::objects::{BucketName, ListOptions, ObjectError, ObjectStore, first_manifest_address, quota_bytes};
+use quorate_frontend::{Backend as _, ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter};
+use quorate_model::jobs::{Claim, JobKey, JobKind, JobOwners, JobRunner, JobSet, JobSpec, ScheduleRef, Slice};
+use quorate_model::registers::SpawningStore;
 use quorate_pki::Role;
 use quorate_protocol::merkle::Usage;
-use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{DYNAMODB_TOTAL_TABLE, NodeId, PartitionId, TableOwner};
-use quorate_protocol::wire::{Failure, RANGE_ITEMS_MAX, ScanRequest, UsageRequest};
-use tokio::sync::Mutex;
-use tokio::task::JoinHandle;
+use quorate_protocol::types::{DYNAMODB_TOTAL_TABLE, PartitionId, TableOwner};
+use quorate_protocol::wire::{RANGE_ITEMS_MAX, ScanRequest, UsageRequest};
 use tokio::time::sleep;
 
 use super::{RECORD_BYTES_MIN, ROUND_INTERVAL};
@@ -31,20 +27,27 @@ use crate::state::NodeShared;
 const USAGE_CONCURRENCY: usize = 64;
 /// The time limit of each request.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a page of a listing, as a multiple of its duration. Listings thus take about 10% of the time.
-const PAUSE_FACTOR: u32 = 9;
+/// The pause after the sums, which ends in the next round.
+const PAUSE: Duration = Duration::from_millis(500);
 
-/// Measures the tables and buckets for which this node is responsible, until it stops.
+const SUMS: JobKind = JobKind::new("table_quota", 100);
+const SCAN: JobKind = JobKind { is_serial: true, ..JobKind::new("table_quota_scan", 10) };
+
+/// Measures the tables for which this node is responsible, until it stops.
 pub(crate) async fn run_measurements(shared: Arc<NodeShared>) {
-    join(run_tables(&shared), run_buckets(&shared)).await;
-}
-
-/// Returns whether this node is the first reachable one of `candidates`.
-pub(crate) fn is_responsible(shared: &NodeShared, mut candidates: impl Iterator<Item = NodeId>) -> bool {
-    let links = shared.links();
-    let is_reachable =
-        |node: &NodeId| *node == shared.node || links.get(node).is_some_and(quorate_transport::Link::is_up);
-    candidates.find(is_reachable) == Some(shared.node)
+    let jobs = TableJobs {
+        store: shared.item_store(),
+        shards: ShardClient::new(shared.clone(), RetryPolicy::FailFast, TableOwner::Node),
+        client: ClientIdentity::Principal(Role::Node(shared.node)),
+        shared: shared.clone(),
+    };
+    let runner = JobRunner::new(1);
+    runner.schedule().insert(JobSpec::new(&SUMS, "", 0, JobOwners::Members, Task::Sums), shared.instant());
+    loop {
+        sleep(ROUND_INTERVAL).await;
+        shared.record_job_ages(runner.schedule().success_ages(shared.instant()));
+        runner.spawn_workers(&jobs);
+    }
 }
 
 /// Returns the bytes that count toward a quota. Deleting items must free space before their tombstones are purged.
@@ -53,26 +56,60 @@ const fn counted_bytes(usage: Usage) -> u64 {
     if usage.live_items == 0 { 0 } else { usage.bytes.saturating_sub(tombstones.saturating_mul(RECORD_BYTES_MIN)) }
 }
 
-async fn run_tables(shared: &Arc<NodeShared>) {
-    let shards = ShardClient::new(shared.clone(), RetryPolicy::FailFast, TableOwner::Node);
-    let client = ClientIdentity::Principal(Role::Node(shared.node));
-    let scanner = Arc::new(TableScanner { shards: shards.clone(), client: client.clone(), turn: Mutex::new(()) });
-    let mut scans = BTreeMap::<String, JoinHandle<()>>::new();
-    loop {
-        sleep(ROUND_INTERVAL).await;
-        let meters = shared.quotas.meters();
-        let Some(view) = shared.view().filter(|_| !meters.tables.is_empty() || !meters.dynamodb.is_empty()) else {
-            continue;
-        };
-        if !is_responsible(shared, view.roster.members().iter().map(|member| member.id)) {
-            continue;
-        }
+#[derive(Clone)]
+struct TableJobs {
+    shared: Arc<NodeShared>,
+    store: NodeItemStore,
+    shards: Arc<ShardClient>,
+    client: ClientIdentity,
+}
+
+enum Task {
+    Sums,
+    Scan(Box<TableScan>),
+}
+
+impl JobSet for TableJobs {
+    type Task = Task;
+    type Error = String;
+
+    fn store(&self) -> &impl SpawningStore {
+        &self.store
+    }
+
+    fn rank(&self, owners: JobOwners) -> Option<usize> {
+        self.shared.job_rank(owners)
+    }
+
+    async fn step(&self, claim: &mut Claim<Task>, schedule: &ScheduleRef<Task>) -> Result<Slice<String>, String> {
+        let Task::Scan(scan) = &mut claim.task else { return Ok(self.add_up(claim.is_standby, schedule).await) };
+        let slice = scan.advance(self).await;
+        Ok(Slice { reading: self.shared.instant().since(claim.started), ..slice })
+    }
+
+    fn report(&self, key: &JobKey, error: &String) {
+        tracing::debug!(table = key.subject, %error, "failed to measure a table; will retry");
+    }
+}
+
+impl TableJobs {
+    /// Records the usage of the tables that all partitions track by name, and starts scans for the others.
+    async fn add_up(&self, is_standby: bool, schedule: &ScheduleRef<Task>) -> Slice<String> {
         let started = Instant::now();
+        let meters = self.shared.quotas.meters();
+        let is_due = |(_, meter): &(&String, &Arc<StorageMeter>)| !is_standby || meter.is_overdue(started);
+        let mut sums: Vec<_> = meters.tables.iter().filter(is_due).map(|it| (it, TableSum::default())).collect();
+        let dynamodb_meters: Vec<_> = meters.dynamodb.iter().filter(is_due).collect();
+        let mut slice = Slice::after(PAUSE);
+        if sums.is_empty() && dynamodb_meters.is_empty() {
+            return slice;
+        }
+        let Some(view) = self.shared.view() else { return slice };
         let requests: Vec<_> = view.layout.partitions().map(|partition| UsageRequest { partition }).collect();
-        let fetch = async |request: &UsageRequest| (request.partition, shards.usage(&client, request, TIMEOUT).await);
+        let TableJobs { shards, client, .. } = self;
+        let fetch = async |request: &UsageRequest| (request.partition, shards.usage(client, request, TIMEOUT).await);
         let replies: Vec<_> = requests.iter().map(fetch).collect();
         let mut replies = stream::iter(replies).buffer_unordered(USAGE_CONCURRENCY);
-        let mut sums: BTreeMap<_, _> = meters.tables.keys().map(|name| (name, TableSum::default())).collect();
         let mut dynamodb = TableSum::default();
         while let Some((partition, reply)) = replies.next().await {
             match reply.as_ref().map(|usage| (usage.tables().get(DYNAMODB_TOTAL_TABLE.as_bytes()), usage.other())) {
@@ -81,7 +118,7 @@ async fn run_tables(shared: &Arc<NodeShared>) {
                 }
                 Err(_) => dynamodb.add(None),
             }
-            for (name, sum) in &mut sums {
+            for ((name, _), sum) in &mut sums {
                 match reply.as_ref().map(|usage| (usage.tables().get(name.as_bytes()), usage.other())) {
                     Ok((Some(usage), _)) if needs_scan(*usage, &meters.tables[*name], requests.len()) => {
                         sum.untracked.push(partition);
@@ -91,40 +128,28 @@ async fn run_tables(shared: &Arc<NodeShared>) {
                     Err(_) => sum.add(None),
                 }
             }
+            slice.note(reply.map_err(|failure| failure.message));
         }
-        scans.retain(|_, task| !task.is_finished());
-        for ((name, sum), meter) in sums.into_iter().zip(meters.tables.values()) {
+        let start_scan = |name: &str, meter: &Arc<StorageMeter>, sum, dynamodb: Option<TableName>| {
+            let id = dynamodb.is_some().into();
+            let tables = vec![Bytes::copy_from_slice(name.as_bytes())];
+            let scan =
+                TableScan { meter: meter.clone(), started, sum, dynamodb, tables, table: 0, after: Bytes::new() };
+            let job = JobSpec::new(&SCAN, name, id, JobOwners::ThisNode, Task::Scan(Box::new(scan)));
+            schedule.with(|schedule| schedule.insert(job, self.shared.instant()));
+        };
+        for ((name, meter), sum) in sums {
             if sum.untracked.is_empty() {
                 sum.record(meter, started);
-            } else if !scans.contains_key(name) {
-                let scanner = scanner.clone();
-                let table = name.clone();
-                let meter = meter.clone();
-                let task = tokio::spawn(async move { scanner.complete(sum, &[&table]).await.record(&meter, started) });
-                scans.insert(name.clone(), task);
+            } else {
+                start_scan(name, meter, sum, None);
             }
         }
-        for (name, meter) in &meters.dynamodb {
-            let Ok(table) = name.parse::<TableName>() else { continue };
-            // No native table has a colon in its name.
-            scans.entry(format!("dynamodb:{name}")).or_insert_with(|| {
-                let store = shared.item_store();
-                let scanner = scanner.clone();
-                let sum = dynamodb.clone();
-                let meter = meter.clone();
-                spawn(async move {
-                    // The name is looked up each time, because it gets a new ID when its table is created again.
-                    match paced(&scanner.turn, read_definition(&store, &table)).await {
-                        Ok(Some(definition)) => {
-                            let tables: Vec<_> = definition.quota_ids().map(|id| id.storage().as_str()).collect();
-                            scanner.complete(sum, &tables).await.record(&meter, started);
-                        }
-                        Ok(None) => meter.record(0, started),
-                        Err(error) => tracing::debug!(%table, %error, "failed to measure a DynamoDB table; will retry"),
-                    }
-                })
-            });
+        for (name, meter) in dynamodb_meters {
+            let Ok(table) = name.parse() else { continue };
+            start_scan(name, meter, dynamodb.clone(), Some(table));
         }
+        slice
     }
 }
 
@@ -159,103 +184,50 @@ impl TableSum {
     }
 }
 
-/// The scans for tables that partitions do not track by name.
-struct TableScanner {
-    shards: Arc<ShardClient>,
-    client: ClientIdentity,
-    turn: Mutex<()>,
+/// The job that adds the live items of a table in the untracked partitions of its sum, and then ends.
+struct TableScan {
+    meter: Arc<StorageMeter>,
+    started: Instant,
+    sum: TableSum,
+    /// The DynamoDB table whose internal tables have yet to replace `tables`. It gets a new ID if it is created again.
+    dynamodb: Option<TableName>,
+    tables: Vec<Bytes>,
+    /// The index of the table that is being listed in the last untracked partition.
+    table: usize,
+    after: Bytes,
 }
 
-impl TableScanner {
-    /// Adds the items that `tables` have in the untracked partitions of `sum`.
-    async fn complete(&self, mut sum: TableSum, tables: &[&str]) -> TableSum {
-        for partition in std::mem::take(&mut sum.untracked) {
-            for table in tables {
-                sum.add(self.scan(partition, table).await.ok());
+impl TableScan {
+    /// Lists the next page.
+    async fn advance(&mut self, jobs: &TableJobs) -> Slice<String> {
+        if let Some(name) = self.dynamodb.take() {
+            match read_definition(&jobs.store, &name).await {
+                Ok(Some(table)) => self.tables = table.quota_ids().map(|id| id.storage().as_bytes().clone()).collect(),
+                Ok(None) => self.sum = TableSum::default(),
+                Err(error) => return Slice { warning: Some(error.to_string()), ..Slice::LAST },
             }
         }
-        sum
-    }
-
-    /// Returns the bytes of the live items that a table has in one partition.
-    async fn scan(&self, partition: PartitionId, table: &str) -> Result<u64, Failure> {
-        let table = Bytes::copy_from_slice(table.as_bytes());
-        let mut request =
-            ScanRequest { partition, limit: RANGE_ITEMS_MAX, table, after: Bytes::new(), use_quorum: true };
-        let mut bytes = 0;
-        loop {
-            let page = paced(&self.turn, self.shards.scan(&self.client, &request, TIMEOUT)).await?;
-            let live = page.items.iter().filter(|item| item.live);
-            bytes += live.map(|item| u64::from(item.bytes) + item.key.len() as u64).sum::<u64>();
-            match page.items.last() {
-                Some(last) if page.more => request.after = last.key.clone(),
-                _ => return Ok(bytes),
-            }
+        let Some((&partition, table)) = self.sum.untracked.last().zip(self.tables.get(self.table).cloned()) else {
+            self.sum.record(&self.meter, self.started);
+            return Slice::LAST;
+        };
+        let after = std::mem::take(&mut self.after);
+        let request = ScanRequest { partition, limit: RANGE_ITEMS_MAX, table, after, use_quorum: true };
+        let mut slice = Slice::after(Duration::ZERO);
+        let page = slice.note(jobs.shards.scan(&jobs.client, &request, TIMEOUT).await.map_err(|it| it.message));
+        self.sum.add(page.as_ref().map(|page| {
+            page.items.iter().filter(|item| item.live).map(|item| u64::from(item.bytes) + item.key.len() as u64).sum()
+        }));
+        if let Some(last) = page.filter(|page| page.more).and_then(|mut page| page.items.pop()) {
+            self.after = last.key;
+        } else if self.table + 1 < self.tables.len() {
+            self.table += 1;
+        } else {
+            self.table = 0;
+            self.sum.untracked.pop();
         }
+        slice
     }
-}
-
-async fn run_buckets(shared: &Arc<NodeShared>) {
-    let turn = Arc::new(Mutex::new(()));
-    let mut running = BTreeMap::<String, JoinHandle<()>>::new();
-    loop {
-        sleep(ROUND_INTERVAL).await;
-        running.retain(|_, task| !task.is_finished());
-        let meters = shared.quotas.meters();
-        let Some(view) = shared.view() else { continue };
-        for (name, meter) in &meters.buckets {
-            let Ok(bucket) = BucketName::new(name) else { continue };
-            let hash = KeyHash::of(&first_manifest_address(&bucket), view.layout.parameters().hash_seed);
-            let owners = view.layout.owners(partition_of(hash, view.layout.partition_bits()));
-            if running.contains_key(name) || !is_responsible(shared, owners) {
-                continue;
-            }
-            let objects = ObjectStore::new(shared.item_store());
-            let meter = meter.clone();
-            let turn = turn.clone();
-            let task = tokio::spawn(async move {
-                let started = Instant::now();
-                match measure_bucket(&objects, &bucket, &turn).await {
-                    Ok(bytes) => meter.record(bytes, started),
-                    Err(ObjectError::NoSuchBucket(_)) => meter.record(0, started),
-                    Err(error) => tracing::debug!(%bucket, %error, "failed to measure a bucket; will retry"),
-                }
-            });
-            running.insert(name.clone(), task);
-        }
-    }
-}
-
-/// Returns the size of a bucket's objects and of the parts of its multipart uploads.
-async fn measure_bucket(
-    objects: &ObjectStore<NodeItemStore>,
-    bucket: &BucketName,
-    turn: &Mutex<()>,
-) -> Result<u64, ObjectError<Failure>> {
-    let mut bytes = 0_u64;
-    let mut next = Some(String::new());
-    while let Some(after) = next {
-        let options = ListOptions { after, limit: RANGE_ITEMS_MAX.into(), ..ListOptions::default() };
-        let page = paced(turn, objects.list(bucket, &options)).await?;
-        let sizes = page.objects.iter().map(|object| quota_bytes(&object.name, &object.labels, object.size));
-        bytes = sizes.fold(bytes, u64::saturating_add);
-        next = page.next;
-    }
-    // In the other order, an upload that completes in between would count twice, and writes would fail for good.
-    for upload in paced(turn, objects.uploads(bucket)).await? {
-        let parts = paced(turn, objects.part_bytes(upload.id)).await?;
-        bytes = bytes.saturating_add(quota_bytes(&upload.name, &upload.multipart.unwrap_or_default(), parts));
-    }
-    Ok(bytes)
-}
-
-/// Runs one step of a listing, and pauses. Listings take turns, so that a large one does not hold up the others.
-async fn paced<T>(turn: &Mutex<()>, step: impl Future<Output = T>) -> T {
-    let _turn = turn.lock().await;
-    let started = Instant::now();
-    let result = step.await;
-    sleep((started.elapsed() * PAUSE_FACTOR).min(ROUND_INTERVAL)).await;
-    result
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Enforcement of storage quotas and rate quotas on the node that receives a request. Members trust each other's
 //! checks. `deploy/quotas.md` states the guarantees.
 //!
-//! Each quota has a meter on every node. One member measures a table or bucket (`measure`), and all members exchange
-//! their measurements and the demand of principals every second ([`run`]).
+//! Each quota has a meter on every node. One member measures a table (`measure`) or a bucket (`ObjectJobs`), and all
+//! members exchange their measurements and the demand of principals every second ([`run`]).
 //!
 //! Without quotas, a check is one atomic load. Otherwise each thread caches the meters, as in `access`.
 
@@ -21,7 +21,7 @@ use quorate_dynamodb::streams::STREAM_BYTES_MIN;
 use quorate_dynamodb::tables::TableName;
 use quorate_frontend::StorageMeter;
 use quorate_http::MemberQuery;
-use quorate_model::objects::added_bytes;
+use quorate_model::objects::{BucketName, added_bytes};
 use quorate_model::registers::is_lock_value;
 use quorate_pki::Role;
 use quorate_protocol::access::{QuotaStatus, QuotaSubject, Quotas};
@@ -30,7 +30,7 @@ use quorate_protocol::types::{Address, OBJECTS_TABLE};
 use quorate_protocol::wire::{AccessRule, Failure, Frame, Kind, PutRequest, UpdateRequest, decode_control};
 use tokio::time::sleep;
 
-pub(crate) use self::measure::{is_responsible, run_measurements};
+pub(crate) use self::measure::run_measurements;
 use self::rate_meter::RateMeter;
 use crate::cluster::member_queries;
 use crate::state::NodeShared;
@@ -209,6 +209,11 @@ impl QuotaControl {
     /// Checks a front end's request to a shard against the storage quota of its table.
     pub(crate) fn admit_write(&self, kind: Kind, body: &Bytes) -> Result<(), Failure> {
         self.check(|meters| meters.admit_write(kind, body))
+    }
+
+    /// Returns the buckets that have a quota.
+    pub(crate) fn buckets(&self) -> Vec<BucketName> {
+        self.meters().buckets.keys().filter_map(|name| BucketName::new(name).ok()).collect()
     }
 
     pub(crate) fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>> {

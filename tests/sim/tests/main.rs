@@ -631,6 +631,16 @@ fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
     assert!(stats.listings > 100 && stats.table_changes > 20 && stats.purged_items > 0, "{stats:?}");
 }
 
+/// Each seed impairs the first owner in another way.
+#[test]
+#[ignore = "check"]
+fn i42_jobs_progress_while_their_first_owner_is_impaired() {
+    let overrides = Overrides { bug: Some(SimBug::NoStandby), control: true, ..Overrides::default() };
+    for report in parallel_map(&[0, 1, 2, 3, 4], |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    }
+}
+
 #[test]
 #[ignore = "check"]
 fn i33_watchers_skip_nothing_under_faults() {
@@ -751,6 +761,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::CountDisconnectedAcks), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::ExpireAnyRevision, &[Checker::AckedWrites], 0, 60),
+    (SimBug::NoStandby, &[Checker::Liveness], 0, 5),
     (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 5, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),

@@ -273,7 +273,7 @@ pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
 }
 
 /// Gives a request the quorum that the oracle can validate, and injects the bugs of the object store.
-fn adjust_request(sim: &SimCluster, session_kind: SessionKind, request: &mut ItemRequest) {
+pub(super) fn adjust_request(sim: &SimCluster, session_kind: SessionKind, request: &mut ItemRequest) {
     match request {
         // One copy of a chunk is enough for a reader, but the oracle can only validate majority reads.
         ItemRequest::Get(get) => get.consistency.required = get.consistency.required.max(sim.options.n / 2 + 1),

@@ -8,7 +8,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `worker` | [`Sweeper`], which watches the catalog and runs slices |
-//! | `schedule` | The jobs of a node, and the order in which they run |
+//! | `schedule` | The jobs of a table, which the runner in [`quorate_model::jobs`] schedules |
 //! | `standby` | The takeover of tables whose first owner makes no progress |
 //! | `page` | The reading of the items of one slice |
 //! | `state` | The cursors and counts that are saved for each table |
@@ -31,10 +31,9 @@ mod worker;
 
 pub use check::{Findings, Verification, verify};
 pub(crate) use page::Cursor;
-pub use schedule::SweepStats;
 pub(crate) use state::state_address;
 pub use state::{BackfillProgress, Counts, SweepStatus, read_status};
 pub(crate) use sweep::clear_events;
 pub use ttl::is_expired_by;
 pub(crate) use ttl::{DescribeTimeToLive, UpdateTimeToLive, is_expired};
-pub use worker::Sweeper;
+pub use worker::{SweepStats, Sweeper};

@@ -62,7 +62,7 @@ impl Purge {
         let mut slice = Slice { warning: page.unreadable.pop(), ..Slice::after(Duration::ZERO) };
         let deletes: Vec<_> = page.items.into_iter().map(|item| delete(store, item)).collect();
         for result in join_all(deletes).await {
-            slice.purged_items += u64::from(slice.note(result) == Some(true));
+            cx.stats().purged_items += u64::from(slice.note(result) == Some(true));
         }
         if let Some(next) = page.next {
             self.cursor = next;

@@ -1,22 +1,23 @@
-//! The [`Sweeper`] of a node, and the tasks in which it runs slices.
+//! The [`Sweeper`] of a node, which finds its jobs in the catalog and runs their slices.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use quorate_model::jobs::{Claim, JobKey, JobOwners, JobRunner, JobSet, JobSpec, Schedule, ScheduleRef};
+use quorate_model::registers::SpawningStore;
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
 
-use super::schedule::{Claim, Listing, Schedule, Slice, SweepStats, Task};
+use super::schedule::{
+    BACKFILL, CHECK, PURGE, READ, RECOVERY, STANDBY, STREAM_SWEEP, STREAMS, SWEEP, Slice, Task, jobs_of,
+};
 use super::standby::{self, Standby};
 use crate::tables::catalog::{self, Copies};
-use crate::tables::{LeasedTable, TableId};
-use crate::transactions::Recovery;
-use crate::{Database, Error, InjectedBug, Store, streams};
+use crate::tables::{LeasedTable, TableId, TableName};
+use crate::{Database, Error, ErrorKind, InjectedBug, Store, streams};
 
-/// Maximum number of concurrent slices. A slice that waits for an unavailable table holds up only one worker.
-const WORKERS_MAX: usize = 4;
 /// The time limit of each request to the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of partitions of the catalog that are listed at a time.
@@ -32,11 +33,40 @@ const LISTING_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The pause for each listed partition and each listed name, which keeps the cost of large listings small.
 const PAUSE_PER_PARTITION: Duration = Duration::from_millis(4);
 const PAUSE_PER_NAME: Duration = Duration::from_micros(500);
-/// The time between two rounds of the [`Recovery`] of transactions.
+/// The time between two rounds of the recovery of transactions.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(5);
+/// The bounds of the time after which a catalog item is read again although this node's copy is unchanged. The copy can
+/// change before the write is chosen, and can lag.
+const REREAD_DELAY_MIN: Duration = Duration::from_millis(500);
+const REREAD_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// That time, as a multiple of the time since the copy changed.
+const REREAD_FACTOR: u32 = 3;
 
 /// A function that returns the time by which items may be deleted, if one is known.
 type Clock = Arc<dyn Fn() -> Option<WallTime> + Send + Sync>;
+/// The names in this node's copy of a partition, each with the hash of its record if that is known.
+type Listing = BTreeMap<TableName, Option<u64>>;
+
+/// The work that a [`Sweeper`] has done since its previous round.
+#[derive(Debug, Default)]
+pub struct SweepStats {
+    /// The number of items that purges have deleted.
+    pub purged_items: u64,
+    /// The number of dropped IDs whose purge was finished.
+    pub purged_tables: u64,
+    /// The number of slices of purges that failed.
+    pub purge_failures: u64,
+    /// The number of dropped IDs in this node's partitions that still await purging.
+    pub purges_pending: u64,
+    /// The tables whose backfill was finished.
+    pub backfilled: Vec<TableName>,
+    /// A stalled table of each partition that this node has taken over from its first owner.
+    pub taken_over: Vec<TableName>,
+    /// The result of [`Schedule::success_ages`].
+    pub success_ages: BTreeMap<&'static str, Duration>,
+    /// The first error. The sweeper has gone on with other work, and will try again.
+    pub error: Option<Error>,
+}
 
 /// The environment of a slice.
 #[derive(Clone)]
@@ -44,6 +74,8 @@ pub(super) struct Context<S> {
     pub(super) database: Arc<Database>,
     pub(super) store: S,
     clock: Option<Clock>,
+    rank: Arc<dyn Fn(JobOwners) -> Option<usize> + Send + Sync>,
+    stats: Arc<Mutex<SweepStats>>,
     speed: u32,
 }
 
@@ -58,29 +90,38 @@ impl<S: Store> Context<S> {
         let clock = self.clock.as_ref().filter(|_| !self.database.has_bug(InjectedBug::ExpireByOwnClock));
         clock.map_or_else(|| Some(self.store.now()), |clock| clock())
     }
+
+    /// Locks the stats of the current round.
+    pub(super) fn stats(&self) -> MutexGuard<'_, SweepStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the partitions that this node sweeps, and those of which it is the second live owner.
+    fn partitions(&self, schedule: &Schedule<Task>) -> (Vec<PartitionId>, Vec<PartitionId>) {
+        let now = self.store.instant();
+        let mut watched = Vec::new();
+        // A node that is not in a cluster has no partitions.
+        let mut own = catalog::partitions(&self.store).unwrap_or_default();
+        own.retain(|&partition| {
+            let rank = self.rank(JobOwners::Partition(partition));
+            watched.extend((rank == Some(1)).then_some(partition));
+            rank == Some(0) || schedule.has_taken_over(partition, now)
+        });
+        (own, watched)
+    }
 }
 
 /// The background task of a node. Its workers stop after their current slices when it is dropped.
 pub struct Sweeper<S> {
     cx: Context<S>,
-    /// The jobs. Each worker has one weak reference.
-    schedule: Arc<Mutex<Schedule>>,
-    /// The recovery of transactions, which is locked while it runs.
-    recovery: Arc<tokio::sync::Mutex<Recovery>>,
-    /// The watch on other nodes' tables, which is locked from the start of a round to the end of its pause.
-    standby: Arc<tokio::sync::Mutex<Standby>>,
+    runner: JobRunner<Task>,
     next_listing: Instant,
-    next_recovery: Instant,
 }
 
 impl<S> fmt::Debug for Sweeper<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sweeper").field("schedule", &self.schedule).finish_non_exhaustive()
+        f.debug_struct("Sweeper").field("runner", &self.runner).finish_non_exhaustive()
     }
-}
-
-fn lock(schedule: &Mutex<Schedule>) -> MutexGuard<'_, Schedule> {
-    schedule.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<S: Store> Sweeper<S> {
@@ -90,14 +131,15 @@ impl<S: Store> Sweeper<S> {
     /// Creates a sweeper that works through the node's own store, and deletes expired items by that store's clock.
     pub fn new(database: Arc<Database>, store: &S) -> Self {
         let store = store.with_timeout(STORE_TIMEOUT);
-        Self {
-            cx: Context { database, store, clock: None, speed: 1 },
-            schedule: Arc::new(Mutex::new(Schedule::new(1))),
-            recovery: Arc::default(),
-            standby: Arc::default(),
-            next_listing: Instant::default(),
-            next_recovery: Instant::default(),
-        }
+        let cx = Context { database, store, clock: None, rank: Arc::new(|_| Some(0)), stats: Arc::default(), speed: 1 };
+        Self { cx, runner: JobRunner::new(1), next_listing: Instant::default() }
+    }
+
+    /// Takes this node's [`JobOwners::rank`] from `rank`. Otherwise it is 0 in all partitions.
+    #[must_use]
+    pub fn with_rank(mut self, rank: impl Fn(JobOwners) -> Option<usize> + Send + Sync + 'static) -> Self {
+        self.cx.rank = Arc::new(rank);
+        self
     }
 
     /// Deletes expired items by `clock` instead, and none while it returns `None`.
@@ -112,80 +154,59 @@ impl<S: Store> Sweeper<S> {
     #[must_use]
     pub fn with_speed(mut self, factor: u32) -> Self {
         self.cx.speed = factor;
-        Self { schedule: Arc::new(Mutex::new(Schedule::new(factor))), ..self }
+        Self { runner: JobRunner::new(factor), ..self }
     }
 
-    /// Looks for changes of the catalog in the partitions that `is_turn` accepts, and spawns workers for the jobs that
-    /// are due. `is_turn` should accept the partitions of which this node is the first live owner.
+    /// Looks for changes of the catalog in this node's partitions, and spawns workers for the jobs that are due.
     ///
     /// Without tables, a round only lists this node's own copy of those partitions, and sends nothing to other nodes.
-    pub async fn run_round(&mut self, is_turn: &(dyn Fn(PartitionId) -> bool + Sync)) -> SweepStats {
+    pub async fn run_round(&mut self) -> SweepStats {
         if self.cx.store.instant() >= self.next_listing {
-            // A node that is not in a cluster has no partitions.
-            let mut partitions = catalog::partitions(&self.cx.store).unwrap_or_default();
-            let now = self.cx.store.instant();
-            partitions.retain(|partition| is_turn(*partition) || lock(&self.schedule).has_taken_over(*partition, now));
-            self.list_catalog(&partitions).await;
-            self.start_recovery(partitions);
+            self.list_catalog().await;
         }
+        self.runner.spawn_workers(&self.cx);
         let now = self.cx.store.instant();
-        let workers = lock(&self.schedule).due_count(now, WORKERS_MAX.saturating_sub(Arc::weak_count(&self.schedule)));
-        for _ in 0..workers {
-            self.cx.store.spawn(work(self.cx.clone(), Arc::downgrade(&self.schedule)));
-        }
-        lock(&self.schedule).take_stats(now, &self.cx.database.stats)
+        let schedule = self.runner.schedule();
+        let age = schedule.pass_age(&SWEEP, now).max(schedule.pass_age(&STREAM_SWEEP, now));
+        self.cx.database.stats.sweep_age_millis.set(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        self.cx.database.stats.backfills_pending.set(schedule.weight(&BACKFILL) as u64);
+        let stats = std::mem::take(&mut *self.cx.stats());
+        SweepStats { purges_pending: schedule.weight(&PURGE) as u64, success_ages: schedule.success_ages(now), ..stats }
     }
 
-    /// Watches the partitions that `is_next` accepts, and takes those over whose tables make no progress. Call it with
-    /// each round. `is_next` should accept the partitions of which this node is the second live owner.
-    pub fn stand_by(&self, is_next: &dyn Fn(PartitionId) -> bool) {
-        let Ok(mut standby) = self.standby.clone().try_lock_owned() else { return };
-        let mut partitions = catalog::partitions(&self.cx.store).unwrap_or_default();
-        partitions.retain(|partition| is_next(*partition));
-        let cx = self.cx.clone();
-        let schedule = self.schedule.clone();
-        self.cx.store.spawn(async move {
-            for (partition, stalled) in standby.run_round(&cx.store, partitions).await {
-                lock(&schedule).take_over(partition, stalled, cx.store.instant());
-            }
-            drop(schedule);
-            cx.store.sleep(cx.scale(standby::ROUND_PAUSE)).await;
-            drop(standby);
-        });
-    }
-
-    async fn list_catalog(&mut self, partitions: &[PartitionId]) {
+    async fn list_catalog(&mut self) {
         let store = &self.cx.store;
+        let (partitions, watched) = self.cx.partitions(&self.runner.schedule());
         let listings: Vec<_> = partitions.iter().map(|partition| list(store, *partition)).collect();
         let listing: BTreeMap<_, _> = stream::iter(listings).buffer_unordered(LISTINGS_MAX).collect().await;
         let now = store.instant();
-        let mut schedule = lock(&self.schedule);
-        schedule.record_listing(&listing, now);
+        let mut schedule = self.runner.schedule();
+        let names: BTreeSet<_> = listing.values().flatten().flat_map(Listing::keys).map(TableName::as_str).collect();
+        schedule.retain(|key, owners| match owners {
+            // A partition whose listing has failed keeps its names.
+            JobOwners::Partition(partition) if *key.kind != STANDBY => {
+                listing.get(&partition).is_some_and(|listed| listed.is_none() || names.contains(key.subject.as_str()))
+            }
+            _ => true,
+        });
+        for (partition, listed) in &listing {
+            for (name, hash) in listed.iter().flatten() {
+                let read = JobSpec::new(&READ, name.as_str(), 0, JobOwners::Partition(*partition), Task::Read(None));
+                schedule.insert(JobSpec { version: hash.unwrap_or(now.as_nanos()), ..read }, now);
+            }
+        }
+        let watch = |partition: PartitionId| {
+            let task = Task::Standby(Standby::default());
+            JobSpec::new(&STANDBY, "", partition.as_index() as u128, JobOwners::Partition(partition), task)
+        };
+        schedule.replace(|key| *key.kind == STANDBY, watched.into_iter().map(watch).collect(), now);
+        schedule.insert(JobSpec::new(&RECOVERY, "", 0, JobOwners::ThisNode, Task::Recovery(Box::default())), now);
+
         let times = |pause: Duration, count| pause.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        let names = schedule.name_count();
+        let names = schedule.weight(&READ);
         let pause = times(PAUSE_PER_PARTITION, partitions.len()) + times(PAUSE_PER_NAME, names);
         let least = if names == 0 { LISTING_PAUSE_IDLE } else { LISTING_PAUSE_MIN };
         self.next_listing = now.after(self.cx.scale(pause.clamp(least, LISTING_PAUSE_MAX)));
-    }
-
-    fn start_recovery(&mut self, partitions: Vec<PartitionId>) {
-        let now = self.cx.store.instant();
-        let Some(mut recovery) = self.recovery.clone().try_lock_owned().ok().filter(|_| now >= self.next_recovery)
-        else {
-            return;
-        };
-        self.next_recovery = now.after(self.cx.scale(RECOVERY_PAUSE));
-        let cx = self.cx.clone();
-        // Without tables, a failure mostly means that the node is starting, or unavailable, which is reported anyway.
-        let schedule = Some(self.schedule.clone()).filter(|schedule| lock(schedule).name_count() > 0);
-        self.cx.store.spawn(async move {
-            let result = recovery.run_round(&cx.database, &cx.store, &partitions).await;
-            if let Some((error, schedule)) = result.err().zip(schedule) {
-                cx.database.stats.sweep_failures.add(1);
-                lock(&schedule)
-                    .record_error(Error::new(error.kind, format!("failed to finish a transaction: {error}")));
-            }
-        });
     }
 }
 
@@ -200,41 +221,102 @@ async fn list<S: Store>(store: &S, partition: PartitionId) -> (PartitionId, Opti
     (partition, listing)
 }
 
-/// Runs slices until none is due.
-async fn work<S: Store>(cx: Context<S>, schedule: Weak<Mutex<Schedule>>) {
-    while let Some(mut claim) = schedule.upgrade().and_then(|schedule| lock(&schedule).claim(cx.store.instant())) {
-        let result = run_slice(&cx, &schedule, &mut claim).await;
-        if let Some(schedule) = schedule.upgrade() {
-            lock(&schedule).finish(claim, result, cx.store.instant(), &cx.database.stats);
+impl<S: Store> JobSet for Context<S> {
+    type Task = Task;
+    type Error = Error;
+
+    fn store(&self) -> &impl SpawningStore {
+        &self.store
+    }
+
+    fn rank(&self, owners: JobOwners) -> Option<usize> {
+        (self.rank)(owners)
+    }
+
+    async fn step(&self, claim: &mut Claim<Task>, schedule: &ScheduleRef<Task>) -> Result<Slice, Error> {
+        let slice = match run_slice(self, schedule, claim).await {
+            Err(error) if error.kind == ErrorKind::ResourceNotFound => Slice::LAST,
+            result => result?,
+        };
+        match claim.task {
+            Task::Purge(_) if slice.is_pass_complete => self.stats().purged_tables += 1,
+            Task::Backfill(_) if slice.is_pass_complete => self.stats().backfilled.push(claim.key.subject.parse()?),
+            _ => {}
+        }
+        Ok(slice)
+    }
+
+    fn report(&self, key: &JobKey, error: &Error) {
+        // Neither a deleted table nor a pending transaction is a fault.
+        if matches!(error.kind, ErrorKind::ResourceNotFound | ErrorKind::TransactionConflict) {
+            return;
+        }
+        let table = &key.subject;
+        let action = match *key.kind {
+            READ => format!("read the definition of table {table}"),
+            BACKFILL => format!("backfill the indexes of table {table}"),
+            CHECK => format!("check table {table}"),
+            STREAMS => format!("trim or close the streams of table {table}"),
+            PURGE => format!("purge the deleted data of table {table}"),
+            RECOVERY => "finish a transaction".to_owned(),
+            _ => format!("sweep table {table}"),
+        };
+        let mut stats = self.stats();
+        stats.error.get_or_insert(Error::new(error.kind, format!("failed to {action}: {error}")));
+        match *key.kind {
+            PURGE => stats.purge_failures += 1,
+            _ => self.database.stats.sweep_failures.add(1),
         }
     }
 }
 
 async fn run_slice<S: Store>(
     cx: &Context<S>,
-    schedule: &Weak<Mutex<Schedule>>,
-    claim: &mut Claim,
+    schedule: &ScheduleRef<Task>,
+    claim: &mut Claim<Task>,
 ) -> Result<Slice, Error> {
-    let Claim { key, task, version } = claim;
+    let Claim { ref key, owners, ref mut task, version, is_standby, started } = *claim;
+    let name = || key.subject.parse::<TableName>();
     let open = async {
-        let mut table = LeasedTable::open(&cx.database, &cx.store, &cx.store, &key.name).await?;
+        let name = name()?;
+        let mut table = LeasedTable::open(&cx.database, &cx.store, &cx.store, &name).await?;
         if table.definition().id.as_u128() != key.id {
-            return Err(catalog::not_found(&key.name));
+            return Err(catalog::not_found(&name));
         }
-        table.renew(*version).await.map(|()| table)
+        table.renew(version).await.map(|()| table)
     };
     match task {
-        Task::Read => {
-            let entry = catalog::read(&cx.store, &key.name).await?;
-            let record = |schedule: Arc<Mutex<_>>| lock(&schedule).record_entry(&key.name, &entry, cx.store.instant());
-            Ok(schedule.upgrade().map_or(Slice::LAST, record))
+        Task::Read(copy) => {
+            copy.take_if(|(hash, _)| *hash != version);
+            let changed_at = copy.get_or_insert((version, started)).1;
+            let entry = catalog::read(&cx.store, &name()?).await?;
+            let now = cx.store.instant();
+            let jobs = jobs_of(&key.subject, &entry, owners, now, |delay| cx.scale(delay));
+            schedule.with(|schedule| schedule.replace(|it| it.subject == key.subject && *it.kind != READ, jobs, now));
+            let delay = now.since(changed_at).saturating_mul(REREAD_FACTOR);
+            Ok(Slice::after(delay.clamp(cx.scale(REREAD_DELAY_MIN), cx.scale(REREAD_DELAY_MAX))))
         }
         Task::Backfill(backfill) => backfill.run(cx, open.await?).await,
         Task::Sweep(sweep) => sweep.run(cx, open.await?).await,
         Task::Check(check) => check.run(cx, open.await?).await,
-        Task::Streams => {
-            streams::maintain(&cx.database, &cx.store, &key.name, cx.agreed_time()).await.map(Slice::after)
+        Task::Streams => streams::maintain(&cx.database, &cx.store, &name()?, cx.agreed_time()).await.map(Slice::after),
+        Task::Purge(purge) => purge.run(cx, &name()?, &TableId::new(key.id)).await,
+        Task::Recovery(recovery) => {
+            let (partitions, _) = schedule.with(|schedule| cx.partitions(schedule)).unwrap_or_default();
+            let result = recovery.run_round(&cx.database, &cx.store, &partitions).await;
+            // Without tables, a failure mostly means that the node is starting or unavailable, which it reports anyway.
+            let has_tables = schedule.with(|schedule| schedule.weight(&READ)) > Some(0);
+            let warning = if has_tables { result.err() } else { None };
+            Ok(Slice { warning, ..Slice::after(cx.scale(RECOVERY_PAUSE)) })
         }
-        Task::Purge(purge) => purge.run(cx, &key.name, &TableId::new(key.id)).await,
+        Task::Standby(watch) => {
+            let JobOwners::Partition(partition) = owners else { return Ok(Slice::LAST) };
+            let stalled = watch.run_round(&cx.store, partition).await;
+            let is_stalled = stalled.is_some();
+            if is_standby {
+                cx.stats().taken_over.extend(stalled);
+            }
+            Ok(Slice { is_stalled, ..Slice::after(cx.scale(standby::TURN_PAUSE)) })
+        }
     }
 }

@@ -228,7 +228,7 @@ fn description_has_the_counts_of_the_sweeper_if_they_can_be_read() {
     }
     let mut sweeper = Sweeper::new(cluster.nodes[0].database.clone(), &cluster.nodes[0].store);
     while cluster.elapsed() < Duration::from_secs(120) {
-        cluster.run(sweeper.run_round(&|_| true));
+        cluster.run(sweeper.run_round());
         cluster.advance(Duration::from_secs(1));
     }
     let counts = || {

@@ -122,7 +122,7 @@ impl Fixture {
 
     async fn rounds(&self, mut sweeper: Sweeper<TestStore>, seconds: u64) {
         for _ in 0..4 * seconds {
-            sweeper.run_round(&|_| true).await;
+            sweeper.run_round().await;
             self.cluster.sleep(Duration::from_millis(250)).await;
         }
     }

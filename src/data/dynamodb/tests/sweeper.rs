@@ -38,7 +38,7 @@ impl<'a> Runner<'a> {
     async fn rounds(&mut self, seconds: u64, is_done: impl Fn() -> bool) -> bool {
         let end = self.cluster.elapsed() + Duration::from_secs(seconds);
         while self.cluster.elapsed() < end && !is_done() {
-            let stats = self.sweeper.run_round(&|_| true).await;
+            let stats = self.sweeper.run_round().await;
             self.purged_items += stats.purged_items;
             self.errors.extend(stats.error.map(|error| error.message));
             self.cluster.sleep(Sweeper::<TestStore>::INTERVAL).await;
@@ -169,7 +169,7 @@ fn purge_deletes_late_writes_and_the_saved_state_and_spares_the_new_table() {
     assert_eq!(runner.purged_items, 301);
     assert_eq!([&old, &new].map(|table| addresses(&cluster, &table.id).len()), [0, 300]);
     assert!(!exists(&cluster, &state_address(&old.name, &old.id)));
-    assert_eq!(cluster.run(runner.sweeper.run_round(&|_| true)).purges_pending, 0);
+    assert_eq!(cluster.run(runner.sweeper.run_round()).purges_pending, 0);
     assert_eq!(runner.errors, [""; 0]);
 }
 
@@ -586,16 +586,30 @@ fn second_owner_takes_over_only_if_the_first_makes_no_progress() {
             cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
         }
         cluster.set_hook(move |it| (it.node == 1 && !is_first_working).then_some(Fault::Fail(FailureCode::TimedOut)));
-        let [mut first, mut second] = [1, 2].map(|node| Runner::new(&cluster, node).sweeper.with_speed(20));
+        let sweeper = |rank| Runner::new(&cluster, rank + 1).sweeper.with_speed(20).with_rank(move |_| Some(rank));
+        let [mut first, mut second] = [0, 1].map(sweeper);
         let mut taken_over = Vec::new();
         while cluster.elapsed() < Duration::from_secs(18) {
-            cluster.run(first.run_round(&|_| true));
-            second.stand_by(&|_| true);
-            taken_over.extend(cluster.run(second.run_round(&|_| false)).taken_over);
+            cluster.run(first.run_round());
+            taken_over.extend(cluster.run(second.run_round()).taken_over);
             cluster.advance(Sweeper::<TestStore>::INTERVAL);
         }
         assert_eq!((addresses(&cluster, &id).len(), taken_over.is_empty()), (count, is_first_working), "{work}");
     }
+}
+
+#[test]
+fn stalled_backfill_is_taken_over_although_the_sweep_of_its_table_goes_on() {
+    let cluster = TestCluster::new();
+    put_many(&cluster, &create_with_ttl(&cluster, "things"), 1, 1_000);
+    let index = add_index(&cluster).storage().as_bytes().clone();
+    cluster.set_hook(move |it| (it.node == 1 && it.table == index).then_some(Fault::Fail(FailureCode::TimedOut)));
+    let [mut first, mut second] = [0, 1].map(|rank| {
+        let runner = Runner::new(&cluster, rank + 1);
+        Runner { sweeper: runner.sweeper.with_speed(20).with_rank(move |_| Some(rank)), ..runner }
+    });
+    cluster.run(join(first.rounds(20, || false), second.rounds(20, || false)));
+    assert!(is_active(&cluster));
 }
 
 /// Makes the gets of `table` so slow that a few slices use up a budget of reads.

@@ -39,6 +39,7 @@ pub mod fuzzing;
 mod gc;
 pub mod gc_record;
 mod invocation;
+mod jobs;
 mod known_items;
 mod listing;
 mod lost_items;
@@ -65,6 +66,7 @@ pub use error::ObjectError;
 pub use extent::{CHUNK_BYTES, ChunkSlice, Extent, OBJECT_BYTES_MAX};
 pub use gc::{GcCursor, GcStats};
 pub use invocation::Invocation;
+pub use jobs::{ObjectJobEvent, ObjectJobHost, ObjectJobs};
 pub use known_items::{UnknownItem, require_known};
 pub use listing::{BucketUsage, ListOptions, ObjectListing};
 pub use lost_items::{AffectedObject, AffectedObjects};
@@ -78,7 +80,7 @@ pub use store::ObjectStore;
 pub use tags::TagError;
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
-pub use usage::{added_bytes, quota_bytes};
+pub use usage::added_bytes;
 
 #[cfg(test)]
 mod tests;

@@ -211,7 +211,7 @@ pub(super) fn is_unprocessed(reply: &Reply, table: &str, item: usize) -> bool {
     writes.any(|write| write["PutRequest"]["Item"]["s"] == *sort || write["DeleteRequest"]["Key"]["s"] == *sort)
 }
 
-pub(super) fn create_table(name: &str) -> Value {
+pub(crate) fn create_table(name: &str) -> Value {
     json!({
         "TableName": name,
         "BillingMode": "PAY_PER_REQUEST",

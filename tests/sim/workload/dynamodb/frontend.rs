@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Wake as _, Waker};
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use super::Task;
 use super::client::Shared;
 use crate::bugs::SimBug;
 use crate::cluster::{RunPhase, SimCluster};
-use crate::node::{SimNode, owners_of};
+use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::workload::item_store::{SimItemStore, WakeFlag};
 
@@ -49,7 +49,7 @@ impl Connection {
 }
 
 /// A caller that has every grant, with the invocation of its request.
-pub(super) struct Administrator(pub(super) Option<Invocation>);
+pub(crate) struct Administrator(pub(crate) Option<Invocation>);
 
 impl Requester for Administrator {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
@@ -85,7 +85,7 @@ pub(super) struct Frontend {
     /// The milliseconds by which the wall clock of `store` is ahead of the node's.
     clock_error_ms: u64,
     /// The node's view of the cluster.
-    view: Rc<RefCell<Arc<View>>>,
+    view: Arc<Mutex<Arc<View>>>,
     calls: Vec<(Rc<Connection>, Call)>,
     tasks: Vec<Task>,
     is_woken: Arc<WakeFlag>,
@@ -100,7 +100,7 @@ impl Frontend {
         }
         let store = SimItemStore::new(rng.next_u64(), sim.options.n);
         store.state().scan_order = Some(ScanOrder::of(&node.view.layout));
-        let view = Rc::new(RefCell::new(node.view.clone()));
+        let view = Arc::new(Mutex::new(node.view.clone()));
         let options = &sim.options.load.dynamodb;
         if options.changes.shards > 0 {
             database.set_stream_limits(Duration::from_millis(options.changes.retention_ms), options.changes.shards);
@@ -114,7 +114,13 @@ impl Frontend {
         // The server corrects a wrong clock by those of the other members.
         let agreed_time = move || Some(WallTime::from_millis(clock.now().as_millis() - clock_error_ms));
         let sweeper = Sweeper::new(database.clone(), &store).with_speed(options.sweep_speed).with_clock(agreed_time);
-        let tasks = vec![sweep(sweeper, store.clone(), interval, index, view.clone(), shared).boxed_local()];
+        let latest = view.clone();
+        // Two nodes sweep each table, as they do while they disagree on which owners are up.
+        let sweeper = sweeper.with_rank(move |owners| {
+            let rank = owners.rank(&latest.lock().unwrap_or_else(PoisonError::into_inner), |_| true)?;
+            (rank < 2).then_some(0)
+        });
+        let tasks = vec![sweep(sweeper, store.clone(), interval, shared).boxed_local()];
         let is_woken = WakeFlag::new();
         Self {
             incarnation: node.incarnation,
@@ -146,7 +152,7 @@ impl Frontend {
         let clocks = node.clocks(now);
         self.store.set_time(clocks.instant, WallTime::from_millis(clocks.wall_time.as_millis() + self.clock_error_ms));
         self.store.state().format_level = node.view.formats.enabled();
-        self.view.borrow_mut().clone_from(&node.view);
+        self.view.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&node.view);
         // The HTTP server cancels the request of a client that has left.
         self.calls.retain(|(connection, _)| !connection.is_closed());
         let waker = Waker::from(self.is_woken.clone());
@@ -165,21 +171,16 @@ impl Frontend {
     }
 }
 
-/// Runs the sweeper of the node `index` forever. Only the pauses between its rounds are shorter than in the server.
+/// Runs the sweeper of a node forever. Only the pauses between its rounds are shorter than in the server.
 async fn sweep(
     mut sweeper: Sweeper<SimItemStore>,
     store: SimItemStore,
     interval: Duration,
-    index: u16,
-    view: Rc<RefCell<Arc<View>>>,
     shared: Rc<RefCell<Shared>>,
 ) {
     loop {
         store.sleep(interval).await;
-        let view = view.borrow().clone();
-        // Two nodes sweep each table, as they do while they disagree on which owners are up.
-        let is_turn = |partition| owners_of(&view.layout, partition).iter().take(2).any(|owner| *owner == index);
-        let stats = sweeper.run_round(&is_turn).await;
+        let stats = sweeper.run_round().await;
         shared.borrow_mut().stats.purged_items += stats.purged_items;
     }
 }

@@ -5,8 +5,8 @@
 //! [`Scenario`], which supplies the clients, an audit after the faults have ended, and the checks.
 
 pub(crate) mod changes;
-mod client;
-mod frontend;
+pub(super) mod client;
+pub(super) mod frontend;
 mod items;
 pub(crate) mod options;
 mod requests;

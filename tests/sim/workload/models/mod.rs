@@ -8,6 +8,7 @@
 
 mod calls;
 mod gateway;
+mod jobs;
 mod objects;
 pub(crate) mod options;
 
@@ -28,6 +29,7 @@ use quorate_protocol::wire::WriteMode;
 
 use self::calls::Application;
 use self::gateway::{Gateway, HttpRequest, HttpSender};
+use self::jobs::JobScript;
 use self::options::Model;
 use super::http::HttpClient;
 use super::item_store::{ItemRequest, RequestFailed, SimItemStore, WakeFlag};
@@ -123,15 +125,20 @@ pub(crate) struct ModelWorkload {
     /// The clients by session index.
     clients: BTreeMap<usize, Client>,
     keys: Vec<Rc<ModelKey>>,
+    jobs: JobScript,
     is_checked: bool,
 }
 
 impl ModelWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { rng: SimRng::new(seed, "model clients"), clients: BTreeMap::new(), keys: Vec::new(), is_checked: false }
+        let rng = SimRng::new(seed, "model clients");
+        Self { rng, clients: BTreeMap::new(), keys: Vec::new(), jobs: JobScript::default(), is_checked: false }
     }
 
     pub(crate) fn start(&mut self, sim: &mut SimCluster) {
+        if sim.options.load.models.runs_jobs {
+            self.jobs.start(sim);
+        }
         for model in sim.options.load.models.models.clone() {
             for _ in 0..sim.options.load.models.clients {
                 let key = self.current_key(model);
@@ -153,7 +160,9 @@ impl ModelWorkload {
 
     /// Returns whether the load or the final audit is still running.
     pub(crate) fn is_busy(&self, sim: &SimCluster) -> bool {
-        sim.now < sim.options.load.models.duration_ms * MS || sim.phase == RunPhase::Check && !self.clients.is_empty()
+        self.jobs.is_running()
+            || sim.now < sim.options.load.models.duration_ms * MS
+            || sim.phase == RunPhase::Check && !self.clients.is_empty()
     }
 
     /// Checks all histories, unless that was done when the run exceeded the fault tolerance.
@@ -168,6 +177,7 @@ impl ModelWorkload {
         if !is_within_tolerance(sim) {
             self.check_histories(sim);
         }
+        self.jobs.step(sim, session);
         let is_busy = self.is_busy(sim);
         let Some(client) = self.clients.remove(&session) else { return };
         let client = match client.gateway {

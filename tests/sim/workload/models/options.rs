@@ -65,6 +65,8 @@ pub struct ModelOptions {
     pub client_faults: u32,
     /// The time after which an HTTP client gives up on an attempt, in milliseconds.
     pub attempt_timeout_ms: u64,
+    /// Whether the nodes run the script of the background jobs.
+    pub runs_jobs: bool,
 }
 
 /// Adds clients of the data models to some seeds.
@@ -98,6 +100,7 @@ pub(crate) fn add_clients(options: &mut SimOptions) {
         sloppy: rng.pick(&[0, load.sloppy]),
         client_faults: rng.pick(&[0, 2_000, 20_000]),
         attempt_timeout_ms: rng.pick(&[100, 400]),
+        runs_jobs: false,
     };
     if load.http.is_some() {
         // Few calls meet a fault, and a client that has met one waits for its timeout.

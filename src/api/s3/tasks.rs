@@ -1,0 +1,96 @@
+//! The task that runs the node's [`ObjectJobs`], and logs and counts their work.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard};
+use std::time::Instant;
+
+use quorate_frontend::{NodeItemStore, spawn_restarting};
+use quorate_model::jobs::JobOwners;
+use quorate_model::objects::{
+    BucketName, BucketUsage, GcStats, ObjectJobEvent, ObjectJobHost, ObjectJobs, ObjectStore,
+};
+
+use crate::state::S3Shared;
+
+impl S3Shared {
+    /// Runs object GC, lifecycle rules and the measurement of buckets on the current runtime, until it stops.
+    ///
+    /// A node without an S3 listener needs them too, because the Rust client also stores objects.
+    pub fn spawn_tasks(self: Arc<Self>) {
+        spawn_restarting(move || self.clone().run_jobs());
+    }
+
+    async fn run_jobs(self: Arc<Self>) {
+        let jobs = ObjectJobs::new(ObjectStore::new(self.node_store()), self.clone(), 1);
+        let mut changed = self.lifecycle_changed.subscribe();
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(ObjectJobs::<NodeItemStore>::INTERVAL) => {}
+                Ok(()) = changed.changed() => {
+                    changed.borrow_and_update().iter().for_each(|bucket| jobs.apply_new_rules(bucket));
+                }
+            }
+            self.backend.record_job_ages(jobs.run_round());
+        }
+    }
+}
+
+impl ObjectJobHost for S3Shared {
+    fn rank(&self, owners: JobOwners) -> Option<usize> {
+        self.backend.job_rank(owners)
+    }
+
+    fn can_collect(&self) -> bool {
+        self.backend.view().is_some_and(|view| view.others().next().is_none() || self.backend.is_clock_confirmed())
+    }
+
+    fn quotas(&self) -> Vec<BucketName> {
+        self.backend.bucket_quotas()
+    }
+
+    fn is_quota_overdue(&self, bucket: &BucketName) -> Option<bool> {
+        self.backend.bucket_meter(bucket.as_str()).map(|meter| meter.is_overdue(Instant::now()))
+    }
+
+    fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
+        self.counters.usage()
+    }
+
+    fn record(&self, bucket: &str, event: ObjectJobEvent<'_>) {
+        match event {
+            ObjectJobEvent::Collected(GcStats { chunks: 0, abandoned: 0, .. }) => {}
+            ObjectJobEvent::Collected(stats @ GcStats { chunks, abandoned, .. }) => {
+                self.counters.record_gc(&stats);
+                tracing::info!(%bucket, chunks, abandoned, "object GC cleaned up a bucket");
+            }
+            ObjectJobEvent::Expired(stats) => self.counters.record_lifecycle(&stats),
+            ObjectJobEvent::Measured(started, bytes) => {
+                // In this order of the two clocks, a delay between them can only make the measurement look older.
+                let started = Instant::now().checked_sub(self.backend.instant().since(started));
+                if let Some((meter, started)) = self.backend.bucket_meter(bucket).zip(started) {
+                    meter.record(bytes, started);
+                }
+            }
+            ObjectJobEvent::CollectionFailed(error) => {
+                self.counters.record_gc_failure();
+                tracing::debug!(%bucket, %error, "object GC or a lifecycle pass failed on a bucket; will retry");
+            }
+            ObjectJobEvent::MeasurementFailed(error) => {
+                tracing::debug!(%bucket, %error, "failed to measure a bucket; will retry");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corrected_clock_alone_does_not_permit_deletion() {
+        let (node, s3) = crate::tests::open();
+        assert!(s3.can_collect());
+        node.set_time(s3.backend.now());
+        assert!(!s3.can_collect());
+    }
+}
