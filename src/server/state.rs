@@ -73,6 +73,7 @@ const PUBLIC_SETTINGS: &[&str] = &[
     "storage.hint_bytes_max",
     "storage.disk_reserve",
     "storage.stream_bytes_max",
+    "storage.encrypted",
     "feed.retention",
     "feed.bytes_max",
 ];

@@ -17,6 +17,7 @@
 //! | `item_store` | The `ItemStore` on which the data models run inside a node |
 //! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
+//! | `header_case` | The spelling of header names in responses |
 //! | `task` | Spawning of tasks behind a trait object, and their supervision |
 //! | `poll_counter` | The progress of a thread, for the health check |
 //! | `identity` | The client identity, to which quotas apply |
@@ -34,6 +35,7 @@ pub mod body;
 mod client_certificates;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fake_node;
+mod header_case;
 mod identity;
 mod item_store;
 mod limits;
@@ -49,6 +51,7 @@ mod task;
 
 pub use backend::{Backend, PendingReply, ShardReply, ShardRequest};
 pub use client_certificates::{ClientCertificates, ClientHandshake};
+pub use header_case::use_standard_header_case;
 pub use identity::{ClientIdentity, HttpPeer};
 pub use item_store::{NodeItemStore, StoreAccounting};
 pub use limits::{CONNECTIONS_MAX, HEADER_BYTES_MAX, HttpTimeouts};

@@ -15,6 +15,7 @@
 //!
 //! Without TLS, an eavesdropper can repeat a signed request for 15 minutes.
 
+mod cors;
 mod error;
 mod memory;
 mod requester;

@@ -27,6 +27,7 @@ use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret};
 use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutcome};
 
+use crate::cors;
 use crate::error::{Rejection, RequestError};
 use crate::memory::{RequestMemory, RequestMemoryGuard};
 use crate::requester::SignedRequester;
@@ -114,10 +115,22 @@ impl DynamoDbShared {
 
 impl Router for DynamoDbService {
     fn route(self: Arc<Self>, peer: HttpPeer, request: Request) -> BoxFuture<'static, Response> {
-        if self.is_monitoring(&request) {
-            return Box::pin(std::future::ready(self.health().map(Body::from)));
-        }
-        Box::pin(async move { self.serve(&peer, request).await.map(Body::from) })
+        let cors = cors::response_headers(&self.shared.cors_origins, request.method(), request.headers());
+        Box::pin(async move {
+            let mut response = match (request.method() == Method::OPTIONS, &cors) {
+                (true, Some(_)) => respond(self.request_id(), StatusCode::OK, "text/plain", Bytes::new()),
+                (true, None) => {
+                    let text = "the origin is not allowed; add it to dynamodb.cors_origins on the nodes\n";
+                    respond(self.request_id(), StatusCode::FORBIDDEN, "text/plain", text.into())
+                }
+                _ if self.is_monitoring(&request) => self.health(),
+                _ => self.serve(&peer, request).await,
+            };
+            if let Some(cors) = cors {
+                response.headers_mut().extend(cors);
+            }
+            response.map(Body::from)
+        })
     }
 
     fn is_monitoring_path(&self, path: &str) -> bool {

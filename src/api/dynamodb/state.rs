@@ -17,6 +17,7 @@ pub struct DynamoDbShared {
     pub(crate) shards: Arc<ShardClient>,
     pub(crate) database: Arc<Database>,
     pub(crate) memory: RequestBudget,
+    pub(crate) cors_origins: Vec<String>,
     stats: Mutex<DynamoDbStats>,
 }
 
@@ -33,6 +34,7 @@ impl DynamoDbShared {
                 backend.memory().plan().overdraft_bytes,
             ),
             backend,
+            cors_origins: config.map(|config| config.cors_origins.clone()).unwrap_or_default(),
             stats: Mutex::default(),
         })
     }

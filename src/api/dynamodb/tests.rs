@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
+use quorate_config::server::{DynamoDbConfig, ListenerTls};
 use quorate_frontend::audit::AuditOutcome;
 use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN, sign_v4};
 use quorate_frontend::sigv4::{format_date, hex_digest};
@@ -207,6 +208,34 @@ async fn forged_request_does_not_count_toward_the_principal() {
     }
     assert_eq!(node.backend.submitted(), 0);
     assert!(node.send_as_peer(list_tables().sign()).await.1);
+}
+
+#[tokio::test]
+async fn only_configured_origins_get_cors_headers_also_with_errors() {
+    const ORIGIN: &str = "https://app.example";
+    for allowed in [None, Some("https://app.example.org"), Some(ORIGIN), Some("*")] {
+        let config = DynamoDbConfig {
+            listen: ([127, 0, 0, 1], 0).into(),
+            tls: ListenerTls::Off,
+            region: DynamoDbConfig::REGION_DEFAULT.to_owned(),
+            account: DynamoDbConfig::ACCOUNT_DEFAULT.to_owned(),
+            cors_origins: allowed.into_iter().map(str::to_owned).collect(),
+        };
+        let router = DynamoDbShared::new(Arc::new(FakeBackend::new()), Some(&config)).router(Box::new(|| true));
+        let expected = allowed.filter(|allowed| [ORIGIN, "*"].contains(allowed));
+        let preflight = Request::options("/").header("access-control-request-headers", "x-amz-target");
+        for (request, status, name, value) in [
+            (preflight.body(Body::empty()).unwrap(), expected.map_or(403, |_| 200), "allow-headers", "x-amz-target"),
+            (list_tables().sign(), 200, "expose-headers", "x-amzn-RequestId"),
+            (Unsigned { secret: "guessed", ..list_tables() }.sign(), 400, "expose-headers", "Date"),
+        ] {
+            let request = with_header(request, "origin", ORIGIN);
+            let response = router.clone().route(HttpPeer::from_ip([10, 0, 0, 1].into()), request).await;
+            let header = |name| response.headers().get(format!("access-control-{name}")).map(|it| it.to_str().unwrap());
+            assert_eq!((response.status().as_u16(), header("allow-origin")), (status, expected));
+            assert_eq!(header(name).is_some_and(|list| list.contains(value)), expected.is_some());
+        }
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | `address`, `query` | Parse the host name, the path and the query string. |
 //! | `auth` | Verify the signature, and check the grants. |
-//! | `operations` | Select the operation, and refuse the headers and parameters that it does not evaluate. |
+//! | `operations`, `options` | Select the operation, and ignore or refuse the headers and parameters that it lacks. |
+//! | `encryption` | Check a request for server-side encryption against the node's setting. |
 //! | `transfer` | Reserve memory for the bodies. |
 //! | `buckets`, `objects`, `lists`, `multipart` | Run the operation on `quorate_model::objects`. |
 //! | `keep_alive` | Begin the response early if a copy takes long. |
@@ -22,6 +23,7 @@ mod address;
 mod auth;
 mod buckets;
 mod checksum;
+mod encryption;
 mod error;
 mod error_xml;
 mod keep_alive;
@@ -29,6 +31,7 @@ mod lists;
 mod multipart;
 mod objects;
 mod operations;
+mod options;
 mod query;
 mod request;
 mod response;

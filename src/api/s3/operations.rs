@@ -1,21 +1,18 @@
 //! The table of supported S3 operations, with the access rule, query parameters and headers of each.
 //!
-//! Ignoring a part of a request can be unsafe. For example, a PUT with an unknown subresource would overwrite the
-//! object. The table therefore lists what each handler evaluates, and everything else that could have a meaning at AWS
-//! fails with status 501 and its name.
+//! A row lists only what its handler evaluates. `options` decides about the rest of a request.
 
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use futures_util::future::BoxFuture;
 
 use crate::address::{ADDRESSING_HINT, S3Address};
-use crate::buckets::{OWNER, acl, cors, lifecycle, policy, unconfigured};
-use crate::checksum::validate_checksum_headers;
-use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
+use crate::buckets::{acl, cors, lifecycle, policy, unconfigured};
+use crate::error::{S3Result, s3_error};
 use crate::objects::COPY_SOURCE;
 use crate::query::Query;
 use crate::request::S3Request;
-use crate::{buckets, lists, multipart, objects};
+use crate::{buckets, encryption, lists, multipart, objects};
 
 /// The grant that an S3 operation needs. A copy also needs `read` on the bucket of its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +31,7 @@ pub(super) enum AccessRule {
 
 /// The kind of resource to which an operation is addressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scope {
+pub(super) enum Scope {
     Service,
     Bucket,
     Object,
@@ -50,13 +47,13 @@ pub(super) struct Operation {
     /// The value of the `route` label in metrics.
     pub(super) route: &'static str,
     pub(super) method: Method,
-    scope: Scope,
+    pub(super) scope: Scope,
     /// The query parameter that selects the operation, or an empty string.
-    subresource: &'static str,
+    pub(super) subresource: &'static str,
     pub(super) access: AccessRule,
-    parameters: &'static [&'static str],
+    pub(super) parameters: &'static [&'static str],
     /// Groups of header names. A name that ends with a hyphen is a prefix.
-    headers: &'static [&'static [&'static str]],
+    pub(super) headers: &'static [&'static [&'static str]],
     pub(super) handler: fn(&S3Request) -> BoxFuture<'_, S3Result<Response>>,
 }
 
@@ -65,7 +62,7 @@ pub(super) struct Operation {
 macro_rules! operations {
     ($($name:ident: $method:ident $scope:ident $subresource:literal, $access:ident, $handler:path,
         $parameters:expr, [$($headers:expr),*];)*) => {
-        static OPERATIONS: &[Operation] = &[$(Operation {
+        pub(super) static OPERATIONS: &[Operation] = &[$(Operation {
             name: stringify!($name),
             route: concat!("s3 ", stringify!($name)),
             method: Method::$method,
@@ -80,8 +77,8 @@ macro_rules! operations {
 }
 
 operations! {
-    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [];
-    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [];
+    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [ENCRYPTION];
+    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [ENCRYPTION];
     PutObject: PUT Object "", Write, objects::put, [], [BODY, NEW_OBJECT, CONDITIONS];
     PostObject: POST Bucket "", Write, objects::post,
         ["redirect", "success_action_redirect", "success_action_status", "tagging"], [BODY, NEW_OBJECT];
@@ -103,11 +100,11 @@ operations! {
 
     CreateMultipartUpload: POST Object "uploads", Write, multipart::create,
         [], [NEW_OBJECT, &["x-amz-checksum-algorithm", "x-amz-checksum-type"]];
-    UploadPart: PUT Object "uploadId", Write, multipart::put_part, ["partNumber"], [BODY];
+    UploadPart: PUT Object "uploadId", Write, multipart::put_part, ["partNumber"], [BODY, ENCRYPTION];
     UploadPartCopy: PUT Copy "uploadId", Write, multipart::copy_part,
-        ["partNumber"], [SOURCE, &["x-amz-copy-source-range"]];
+        ["partNumber"], [SOURCE, ENCRYPTION, &["x-amz-copy-source-range"]];
     CompleteMultipartUpload: POST Object "uploadId", Write, multipart::complete,
-        [], [BODY, CONDITIONS, &["x-amz-mp-object-size"]];
+        [], [BODY, CONDITIONS, ENCRYPTION, &["x-amz-mp-object-size"]];
     AbortMultipartUpload: DELETE Object "uploadId", Write, multipart::abort, [], [];
     ListParts: GET Object "uploadId", Read, multipart::list_parts, ["max-parts", "part-number-marker"], [];
     ListMultipartUploads: GET Bucket "uploads", Read, multipart::list_uploads,
@@ -128,6 +125,8 @@ operations! {
     GetBucketPolicy: GET Bucket "policy", Read, policy::get, [], [];
     PutBucketPolicy: PUT Bucket "policy", Admin, policy::put, [], [BODY];
     DeleteBucketPolicy: DELETE Bucket "policy", Admin, policy::delete, [], [];
+    GetBucketEncryption: GET Bucket "encryption", Read, encryption::get, [], [];
+    PutBucketEncryption: PUT Bucket "encryption", Admin, encryption::put, [], [BODY];
     GetBucketLifecycleConfiguration: GET Bucket "lifecycle", Read, lifecycle::get, [], [];
     PutBucketLifecycleConfiguration: PUT Bucket "lifecycle", Admin, lifecycle::put, [], [BODY];
     DeleteBucketLifecycle: DELETE Bucket "lifecycle", Admin, lifecycle::delete, [], [];
@@ -137,7 +136,6 @@ operations! {
 
     GetBucketAbac: GET Bucket "abac", Read, unconfigured::get, [], [];
     GetBucketAccelerateConfiguration: GET Bucket "accelerate", Read, unconfigured::get, [], [];
-    GetBucketEncryption: GET Bucket "encryption", Read, unconfigured::get, [], [];
     GetBucketLogging: GET Bucket "logging", Read, unconfigured::get, [], [];
     GetBucketNotificationConfiguration: GET Bucket "notification", Read, unconfigured::get, [], [];
     GetBucketOwnershipControls: GET Bucket "ownershipControls", Read, unconfigured::get, [], [];
@@ -174,7 +172,9 @@ const READ_PARAMETERS: [&str; 8] = [
 
 const BODY: &[&str] = &["x-amz-checksum-", "x-amz-sdk-checksum-algorithm", "x-amz-trailer"];
 const ACL: &[&str] = &["x-amz-acl"];
-const NEW_OBJECT: &[&str] = &["x-amz-meta-", "x-amz-tagging"];
+/// The response of an operation that lists this header has it too.
+const ENCRYPTION: &[&str] = &[encryption::HEADER];
+const NEW_OBJECT: &[&str] = &["x-amz-meta-", "x-amz-tagging", encryption::HEADER];
 const CONDITIONS: &[&str] = &["if-match", "if-none-match"];
 const SOURCE: &[&str] = &[
     COPY_SOURCE,
@@ -185,41 +185,9 @@ const SOURCE: &[&str] = &[
 ];
 const COPY_OPTIONS: &[&str] = &["x-amz-checksum-algorithm", "x-amz-metadata-directive", "x-amz-tagging-directive"];
 
-/// The headers that every operation accepts. They belong to the signature or describe the client.
-const COMMON_HEADERS: &[&str] = &[
-    "x-amz-api-version",
-    "x-amz-cf-",
-    "x-amz-content-sha256",
-    "x-amz-date",
-    "x-amz-decoded-content-length",
-    "x-amz-te",
-    "x-amz-user-agent",
-];
-/// The header values that every operation accepts, because they ask for what the server does anyway.
-const DEFAULT_VALUES: &[(&str, &[&str])] = &[
-    ("x-amz-acl", &["private", "bucket-owner-full-control", "bucket-owner-read"]),
-    ("x-amz-bucket-namespace", &["global"]),
-    ("x-amz-bucket-object-lock-enabled", &["false"]),
-    ("x-amz-bypass-governance-retention", &["false", "true"]),
-    ("x-amz-checksum-mode", &["ENABLED"]),
-    ("x-amz-confirm-remove-self-bucket-access", &["false", "true"]),
-    ("x-amz-expected-bucket-owner", &[OWNER]),
-    (acl::GRANT_FULL_CONTROL, &["id=quorate", "id=\"quorate\""]),
-    ("x-amz-object-annotation-directive", &["COPY", "EXCLUDE"]),
-    ("x-amz-object-lock-event-hold", &["OFF"]),
-    ("x-amz-object-lock-legal-hold", &["OFF"]),
-    ("x-amz-object-ownership", &["ObjectWriter", "BucketOwnerPreferred", "BucketOwnerEnforced"]),
-    ("x-amz-optional-object-attributes", &["RestoreStatus"]),
-    ("x-amz-request-payer", &["requester"]),
-    ("x-amz-server-side-encryption-bucket-key-enabled", &["false"]),
-    ("x-amz-source-expected-bucket-owner", &[OWNER]),
-    ("x-amz-storage-class", &["STANDARD"]),
-    (lifecycle::TRANSITION_SIZE, &[lifecycle::TRANSITION_SIZE_DEFAULT]),
-];
-
 /// The query parameters that select an operation at AWS.
 #[rustfmt::skip]
-const SUBRESOURCES: &[&str] = &[
+pub(super) const SUBRESOURCES: &[&str] = &[
     "abac", "accelerate", "acl", "analytics", "annotation", "attributes", "cors", "delete", "encryption",
     "intelligent-tiering", "inventory", "legal-hold", "lifecycle", "list-type", "location", "logging",
     "metadataAnnotationTable", "metadataConfiguration", "metadataInventoryTable", "metadataJournalTable",
@@ -236,13 +204,14 @@ impl Operation {
         query: &Query,
         headers: &HeaderMap,
     ) -> S3Result<&'static Self> {
+        let subresource = query.iter().map(|(name, _)| name).find(|name| SUBRESOURCES.contains(name)).unwrap_or("");
+        let can_copy = method == Method::PUT && matches!(subresource, "" | "uploadId");
         let (scope, path) = match (&address.bucket, &address.key) {
             (None, _) => (Scope::Service, "/"),
             (_, None) => (Scope::Bucket, "/BUCKET"),
-            _ if method == Method::PUT && headers.contains_key(COPY_SOURCE) => (Scope::Copy, "/BUCKET/KEY"),
+            _ if can_copy && headers.contains_key(COPY_SOURCE) => (Scope::Copy, "/BUCKET/KEY"),
             _ => (Scope::Object, "/BUCKET/KEY"),
         };
-        let subresource = query.iter().map(|(name, _)| name).find(|name| SUBRESOURCES.contains(name)).unwrap_or("");
         let found =
             OPERATIONS.iter().find(|row| row.method == method && row.scope == scope && row.subresource == subresource);
         // Some SDKs name the operation that they mean in `x-id`.
@@ -268,55 +237,8 @@ impl Operation {
         }
     }
 
-    /// Refuses the query parameters and headers that the handler would ignore.
-    pub(super) fn validate(&self, query: &Query, headers: &HeaderMap) -> S3Result<()> {
-        if let Some((name, _)) = query.iter().find(|(name, _)| !self.accepts_parameter(name)) {
-            return Err(self.unsupported(&format!("the parameter {name}")));
-        }
-        objects::check_version_id(query.get("versionId"))?;
-        for (name, value) in headers.iter().map(|(name, value)| (name.as_str(), value)) {
-            // HTTP lets a server ignore the conditions and the range of a read, but not those of a write.
-            let restricts_write = !self.method.is_safe() && (name.starts_with("if-") || name == "content-range");
-            if value.is_empty() || !(name.starts_with("x-amz-") || restricts_write) {
-                continue;
-            }
-            let value = str::from_utf8(value.as_bytes());
-            let value = value.map_err(|_| invalid_argument(name, "", "the value of the header is not valid UTF-8"))?;
-            self.validate_header(name, value)?;
-        }
-        acl::validate_headers(headers)?;
-        validate_checksum_headers(headers)
-    }
-
     pub(super) fn is_copy(&self) -> bool {
         self.scope == Scope::Copy
-    }
-
-    fn accepts_parameter(&self, name: &str) -> bool {
-        // Links to objects often carry parameters for caches or analytics, which AWS ignores. AWS also reserves the
-        // prefix `x-` for access logs. The `x-amz-` parameters are validated as headers.
-        let is_download = matches!(self.name, "GetObject" | "HeadObject");
-        name == self.subresource
-            || self.parameters.contains(&name)
-            || name.starts_with("x-")
-            || (is_download && !name.starts_with("response-"))
-    }
-
-    fn validate_header(&self, name: &str, value: &str) -> S3Result<()> {
-        let mut accepted = COMMON_HEADERS.iter().chain(self.headers.iter().copied().flatten());
-        if accepted.any(|known| name == *known || (known.ends_with('-') && name.starts_with(known))) {
-            return Ok(());
-        }
-        match DEFAULT_VALUES.iter().find(|(known, _)| *known == name) {
-            Some((_, values)) if values.iter().any(|known| known.eq_ignore_ascii_case(value)) => Ok(()),
-            Some((_, values)) => Err(self.unsupported(&format!("{name} other than {}", values.join(" or ")))),
-            None => Err(self.unsupported(&format!("the header {name}"))),
-        }
-    }
-
-    fn unsupported(&self, feature: &str) -> S3Error {
-        let remedy = if self.scope == Scope::Service { ADDRESSING_HINT } else { "nothing was changed" };
-        s3_error!(NotImplemented, "{feature} is not supported in {}; {remedy}", self.name)
     }
 }
 
@@ -324,15 +246,19 @@ impl Operation {
 mod tests {
     use super::*;
 
-    /// Returns the name of the operation that accepts a request, or the error message.
-    fn route(line: &str, headers: &[(&str, &str)]) -> Result<&'static str, String> {
+    /// Returns the name of the operation that accepts a request, followed by those of the options that its handler
+    /// gets, or the error message.
+    fn route(line: &str, headers: &[(&str, &str)]) -> Result<String, String> {
         let (method, target) = line.split_once(' ').unwrap();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-        let (address, query) = (S3Address::parse(None, &headers, path).unwrap(), Query::parse(query).unwrap());
-        Operation::find(&method.parse().unwrap(), &address, &query, &headers)
-            .and_then(|operation| operation.validate(&query, &headers).map(|()| operation.name))
-            .map_err(|error| error.message)
+        let mut headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        let address = S3Address::parse(None, &headers, path).unwrap();
+        let mut query = Query::parse(query).unwrap();
+        let operation =
+            Operation::find(&method.parse().unwrap(), &address, &query, &headers).map_err(|it| it.message)?;
+        operation.filter_options(&mut query, &mut headers).map_err(|error| error.message)?;
+        let options = query.iter().map(|(name, _)| name).chain(headers.keys().map(axum::http::HeaderName::as_str));
+        Ok(options.fold(operation.name.to_owned(), |all, name| all + " " + name))
     }
 
     #[test]
@@ -345,16 +271,17 @@ mod tests {
                 Scope::Copy => ("/abc/k", Some((COPY_SOURCE, "abc/j"))),
             };
             let line = format!("{} {path}?{}", operation.method, operation.subresource);
-            assert_eq!(route(&line, headers.as_slice()), Ok(operation.name));
+            assert_eq!(route(&line, headers.as_slice()).unwrap().split(' ').next(), Some(operation.name));
         }
     }
 
     #[test]
-    fn unknown_parameter_is_refused_by_name_except_in_downloads() {
+    fn parameter_that_could_select_another_target_is_refused_by_name() {
         for (line, name) in [
             ("PUT /abc/k?renameObject", "renameObject"),
             ("PUT /abc/k?future", "future"),
             ("PUT /abc/k?partNumber=1", "partNumber"),
+            ("PUT /abc/k?versionId=1", "versionId"),
             ("DELETE /abc?future", "future"),
             ("GET /abc/k?torrent", "torrent"),
             ("GET /abc?uploads&versions", "versions"),
@@ -364,25 +291,41 @@ mod tests {
         ] {
             assert!(route(line, &[]).expect_err(line).contains(name), "{line}");
         }
-        assert_eq!(route("GET /abc/k?v=3&x-id=GetObject", &[]), Ok("GetObject"));
     }
 
     #[test]
-    fn header_is_refused_by_name_unless_evaluated_or_default() {
-        for header in [
-            ("if-match", "*"),
-            ("if-unmodified-since", "x"),
-            ("content-range", "bytes 1-2/3"),
-            ("x-amz-future", "x"),
-            ("x-amz-meta-a", "x"),
-            ("x-amz-acl", "public-read"),
-            ("x-amz-storage-class", "GLACIER"),
-            ("x-amz-checksum-sha512", "AA=="),
+    fn header_that_asks_for_a_missing_behavior_is_refused_by_name() {
+        for (line, header) in [
+            ("PUT /abc/k?uploadId=1", ("if-match", "*")),
+            ("PUT /abc/k", ("if-unmodified-since", "x")),
+            ("PUT /abc/k", ("content-range", "bytes 1-2/3")),
+            ("PUT /abc/k", ("x-amz-future", "x")),
+            ("PUT /abc/k", ("x-amz-acl", "public-read")),
+            ("POST /abc/k?uploads", ("x-amz-storage-class", "GLACIER")),
+            ("PUT /abc/k", ("x-amz-checksum-sha512", "AA==")),
+            ("GET /abc/k", ("x-amz-server-side-encryption-customer-key", "x")),
+            ("GET /abc", ("x-amz-security-token", "x")),
         ] {
-            assert!(route("PUT /abc/k?uploadId=1", &[header]).expect_err(header.0).contains(header.0));
+            assert!(route(line, &[header]).expect_err(header.0).contains(header.0));
         }
         route("PUT /abc/k", &[("x-amz-trailer", "x-amz-checksum-xxhash3")]).unwrap_err();
-        let harmless = [("x-amz-acl", "private"), ("x-amz-tagging", ""), ("x-amz-cf-id", "x"), ("via", "x")];
-        assert_eq!(route("PUT /abc/k", &harmless), Ok("PutObject"));
+        route("PUT /abc/k", &[(COPY_SOURCE, "abc/j"), ("x-amz-copy-source-range", "bytes=0-1")]).unwrap_err();
+        route("PUT /abc/k", &[("x-amz-acl", "private"), ("x-amz-tagging", ""), ("x-amz-cf-id", "x")]).unwrap();
+    }
+
+    #[test]
+    fn option_that_means_nothing_for_the_operation_is_removed() {
+        for (line, header, expected) in [
+            ("PUT /abc/k?prefix=&trace=1", ("x-amz-metadata-directive", "REPLACE"), "PutObject"),
+            ("PUT /abc/k?x-id=PutObject", ("x-amz-tagging-count", "1"), "PutObject"),
+            ("PUT /abc/k?tagging", (COPY_SOURCE, "abc/j"), "PutObjectTagging tagging"),
+            ("PUT /abc/k?uploadId=1", ("x-amz-storage-class", "GLACIER"), "UploadPart uploadId"),
+            ("POST /abc/k?uploads", ("x-amz-sdk-checksum-algorithm", "CRC32"), "CreateMultipartUpload uploads"),
+            ("DELETE /abc/k", ("x-amz-acl", "public-read"), "DeleteObject"),
+            ("GET /abc/k?v", ("x-amz-checksum-crc32", "AAAAAA=="), "GetObject"),
+            ("GET /abc?continuation-token=a&marker=b", ("x-amz-future", "x"), "ListObjects marker"),
+        ] {
+            assert_eq!(route(line, &[header]).as_deref(), Ok(expected), "{line}");
+        }
     }
 }

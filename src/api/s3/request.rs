@@ -28,7 +28,7 @@ pub(super) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 /// The bytes of a request or response body. An error can wrap the `S3Error` to report; see [`body_error`].
 pub(super) type BodyStream = BoxStream<'static, io::Result<Bytes>>;
 
-/// A request whose sender is authorized, and whose operation accepts all of its headers and parameters.
+/// A request whose sender is authorized, and which has only the options that its operation accepts.
 pub(super) struct S3Request {
     pub(super) shared: Arc<S3Shared>,
     pub(super) caller: S3Caller,

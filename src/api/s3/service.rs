@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::sigv4::set_response_date;
 use quorate_frontend::system::random;
-use quorate_frontend::{HttpPeer, Router};
+use quorate_frontend::{HttpPeer, Router, use_standard_header_case};
 use quorate_protocol::wire::{ClientInterface, Failure};
 
 use crate::address::{HostNameGuard, S3Address};
@@ -27,7 +27,7 @@ use crate::query::Query;
 use crate::request::{S3Request, parse_invocation};
 use crate::response::{self, set_header};
 use crate::state::S3Shared;
-use crate::{keep_alive, transfer};
+use crate::{encryption, keep_alive, transfer};
 
 /// The path of the readiness check for load balancers. No bucket can have this name.
 const HEALTH_PATH: &str = "/_health";
@@ -101,7 +101,11 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     let id = format!("{:016X}", service.next_request_id.fetch_add(1, Ordering::Relaxed));
     let mut context = RequestContext { route: "s3 (other)", cors: None };
     let admitted = service.admit(&peer, request, &mut context).await;
-    let is_copy = matches!(&admitted, Ok(AdmittedRequest::Operation { operation, .. }) if operation.is_copy());
+    let operation = match &admitted {
+        Ok(AdmittedRequest::Operation { operation, .. }) => Some(*operation),
+        _ => None,
+    };
+    let is_copy = operation.is_some_and(Operation::is_copy);
     let route = context.route;
     let finish = {
         let service = service.clone();
@@ -118,6 +122,12 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     if let Some(cors) = context.cors {
         cors.add_headers(&service.shared, response.headers_mut()).await;
     }
+    if service.shared.is_encrypted()
+        && response.status() < StatusCode::BAD_REQUEST
+        && operation.is_some_and(|operation| operation.evaluates_header(encryption::HEADER))
+    {
+        set_header(response.headers_mut(), encryption::HEADER, encryption::ALGORITHM);
+    }
     // SDKs find the region of a bucket with an unsigned `HeadBucket`, and take it from the denial.
     if route == "s3 HeadBucket" && response.status() != StatusCode::NOT_FOUND {
         set_header(response.headers_mut(), "x-amz-bucket-region", REGION);
@@ -129,6 +139,8 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     if is_head && let Some(length) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
+    // The AWS SDK for Java 1.x recognizes some headers only in the spelling of Amazon S3.
+    use_standard_header_case(&mut response);
     response
 }
 
@@ -177,7 +189,7 @@ impl S3Service {
         }
 
         let body_bytes = request.body().size_hint().exact();
-        let signed = match operation {
+        let mut signed = match operation {
             Ok(Operation { name: "PostObject", .. }) => {
                 Box::pin(auth::verify_form(&self.shared, request, &mut address, &mut query)).await?
             }
@@ -188,7 +200,7 @@ impl S3Service {
         let caller =
             S3Caller::authorize_request(&self.shared, peer, signed.key_id, &signed.headers, operation, &address)
                 .await?;
-        caller.validate(operation, &query, &signed.headers)?;
+        caller.filter_options(operation, &mut query, &mut signed.headers)?;
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));
         let (shared, headers, trailers) = (self.shared.clone(), signed.headers, signed.trailers);

@@ -23,7 +23,8 @@ use crate::response::url_encode;
 
 pub(crate) fn open() -> (FakeBackend, Arc<S3Shared>) {
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
-    let config = S3Config { listen, tls: ListenerTls::Off, domain: None, transfer_memory: ByteSize::new(32 << 20) };
+    let transfer_memory = ByteSize::new(32 << 20);
+    let config = S3Config { listen, tls: ListenerTls::Off, domain: None, transfer_memory, encrypted: false };
     let node = FakeBackend::new().with_budget(BufferKind::S3Transfers, 32 << 20);
     (node.clone(), S3Shared::new(Arc::new(node), Some(config)))
 }

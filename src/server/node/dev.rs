@@ -512,7 +512,7 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
         let listen = SocketAddr::new(options.listen, address.port());
         format!(
             "[s3]\nlisten = \"{listen}\"\ntls = \"off\"\ndomain = \"localhost\"\n\
-             [dynamodb]\nlisten = \"{}\"\ntls = \"off\"\n",
+             [dynamodb]\nlisten = \"{}\"\ntls = \"off\"\ncors_origins = [\"*\"]\n",
             dynamodb_address(listen)
         )
     });

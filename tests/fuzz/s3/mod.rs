@@ -52,7 +52,8 @@ pub(crate) fn run_script(script: &[u8]) -> Vec<Option<StatusCode>> {
     runtime.expect("a runtime can be created").block_on(async {
         let listen = (Ipv4Addr::LOCALHOST, 0).into();
         let domain = Some("s3.example".to_owned());
-        let config = S3Config { listen, tls: ListenerTls::Off, domain, transfer_memory: ByteSize::new(256 << 20) };
+        let transfer_memory = ByteSize::new(256 << 20);
+        let config = S3Config { listen, tls: ListenerTls::Off, domain, transfer_memory, encrypted: true };
         let shared = S3Shared::new(Arc::new(FakeBackend::new()), Some(config));
         let mut client =
             ScriptClient { router: shared.router(Box::new(|| true)), upload: Vec::new(), etag: Vec::new() };

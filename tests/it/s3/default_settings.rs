@@ -6,6 +6,7 @@ use super::S3Cluster;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 
 /// Runs a shell command against a new cluster whose endpoint is a host name.
+/// `$ADDRESS` is for clients that cannot resolve the subdomains of `localhost`.
 fn run(line: &str) {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"\ndomain = \"localhost\"");
@@ -13,7 +14,7 @@ fn run(line: &str) {
     // Node.js looks for packages next to the script, so the scripts run from the cluster's directory.
     let setup = format!(
         "export AWS_ENDPOINT_URL=http://localhost:{} AWS_REGION=us-east-1; \
-         ADDRESS={address} MANUAL={root}/src/docs/s3-clients.md; \
+         ADDRESS={address} APPLICATIONS={root}/tests/it/s3/applications MANUAL={root}/src/docs/s3-clients.md; \
          cp {root}/tests/it/s3/*.mjs {root}/tests/it/s3/*.py . && ln -s \"${{S3_CLIENTS:?}}/node_modules\"",
         address.port()
     );
@@ -42,4 +43,22 @@ fn duckdb_pyarrow_and_s3fs_read_and_write_files() {
 #[ignore = "soak-s3"]
 fn examples_of_the_manual_work_and_opentofu_locks_its_state() {
     run("python-aws manual.py $MANUAL $ADDRESS");
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn java_sdk_uploads_copies_lists_and_downloads() {
+    run("AWS_ENDPOINT_URL=http://$ADDRESS java-aws $APPLICATIONS/JavaSdk.java");
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn go_sdk_uploads_copies_lists_and_downloads() {
+    run("AWS_ENDPOINT_URL=http://$ADDRESS go-aws $APPLICATIONS/go_sdk.go");
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn s3fs_fuse_moves_copies_and_extracts_files_with_their_attributes() {
+    run("sh -ex $APPLICATIONS/s3fs_fuse.sh");
 }

@@ -60,7 +60,7 @@ for version in ("s3", "s3v4"):
     post(form(expires=-60), 403, "expired")
     post(form({"x-amz-checksum-crc32": "AAAAAA=="}), 400, "BadDigest")
     post(form({"x-amz-object-lock-mode": "COMPLIANCE"}), 501, "x-amz-object-lock-mode")
-    post(form({"x-amz-copy-source": "forms/x"}), 501, "x-amz-copy-source")
+    post(form({"if-none-match": "*"}), 501, "if-none-match")
     post(form({"acl": "public-read-write"}), 501, "acl")
 
     found = s3.get_object(Bucket="forms", Key="in/a b.png")

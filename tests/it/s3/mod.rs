@@ -116,6 +116,19 @@ fn requests_mean_what_they_mean_at_aws_or_are_refused() {
 
 #[test]
 #[ignore = "system"]
+fn encryption_follows_the_setting_and_status_names_the_node_that_differs() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    for node in &mut cluster.nodes[..2] {
+        node.set_env("QUORATE_STORAGE_ENCRYPTED", "true");
+    }
+    let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"");
+    s3.run_script("encryption.py");
+    let status = s3.cluster.command("admin.toml").arg("status").run();
+    assert!(status.text().contains("storage.encrypted is false on n3; true on n1, n2"), "{status}");
+}
+
+#[test]
+#[ignore = "system"]
 fn one_of_several_racing_conditional_writes_wins() {
     S3Cluster::start(ClusterOptions::SMALL).run_script("conditions.py");
 }
@@ -232,7 +245,7 @@ fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
     for needle in ["STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-trailer"] {
         assert!(copied.stderr.contains(needle), "the client did not send {needle}, so the test is vacuous");
     }
-    assert!(!copied.stderr.contains("'connection': 'close'"), "a successful upload closed its connection");
+    assert!(!copied.stderr.contains("'Connection': 'close'"), "a successful upload closed its connection");
     s3.run(&format!("{} && cmp large back", aws("public", 1, "s3 cp s3://vault/large back"))).expect_code(0);
 
     let untrusted = s3.run(&aws("public", 0, "s3 ls"));

@@ -167,6 +167,14 @@ def harmless_requests_are_accepted():
         expect(signed("GET", f"/mine?{query}"), 200)
 
 
+def headers_of_a_read_have_the_spelling_of_aws_and_can_be_sent_back():
+    s3.put_object(Bucket="mine", Key="k", Body=b"hello", Metadata={"color": "red"}, Tagging="a=b")
+    headers = dict(signed("HEAD", "/mine/k").headers)
+    assert {"Content-Length", "Content-Type", "Date", "ETag", "Last-Modified", "x-amz-meta-color"} <= set(headers)
+    del headers["Date"]
+    expect(signed("PUT", "/mine/k", headers, b"other"), 200)
+
+
 def reads_follow_rfc_9110():
     etag = s3.put_object(Bucket="mine", Key="k", Body=b"hello", CacheControl="max-age=9")["ETag"]
     for method in ("GET", "HEAD"):
@@ -191,5 +199,6 @@ presigned_parameters_act_as_headers()
 copy_onto_itself_does_not_undo_a_change_of_tags()
 every_key_survives_xml()
 harmless_requests_are_accepted()
+headers_of_a_read_have_the_spelling_of_aws_and_can_be_sent_back()
 reads_follow_rfc_9110()
 print("done")

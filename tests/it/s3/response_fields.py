@@ -21,7 +21,7 @@ OMITTED = {
     "a bucket without versioning has none": """.*Object(Attributes|Tagging)?.(VersionId|DeleteMarker)
         .*CopySourceVersionId (.*Upload|UploadPart.*|ListParts).VersionId .*Uploads.Uploads.VersionId
         .*(Deleted.DeleteMarker.*|DeleteMarkers) GetBucketVersioning.*""",
-    "objects are not encrypted": ".*(ServerSideEncryption|SSE.*|BucketKeyEnabled)",
+    "storage.encrypted is off; see encryption.py": ".*(ServerSideEncryption|SSE.*|BucketKeyEnabled)",
     "objects are not locked": "(Get|Head)Object.ObjectLock.* GetObject(LegalHold|Retention).*",
     "the header is absent for STANDARD": "(Get|Head)Object.StorageClass",
     "no object is archived": ".*(Restore|RestoreStatus|ArchiveStatus)",

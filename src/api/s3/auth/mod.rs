@@ -30,8 +30,9 @@ use self::public::PublicAccess;
 pub(super) use self::signature::{copy_query_headers, join_repeated_headers, verify_request};
 use crate::address::S3Address;
 use crate::buckets::acl::canned_acl;
+use crate::encryption;
 use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};
-use crate::objects::{COPY_SOURCE, CopySource, open};
+use crate::objects::{CopySource, open};
 use crate::operations::{AccessRule, Operation};
 use crate::query::Query;
 use crate::request::S3Request;
@@ -109,10 +110,17 @@ impl S3Caller {
         })
     }
 
-    /// Refuses the parameters and headers that the operation does not accept from this sender.
-    pub(super) fn validate(&self, operation: &Operation, query: &Query, headers: &HeaderMap) -> S3Result<()> {
+    /// Filters the options of a request, and refuses those that this node or this sender cannot use.
+    pub(super) fn filter_options(
+        &self,
+        operation: &Operation,
+        query: &mut Query,
+        headers: &mut HeaderMap,
+    ) -> S3Result<()> {
+        let result =
+            operation.filter_options(query, headers).and_then(|()| encryption::check_header(&self.shared, headers));
         if !self.is_anonymous() {
-            return operation.validate(query, headers);
+            return result;
         }
         // A link could otherwise serve any public object as a web page.
         if let Some((name, _)) = query.iter().find(|(name, _)| name.starts_with("response-")) {
@@ -121,7 +129,7 @@ impl S3Caller {
                 "{name} cannot be used in an anonymous request; use a presigned URL"
             ));
         }
-        operation.validate(query, headers).map_err(|mut error| {
+        result.map_err(|mut error| {
             // Status 501 would count as a server error.
             error.status = StatusCode::BAD_REQUEST;
             error
@@ -204,7 +212,7 @@ fn required_grants(
         AccessRule::Write | AccessRule::Admin => AccessLevel::Admin,
     };
     let mut grants: Vec<_> = address.bucket.iter().map(|bucket| (bucket.clone(), level)).collect();
-    if headers.contains_key(COPY_SOURCE) {
+    if operation.is_copy() {
         grants.push((CopySource::parse(headers)?.bucket, AccessLevel::Read));
     }
     Ok(grants)

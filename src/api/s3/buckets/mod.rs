@@ -117,7 +117,7 @@ pub(super) async fn list(request: &S3Request) -> S3Result<Response> {
     Ok(xml.optional("Prefix", request.query.sent("prefix")).respond())
 }
 
-async fn require_bucket(request: &S3Request) -> S3Result<()> {
+pub(super) async fn require_bucket(request: &S3Request) -> S3Result<()> {
     request.objects().find_bucket(request.bucket()).await.map(drop).map_err(to_s3_error)
 }
 

@@ -9,6 +9,7 @@ use super::conditions::check_copy_source;
 use super::{body_stream, check_version_id, parse_labels, parse_tags, write_condition};
 use crate::address::{bucket_name, object_name};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
+use crate::encryption;
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::percent_decode;
 use crate::request::{S3Request, header_text};
@@ -59,7 +60,8 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
         request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)?;
     }
     let source = source?;
-    if is_same_object && !replaces && request.header("x-amz-storage-class").is_none() {
+    let sets_storage = request.header("x-amz-storage-class").or(request.header(encryption::HEADER)).is_some();
+    if is_same_object && !replaces && !sets_storage {
         return Err(s3_error!(
             InvalidRequest,
             "cannot copy an object to itself without changing it; set x-amz-metadata-directive to REPLACE to update \

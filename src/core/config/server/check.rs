@@ -1,5 +1,6 @@
 //! Converts the raw configuration fields to a [`ServerConfig`]: applies defaults, and checks ranges and combinations.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -48,6 +49,8 @@ const READ_THREADS_DEFAULT: usize = 2;
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// Maximum length of `dynamodb.region`, in bytes. AWS's longest name has half as many.
 const REGION_BYTES_MAX: usize = 32;
+/// Maximum number of `dynamodb.cors_origins`. Every status report contains them.
+const ORIGINS_MAX: usize = 32;
 /// Maximum length of a DNS host name, in bytes.
 const HOST_BYTES_MAX: usize = 253;
 
@@ -62,7 +65,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
     let (durability, interval) = durability(document, file.durability.as_ref(), &file.interval)?;
     let storage = storage(document, &file.storage, &data_dir)?;
     let http = http(document, &file.http)?;
-    let s3 = s3(document, &file.s3, storage.memory)?;
+    let s3 = s3(document, &file.s3, &storage)?;
     let dynamodb = dynamodb(document, &file.dynamodb)?;
     let listeners = [
         ("http.listen", file.http.listen.as_ref(), Some(http.listen)),
@@ -383,7 +386,8 @@ fn unless_default<'a>(field: &'a Text, default: &str) -> Option<&'a Spanned<Stri
     field.as_ref().filter(|text| text.get_ref() != default)
 }
 
-fn s3(document: &ConfigDocument, s3: &raw::S3, memory: ByteSize) -> Result<Option<S3Config>, ConfigError> {
+fn s3(document: &ConfigDocument, s3: &raw::S3, storage: &StorageConfig) -> Result<Option<S3Config>, ConfigError> {
+    let StorageConfig { memory, encrypted, .. } = *storage;
     let raw::S3 { listen, tls, certificate, key, .. } = s3;
     let other = s3.domain.as_ref().map(Spanned::span).or(s3.transfer_memory.as_ref().map(Spanned::span));
     let fields = ListenerFields { section: "s3", listen, tls, certificate, key, other };
@@ -391,7 +395,7 @@ fn s3(document: &ConfigDocument, s3: &raw::S3, memory: ByteSize) -> Result<Optio
     let domain = s3.domain.as_ref().map(|domain| s3_domain(document, domain)).transpose()?;
     let default = memory::share(memory, 4).clamp(TRANSFER_MEMORY_MIN, TRANSFER_MEMORY_DEFAULT_MAX);
     let transfer_memory = size_in_range(document, &s3.transfer_memory, default, TRANSFER_MEMORY_MIN, memory)?;
-    Ok(Some(S3Config { listen, tls, domain, transfer_memory }))
+    Ok(Some(S3Config { listen, tls, domain, transfer_memory, encrypted }))
 }
 
 fn s3_domain(document: &ConfigDocument, domain: &Spanned<String>) -> Result<String, ConfigError> {
@@ -408,10 +412,11 @@ fn s3_domain(document: &ConfigDocument, domain: &Spanned<String>) -> Result<Stri
 }
 
 fn dynamodb(document: &ConfigDocument, dynamodb: &raw::DynamoDb) -> Result<Option<DynamoDbConfig>, ConfigError> {
-    let raw::DynamoDb { listen, tls, certificate, key, region, account } = dynamodb;
+    let raw::DynamoDb { listen, tls, certificate, key, region, account, cors_origins } = dynamodb;
+    let cors_origins = cors_origins.as_deref().unwrap_or_default();
     let region = unless_default(region, DynamoDbConfig::REGION_DEFAULT);
     let account = unless_default(account, DynamoDbConfig::ACCOUNT_DEFAULT);
-    let other = region.or(account).map(Spanned::span);
+    let other = region.or(account).or(cors_origins.first()).map(Spanned::span);
     let fields = ListenerFields { section: "dynamodb", listen, tls, certificate, key, other };
     let Some((listen, tls)) = fields.check(document)? else { return Ok(None) };
     let is_region = |text: &str| {
@@ -428,7 +433,35 @@ fn dynamodb(document: &ConfigDocument, dynamodb: &raw::DynamoDb) -> Result<Optio
     }
     let region = region.map_or(DynamoDbConfig::REGION_DEFAULT, |text| text.get_ref().as_str()).to_owned();
     let account = account.map_or(DynamoDbConfig::ACCOUNT_DEFAULT, |text| text.get_ref().as_str()).to_owned();
-    Ok(Some(DynamoDbConfig { listen, tls, region, account }))
+    Ok(Some(DynamoDbConfig { listen, tls, region, account, cors_origins: origins(document, cors_origins)? }))
+}
+
+/// Parses origins into the form in which browsers send them.
+fn origins(document: &ConfigDocument, origins: &[Spanned<String>]) -> Result<Vec<String>, ConfigError> {
+    if let Some(excess) = origins.get(ORIGINS_MAX) {
+        return Err(document.reject(excess.span(), format!("too many origins; list at most {ORIGINS_MAX}")));
+    }
+    let is_part = |text: &str| {
+        (1..=HOST_BYTES_MAX).contains(&text.len())
+            && text.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_:[]".contains(&b))
+    };
+    let mut parsed = BTreeSet::new();
+    for text in origins {
+        let origin = text.get_ref().to_ascii_lowercase();
+        let default_port = match origin.split_once("://") {
+            Some(("http", host)) if is_part(host) => ":80",
+            Some(("https", host)) if is_part(host) => ":443",
+            // Mobile apps and browser extensions have schemes of their own.
+            Some((scheme, host)) if is_part(scheme) && is_part(host) => "",
+            None if origin == "*" => "",
+            _ => {
+                let reason = "expected \"*\", or an origin without path or wildcard, such as \"http://localhost:3000\"";
+                return Err(document.reject(text.span(), reason));
+            }
+        };
+        parsed.insert(origin.strip_suffix(default_port).unwrap_or(&origin).to_owned());
+    }
+    Ok(parsed.into_iter().collect())
 }
 
 fn chunk_dir(document: &ConfigDocument, text: &Spanned<String>, data_dir: &Path) -> Result<PathBuf, ConfigError> {
@@ -476,6 +509,7 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -
             None => None,
             Some(_) => Some(size_in_range(document, &storage.stream_bytes_max, STREAMS_MIN, STREAMS_MIN, MEMORY_MAX)?),
         },
+        encrypted: storage.encrypted.as_ref().is_some_and(|encrypted| *encrypted.get_ref()),
     })
 }
 

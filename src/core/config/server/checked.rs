@@ -123,6 +123,8 @@ pub struct S3Config {
     /// `transfer_memory`: the memory for the buffers of uploads and downloads, from 32 MiB to `storage.memory`.
     /// Default 1/4 of `storage.memory`, at most 768 MiB.
     pub transfer_memory: ByteSize,
+    /// The value of `storage.encrypted`.
+    pub encrypted: bool,
 }
 
 /// The `[dynamodb]` section, which configures the DynamoDB API.
@@ -136,6 +138,8 @@ pub struct DynamoDbConfig {
     pub region: String,
     /// `account`: the account ID in the ARNs of tables, twelve digits.
     pub account: String,
+    /// `cors_origins`: the origins that may call the API from a browser, sorted and in lower case. `*` allows all.
+    pub cors_origins: Vec<String>,
 }
 
 impl DynamoDbConfig {
@@ -200,6 +204,8 @@ pub struct StorageConfig {
     /// `stream_bytes_max`: the size of the streams of one DynamoDB table, 1 MiB to 1 TiB. The default is a tenth of the
     /// disk.
     pub stream_bytes_max: Option<ByteSize>,
+    /// `encrypted`: the operator's statement that the node's volumes are encrypted. Default `false`.
+    pub encrypted: bool,
 }
 
 /// The `[feed]` section, which limits the logs of the change feed.

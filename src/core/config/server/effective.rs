@@ -19,14 +19,13 @@ impl ServerConfig {
         let [s3_tls, s3_certificate, s3_key] = tls_fields(self.s3.as_ref().map(|s3| &s3.tls));
         let dynamodb = self.dynamodb.as_ref();
         let [dynamodb_tls, dynamodb_certificate, dynamodb_key] = tls_fields(dynamodb.map(|it| &it.tls));
-        let hosts: Vec<String> = self.http.hosts.iter().map(text).collect();
         let moved = |setting| self.moved.get(&setting).copied();
         let fields = [
             ("name", Some(text(&self.name))),
             ("data_dir", Some(path(&self.data_dir))),
             ("listen", Some(text(&self.listen))),
             ("advertise", Some(text(&self.advertise))),
-            ("seeds", Some(format!("[{}]", self.seeds.iter().map(text).collect::<Vec<_>>().join(", ")))),
+            ("seeds", Some(list(&self.seeds))),
             ("shards", self.shards.map(|shards| shards.to_string())),
             ("durability", Some(text(&self.durability.as_str()))),
             ("interval", interval),
@@ -39,10 +38,10 @@ impl ServerConfig {
             ("tls.certificate", Some(path(&self.tls.certificate))),
             ("tls.key", Some(path(&self.tls.key))),
             ("tls.ca", Some(path(&self.tls.ca))),
-            ("tls.crl", self.tls.crl.as_ref().map(|list| path(list))),
+            ("tls.crl", self.tls.crl.as_ref().map(|crl| path(crl))),
             ("http.listen", Some(text(&self.http.listen))),
             ("http.expose", Some(self.http.expose.to_string())),
-            ("http.hosts", Some(format!("[{}]", hosts.join(", ")))),
+            ("http.hosts", Some(list(&self.http.hosts))),
             ("http.data.listen", self.http.data.listen.as_ref().map(text)),
             ("http.data.socket", self.http.data.socket.as_deref().map(path)),
             ("s3.listen", self.s3.as_ref().map(|s3| text(&s3.listen))),
@@ -57,6 +56,7 @@ impl ServerConfig {
             ("dynamodb.key", dynamodb_key),
             ("dynamodb.region", dynamodb.map(|it| text(&it.region))),
             ("dynamodb.account", dynamodb.map(|it| text(&it.account))),
+            ("dynamodb.cors_origins", dynamodb.map(|it| list(&it.cors_origins))),
             ("storage.memory", Some(text(&self.storage.memory))),
             ("storage.block_cache", Some(text(&self.storage.block_cache))),
             ("storage.item_cache", Some(text(&self.storage.item_cache))),
@@ -66,6 +66,7 @@ impl ServerConfig {
             ("storage.chunk_dir", self.storage.chunk_dir.as_deref().map(path)),
             ("storage.disk_reserve", self.storage.disk_reserve.map(|bytes| text(&bytes))),
             ("storage.stream_bytes_max", self.storage.stream_bytes_max.map(|bytes| text(&bytes))),
+            ("storage.encrypted", Some(self.storage.encrypted.to_string())),
             ("feed.retention", Some(time(self.feed.retention))),
             ("feed.bytes_max", Some(text(&self.feed.bytes_max))),
             ("log.level", Some(text(&self.log.level.as_str()))),
@@ -87,6 +88,8 @@ impl ServerConfig {
             ("s3.domain", self.s3.as_ref().map(|s3| s3.domain.clone().unwrap_or_else(|| "unset".to_owned()))),
             ("dynamodb.region", self.dynamodb.as_ref().map(|it| it.region.clone())),
             ("dynamodb.account", self.dynamodb.as_ref().map(|it| it.account.clone())),
+            ("dynamodb.cors_origins", self.dynamodb.as_ref().map(|it| list(&it.cors_origins))),
+            ("storage.encrypted", Some(self.storage.encrypted.to_string())),
         ];
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect()
     }
@@ -117,6 +120,10 @@ fn tls_fields(tls: Option<&ListenerTls>) -> [Option<String>; 3] {
 
 fn text(value: &impl ToString) -> String {
     toml::Value::String(value.to_string()).to_string()
+}
+
+fn list(values: &[impl ToString]) -> String {
+    format!("[{}]", values.iter().map(text).collect::<Vec<_>>().join(", "))
 }
 
 fn path(path: &Path) -> String {

@@ -242,6 +242,10 @@ section! {
 
         /// Account ID in the ARNs of tables, twelve digits, the same on all nodes.
         account: Text = Default "\"000000000000\"",
+
+        /// Origins of the web pages that may call the API from a browser (CORS), such as "https://app.example.org", or
+        /// "*" for all. Their requests still need a signature.
+        cors_origins: List = Default "[]",
     }
 }
 
@@ -288,6 +292,10 @@ section! {
         /// Defaults to a tenth of the disk. A lower storage quota of the table takes its place.
         /// Use the same value on all nodes.
         stream_bytes_max: Bytes = Example "\"100 GiB\"",
+        /// States that the volumes of data_dir and chunk_dir are encrypted, which the node cannot check. The S3 API
+        /// then accepts and reports server-side encryption (AES256). Quorate itself encrypts nothing at rest. See
+        /// deploy/encryption.md.
+        encrypted: Flag = Default "false",
     }
 }
 

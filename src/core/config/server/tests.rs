@@ -68,8 +68,10 @@ certificate = "/etc/quorate/dynamodb.crt"
 key = "/etc/quorate/dynamodb.key"
 region = "eu-west-1"
 account = "012345678901"
+cors_origins = ["https://App.example:443", "http://localhost:3000"]
 
 [storage]
+encrypted = true
 memory = "3 GiB"
 block_cache = "1 GiB"
 item_cache = "128 MiB"
@@ -149,6 +151,7 @@ fn minimal_file_uses_all_defaults() {
             read_threads: 2,
             chunk_dir: None,
             disk_reserve: None,
+            encrypted: false,
             hint_bytes_max: ByteSize::new(1 << 30),
             ..config.storage
         },
@@ -194,6 +197,7 @@ fn full_file_sets_every_field() {
             tls: ListenerTls::Files { certificate: "/etc/quorate/s3.crt".into(), key: "/etc/quorate/s3.key".into() },
             domain: Some("s3.example.org".to_owned()),
             transfer_memory: ByteSize::new(1 << 30),
+            encrypted: true,
         }),
         dynamodb: Some(DynamoDbConfig {
             listen: "10.0.0.2:7491".parse().unwrap(),
@@ -203,6 +207,7 @@ fn full_file_sets_every_field() {
             },
             region: "eu-west-1".to_owned(),
             account: "012345678901".to_owned(),
+            cors_origins: vec!["http://localhost:3000".to_owned(), "https://app.example".to_owned()],
         }),
         storage: StorageConfig {
             memory: ByteSize::new(3 << 30),
@@ -213,6 +218,7 @@ fn full_file_sets_every_field() {
             chunk_dir: Some("/srv/chunks".into()),
             disk_reserve: Some(ByteSize::new(3 << 30)),
             stream_bytes_max: Some(ByteSize::new(4 << 30)),
+            encrypted: true,
             hint_bytes_max: ByteSize::new(2 << 30),
         },
         feed: FeedLogConfig { retention: Duration::from_hours(2), bytes_max: ByteSize::new(0) },
@@ -496,6 +502,7 @@ fn dynamodb_rejects_invalid_fields_and_ports_of_other_listeners() {
         ("listen = \"10.0.0.1:7491\"\ntls = \"files\"", "add certificate = \"dynamodb.crt\""),
         ("listen = \"10.0.0.1:7491\"\nregion = \"eu:west\"", "must be 1 to 32 characters"),
         ("listen = \"10.0.0.1:7491\"\naccount = \"123\"", "must be twelve digits"),
+        ("listen = \"10.0.0.1:7491\"\ncors_origins = [\"https://a.example/\"]", "without path or wildcard"),
     ] {
         let error = parse(&section(text)).unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
@@ -510,6 +517,7 @@ fn s3_rejects_invalid_and_unused_fields() {
         tls: ListenerTls::Node,
         domain: None,
         transfer_memory: ByteSize::new(256 << 20),
+        encrypted: false,
     };
     assert_eq!(parse(&section("listen = \"10.0.0.1:7490\"")).unwrap().s3, Some(own));
     for (ip, tls, expected) in [("127.0.0.1", "off", false), ("0.0.0.0", "off", true), ("0.0.0.0", "node", false)] {

@@ -115,9 +115,13 @@ impl Condition {
 
     /// Returns the top-level attribute of each path, in order.
     pub(crate) fn attributes(&self) -> Vec<&str> {
-        let mut names = Vec::new();
-        self.predicate.add_attributes(&mut names);
-        names
+        self.paths().into_iter().map(|path| path.attribute.as_str()).collect()
+    }
+
+    pub(super) fn paths(&self) -> Vec<&Path> {
+        let mut paths = Vec::new();
+        self.predicate.add_paths(&mut paths);
+        paths
     }
 
     /// Refuses the filter of a query if it names a key attribute.
@@ -178,20 +182,20 @@ impl Predicate {
         }
     }
 
-    /// Returns the first key attribute that the predicate reads.
-    fn add_attributes<'a>(&'a self, names: &mut Vec<&'a str>) {
+    /// Appends the paths that the predicate reads.
+    fn add_paths<'a>(&'a self, paths: &mut Vec<&'a Path>) {
         let operands: &[Operand] = match self {
-            Self::And(terms) | Self::Or(terms) => return terms.iter().for_each(|term| term.add_attributes(names)),
-            Self::Not(term) => return term.add_attributes(names),
-            Self::Exists(path) | Self::NotExists(path) => return names.push(&path.attribute),
+            Self::And(terms) | Self::Or(terms) => return terms.iter().for_each(|term| term.add_paths(paths)),
+            Self::Not(term) => return term.add_paths(paths),
+            Self::Exists(path) | Self::NotExists(path) => return paths.push(path),
             Self::Compare(_, pair) | Self::HasType(pair) | Self::BeginsWith(pair) | Self::Contains(pair) => &pair[..],
             Self::Between(operands) => &operands[..],
             Self::In(subject, others) => {
-                names.extend(subject.attribute());
+                paths.extend(subject.path());
                 others
             }
         };
-        names.extend(operands.iter().filter_map(Operand::attribute));
+        paths.extend(operands.iter().filter_map(Operand::path));
     }
 }
 
@@ -227,12 +231,12 @@ impl Operand {
         }
     }
 
-    /// Returns the top-level attribute that the operand reads.
-    fn attribute(&self) -> Option<&str> {
+    /// Returns the path that the operand reads.
+    fn path(&self) -> Option<&Path> {
         match self {
-            Self::Path(path) => Some(&path.attribute),
+            Self::Path(path) => Some(path),
             Self::Value(_) => None,
-            Self::Size(operand) => operand.attribute(),
+            Self::Size(operand) => operand.path(),
         }
     }
 

@@ -19,6 +19,12 @@ use crate::value::{NAME_BYTES_MAX, UniqueMap, Value};
 /// parameter. AWS documents no limit; this is twice as many as fit into an expression.
 const ENTRIES_MAX: usize = 4096;
 
+/// The values of `ComparisonOperator`, in the order of AWS's message.
+#[rustfmt::skip]
+const OPERATORS: [&str; 13] = [
+    "IN", "NULL", "BETWEEN", "LT", "NOT_CONTAINS", "EQ", "GT", "NOT_NULL", "NE", "LE", "BEGINS_WITH", "GE", "CONTAINS",
+];
+
 /// The operator between legacy conditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -202,10 +208,15 @@ fn convert_conditions(parameter: &str, conditions: Vec<(String, LegacyCondition)
     let mut predicates = Vec::new();
     for (attribute, condition) in conditions {
         let path = top_level(attribute)?;
-        let Some(operator) = condition.comparison_operator else {
-            let member = parameter[..1].to_lowercase() + &parameter[1..];
-            return Err(Error::missing(&format!("{member}.{:.255}.member.comparisonOperator", path.attribute)));
+        let member = || {
+            let (initial, rest) = parameter.split_at(1);
+            format!("{}{rest}.{:.255}.member.comparisonOperator", initial.to_lowercase(), path.attribute)
         };
+        let operator = condition.comparison_operator.ok_or_else(|| Error::missing(&member()))?;
+        if !OPERATORS.contains(&operator.as_str()) {
+            let rule = format!("satisfy enum value set: [{}]", OPERATORS.join(", "));
+            return Err(Error::constraint(operator, &member(), rule));
+        }
         predicates.push(convert_condition(path, &operator, condition.attribute_value_list.unwrap_or_default())?);
     }
     Ok(predicates)
@@ -233,15 +244,10 @@ fn convert_condition(path: Path, operator: &str, values: Vec<Value>) -> Result<P
         }
         ("IN", [_, ..]) => Predicate::In(Box::new(subject), values.iter().map(operand).collect()),
         ("BETWEEN", [low, high]) => Predicate::Between(Box::new([subject, operand(low), operand(high)])),
-        (
-            "EQ" | "NE" | "LT" | "LE" | "GT" | "GE" | "NULL" | "NOT_NULL" | "BEGINS_WITH" | "CONTAINS" | "NOT_CONTAINS"
-            | "IN" | "BETWEEN",
-            _,
-        ) => {
+        _ => {
             let reason = format!("Invalid number of argument(s) for the {operator} ComparisonOperator");
             return Err(Error::invalid_parameter(reason));
         }
-        _ => return Err(Error::invalid_parameter("Invalid comparison operator")),
     };
     check_values(operator, &values)?;
     Ok(predicate)

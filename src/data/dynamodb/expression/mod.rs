@@ -29,6 +29,7 @@ pub use self::projection::Projection;
 use self::substitutions::Substitutions;
 pub use self::update::Update;
 use crate::Error;
+use crate::tables::TableDefinition;
 use crate::value::{UniqueMap, Value};
 
 /// Maximum number of operators and functions in an expression, as at AWS.
@@ -143,6 +144,22 @@ impl Parameters {
         }
         Ok(())
     }
+}
+
+/// Refuses a read with a path into a key attribute of the table or of an index, as AWS does.
+pub(crate) fn check_key_paths(
+    table: &TableDefinition,
+    projection: Option<&Projection>,
+    filter: Option<&Condition>,
+) -> Result<(), Error> {
+    let filtered = filter.into_iter().flat_map(Condition::paths).filter(|path| !path.steps.is_empty());
+    let projected = projection.into_iter().flat_map(Projection::nested_attributes);
+    let mut nested = projected.chain(filtered.map(|path| path.attribute.as_str()));
+    let Some(name) = nested.find(|name| table.key_attributes().any(|key| key.name == *name)) else { return Ok(()) };
+    let kind = if table.key_schema.contains(name) { "Key" } else { "IndexKey" };
+    Err(Error::validation(format!(
+        "Key attributes must be scalars; list random access '[]' and map lookup '.' are not allowed: {kind}: {name}"
+    )))
 }
 
 /// Returns the names of the parameters that are present.

@@ -18,6 +18,11 @@ impl Projection {
         self.0.names.keys().map(|name| name.as_str())
     }
 
+    /// Returns the names of the top-level attributes that are selected only in part.
+    pub(super) fn nested_attributes(&self) -> impl Iterator<Item = &str> {
+        self.0.names.iter().filter(|(_, child)| !child.is_leaf()).map(|(name, _)| name.as_str())
+    }
+
     /// Returns the selected parts of `item`. The key is included only if it is selected.
     #[must_use]
     pub fn apply(&self, item: &Item) -> Item {

@@ -362,6 +362,9 @@ fn function(parser: &mut Parser<'_>, name: &str, operands: Vec<Operand>) -> Oper
         }
         ("if_not_exists", Ok([Operand::Path(path), default])) => return Operand::IfNotExists(path, Box::new(default)),
         ("if_not_exists", Ok(_)) => parser.reject_non_path(name),
+        ("list_append", Ok(pair)) if pair.iter().any(|operand| matches!(operand, Operand::ListAppend(_))) => {
+            parser.reject_function(name, "to be used this way in an expression");
+        }
         ("list_append", Ok(pair)) => {
             for operand in &pair {
                 parser.check_type(name, operand.type_name(), &["L"]);

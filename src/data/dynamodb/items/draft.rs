@@ -104,11 +104,13 @@ impl Action {
             Self::Put(item) | Self::PutIfAbsent(item) => {
                 indexes::check_item(table, None, item).map(|()| Some(item.clone()))
             }
+            // As at AWS, the paths of such an update need not exist.
+            Self::Update { update, .. } if old.is_none() && !update.creates_item() => Ok(None),
             Self::Update { key, update } => {
                 let old = old.map(|old| &**old);
                 let new = update.apply(old.unwrap_or(key))?;
                 indexes::check_item(table, Some(old.unwrap_or(&Item::new())), &new)?;
-                Ok((old.is_some() || update.creates_item()).then(|| Arc::new(new)))
+                Ok(Some(Arc::new(new)))
             }
             Self::Delete { .. } => Ok(None),
             Self::Check { .. } => Ok(old.cloned()),

@@ -13,7 +13,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use super::draft::reserve_response;
 use super::require_distinct;
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
-use crate::expression::{Names, Parameters, Projection};
+use crate::expression::{Names, Parameters, Projection, check_key_paths};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{Item, UniqueMap, Value, item_size, json_size};
@@ -63,6 +63,7 @@ impl Request for GetItem {
             parse_projection(self.attributes_to_get, self.projection_expression, self.expression_attribute_names)?;
         let table = session.table(&self.table_name).await?;
         let address = address_of(table.definition(), &self.key.0)?;
+        check_key_paths(table.definition(), projection.as_ref(), None)?;
         let stored = session.read_stored(&address).await?;
         let mut read = LeasedReads::new(table);
         let item = read.decode(&address, &stored).await?;

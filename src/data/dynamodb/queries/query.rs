@@ -9,7 +9,9 @@ use serde::Deserialize;
 use super::index::IndexRead;
 use super::page::{Page, PageBuilder, PageParameters, encode_start_key};
 use super::range::{KeyRange, Position, invalid_sort_key};
-use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, SortCondition, Values};
+use crate::expression::{
+    ConditionalOperator, LegacyCondition, Names, Parameters, SortCondition, Values, check_key_paths,
+};
 use crate::key::KeySchema;
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
@@ -79,6 +81,7 @@ impl Request for Query {
         let missing = "Either the KeyConditions or KeyConditionExpression parameter must be specified in the request.";
         let condition = page.key_condition.take().ok_or_else(|| Error::validation(missing))?;
         let leased = session.table(&self.table_name).await?;
+        check_key_paths(leased.definition(), page.projection.as_ref(), page.filter.as_ref())?;
         let start = self.exclusive_start_key.map(|key| key.0);
         if let Some(index) = page.index_name.take() {
             page.end_in_time(session.store.instant());
@@ -94,9 +97,14 @@ impl Request for Query {
         );
         if let Some(key) = start {
             range.resume(encode_start_key(schema, &key)?)?;
+            if schema.sort.is_none() {
+                return Err(Error::validation("ExclusiveStartKey is invalid in a query of a table without a sort key"));
+            }
         }
         page.filter.as_ref().map(|filter| filter.check_query_filter(&|name| schema.contains(name))).transpose()?;
         let last_key = fill(session, &leased, range, &mut page).await?;
+        // Without a sort key, no item can follow, and a cursor would be refused.
+        let last_key = if schema.sort.is_some() { last_key } else { None };
         page.finish(&self.table_name, leased, last_key).await
     }
 }

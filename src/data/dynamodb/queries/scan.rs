@@ -14,7 +14,7 @@ use super::TableWalk;
 use super::index::IndexRead;
 use super::page::{Page, PageBuilder, PageParameters, encode_start_key, invalid_start_key};
 use crate::error::Violations;
-use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
+use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values, check_key_paths};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
 use crate::value::{Item, UniqueMap, Value};
@@ -76,6 +76,7 @@ impl Request for Scan {
         page.end_in_time(session.store.instant());
         let segment = Segment::new(self.segment, self.total_segments)?;
         let leased = session.table(&self.table_name).await?;
+        check_key_paths(leased.definition(), page.projection.as_ref(), page.filter.as_ref())?;
         let start = self.exclusive_start_key.map(|key| key.0);
         if let Some(index) = page.index_name.take() {
             let read = IndexRead::open(leased, session.requester, &index, page).await?;

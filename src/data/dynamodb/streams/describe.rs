@@ -18,13 +18,13 @@ use crate::tables::{TableName, catalog, key_schema};
 use crate::{Error, Session, Store};
 
 /// Maximum and default number of streams or shards in a reply, as at AWS.
-const PAGE_MAX: usize = 100;
+const PAGE_MAX: u16 = 100;
 
-/// Validates the parameter `Limit`. Returns `None` if it is absent.
-pub(super) fn parse_limit(limit: Option<i64>) -> Result<Option<usize>, Error> {
+/// Validates the parameter `Limit`, whose default is `max`.
+pub(super) fn parse_limit(limit: Option<i64>, max: u16) -> Result<u16, Error> {
     let mut violations = Violations::default();
-    violations.check_range(limit.unwrap_or(1), "limit", 1..=i32::MAX.into());
-    violations.finish().map(|()| limit.and_then(|limit| limit.try_into().ok()))
+    violations.check_range(limit.unwrap_or(1), "limit", 1..=max.into());
+    violations.finish().map(|()| limit.and_then(|limit| limit.try_into().ok()).unwrap_or(max))
 }
 
 pub(super) fn check_shard_id(id: &str, path: &str) -> Result<(), Error> {
@@ -51,7 +51,7 @@ impl Request for ListStreams {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let Session { database, store, requester, .. } = session;
-        let limit = parse_limit(self.limit)?.unwrap_or(PAGE_MAX).min(PAGE_MAX);
+        let limit = usize::from(parse_limit(self.limit, PAGE_MAX)?);
         let start = self.exclusive_start_stream_arn.as_ref();
         let is_named = self.table_name.is_some();
         let mut names = match self.table_name {
@@ -124,7 +124,7 @@ impl Request for DescribeStream {
     }
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
-        let limit = parse_limit(self.limit)?.unwrap_or(PAGE_MAX);
+        let limit = usize::from(parse_limit(self.limit, PAGE_MAX)?);
         let start = self.exclusive_start_shard_id;
         start.iter().try_for_each(|id| check_shard_id(id, "exclusiveStartShardId"))?;
         match &self.shard_filter {

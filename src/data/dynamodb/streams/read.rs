@@ -276,10 +276,7 @@ impl Request for GetRecords {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<RecordsResponse, Error> {
         let Session { database, store, .. } = session;
-        let limit = parse_limit(self.limit)?.map_or(Ok(RECORDS_MAX), u16::try_from);
-        let limit = limit.ok().filter(|limit| *limit <= RECORDS_MAX).ok_or_else(|| {
-            Error::new(ErrorKind::LimitExceeded, format!("The Limit of GetRecords cannot exceed {RECORDS_MAX}"))
-        })?;
+        let limit = parse_limit(self.limit, RECORDS_MAX)?;
         let name = &self.shard_iterator.table;
         let stream = session.stream_of(&self.shard_iterator).await?;
         let (shard, position) = self.shard_iterator.verify(&stream, store.now())?;

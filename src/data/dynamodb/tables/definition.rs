@@ -120,7 +120,7 @@ impl TableDefinition {
     }
 
     /// Returns each attribute that is part of the primary key or of the key of an index, once.
-    pub(super) fn key_attributes(&self) -> impl Iterator<Item = &KeyAttribute> {
+    pub(crate) fn key_attributes(&self) -> impl Iterator<Item = &KeyAttribute> {
         let of_indexes = self.indexes.iter().flat_map(IndexDefinition::key_attributes);
         let mut seen = BTreeSet::new();
         self.key_schema.attributes().chain(of_indexes).filter(move |&key| seen.insert(&key.name))

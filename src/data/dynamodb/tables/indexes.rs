@@ -93,6 +93,10 @@ impl Projection {
                 violations.check_length(name, &path, name.len(), 1..=ATTRIBUTE_NAME_LENGTH_MAX);
             }
             violations.finish()?;
+            let mut seen = BTreeSet::new();
+            if let Some(name) = names.iter().find(|name| !seen.insert(*name)) {
+                return Err(Error::invalid_parameter(format!("Duplicate element in NonKeyAttributes: {name}")));
+            }
         }
         let detail = match (self.projection_type, self.non_key_attributes) {
             (Some(ProjectionType::All), None) => return Ok(IndexProjection::All),

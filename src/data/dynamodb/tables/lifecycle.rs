@@ -31,6 +31,9 @@ use crate::{Database, Error, Session, Store};
 const PAGE_NAMES_MAX: i64 = 100;
 /// The time limit for reading the counts of a table.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The members of a `TableDescription` that AWS leaves out of the reply to `DeleteTable`.
+const OMITTED_WHEN_DELETED: [&str; 5] =
+    ["AttributeDefinitions", "CreationDateTime", "GlobalSecondaryIndexes", "KeySchema", "LocalSecondaryIndexes"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -74,11 +77,7 @@ fn describe(database: &Database, table: &TableDefinition, status: &str) -> Json 
     table.settings.describe(&mut description);
     streams::describe(database, table, &mut description);
     for index in &table.indexes {
-        indexes::describe(
-            index,
-            Some(status).filter(|status| matches!(*status, "CREATING" | "DELETING")),
-            &mut description,
-        );
+        indexes::describe(index, (status == "CREATING").then_some(status), &mut description);
     }
     description
 }
@@ -401,6 +400,10 @@ impl Request for DeleteTable {
         })
         .await?;
         let table = deleted.expect("a successful change has run its function");
-        Ok(json!({"TableDescription": describe(session.database, &table, "DELETING")}))
+        let mut description = describe(session.database, &table, "DELETING");
+        if let Json::Object(members) = &mut description {
+            members.retain(|name, _| !OMITTED_WHEN_DELETED.contains(&name.as_str()));
+        }
+        Ok(json!({"TableDescription": description}))
     }
 }

@@ -20,6 +20,8 @@ const TAG_BYTES_MAX: usize = 10 * 1024;
 const KEY_LENGTH_MAX: usize = 128;
 /// Maximum number of characters of a value, as at AWS.
 const VALUE_LENGTH_MAX: usize = 256;
+/// The characters that a tag can have besides letters, digits and spaces, as at AWS.
+const PUNCTUATION: &str = "+-=._:/@";
 
 type Tags = BTreeMap<String, String>;
 
@@ -53,8 +55,11 @@ pub(super) fn parse_tags(list: Vec<Tag>) -> Result<Tags, Error> {
         if key.get(..4).is_some_and(|prefix| prefix.eq_ignore_ascii_case("aws:")) {
             return Err(Error::invalid_parameter("Tag Key cannot be prefixed with aws:"));
         }
-        if key.chars().chain(value.chars()).any(char::is_control) {
-            return Err(Error::invalid_parameter("A tag cannot contain control characters"));
+        let is_allowed =
+            |c: char| c.is_alphanumeric() || (c.is_whitespace() && !c.is_control()) || PUNCTUATION.contains(c);
+        if let Some(invalid) = key.chars().chain(value.chars()).find(|c| !is_allowed(*c)) {
+            let detail = format!("A tag cannot contain {invalid:?}; use letters, digits, spaces and {PUNCTUATION}");
+            return Err(Error::invalid_parameter(detail));
         }
         if tags.insert(key, value).is_some() {
             return Err(Error::invalid_parameter("Duplicate Tag Keys provided as input"));
@@ -77,14 +82,14 @@ pub(crate) struct TagResource {
 }
 
 impl Request for TagResource {
-    type Response = Json;
+    type Response = ();
     const LEVEL: AccessLevel = AccessLevel::Admin;
 
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         iter::once(&self.resource_arn)
     }
 
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<(), Error> {
         let tags = parse_tags(self.tags)?;
         if tags.is_empty() {
             return Err(Error::validation("At least one Tag needs to be provided as Input."));
@@ -93,8 +98,7 @@ impl Request for TagResource {
             table.tags.extend(tags.clone());
             check_size(&table.tags)
         };
-        catalog::alter_table(session, &self.resource_arn, &mut add).await?;
-        Ok(json!({}))
+        catalog::alter_table(session, &self.resource_arn, &mut add).await.map(drop)
     }
 }
 
@@ -107,14 +111,14 @@ pub(crate) struct UntagResource {
 }
 
 impl Request for UntagResource {
-    type Response = Json;
+    type Response = ();
     const LEVEL: AccessLevel = AccessLevel::Admin;
 
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         iter::once(&self.resource_arn)
     }
 
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<(), Error> {
         match self.tag_keys.len() {
             0 => return Err(Error::validation("At least one Tag Key needs to be provided as Input.")),
             1..=TAGS_MAX => {}
@@ -129,8 +133,7 @@ impl Request for UntagResource {
             table.tags.retain(|key, _| !self.tag_keys.contains(key));
             Ok(())
         };
-        catalog::alter_table(session, &self.resource_arn, &mut remove).await?;
-        Ok(json!({}))
+        catalog::alter_table(session, &self.resource_arn, &mut remove).await.map(drop)
     }
 }
 

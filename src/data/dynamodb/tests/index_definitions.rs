@@ -109,6 +109,7 @@ fn invalid_indexes_create_no_table() {
         (global(json!({"Projection": null})), "Value null at 'globalSecondaryIndexes.1.member.projection'"),
         (global(json!({"Projection": {}})), "Unknown ProjectionType: null"),
         (global(json!({"Projection": {"ProjectionType": "INCLUDE"}})), "NonKeyAttributes is not specified"),
+        (global(json!({"Projection": {"ProjectionType": "INCLUDE", "NonKeyAttributes": ["x", "x"]}})), "Duplicate"),
         (global(projection("INCLUDE", 0)), "greater than or equal to 1"),
         (global(projection("INCLUDE", 21)), "less than or equal to 20"),
         (global(projection("ALL", 1)), "ALL, but NonKeyAttributes is specified"),

@@ -104,6 +104,12 @@ fn failed_condition_changes_nothing_and_returns_the_item_on_request() {
 }
 
 #[test]
+fn nested_path_can_be_removed_from_an_absent_item() {
+    let request = with(key_request("a"), &json!({"UpdateExpression": "REMOVE m.x, l[0]", "ReturnValues": "ALL_NEW"}));
+    assert_eq!(cluster().call("UpdateItem", request).unwrap(), json!({}));
+}
+
+#[test]
 fn capacity_follows_the_larger_image_and_ignores_the_projection() {
     let cluster = cluster();
     let batch_get = json!({"RequestItems": {"things": {"Keys": [key("a"), key("b")], "ConsistentRead": true}}});

@@ -162,18 +162,13 @@ fn number_keys_are_ordered_by_their_exact_values() {
 }
 
 #[test]
-fn table_without_a_sort_key_pages_through_its_one_item() {
+fn query_of_a_table_without_a_sort_key_has_no_cursor() {
     let things = Things::new(None);
-    things.put(&json!({"p": {"S": "a"}}));
-    for (operation, request) in [
-        ("Query", json!({"Limit": 1})),
-        ("Query", json!({"Limit": 1, "ScanIndexForward": false})),
-        ("Scan", json!({"Limit": 1})),
-    ] {
-        let first =
-            json!({"Items": [{"p": {"S": "a"}}], "Count": 1, "ScannedCount": 1, "LastEvaluatedKey": {"p": {"S": "a"}}});
-        assert_eq!(things.pages(operation, request), [first, json!({"Items": [], "Count": 0, "ScannedCount": 0})]);
-    }
+    let key = json!({"p": {"S": "a"}});
+    things.put(&key);
+    assert_eq!(counts(&things.pages("Query", json!({"Limit": 1}))), [1]);
+    assert_eq!(counts(&things.pages("Scan", json!({"Limit": 1}))), [1, 0]);
+    assert_eq!(things.call("Query", &json!({"ExclusiveStartKey": key})).unwrap_err().kind, ErrorKind::Validation);
 }
 
 #[test]
@@ -229,6 +224,7 @@ fn invalid_requests_get_the_errors_of_aws() {
         (json!({"IndexName": "by-name"}), "The table does not have the specified index: by-name"),
         (json!({"IndexName": "?"}), "2 validation errors detected"),
         (json!({"Select": "SOME", "ReturnConsumedCapacity": "SOME"}), "2 validation errors detected"),
+        (json!({"FilterExpression": "attribute_exists(s[0])"}), "Key attributes must be scalars"),
         (json!({"Unknown": 1}), "Unknown"),
         (json!({"ExclusiveStartKey": {}}), "The provided starting key is invalid"),
         (json!({"ExclusiveStartKey": {"p": {"S": "a"}, "s": {"S": "1"}}}), "The provided starting key is invalid"),
@@ -247,6 +243,7 @@ fn invalid_requests_get_the_errors_of_aws() {
         ("Query", above(json!({"N": "1"}), key("a", 1)), "does not match the range key predicate"),
         ("Query", above(json!({"S": "1"}), Json::Null), "Condition parameter type does not match schema type"),
         ("Query", json!({"FilterExpression": "attribute_exists(s)"}), "non-primary key attributes"),
+        ("GetItem", json!({"Key": key("a", 0), "ProjectionExpression": "p.x"}), "Key attributes must be scalars"),
         ("Scan", json!({"Segment": 0}), "The TotalSegments parameter is required"),
         ("Scan", json!({"TotalSegments": 1}), "The Segment parameter is required"),
         ("Scan", json!({"Segment": 5, "TotalSegments": 5}), "must be less than parameter TotalSegments"),

@@ -269,7 +269,7 @@ fn page_ends_at_one_megabyte_or_at_the_memory_quota() {
 
 #[test]
 fn bad_iterators_and_parameters_get_the_errors_of_aws() {
-    use ErrorKind::{AccessDenied, ExpiredIterator, LimitExceeded, ResourceNotFound, Validation};
+    use ErrorKind::{AccessDenied, ExpiredIterator, ResourceNotFound, Validation};
     let fixture = Fixture::new(BOTH, 2, None);
     create(&fixture.cluster, "others", BOTH);
     let iterator = fixture.iterator("LATEST");
@@ -288,7 +288,8 @@ fn bad_iterators_and_parameters_get_the_errors_of_aws() {
     ] {
         assert_eq!(kind(read(text)), expected);
     }
-    assert_eq!([0, 1_001].map(|limit| kind(fixture.page(&mut iterator.clone(), limit))), [Validation, LimitExceeded]);
+    assert_eq!([0, 1_001].map(|limit| kind(fixture.page(&mut iterator.clone(), limit))), [Validation; 2]);
+    assert_eq!(fixture.cluster.call("ListStreams", json!({"Limit": 101})).unwrap_err().kind, Validation);
     for (kind_name, number) in [
         ("AT_SEQUENCE_NUMBER", Json::Null),
         ("LATEST", json!("100000000000000000000")),

@@ -134,7 +134,8 @@ fn created_table_is_active_at_once_and_echoes_its_settings() {
     let table = json!({"TableName": "things"});
     assert_invalid(&cluster, "DeleteTable", &table, "protected against deletion");
     cluster.call("UpdateTable", json!({"TableName": "things", "DeletionProtectionEnabled": false})).unwrap();
-    assert_eq!(cluster.call("DeleteTable", table.clone()).unwrap()["TableDescription"]["TableStatus"], "DELETING");
+    let deleted = &cluster.call("DeleteTable", table.clone()).unwrap()["TableDescription"];
+    assert_eq!([&deleted["TableStatus"], &deleted["KeySchema"]], [&json!("DELETING"), &Json::Null]);
     for operation in ["DescribeTable", "DeleteTable", "DescribeTimeToLive"] {
         let error = cluster.call(operation, table.clone()).unwrap_err();
         assert_eq!(error.kind, ErrorKind::ResourceNotFound);
@@ -250,10 +251,11 @@ fn tags_are_replaced_removed_and_limited() {
         let tags: Vec<_> = keys.map(|key| json!({"Key": format!("{key:02}"), "Value": value})).collect();
         with(resource.clone(), &json!({"Tags": tags}))
     };
-    cluster.call("TagResource", tags(0..50, "old")).unwrap();
+    assert_eq!(cluster.call("TagResource", tags(0..50, "old")), Ok(Json::Null));
     cluster.call("TagResource", tags(1..50, "\u{e9}t\u{e9}")).unwrap();
     assert_invalid(&cluster, "TagResource", &tags(50..51, ""), "at most 50 tags");
     assert_invalid(&cluster, "TagResource", &tags(0..50, &"v".repeat(256)), "10240 bytes");
+    assert_invalid(&cluster, "TagResource", &tags(0..1, "50% sales"), "cannot contain '%'");
     assert_invalid(&cluster, "TagResource", &tags(0..0, ""), "At least one");
     assert_invalid(&cluster, "ListTagsOfResource", &json!({"ResourceArn": "things"}), "Invalid TableArn");
     cluster.call("UntagResource", with(resource.clone(), &json!({"TagKeys": ["00", "absent"]}))).unwrap();

@@ -237,6 +237,7 @@ fn invalid_or_forbidden_request_writes_nothing() {
         ("TransactGetItems", gets(101), "less than or equal to 100"),
         ("TransactGetItems", actions([0, 0].map(|it| json!({"Get": key(it)}))), "multiple operations on one item"),
         ("TransactGetItems", actions([json!({"Get": {"TableName": "odd", "Key": {}}})]), "[ValidationError]"),
+        (WRITE, actions([0, 1].map(|_| json!({"Put": {"TableName": "odd", "Item": {}}}))), "[ValidationError, None]"),
     ];
     cluster.take_requests();
     for (operation, request, expected) in cases {

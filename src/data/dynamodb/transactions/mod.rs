@@ -156,8 +156,10 @@ fn locate(tables: Vec<usize>, addresses: Vec<Result<Address, Error>>) -> Result<
     if !addresses.iter().flatten().all(|address| distinct.insert(address)) {
         return Err(Error::validation("Transaction request cannot include multiple operations on one item"));
     }
-    if distinct.len() < addresses.len() {
-        return Err(response::canceled(errors().map(|error| error.and_then(CancellationReason::of)).collect()));
+    // AWS stops at the first key that does not fit.
+    if let Some(first) = addresses.iter().position(Result::is_err) {
+        let errors = errors().enumerate().map(|(at, error)| if at == first { error } else { None });
+        return Err(response::canceled(errors.map(|error| error.and_then(CancellationReason::of)).collect()));
     }
     let items = tables.into_iter().zip(addresses.into_iter().flatten());
     Ok(items.map(|(table, address)| ActionItem { table, address }).collect())

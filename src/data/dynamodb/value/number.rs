@@ -189,8 +189,7 @@ impl FromStr for Number {
         let to_i64 = |count: usize| i64::try_from(count).map_err(|_| invalid());
         let exponent = exponent.saturating_sub(to_i64(fraction.len())?);
         let Some(leading_zeros) = digits.clone().position(|digit| digit != b'0') else {
-            // AWS also checks the exponent of zero.
-            return check_magnitude(exponent).map(|()| Self::ZERO);
+            return Ok(Self::ZERO);
         };
         let trailing_zeros = digits.clone().rev().take_while(|digit| *digit == b'0').count();
         let count = integer.len() + fraction.len() - leading_zeros - trailing_zeros;

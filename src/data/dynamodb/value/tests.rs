@@ -67,6 +67,7 @@ fn numbers_are_normalized_and_sized_as_at_aws() {
     let zeros = "0".repeat(100_000);
     let cases = [
         ("-0.00", "0".to_owned(), 1),
+        ("0E+200", "0".to_owned(), 1),
         ("+0042.", "42".to_owned(), 2),
         ("-42", "-42".to_owned(), 3),
         ("3.1400", "3.14".to_owned(), 3),

@@ -413,6 +413,19 @@ fn quorums_that_do_not_overlap_are_critical_unless_they_were_chosen() {
 }
 
 #[test]
+fn node_that_does_not_report_encryption_counts_as_unencrypted() {
+    let mut sample = Sample::new("---", 3);
+    for (value, findings) in [("false", 0), ("true", 1)] {
+        for node in 1..=3 {
+            let compared = if node == 3 { vec![] } else { vec![("storage.encrypted".to_owned(), value.to_owned())] };
+            let settings = NodeSettings { effective: None, configured: [].into(), compared, control_port: 1 };
+            sample.status(node).settings = Some(settings);
+        }
+        assert_eq!(sample.findings(FindingKind::SettingsDiffer).len(), findings);
+    }
+}
+
+#[test]
 fn kind_travels_by_its_name() {
     for kind in FindingKind::ALL {
         assert_eq!(encode_control(kind), encode_control(&kind.as_str()));

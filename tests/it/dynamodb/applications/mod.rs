@@ -47,6 +47,18 @@ fn pynamodb_uses_indexes_transactions_and_ttl() {
 
 #[test]
 #[ignore = "soak-dynamodb"]
+fn java_enhanced_client_uses_an_index_versions_and_a_transaction() {
+    run_in_new_cluster("java-aws \"$TESTS/applications/JavaSdk.java\"");
+}
+
+#[test]
+#[ignore = "soak-dynamodb"]
+fn go_sdk_uses_a_waiter_transactions_and_a_paginator() {
+    run_in_new_cluster("go-aws \"$TESTS/applications/go_sdk.go\"");
+}
+
+#[test]
+#[ignore = "soak-dynamodb"]
 fn celery_stores_results_until_they_expire() {
     run_in_new_cluster("python-data -B \"$TESTS/applications/celery_results.py\"");
 }

@@ -252,7 +252,8 @@ async fn run_jobs(store: SimItemStore, host: Arc<Host>) {
 /// Returns the response to a request of the DynamoDB API, or null if it fails.
 async fn call(store: &SimItemStore, operation: Operation, request: Value) -> Value {
     let database = Database::new("us-east-1", "000000000000");
-    let session = Session { database: &database, store: store.clone(), node_store: store, requester: &Administrator };
+    let session =
+        Session { database: &database, store: store.clone(), node_store: store, requester: &Administrator(None) };
     let response = session.call(operation, request.to_string().as_bytes()).await;
     response.map_or(Value::Null, |body| serde_json::from_slice(&body).expect("a response is JSON"))
 }

@@ -90,7 +90,7 @@ fn invalid_legacy_parameters_get_the_errors_of_aws() {
     let update = |entry: Json| json!({"AttributeUpdates": {"a": entry}});
     let one = json!({"N": "1"});
     for (request, message) in [
-        (filter("eq", json!([1])), "Invalid comparison operator"),
+        (filter("eq", json!([1])), "'eq' at 'scanFilter.a.member.comparisonOperator' failed"),
         (filter("NULL", json!([1])), "Invalid number of argument(s) for the NULL ComparisonOperator"),
         (filter("IN", json!([])), "Invalid number of argument(s) for the IN"),
         (filter("IN", json!([1, "a"])), "must be of same type"),

@@ -17,7 +17,7 @@ fn every_action_reads_the_old_item() {
         ("SET a = a + :2, b = (:1 - a), c = (a) + a", json!({"a": 0.1}), json!({"a": 2.1, "b": 0.9, "c": 0.2})),
         ("SET a = if_not_exists(a, x), b = if_not_exists(b, :0) + :1", json!({"a": null}), json!({"a": null, "b": 1})),
         ("SET l = list_append(:list, l)", json!({"l": [1]}), json!({"l": ["x", 1]})),
-        ("SET l = list_append(if_not_exists(l, :none), list_append(:list, k))", json!({"k": [1]}), {
+        ("SET l = list_append(:none, if_not_exists(l, list_append(:list, k)))", json!({"k": [1]}), {
             json!({"k": [1], "l": ["x", 1]})
         }),
         ("SET #m.#dot = :1 REMOVE m.x, m.y, z", json!({"m": {"x": 1}}), json!({"m": {"a.b": 1}})),
@@ -78,6 +78,7 @@ fn invalid_updates_get_the_errors_of_aws() {
         ("SET a = b + :a", "operator or function: +, operand type: S"),
         ("SET a = list_append(b, c) - d", "operator or function: -, operand type: L"),
         ("SET a = list_append(a, :1)", "operator or function: list_append, operand type: N"),
+        ("SET a = list_append(a, list_append(b, c))", "to be used this way in an expression; function: list_append"),
         ("SET a = list_append(a)", "list_append, number of operands: 1"),
         ("SET a = if_not_exists(:1, a)", "requires a document path; operator or function: if_not_exists"),
         ("SET a = if_not_exists(m, #m)", "operator: if_not_exists, first operand: [m]"),

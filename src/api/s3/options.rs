@@ -1,0 +1,169 @@
+//! The rule that decides whether a query parameter or header of a request is evaluated, ignored or refused.
+//!
+//! The first of these kinds to which an option belongs decides:
+//!
+//! 1. The operation lists it. The handler evaluates it.
+//! 2. AWS would apply it to this operation, but Quorate lacks the feature ([`LIMITED`]). It is refused, unless its
+//!    value asks for what the server does anyway.
+//! 3. It narrows the request to another target, or is a condition or range of a write. It is refused, because the
+//!    request would do more without it.
+//! 4. It belongs to another operation or to responses. It is ignored, as at AWS.
+//! 5. It is unknown. It is ignored, unless it has a form in which AWS adds features: an `x-amz-` header of a write, or
+//!    a parameter without a value. A PUT with a new subresource would otherwise overwrite the object.
+//!
+//! An ignored option is removed from the request, so that code that several handlers share cannot act on it.
+
+use axum::http::HeaderMap;
+
+use crate::address::ADDRESSING_HINT;
+use crate::buckets::{OWNER, acl, lifecycle};
+use crate::checksum::validate_checksum_headers;
+use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
+use crate::objects::check_version_id;
+use crate::operations::{OPERATIONS, Operation, SUBRESOURCES, Scope};
+use crate::query::Query;
+
+/// The headers that every operation accepts. They belong to the signature or describe the client.
+#[rustfmt::skip]
+const COMMON_HEADERS: &[&str] = &[
+    "x-amz-api-version", "x-amz-cf-", "x-amz-content-sha256", "x-amz-date", "x-amz-decoded-content-length", "x-amz-te",
+    "x-amz-user-agent",
+];
+/// The headers that have a meaning only in responses. Some clients send those of a read back with a write.
+#[rustfmt::skip]
+const RESPONSE_HEADERS: &[&str] = &[
+    "x-amz-abort-", "x-amz-access-point-alias", "x-amz-archive-status", "x-amz-bucket-arn", "x-amz-bucket-region",
+    "x-amz-copy-source-version-id", "x-amz-delete-marker", "x-amz-expiration", "x-amz-id-2", "x-amz-missing-meta",
+    "x-amz-mp-parts-count", "x-amz-object-size", "x-amz-replication-status", "x-amz-request-charged",
+    "x-amz-request-id", "x-amz-restore", "x-amz-tagging-count", "x-amz-version-id",
+];
+/// The headers that narrow a write. HTTP lets a server ignore the conditions and the range of a read.
+const WRITE_RESTRICTIONS: &[&str] = &["if-", "content-range", "x-amz-copy-source-range"];
+/// The parameters that select a target within an object.
+const SELECTORS: &[&str] = &["partNumber", "versionId"];
+
+const ALL: &[&str] = &[];
+const CREATE_OBJECT: &[&str] = &["PutObject", "PostObject", "CopyObject", "CreateMultipartUpload"];
+const SET_ACL: &[&str] =
+    &["PutObject", "PostObject", "CopyObject", "CreateMultipartUpload", "CreateBucket", "PutBucketAcl", "PutObjectAcl"];
+/// The headers of features that Quorate lacks, each with the operations to which it applies and the accepted values.
+/// The first row whose name matches decides.
+const LIMITED: &[(&str, &[&str], &[&str])] = &[
+    ("x-amz-acl", SET_ACL, &["private", "bucket-owner-full-control", "bucket-owner-read"]),
+    ("x-amz-bucket-namespace", &["CreateBucket"], &["global"]),
+    ("x-amz-bucket-object-lock-enabled", &["CreateBucket"], &["false"]),
+    ("x-amz-bypass-governance-retention", ALL, &["false", "true"]),
+    ("x-amz-checksum-mode", &["GetObject", "HeadObject"], &["ENABLED"]),
+    ("x-amz-confirm-remove-self-bucket-access", ALL, &["false", "true"]),
+    ("x-amz-copy-source-server-side-encryption-", ALL, &[]),
+    ("x-amz-expected-bucket-owner", ALL, &[OWNER]),
+    (acl::GRANT_FULL_CONTROL, SET_ACL, &["id=quorate", "id=\"quorate\""]),
+    ("x-amz-grant-", SET_ACL, &[]),
+    ("x-amz-mfa", &["DeleteObject", "DeleteObjects"], &[]),
+    ("x-amz-object-annotation-directive", &["CopyObject"], &["COPY", "EXCLUDE"]),
+    ("x-amz-object-lock-event-hold", CREATE_OBJECT, &["OFF"]),
+    ("x-amz-object-lock-legal-hold", CREATE_OBJECT, &["OFF"]),
+    ("x-amz-object-lock-", CREATE_OBJECT, &[]),
+    ("x-amz-object-ownership", &["CreateBucket"], &["ObjectWriter", "BucketOwnerPreferred", "BucketOwnerEnforced"]),
+    ("x-amz-optional-object-attributes", ALL, &["RestoreStatus"]),
+    ("x-amz-request-payer", ALL, &["requester"]),
+    ("x-amz-security-token", ALL, &[]),
+    ("x-amz-server-side-encryption-bucket-key-enabled", CREATE_OBJECT, &["false"]),
+    ("x-amz-server-side-encryption-", ALL, &[]),
+    ("x-amz-source-expected-bucket-owner", &["CopyObject", "UploadPartCopy"], &[OWNER]),
+    ("x-amz-storage-class", CREATE_OBJECT, &["STANDARD"]),
+    ("x-amz-website-redirect-location", CREATE_OBJECT, &[]),
+    (lifecycle::TRANSITION_SIZE, &["PutBucketLifecycleConfiguration"], &[lifecycle::TRANSITION_SIZE_DEFAULT]),
+];
+
+/// Returns whether a header has this name. A pattern that ends with a hyphen is a prefix.
+fn matches_name(pattern: &str, name: &str) -> bool {
+    name == pattern || (pattern.ends_with('-') && name.starts_with(pattern))
+}
+
+fn is_listed(patterns: &[&str], name: &str) -> bool {
+    patterns.iter().any(|pattern| matches_name(pattern, name))
+}
+
+impl Operation {
+    /// Removes the query parameters and headers that mean nothing for the operation, and refuses the unsupported ones.
+    pub(super) fn filter_options(&self, query: &mut Query, headers: &mut HeaderMap) -> S3Result<()> {
+        let is_evaluated = |name: &str| name == self.subresource || self.parameters.contains(&name);
+        if let Some((name, _)) = query.iter().find(|(name, value)| !is_evaluated(name) && !self.ignores(name, value)) {
+            return Err(self.unsupported(&format!("the parameter {name}")));
+        }
+        query.remove_if(|name| !is_evaluated(name));
+        check_version_id(query.get("versionId"))?;
+
+        let mut ignored = Vec::new();
+        for (name, value) in &*headers {
+            let is_option = name.as_str().starts_with("x-amz-") || self.is_narrowed_by(name.as_str());
+            if is_option && !value.is_empty() && !self.keeps_header(name.as_str(), value.as_bytes())? {
+                ignored.push(name.clone());
+            }
+        }
+        for name in ignored {
+            headers.remove(name);
+        }
+        acl::validate_headers(headers)?;
+        validate_checksum_headers(headers)
+    }
+
+    pub(super) fn evaluates_header(&self, name: &str) -> bool {
+        self.headers.iter().any(|group| is_listed(group, name))
+    }
+
+    fn is_narrowed_by(&self, header: &str) -> bool {
+        !self.method.is_safe() && is_listed(WRITE_RESTRICTIONS, header)
+    }
+
+    /// Returns whether a parameter that the handler does not evaluate can be ignored.
+    fn ignores(&self, name: &str, value: &str) -> bool {
+        // A form has its conditions among its parameters.
+        if SUBRESOURCES.contains(&name) || self.is_narrowed_by(name) {
+            return false;
+        }
+        if SELECTORS.contains(&name) {
+            return value.is_empty() || matches!(self.scope, Scope::Service | Scope::Bucket);
+        }
+        // Links to objects carry all kinds of parameters for caches or analytics.
+        if matches!(self.name, "GetObject" | "HeadObject") {
+            return !name.starts_with("response-");
+        }
+        if OPERATIONS.iter().any(|other| other.parameters.contains(&name)) {
+            // Without a bucket, this is probably a listing whose bucket is in an unknown host name.
+            return self.scope != Scope::Service;
+        }
+        // AWS reserves the prefix `x-` for access logs. The `x-amz-` parameters have become headers.
+        !value.is_empty() || name.starts_with("x-")
+    }
+
+    /// Returns whether the handler gets a header, or fails if the header is refused.
+    fn keeps_header(&self, name: &str, value: &[u8]) -> S3Result<bool> {
+        let text = || {
+            str::from_utf8(value).map_err(|_| invalid_argument(name, "", "the value of the header is not valid UTF-8"))
+        };
+        if is_listed(COMMON_HEADERS, name) || self.evaluates_header(name) {
+            return text().map(|_| true);
+        }
+        let refusal = || self.unsupported(&format!("the header {name}"));
+        if let Some((_, operations, values)) = LIMITED.iter().find(|(pattern, ..)| matches_name(pattern, name)) {
+            if !operations.is_empty() && !operations.contains(&self.name) {
+                return Ok(false);
+            }
+            let text = text()?;
+            return match values {
+                [] => Err(refusal()),
+                _ if values.iter().any(|known| known.eq_ignore_ascii_case(text)) => Ok(true),
+                _ => Err(self.unsupported(&format!("{name} other than {}", values.join(" or ")))),
+            };
+        }
+        let is_known = is_listed(RESPONSE_HEADERS, name) || OPERATIONS.iter().any(|it| it.evaluates_header(name));
+        if self.method.is_safe() || (is_known && !self.is_narrowed_by(name)) { Ok(false) } else { Err(refusal()) }
+    }
+
+    fn unsupported(&self, feature: &str) -> S3Error {
+        let remedy = if self.scope == Scope::Service { ADDRESSING_HINT } else { "nothing was changed" };
+        s3_error!(NotImplemented, "{feature} is not supported in {}; {remedy}", self.name)
+    }
+}
