@@ -388,10 +388,12 @@ fn tests_cited_in_documents_exist() {
     let code = sources.iter().flat_map(|(_, text)| text.lines()).filter(|line| !line.trim_start().starts_with("//"));
     let names: BTreeSet<&str> = code.flat_map(identifiers).collect();
     let known_bugs = sources.iter().filter(|(path, _)| path.ends_with("/known_bugs.rs"));
+    // Metrics, and the resources of Terraform.
+    let is_foreign = |name: &str| name.starts_with("quorate_") || name.starts_with("aws_");
     let mut violations = Vec::new();
     for (page, text) in texts(".md").iter().chain(known_bugs) {
         let is_name = |span: &&str| span.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'*'));
-        for cited in text.split('`').filter(is_name).filter(|name| !name.starts_with("quorate_")) {
+        for cited in text.split('`').filter(is_name).filter(|name| !is_foreign(name)) {
             let exists = match cited.strip_suffix('*') {
                 Some(prefix) => names.iter().any(|name| name.starts_with(prefix)),
                 None => cited.matches('_').count() < 3 || names.contains(cited),

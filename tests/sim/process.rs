@@ -23,6 +23,7 @@ use crate::event_queue::TurnTimer;
 use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
+use crate::options::SimOptions;
 use crate::rng::SimRng;
 use crate::{chunk_files, epoch, gossip, links, purge, trace};
 
@@ -110,13 +111,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
         };
         match Shard::new(config, node.view.clone(), seed, &mut shard_disk) {
             Ok(mut new_shard) => {
-                if let Some(shard_bug) = sim.options.bug.and_then(SimBug::shard_bug) {
-                    new_shard.inject_bug(shard_bug);
-                }
-                // Simulated pages are short. The other seeds always read them from the disk.
-                if sim.options.seed % 2 == 1 {
-                    new_shard.cache_short_runs();
-                }
+                apply_options(&mut new_shard, &sim.options);
                 if node.supported_level < quorate_protocol::formats::FormatLevel::V3 {
                     new_shard.propose_unmarked();
                 }
@@ -143,6 +138,17 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     gossip::start(sim, node_idx, generation);
     purge::start(sim, node_idx, origin);
     links::dial_all_peers(sim, node_idx);
+}
+
+/// Applies the options that are not part of a shard's configuration.
+fn apply_options(shard: &mut Shard, options: &SimOptions) {
+    if let Some(shard_bug) = options.bug.and_then(SimBug::shard_bug) {
+        shard.inject_bug(shard_bug);
+    }
+    // Simulated pages are short. The other seeds always read them from the disk.
+    if options.seed % 2 == 1 {
+        shard.cache_short_runs();
+    }
 }
 
 /// Performs the last steps of a clean shutdown as the server does: fsyncs the disk.

@@ -114,14 +114,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         ) => transaction_scenario(options, bug),
         SimBug::DynamoDb(bug) => dynamodb_scenario(options, bug),
         SimBug::Feed(bug) => feed_scenario(options, bug),
-        // A watch starts after the first attempt of a write has reached all owners, and before its retry succeeds.
-        SimBug::Shard(InjectedBug::OnlyChangesLogged) => {
-            with_watchers(options, 3, 3);
-            options.feed.start_ms_max = 3_000;
-            options.load.response_loss = 300_000;
-            options.load.attempts_max = 4;
-            options.load.operations = 60;
-        }
+        SimBug::Shard(InjectedBug::OnlyChangesLogged) => with_late_watchers(options),
         SimBug::CommitBeforeFileFsync
         | SimBug::Shard(
             InjectedBug::UnlinkBeforeFsync | InjectedBug::MergeBeforeStaging | InjectedBug::NoChecksAfterStaging,
@@ -289,6 +282,15 @@ fn transaction_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
     }
 }
 
+/// Lets a watch start after the first attempt of a write has reached all owners, and before its retry succeeds.
+fn with_late_watchers(options: &mut SimOptions) {
+    with_watchers(options, 3, 3);
+    options.feed.start_ms_max = 3_000;
+    options.load.response_loss = 300_000;
+    options.load.attempts_max = 4;
+    options.load.operations = 60;
+}
+
 /// Adjusts the simulation options so that a bug injected into the shard code is likely to be detected.
 fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
@@ -331,6 +333,12 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::ScanWithoutQuorum | InjectedBug::ScanKeepsFirstHash => {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
+        }
+        // An item is often deleted, listed and created again.
+        InjectedBug::KeepTombstoneRun => {
+            with_registers(options, &[]);
+            options.load.registers.reads = 800_000;
+            options.load.registers.deletes = 600_000;
         }
         InjectedBug::TrustDigestIndex => {
             with_faults(options, &[Fault::LoseRecord, Fault::CorruptValue], options.durability);

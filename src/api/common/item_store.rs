@@ -253,8 +253,7 @@ impl RegisterStore for NodeItemStore {
     }
 
     fn with_purpose(&self, purpose: WritePurpose) -> Self {
-        let is_enabled = || self.shards.backend.view().is_some_and(|view| view.formats.enabled() >= FormatLevel::V3);
-        let is_known = purpose == WritePurpose::Store || is_enabled();
+        let is_known = purpose == WritePurpose::Store || self.format_level() >= FormatLevel::V3;
         Self { purpose: if is_known { purpose } else { WritePurpose::Store }, ..self.clone() }
     }
 
@@ -264,6 +263,10 @@ impl RegisterStore for NodeItemStore {
 
     fn try_reserve_write(&self, bytes: usize) -> Option<impl Send> {
         self.accounting.as_ref()?.try_reserve_write(&self.client, bytes)
+    }
+
+    fn format_level(&self) -> FormatLevel {
+        self.shards.backend.view().map_or(FormatLevel::OLDEST, |view| view.formats.enabled())
     }
 
     fn client_id(&self) -> u64 {

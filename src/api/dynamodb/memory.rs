@@ -171,6 +171,13 @@ impl ResponseQuota for RequestMemory {
         }
         Ok(())
     }
+
+    fn release_reads(&self, bytes: usize) {
+        if let Some(held) = self.lock().as_mut() {
+            let left = held.charge.bytes().saturating_sub(COPIES * bytes).max(held.response_bytes);
+            held.charge.shrink(left);
+        }
+    }
 }
 
 impl RequestMemoryGuard {

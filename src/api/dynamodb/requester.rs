@@ -9,7 +9,6 @@ use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::{Backend, ClientIdentity, StorageMeter};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
-use quorate_protocol::formats::FormatLevel;
 
 use crate::error::from_failure;
 
@@ -99,10 +98,6 @@ impl Requester for SignedRequester<'_> {
 
     fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
         Some(self.response_quota.clone())
-    }
-
-    fn format_level(&self) -> FormatLevel {
-        self.backend.view().map_or(FormatLevel::OLDEST, |view| view.formats.enabled())
     }
 
     fn invocation(&self) -> Option<Invocation> {

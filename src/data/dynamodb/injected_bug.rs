@@ -30,6 +30,12 @@ pub enum InjectedBug {
     EntryAfterItem,
     /// An entry that only an intent names counts as dead.
     IntentNonceNotNamed,
+    /// A page of an index omits an item whose key is no longer that of the entry.
+    SkipMovedItem,
+    /// The old entry of an item whose index key changes is deleted instead of retired.
+    NoRetiredEntry,
+    /// A page is not read again, so it can show only the later items of a transaction.
+    NoPageReread,
     /// A backfill begins while nodes still write under the old definition.
     NoWaitForLeases,
     /// A write that outlasts its lease is acknowledged without a check of the definition.
@@ -94,6 +100,9 @@ impl InjectedBug {
         Self::EntryWithoutNonce,
         Self::EntryAfterItem,
         Self::IntentNonceNotNamed,
+        Self::SkipMovedItem,
+        Self::NoRetiredEntry,
+        Self::NoPageReread,
         Self::NoWaitForLeases,
         Self::NoCheckAfterWrite,
         Self::NoChangeSkipsSettle,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use quorate_model::item_store::ScanStore;
 use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::formats::FormatLevel;
 
 use crate::indexes::Removals;
 use crate::items::ItemWaits;
@@ -44,11 +43,6 @@ pub trait Requester: Send + Sync {
         None
     }
 
-    /// Returns the level whose formats the request may write. By default, it is the one that every node can read.
-    fn format_level(&self) -> FormatLevel {
-        FormatLevel::OLDEST
-    }
-
     /// Returns the identity by which the retries of a write are recognized, if the request has one.
     fn invocation(&self) -> Option<Invocation> {
         None
@@ -62,6 +56,9 @@ pub trait ResponseQuota: Send + Sync {
     ///
     /// It is called before items are encoded, and before a write that returns one is applied.
     fn reserve(&self, bytes: usize) -> Result<(), Error>;
+
+    /// Frees the memory that was charged for reading stored items of `bytes`, which the request has dropped.
+    fn release_reads(&self, _bytes: usize) {}
 }
 
 /// A limit on the bytes in one table.

@@ -25,7 +25,7 @@ FORCED = ["test_generate_presigned_url_for_multipart_upload", "test_root_dir_wit
 UNSUPPORTED = {
     "versioning": r"\?versioning|NoncurrentVersion|ExpiredObjectDeleteMarker",
     "object lock": "object-lock",
-    "server-side encryption": "encryption",
+    "server-side encryption": "[Ee]ncryption",
     "website hosting": "website",
     "notifications": r"\?notification",
     "storage classes": r"x-amz-storage-class|\?restore|Transition in Rule",

@@ -6,7 +6,7 @@
 
 use quorate_protocol::merkle::MerkleTree;
 use quorate_protocol::replica::{ItemRange, KeyKind, decode_verified};
-use quorate_protocol::types::{DYNAMODB_TRANSACTIONS_TABLE, PartitionId, WallTime};
+use quorate_protocol::types::{PartitionId, TableOwner, WallTime};
 use quorate_protocol::version::Siblings;
 use quorate_shard::Shard;
 
@@ -258,9 +258,10 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
     sim.report_violation(Checker::Termination, message);
 }
 
-/// Returns whether the record of a transaction was to be deleted soon after the faults. Unlike other values, records
-/// have long TTLs, and exist under any clock skew. An expired value is kept for as long as the tolerated skew.
-fn is_record_due(sim: &SimCluster, end: WallTime) -> bool {
+/// Returns whether a value of the DynamoDB API was to be deleted soon after the faults. Unlike other values, its
+/// transaction records, receipts and retired entries have long TTLs, and exist under any clock skew. An expired value
+/// is kept for as long as the tolerated skew.
+fn is_due(sim: &SimCluster, end: WallTime) -> bool {
     sim.options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX_WITH_TTL
         && end.as_millis() < sim.required_horizon.wall_time().as_millis() + 15_000
 }
@@ -272,7 +273,7 @@ fn unexpired_value(sim: &SimCluster) -> Option<String> {
             let node = &sim.nodes[usize::from(*owner)];
             let record = node.disk.stored(item.partition, item.key.as_bytes())?;
             let end = decode_verified(&item.address, record).ok()?.due_times().expiry?;
-            if item.address.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE && !is_record_due(sim, end) {
+            if TableOwner::of(item.address.table().as_bytes()) == TableOwner::DynamoDb && !is_due(sim, end) {
                 return None;
             }
             let remaining_ms = i128::from(end.as_millis()) - i128::from(sim.wall_clock());

@@ -56,6 +56,8 @@ impl Write {
 pub(crate) struct WriteHistory {
     /// The writes to each item, in the order in which they began.
     pub(crate) items: Vec<Vec<Write>>,
+    /// The pairs of writes that share a transaction, each as its item and its index among the writes of that item.
+    pub(crate) transactions: Vec<[(usize, usize); 2]>,
     /// The most by which a clock that the cluster trusts can be wrong.
     pub(crate) clock_error: u64,
 }
@@ -96,6 +98,44 @@ impl WriteHistory {
             true => Ok(()),
             false => Err(format!("item {item} is shown as {shown:?} in {read:?}, but is one of {states:?}")),
         }
+    }
+
+    /// Checks that a page has each item that is within it throughout, and no later item of a transaction without an
+    /// earlier one. `place` returns the partition and the sort key of an image that is certain to be within the page.
+    pub(crate) fn check_page(
+        &self,
+        page: Period,
+        place: impl Fn(usize, &Image) -> Option<(u64, u64)>,
+        shown: &[(usize, Image)],
+    ) -> Result<(), String> {
+        let count = |item| shown.iter().filter(|(shown, _)| *shown == item).count();
+        for item in 0..self.items.len() {
+            let states = self.states(item, page);
+            let must_show = states.iter().all(|state| state.is_some_and(|image| place(item, &image).is_some()));
+            if count(item) > 1 || must_show && count(item) == 0 {
+                return Err(format!("item {item} is one of {states:?} during {page:?}, but the page is {shown:?}"));
+            }
+        }
+        let put = |(item, index): (usize, usize)| self.items[item][index].image.map(|image| (item, image));
+        for [first, second] in self.transactions.iter().flat_map(|[left, right]| [[*left, *right], [*right, *left]]) {
+            let (Some(earlier), Some(later)) = (put(first), put(second)) else { continue };
+            let places = place(earlier.0, &earlier.1).zip(place(later.0, &later.1));
+            let is_ordered = places.is_some_and(|(left, right)| left.0 == right.0 && left.1 < right.1);
+            if !is_ordered || !shown.contains(&later) || count(earlier.0) > 0 {
+                continue;
+            }
+            let writes = &self.items[earlier.0];
+            let may_follow = |other: &&Write| {
+                let is_before = other.outcome != Outcome::Unknown && other.period.precedes(writes[first.1].period);
+                other.image != Some(earlier.1) && !is_before && !page.precedes(other.period)
+            };
+            if writes.iter().filter(may_follow).all(|other| other.outcome == Outcome::Refused)
+                && !self.may_expire(&earlier.1, page.ended)
+            {
+                return Err(format!("a page shows {later:?} of a transaction, but not {earlier:?}"));
+            }
+        }
+        Ok(())
     }
 
     /// Checks all pages of a query for `partition` of an index, or of a scan of the index.
@@ -165,7 +205,7 @@ pub(super) mod tests {
             removed: None,
             outcome: *outcome,
         });
-        WriteHistory { items: vec![writes.collect()], clock_error: 0 }
+        WriteHistory { items: vec![writes.collect()], ..WriteHistory::default() }
     }
 
     #[test]

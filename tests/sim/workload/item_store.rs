@@ -451,8 +451,12 @@ impl RegisterStore for SimItemStore {
         &self.registers
     }
 
+    fn format_level(&self) -> FormatLevel {
+        self.state().format_level
+    }
+
     fn with_purpose(&self, purpose: WritePurpose) -> Self {
-        let is_enabled = self.state().format_level >= FormatLevel::V3;
+        let is_enabled = self.format_level() >= FormatLevel::V3;
         Self { purpose: if is_enabled { purpose } else { WritePurpose::Store }, ..self.clone() }
     }
 

@@ -35,6 +35,8 @@ const NODES_MAX: u16 = 7;
 /// The time after which every cut connection has reached its idle timeout.
 const NOTICE_NS: u64 = 4_000 * MS;
 const BUDGET_MS: u32 = 5_000;
+/// The longest fsync of a healthy disk. The scenario of one injected bug has slower ones, which end like other faults.
+const HEALTHY_SYNC_US_MAX: u64 = 100_000;
 /// The number of attempts of one request. An impaired node can make the others suspect a healthy one for a moment.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_NS: u64 = 1_000 * MS;
@@ -85,6 +87,7 @@ impl LivenessProbes {
             return;
         }
         let members: Vec<u16> = (0..options.nodes).filter(|at| !sim.nodes[usize::from(*at)].removed).collect();
+        sim.options.disk.sync_us_max = sim.options.disk.sync_us_max.min(HEALTHY_SYNC_US_MAX);
         let healthy = impair_minority(sim, &members);
         // I39 (damage stays local): the probes use other items.
         if sim.options.nemesis.kinds.contains(&Fault::BadBlocks) {

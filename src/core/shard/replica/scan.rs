@@ -318,12 +318,12 @@ impl Scans {
             return;
         }
         let Some(mut scan) = self.coordinated.remove(&scan_id) else { return };
-        let decode = |frame: &Frame| match frame.header.wants_header_only() {
-            true => ShortScanReply::decode_for(&scan.request, frame.body.clone()).ok(),
-            false => {
-                let page = ScanReply::decode_for(&scan.request, frame.body.clone()).ok()?;
-                Some(ShortScanReply { digest: 0, proposer: None, page })
+        let decode = |frame: &Frame| {
+            if frame.header.wants_header_only() {
+                return ShortScanReply::decode_for(&scan.request, frame.body.clone()).ok();
             }
+            let page = ScanReply::decode_for(&scan.request, frame.body.clone()).ok()?;
+            Some(ShortScanReply { digest: 0, proposer: None, page })
         };
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::ScanReply)).and_then(decode);
         match (scan.owners.slot_of(peer).filter(|slot| scan.is_pending(*slot)), reply) {

@@ -3,7 +3,7 @@
 //! ```text
 //! key      = the index partition key
 //! sort key = the index sort key, cut to 1,000 bytes | digest | nonce u64
-//! value    = format u8 | basis u64 | pointer
+//! value    = format u8 | basis u64 | pointer, or in format 2: format u8 | basis u64 | length | summary | pointer
 //! pointer  = length | the key of the item's address | its sort key
 //! ```
 //!
@@ -14,16 +14,18 @@ use bytes::Bytes;
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, WallTime};
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 use ring::digest::{SHA256, digest};
 
 use super::{IndexDefinition, IndexKey};
-use crate::envelope::EntryName;
+use crate::envelope::{EntryName, Envelope};
 use crate::tables::TableDefinition;
-use crate::value::stored::{Reader, write_integer};
+use crate::value::stored::{Reader, write_integer, write_with_length};
 use crate::{Error, ErrorKind};
 
 const FORMAT: u8 = 1;
+const FORMAT_WITH_SUMMARY: u8 = 2;
 /// The length of the digest and the nonce.
 const SUFFIX_BYTES: usize = size_of::<ItemDigest>() + size_of::<u64>();
 /// The number of bytes of an encoded sort key that an address holds.
@@ -39,10 +41,14 @@ pub(crate) struct Entry {
     /// The address of the item.
     pub(crate) item: Address,
     pub(crate) digest: ItemDigest,
-    pub(super) name: EntryName,
-    /// The revision of the item that the writer read, and on which its compare-and-set depends.
+    pub(crate) name: EntryName,
+    /// The revision of the item that the writer read, and on which its compare-and-set depends, or the one that
+    /// `summary` describes.
     pub(super) basis: Revision,
     pub(super) written_at: WallTime,
+    /// Whether the entry is dead, and only waits for its expiry.
+    pub(crate) is_retired: bool,
+    pub(super) summary: Option<Bytes>,
 }
 
 impl IndexKey {
@@ -61,7 +67,17 @@ impl IndexKey {
 impl Entry {
     /// Returns the value of an entry for the item at `item`.
     pub(super) fn encode(basis: Revision, item: &Address) -> Bytes {
-        [&[FORMAT][..], &basis.as_u64().to_be_bytes(), &pointer_to(item)].concat().into()
+        Self::encode_with(basis, item, None)
+    }
+
+    pub(super) fn encode_with(basis: Revision, item: &Address, summary: Option<&[u8]>) -> Bytes {
+        let mut value = vec![if summary.is_some() { FORMAT_WITH_SUMMARY } else { FORMAT }];
+        value.extend(basis.as_u64().to_be_bytes());
+        if let Some(summary) = summary {
+            write_with_length(summary, &mut value);
+        }
+        value.extend(pointer_to(item));
+        value.into()
     }
 
     /// Decodes and validates an untrusted entry. Fails with `InternalServerError`.
@@ -72,7 +88,9 @@ impl Entry {
         reply: &GetReply,
     ) -> Result<Self, Error> {
         let entry = reply.versions.last().and_then(|version| {
-            Self::read(table.storage().as_bytes(), index.id.as_u128(), address, &version.value, version.hlc.wall_time())
+            let Version { value, hlc, expires_at, .. } = version;
+            let entry = Self::read(table.storage().as_bytes(), index.id.as_u128(), address, value, hlc.wall_time())?;
+            Some(Self { is_retired: expires_at.time().is_some(), ..entry })
         });
         entry.ok_or_else(|| {
             let message = format!(
@@ -87,25 +105,26 @@ impl Entry {
         let (rest, nonce) = address.sort().split_last_chunk()?;
         let name = EntryName { index, nonce: u64::from_be_bytes(*nonce) };
         let digest = *rest.last_chunk()?;
-        let (basis, pointer) = value.strip_prefix(&[FORMAT])?.split_first_chunk()?;
-        if digest_of(pointer) != digest {
+        let mut reader = Reader::new(value);
+        let format = reader.byte()?;
+        let basis = Revision::new(u64::from_be_bytes(reader.array()?));
+        let summary = match format {
+            FORMAT => None,
+            FORMAT_WITH_SUMMARY => Some(reader.sized_bytes().filter(|summary| Envelope::decode(summary).is_ok())?),
+            _ => return None,
+        };
+        let pointer = reader.into_rest();
+        if digest_of(&pointer) != digest {
             return None;
         }
-        let pointer = value.slice_ref(pointer);
         let mut reader = Reader::new(&pointer);
         let item = Address::new(table.clone(), reader.sized_bytes()?, reader.into_rest()).ok()?;
-        Some(Self { address, item, digest, name, basis: Revision::new(u64::from_be_bytes(*basis)), written_at })
+        Some(Self { address, item, digest, name, basis, written_at, is_retired: false, summary })
     }
 
     /// Returns whether the address `entry` has the digest of the item at `item`.
     pub(super) fn is_for(entry: &Address, item: &Address) -> bool {
         entry.sort().last_chunk::<SUFFIX_BYTES>().is_some_and(|it| it.starts_with(&digest_of(&pointer_to(item))))
-    }
-
-    /// Returns whether the entry is at the place of an item with this key.
-    pub(crate) fn has_key(&self, key: &IndexKey) -> bool {
-        let suffix = self.address.sort().strip_prefix(key.kept_sort());
-        *self.address.key() == key.partition && suffix.is_some_and(|suffix| suffix.len() == SUFFIX_BYTES)
     }
 
     /// Returns a copy that does not keep the buffer of a whole reply in memory.
@@ -115,7 +134,7 @@ impl Entry {
             let sort = Bytes::copy_from_slice(address.sort());
             Address::new(address.table().as_bytes().clone(), key, sort).expect("the parts are those of an address")
         };
-        Self { address: copy(&self.address), item: copy(&self.item), ..*self }
+        Self { address: copy(&self.address), item: copy(&self.item), summary: None, ..*self }
     }
 }
 
@@ -157,6 +176,10 @@ mod tests {
         assert_eq!(value, b"\x01\0\0\0\0\0\0\x01\x02\x02abc"[..]);
         let sort = [b"key", &digest(&SHA256, b"\x02abc").as_ref()[..16], &7_u64.to_be_bytes()].concat();
         let entry = read(sort.clone(), value.to_vec()).unwrap();
+        let summarized = Entry::encode_with(entry.basis, &item, Some(b"\x01\x05\0"));
+        assert_eq!(summarized, b"\x02\0\0\0\0\0\0\x01\x02\x03\x01\x05\0\x02abc"[..]);
+        assert_eq!(read(sort.clone(), summarized.to_vec()).unwrap().summary.unwrap(), b"\x01\x05\0"[..]);
+        assert!(read(sort.clone(), Entry::encode_with(entry.basis, &item, Some(b"?")).to_vec()).is_none());
         assert_eq!((entry.item, entry.basis, entry.name.nonce), (item, Revision::new(258), 7));
         assert!(read(sort, [&value[..], b"d"].concat()).is_none(), "the pointer must have the digest");
     }

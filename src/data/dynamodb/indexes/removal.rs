@@ -8,14 +8,17 @@
 //!    The revision of an absent item proves nothing, because it also changes with the purge horizon.
 //!
 //! If only the second fails, a *fence* makes the compare-and-set fail: a write that changes nothing but the revision.
+//!
+//! If the item is still in the index, a dead entry is *retired*: it is written again with a TTL that outlasts a page.
+//! A page that has passed the place of the new entry too early then still finds the item by the old one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_model::registers::{self, Snapshot};
-use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Hlc, backoff};
+use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::types::{Address, Expiry, Hlc, backoff};
 use quorate_protocol::wire::GetReply;
 
 use super::repair::repair;
@@ -27,6 +30,8 @@ use crate::{Error, InjectedBug, REQUEST_TIMEOUT, Store};
 
 /// The age from which an entry's writer is fenced. Its request has ended by then. A wrong clock only causes a conflict.
 const FENCE_AGE: Duration = REQUEST_TIMEOUT;
+/// The time for which a retired entry stays. It exceeds the time of a page by 5 seconds, by which clocks may differ.
+const RETIRED_TTL: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(5));
 /// Maximum number of fences for one entry. One fails if another entry of the same absent item is fenced first.
 const FENCES_MAX: usize = 4;
 /// Maximum number of background deletes of a node. A delete takes less time than the write that causes it, so this is
@@ -41,12 +46,13 @@ const DELETE_TRIES: u32 = 4;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The entries that a node is removing or repairing in the background.
+/// The entries that a node is removing, repairing or summarizing in the background.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
     deletes: TaskSet,
     fences: TaskSet,
     pub(super) repairs: TaskSet,
+    pub(super) summaries: TaskSet,
 }
 
 /// The addresses of the entries that have a task.
@@ -77,7 +83,7 @@ impl Drop for TaskSlot {
 enum EntryState {
     /// The content names the entry.
     Named,
-    /// An intent names the entry, or its writer may still be at work.
+    /// An intent names the entry, its writer may still be at work, or it is retired and will expire.
     Undecided,
     /// The entry is dead once a fence has succeeded.
     NeedsFence,
@@ -88,6 +94,7 @@ fn state_of<S: Store>(table: &LeasedTable<S>, entry: &Entry, item: &StoredItem) 
     let has_changed =
         item.revision != entry.basis && (!item.envelope.is_empty() || table.has_bug(InjectedBug::AbsentNotFenced));
     match &item.envelope.pending {
+        _ if entry.is_retired => EntryState::Undecided,
         _ if item.envelope.content.entries.contains(&entry.name) => EntryState::Named,
         Some(Pending::Intent(Intent { change: Some(change), .. }))
             if change.entries.contains(&entry.name) && !table.has_bug(InjectedBug::IntentNonceNotNamed) =>
@@ -100,28 +107,37 @@ fn state_of<S: Store>(table: &LeasedTable<S>, entry: &Entry, item: &StoredItem) 
     }
 }
 
-/// Deletes, in the background, the entries that `dropped` names and `kept` does not. No envelope can name them again.
+/// Returns the write that removes a dead entry of the item at `address`, which has had `content` since the entry died.
+fn removal<S: Store>(table: &LeasedTable<S>, index: &IndexDefinition, address: &Address, content: &Content) -> Change {
+    if content.entry_in(index).is_none() || table.has_bug(InjectedBug::NoRetiredEntry) {
+        return Change::Delete;
+    }
+    let expires_at = Expiry::relative(RETIRED_TTL).expect("the TTL is valid");
+    Change::Put { value: Entry::encode(Revision::default(), address), expires_at, preserved_time: None }
+}
+
+/// Removes, in the background, the entries that `dropped` names and `kept` does not. No envelope can name them again.
 pub(crate) fn delete_entries<S: Store>(table: &LeasedTable<S>, address: &Address, dropped: &Content, kept: &Content) {
     for index in &table.definition().indexes {
         let kept_name = kept.image.as_ref().and_then(|image| dropped.entry_for(index, image));
         let is_kept = kept_name.is_some() && kept_name == kept.entry_in(index);
         if !is_kept && let Some(entry) = dropped.entry_address(index, address) {
-            delete_later(table, entry);
+            remove_later(table, entry, removal(table, index, address, kept));
         }
     }
 }
 
-/// Deletes a dead entry in the background. If that fails, a reader or the sweeper deletes it later.
-pub(super) fn delete_later<S: Store>(table: &LeasedTable<S>, entry: Address) {
-    spawn_delete(table, entry, DELETE_TASKS_MAX);
+/// Removes a dead entry in the background. If that fails, a reader or the sweeper removes it later.
+pub(super) fn remove_later<S: Store>(table: &LeasedTable<S>, entry: Address, change: Change) {
+    spawn_removal(table, entry, change, DELETE_TASKS_MAX);
 }
 
-fn spawn_delete<S: Store>(table: &LeasedTable<S>, entry: Address, limit: usize) {
+fn spawn_removal<S: Store>(table: &LeasedTable<S>, entry: Address, change: Change, limit: usize) {
     let Some(slot) = table.database.removals.deletes.reserve(entry, limit) else { return };
     let store = table.for_node().store;
     table.node_store.spawn(async move {
         for failures in 0..DELETE_TRIES {
-            if write(&store, &slot.entry, Condition::None, Change::Delete).await.is_ok() {
+            if write(&store, &slot.entry, Condition::None, change.clone()).await.is_ok() {
                 break;
             }
             store.sleep(backoff(RETRY_DELAY_MIN, failures, RETRY_DELAY_MAX)).await;
@@ -150,7 +166,10 @@ pub(crate) fn remove_if_dead<S: Store>(
 ) {
     match state_of(table, entry, item) {
         EntryState::Named | EntryState::Undecided => {}
-        EntryState::Dead => spawn_delete(table, entry.detached().address, READER_DELETE_TASKS_MAX),
+        EntryState::Dead => {
+            let change = removal(table, index, &entry.item, &item.envelope.content);
+            spawn_removal(table, entry.detached().address, change, READER_DELETE_TASKS_MAX);
+        }
         EntryState::NeedsFence => {
             let entry = entry.detached();
             let Some(slot) = table.database.removals.fences.reserve(entry.address.clone(), FENCE_TASKS_MAX) else {
@@ -171,9 +190,9 @@ pub(crate) fn remove_if_dead<S: Store>(
 pub(crate) enum EntryCheck {
     /// The item names the entry. The index shows this many bytes of it.
     Live { bytes: usize },
-    /// The entry's writer may still name it, its item cannot be decoded, or it was just repaired.
+    /// The entry's writer may still name it, its item cannot be decoded, or it is retired or was just repaired.
     Undecided,
-    /// The entry was dead, and is deleted.
+    /// The entry was dead, and is deleted or retired.
     Deleted,
 }
 
@@ -187,6 +206,7 @@ pub(crate) async fn check_entry<S: Store>(
     entry: &GetReply,
 ) -> Result<EntryCheck, Error> {
     match Entry::decode(table.definition(), index, address.clone(), entry) {
+        Ok(entry) if entry.is_retired => Ok(EntryCheck::Undecided),
         Ok(entry) => fence_and_delete(table, index, &entry).await,
         Err(error) => {
             table.store.report_undecodable(address, &error);
@@ -204,25 +224,27 @@ async fn fence_and_delete<S: Store>(
     let store = &table.store;
     for _ in 0..FENCES_MAX {
         let stored = Snapshot::read(store, &entry.item).await.map_err(|error| Error::from_store::<S>(&error))?;
-        let is_dead = match table.decode(&entry.item, &stored) {
-            Ok(item) => match state_of(table, entry, &item) {
-                EntryState::Named => {
-                    let schema = &table.definition().key_schema;
-                    let bytes = item.envelope.content.image.map_or(0, |image| index.shown_size(schema, &image));
-                    return Ok(EntryCheck::Live { bytes });
-                }
-                EntryState::Undecided => break,
-                EntryState::NeedsFence => false,
-                EntryState::Dead => true,
-            },
+        let item = match table.decode(&entry.item, &stored) {
+            Ok(item) => item,
             Err(error) => {
                 store.report_undecodable(&entry.item, &error);
                 break;
             }
         };
+        let is_dead = match state_of(table, entry, &item) {
+            EntryState::Named => {
+                let schema = &table.definition().key_schema;
+                let bytes = item.envelope.content.image.map_or(0, |image| index.shown_size(schema, &image));
+                return Ok(EntryCheck::Live { bytes });
+            }
+            EntryState::Undecided => break,
+            EntryState::NeedsFence => false,
+            EntryState::Dead => true,
+        };
+        let change = removal(table, index, &entry.item, &item.envelope.content);
         let fence = stored.value.map_or(Change::Delete, Change::put);
         if is_dead || write(store, &entry.item, Condition::Revision(stored.revision), fence).await? {
-            write(store, &entry.address, Condition::None, Change::Delete).await?;
+            write(store, &entry.address, Condition::None, change).await?;
             return Ok(EntryCheck::Deleted);
         }
     }

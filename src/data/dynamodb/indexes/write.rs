@@ -10,7 +10,7 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Consistency};
 use quorate_protocol::wire::GetRequest;
 
-use super::removal::delete_later;
+use super::removal::remove_later;
 use super::{Entry, IndexDefinition};
 use crate::envelope::{Content, EntryName};
 use crate::items::StoredItem;
@@ -76,7 +76,7 @@ pub(crate) async fn add_entries<S: Store>(
             });
         } else if let Err(error) = put_all(&table.store, &created, &value).await {
             for entry in created {
-                delete_later(table, entry);
+                remove_later(table, entry, Change::Delete);
             }
             return Err(error);
         }

@@ -78,8 +78,11 @@ impl Unprocessed {
     fn parts(&self) -> (&'static str, &'static str, &Item) {
         match &self.0.action {
             Action::Put(item) => ("PutRequest", "Item", item),
+            Action::PutIfAbsent(item) => ("QuoratePutIfAbsent", "Item", item),
             Action::Delete { key } => ("DeleteRequest", "Key", key),
-            _ => unreachable!("a batch has only puts and deletes"),
+            Action::Update { .. } | Action::Check { .. } | Action::Expire { .. } => {
+                unreachable!("a batch has only puts and deletes")
+            }
         }
     }
 }

@@ -4,6 +4,8 @@
 //! index that should list it. Only a settled item is changed. Each step toward that state is one compare-and-set that
 //! any node may try at any time, so the crash of a writer leaves nothing that only that writer could finish.
 
+use std::collections::BTreeMap;
+
 use quorate_model::registers::{self, Snapshot, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Expiry, Instant};
@@ -76,8 +78,20 @@ impl<S: Store> LeasedTable<S> {
 
     /// Returns the envelope that a reader shows: its content is that of the intent, if the transaction has committed.
     pub(crate) async fn visible(&self, address: &Address, item: StoredItem) -> Result<Envelope, Error> {
+        self.visible_with(address, item, &mut BTreeMap::new()).await
+    }
+
+    /// Like [`Self::visible`], but reads only the records of attempts that are not in `outcomes`, and adds them.
+    pub(crate) async fn visible_with(
+        &self,
+        address: &Address,
+        item: StoredItem,
+        outcomes: &mut BTreeMap<u128, AttemptState>,
+    ) -> Result<Envelope, Error> {
         match &item.envelope.pending {
-            Some(Pending::Intent(Intent { change: Some(_), .. })) => Box::pin(self.read_intent(address, item)).await,
+            Some(Pending::Intent(Intent { change: Some(_), .. })) => {
+                Box::pin(self.read_intent(address, item, outcomes)).await
+            }
             Some(Pending::Event(event)) => {
                 streams::notice(self, address, event);
                 Ok(item.envelope)
@@ -86,12 +100,22 @@ impl<S: Store> LeasedTable<S> {
         }
     }
 
-    async fn read_intent(&self, address: &Address, mut item: StoredItem) -> Result<Envelope, Error> {
+    async fn read_intent(
+        &self,
+        address: &Address,
+        mut item: StoredItem,
+        outcomes: &mut BTreeMap<u128, AttemptState>,
+    ) -> Result<Envelope, Error> {
         for _ in 0..ROUNDS_MAX {
             let Some(Pending::Intent(Intent { attempt, change: Some(change) })) = item.envelope.pending.take() else {
                 return Ok(item.envelope);
             };
-            match transactions::read_state(self, &attempt).await? {
+            let state = match outcomes.get(&attempt.id).copied() {
+                Some(state) => state,
+                None => transactions::read_state(self, &attempt).await?,
+            };
+            outcomes.insert(attempt.id, state);
+            match state {
                 AttemptState::Pending => return Ok(item.envelope),
                 AttemptState::Committed => return Ok(Envelope { content: change, ..item.envelope }),
                 AttemptState::Ended if self.has_bug(InjectedBug::NoReread) => return Ok(item.envelope),

@@ -298,6 +298,7 @@ impl<S: Store> Draft<S> for WriteBatch<S> {
                 intent.revision = revision;
             }
             (DraftOutcome::Written(revision), Some(envelope), None) => {
+                indexes::summarize(&self.table, &self.address, revision, &envelope);
                 indexes::delete_entries(&self.table, &self.address, old, &envelope.content);
                 if envelope.is_transient() || is_outdated(&self.table) {
                     let written = WrittenItem {
@@ -402,7 +403,7 @@ impl<S: Store> LeasedTable<S> {
     ) -> Result<Written, Error> {
         let has_bug = |bug| self.has_bug(bug);
         let deadline = deadlines.resolve;
-        let level = requester.map_or(FormatLevel::OLDEST, Requester::format_level);
+        let level = self.store.format_level();
         // A transaction is recognized by its token instead.
         let is_recognized = level >= FormatLevel::V3 && attempt.is_none();
         let invocation = if is_recognized { requester.and_then(Requester::invocation) } else { None };

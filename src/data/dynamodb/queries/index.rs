@@ -1,46 +1,58 @@
 //! `Query` and `Scan` on a secondary index.
 //!
-//! A page reads entries, and then gets their items. It shows an item if its current index key is that of the entry, so
-//! a result is never stale. An item whose key changes meanwhile can be missed, or be shown again on a later page.
+//! A page reads entries, and then gets their items. It shows each item at the place of its current index key, so a
+//! result is never stale and always in order. An entry that an item names during a page outlasts that page, because it
+//! is retired before it is deleted. A page thus has every item whose key is within it throughout, however it moves.
+//!
+//! A query passes over retired entries at first, because a queue has thousands of them at its head. It then
+//! [rereads](super::rows) the entries, and gets only the items of those that were retired in between.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use quorate_model::item_store::read_page;
 use quorate_model::registers::Snapshot;
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::GetReply;
 
-use super::page::{PAGE_BYTES, Page, PageBuilder, Select};
-use super::range::{KeyRange, Position, check_start, invalid_sort_key};
+use super::page::{PAGE_BYTES, Page, PageBuilder, Select, VisibleItem, release_reads};
+use super::range::{KeyRange, Position, check_start, read_range};
+use super::rows::Scope;
 use super::scan::Segment;
 use crate::capacity::{Capacity, IndexCapacity};
 use crate::error::excerpt;
 use crate::expression::{Comparison, KeyCondition, Projection};
 use crate::indexes::{
-    self, Entry, IndexDefinition, IndexKey, IndexKind, IndexProjection, IndexStatus, ItemDigest, SORT_KEY_BYTES_KEPT,
+    self, Entry, IndexDefinition, IndexKind, IndexProjection, IndexStatus, ItemDigest, SORT_KEY_BYTES_KEPT,
     append_prefix, append_value,
 };
 use crate::key::{EncodedKey, KeySchema, shorten_partition};
 use crate::tables::{LeasedTable, TableDefinition, TableName};
-use crate::value::{Item, Value, item_size};
-use crate::{Error, Requester, Store};
+use crate::value::{Item, Value};
+use crate::{Error, ErrorKind, InjectedBug, REQUEST_TIMEOUT, Requester, Store};
 
 /// Maximum number of concurrent gets.
 const GETS_MAX: usize = 32;
 /// Maximum number of gets before the size of the items is known. Their replies take at most about 6 MiB.
 const FIRST_GETS_MAX: usize = 16;
-/// The size of the stored items after which a page ends, although it shows less of them. A request is charged for all
-/// that it reads.
-const READ_BYTES_MAX: usize = 8 * PAGE_BYTES;
 
 /// A page of an index that is being filled.
 pub(super) struct IndexRead<'a, S> {
     table: LeasedTable<S>,
     requester: &'a dyn Requester,
     page: IndexPage,
+    /// The time until which retired entries are certain to stay.
+    deadline: Instant,
+}
+
+/// The treatment of a retired entry that a page sees for the first time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RetiredEntries {
+    /// Its item is read.
+    Read,
+    /// The page relies on a reread to find the item's newer entry.
+    Defer,
 }
 
 /// The state of an [`IndexRead`].
@@ -51,17 +63,14 @@ struct IndexPage {
     fetches: bool,
     /// The whole sort keys that the key condition selects. Entries have only the start of a long key.
     bounds: Range<Position>,
-    /// The items that were evaluated. An item whose key changes can be found again further on.
-    evaluated: BTreeSet<ItemDigest>,
-    last_item: Option<Item>,
+    /// The places of the items that were added, including those that the page has dropped again.
+    places: BTreeMap<ItemDigest, Address>,
+    /// The addresses of the retired entries that the page has seen.
+    retired: BTreeSet<Address>,
     /// The number of entries whose items were read.
     entries: usize,
     /// The size of those entries' pointers and stored items.
     read_bytes: usize,
-    /// The size of the evaluated items in the index.
-    shown_bytes: usize,
-    /// The capacity for which AWS would fetch items from the table.
-    fetched: Capacity,
 }
 
 impl<'a, S: Store> IndexRead<'a, S> {
@@ -81,7 +90,7 @@ impl<'a, S: Store> IndexRead<'a, S> {
             index = find(&table);
         }
         let page = IndexPage::new(builder, index.ok_or_else(|| no_such_index(name))?, &table.definition().key_schema)?;
-        Ok(Self { table, requester, page })
+        Ok(Self { deadline: table.store.instant().after(REQUEST_TIMEOUT), table, requester, page })
     }
 
     /// Runs a `Query`. `name` is the table's name as the request has it.
@@ -101,25 +110,17 @@ impl<'a, S: Store> IndexRead<'a, S> {
             range.resume(EncodedKey { partition: address.key().clone(), sort: address.sort().clone() })?;
         }
         self.page.check_query_filter(&definition.key_schema)?;
+        self.begin(range.scope());
         let storage = self.page.index.id.storage().clone();
-        let mut cursor = None;
-        while cursor.is_none()
-            && let Some(request) = range.request(&storage, self.page.builder.items_left(), PAGE_BYTES)
-        {
-            let first = request.first.clone();
-            let at = |sort| {
-                let mut address = first.clone();
-                address.set_sort(sort).map(|()| address).map_err(|_| invalid_sort_key())
-            };
-            let found = read_page(&self.table.store, request).await.map_err(|error| Error::from_store::<S>(&error))?;
-            let entries = found.items.into_iter().map(|(sort, reply)| Ok((at(sort)?, reply)));
-            let entries = entries.collect::<Result<_, Error>>()?;
-            cursor = self.add(entries).await?;
-            let Some(last) = found.last_key else { break };
-            cursor = cursor.or_else(|| self.early_end());
-            range.advance(last);
+        while let Some(request) = range.request(&storage, self.page.builder.items_left().max(1), PAGE_BYTES) {
+            let found = read_range(&self.table.store, request).await?;
+            let is_complete = self.add(found.items, RetiredEntries::Defer).await?;
+            match found.last_key {
+                Some(last) if !is_complete => range.advance(last),
+                _ => break,
+            }
         }
-        self.finish(name, cursor).await
+        self.finish(name).await
     }
 
     /// Runs a `Scan`.
@@ -127,88 +128,119 @@ impl<'a, S: Store> IndexRead<'a, S> {
         let start = start.map(|key| self.page.start_address(self.table.definition(), &key, u64::MAX)).transpose()?;
         let walk = segment.walk(&self.table.store, self.page.index.id.storage(), start.as_ref())?;
         let mut walk = walk.expecting(self.page.builder.items_left());
-        let mut cursor = None;
-        while cursor.is_none()
-            && let Some(entries) = walk.next_batch().await?
-        {
-            let skipped = self.page.skipped();
-            cursor = self.add(entries).await?;
-            walk.discount(self.page.skipped() - skipped);
-            cursor = cursor.or_else(|| self.early_end().filter(|_| !walk.is_finished()));
+        self.begin(segment.scope(&self.table.store, start)?);
+        while let Some(entries) = walk.next_batch().await? {
+            let expected = self.page.places.len() + entries.len();
+            if self.add(entries, RetiredEntries::Read).await? {
+                break;
+            }
+            walk.discount(expected - self.page.places.len());
         }
-        self.finish(name, cursor).await
+        self.finish(name).await
     }
 
-    /// Evaluates the items of `entries`. Returns the `LastEvaluatedKey` if the page ends among them.
-    async fn add(&mut self, entries: Vec<(Address, GetReply)>) -> Result<Option<Item>, Error> {
-        let definition = self.table.definition().clone();
-        let mut entries = entries.into_iter();
-        loop {
-            let mut batch = Vec::new();
-            for (address, reply) in entries.by_ref().take(self.page.batch_size()) {
-                let index = &self.page.index;
-                let entry = Entry::decode(&definition, index, address.clone(), &reply);
-                batch.push(entry.inspect_err(|_| indexes::repair_later(&self.table, index, &address))?);
-            }
-            if batch.is_empty() {
-                return Ok(None);
-            }
-            if self.add_batch(&batch).await? {
-                return Ok(self.page.last_key(&definition.key_schema));
-            }
-            if let Some(cursor) = self.early_end().filter(|_| entries.len() > 0) {
-                return Ok(Some(cursor));
-            }
-        }
+    fn begin(&mut self, scope: Scope) {
+        let keys = self.table.definition().key_schema.attributes().chain(self.page.index.key_attributes());
+        self.page.builder.begin(scope, keys, self.table.store.now());
     }
 
-    /// Gets the items of `batch`, each of them once, and evaluates them. Returns whether the page is full.
-    async fn add_batch(&mut self, batch: &[Entry]) -> Result<bool, Error> {
+    /// Adds the items of `entries` that the page may lack. Returns whether the page ends before the last entry.
+    async fn add(&mut self, entries: Vec<(Address, GetReply)>, retired: RetiredEntries) -> Result<bool, Error> {
+        let last = entries.last().map(|(address, _)| address.clone());
+        let mut batch = Vec::new();
+        for (address, reply) in entries {
+            let IndexPage { builder, index, places, .. } = &mut self.page;
+            if !builder.rows.covers(&address) {
+                continue;
+            }
+            let entry = Entry::decode(self.table.definition(), index, address.clone(), &reply);
+            let entry = entry.inspect_err(|_| indexes::repair_later(&self.table, index, &address))?;
+            if entry.is_retired && retired == RetiredEntries::Defer {
+                builder.rows.note_change(&address);
+            }
+            // The first pass also reads an item for its dead entries, and a restart for what a transaction has changed.
+            let is_redundant = entry.is_retired || builder.rows.is_rereading() && !builder.rows.may_restart();
+            let is_shown = is_redundant && places.get(&entry.digest).is_some_and(|place| builder.rows.covers(place));
+            let is_skipped =
+                entry.is_retired && (!self.page.retired.insert(address) || retired == RetiredEntries::Defer);
+            if !is_shown && !is_skipped {
+                batch.push(entry);
+            }
+            if batch.len() >= self.page.batch_size() {
+                self.add_batch(std::mem::take(&mut batch)).await?;
+            }
+        }
+        self.add_batch(batch).await?;
+        Ok(last.is_some_and(|last| !self.page.builder.rows.covers(&last)))
+    }
+
+    /// Gets the items of `batch`, each of them once, and evaluates them.
+    async fn add_batch(&mut self, mut batch: Vec<Entry>) -> Result<(), Error> {
         let Self { table, page, requester, .. } = self;
-        let mut distinct: Vec<_> = batch.iter().collect();
-        distinct.sort_unstable_by_key(|entry| entry.digest);
-        distinct.dedup_by_key(|entry| entry.digest);
-        let gets: Vec<_> = distinct.iter().map(|entry| Snapshot::read(&table.store, &entry.item)).collect();
+        batch.sort_by_key(|entry| entry.digest);
+        let groups: Vec<_> = batch.chunk_by(|left, right| left.digest == right.digest).collect();
+        let gets: Vec<_> = groups.iter().map(|entries| read_item(&table.store, &entries[0], page.fetches)).collect();
         let items = try_join_all(gets).await.map_err(|error| Error::from_store::<S>(&error))?;
-        for entry in batch {
-            let stored = &items[distinct.partition_point(|other| other.digest < entry.digest)];
-            page.entries += 1;
-            page.read_bytes +=
-                entry.item.key().len() + entry.item.sort().len() + stored.value.as_ref().map_or(0, Bytes::len);
-            let item = table.decode(&entry.item, stored)?;
-            indexes::remove_if_dead(table, &page.index, entry, &item);
-            if let Some(image) = page.builder.resolve(table, &entry.item, item).await?
-                && page.add(&table.definition().key_schema, entry, image, *requester)?
-            {
-                return Ok(true);
+        for (entries, stored) in groups.into_iter().zip(items) {
+            let entry = &entries[0];
+            let bytes = stored.value.as_ref().map_or(0, Bytes::len);
+            page.entries += entries.len();
+            page.read_bytes += entries.len() * (entry.item.key().len() + entry.item.sort().len() + bytes);
+            let item = table.decode(&entry.item, &stored)?;
+            for entry in entries {
+                indexes::remove_if_dead(table, &page.index, entry, &item);
+                indexes::refresh_summary(table, &page.index, entry, item.revision, &item.envelope);
             }
+            let has_moved = || !entries.iter().any(|entry| item.envelope.content.entries.contains(&entry.name));
+            if table.has_bug(InjectedBug::SkipMovedItem) && has_moved() {
+                continue;
+            }
+            if let Some(item) = page.builder.resolve(table, &entry.item, item).await? {
+                page.add(&table.definition().key_schema, entry, item, *requester)?;
+            }
+            release_reads(*requester, bytes);
         }
-        Ok(false)
+        self.check_deadline()
     }
 
-    /// Returns a `LastEvaluatedKey` if the page must end, although it is not full.
-    fn early_end(&self) -> Option<Item> {
-        if self.page.read_bytes >= READ_BYTES_MAX {
-            self.page.last_key(&self.table.definition().key_schema)
-        } else {
-            None
+    fn check_deadline(&self) -> Result<(), Error> {
+        if self.table.store.instant() < self.deadline {
+            return Ok(());
         }
+        let message = "failed to read the page of the index in time; retry, or set a lower Limit";
+        Err(Error::new(ErrorKind::ServiceUnavailable, message))
     }
 
     /// Completes the page. Fails if the index has been deleted, because writes have then stopped maintaining it.
-    async fn finish(mut self, name: &TableName, cursor: Option<Item>) -> Result<Page, Error> {
-        let IndexPage { builder, index, shown_bytes, fetched, .. } = self.page;
+    async fn finish(mut self, name: &TableName) -> Result<Page, Error> {
+        while let Some(rereads) = self.page.builder.rows.reread(&self.table, self.page.index.id.storage()).await? {
+            self.add(rereads.into_iter().flat_map(|reread| reread.items).collect(), RetiredEntries::Read).await?;
+        }
+        self.check_deadline()?;
+        let IndexPage { builder, index, fetches, .. } = self.page;
         builder.confirm(&mut self.table).await?;
         if self.table.definition().indexes.iter().all(|current| current.id != index.id) {
             return Err(no_such_index(&index.name));
+        }
+        let mut fetched = Capacity::default();
+        let mut shown_bytes = 0;
+        for row in builder.rows.as_slice() {
+            shown_bytes += row.index_bytes;
+            if fetches {
+                fetched += Capacity::read(row.bytes, builder.consistent_read.into());
+            }
         }
         let consumed = fetched.report(name, builder.return_consumed_capacity).map(|consumed| {
             let mut shares = IndexCapacity::default();
             shares.add(&index, Capacity::read(shown_bytes, builder.consistent_read.into()));
             consumed.with_indexes(&shares)
         });
-        Ok(builder.into_page(cursor, consumed))
+        Ok(builder.into_page(consumed))
     }
+}
+
+async fn read_item<S: Store>(store: &S, entry: &Entry, fetches: bool) -> Result<Snapshot, S::Error> {
+    if fetches { Snapshot::read(store, &entry.item).await } else { indexes::read_projected(store, entry).await }
 }
 
 fn no_such_index(name: &str) -> Error {
@@ -252,12 +284,10 @@ impl IndexPage {
             index,
             fetches: wants_all || missing.is_some(),
             bounds: Position::START..Position::End,
-            evaluated: BTreeSet::new(),
-            last_item: None,
+            places: BTreeMap::new(),
+            retired: BTreeSet::new(),
             entries: 0,
             read_bytes: 0,
-            shown_bytes: 0,
-            fetched: Capacity::default(),
         })
     }
 
@@ -330,45 +360,37 @@ impl IndexPage {
         Ok(index_key.entry_address(index, &item.address(table.storage()), nonce))
     }
 
-    /// Returns the number of entries that have not led to a result.
-    fn skipped(&self) -> usize {
-        self.entries - self.evaluated.len()
-    }
-
     /// Returns the number of items worth reading next. It doubles while the entries turn out to be dead.
     fn batch_size(&self) -> usize {
         let by_size = match self.read_bytes {
             0 => FIRST_GETS_MAX,
             bytes => (PAGE_BYTES.saturating_mul(self.entries) / bytes).clamp(1, GETS_MAX),
         };
-        self.builder.items_left().saturating_add(self.skipped()).min(by_size)
+        self.builder.items_left().saturating_add(self.entries - self.places.len()).clamp(1, by_size)
     }
 
-    /// Evaluates the item of `entry`, if it belongs at that place. Returns whether the page is then full.
+    /// Evaluates the item of `entry` at the place of its current key, if that is in the page.
     fn add(
         &mut self,
         schema: &KeySchema,
         entry: &Entry,
-        mut item: Item,
+        mut item: VisibleItem,
         requester: &dyn Requester,
-    ) -> Result<bool, Error> {
-        let belongs = |key: IndexKey| entry.has_key(&key) && self.bounds.contains(&Position::At(key.sort));
-        if !self.index.key_of(&item).is_some_and(belongs) || !self.evaluated.insert(entry.digest) {
-            return Ok(false);
+    ) -> Result<(), Error> {
+        let Self { builder, index, .. } = self;
+        let Some(key) = index.key_of(&item.image) else { return Ok(()) };
+        // The place precedes all entries with that key in the order of the page.
+        let place = key.entry_address(index, &entry.item, if builder.rows.scope.is_reverse() { u64::MAX } else { 0 });
+        let is_in_scope = self.bounds.contains(&Position::At(key.sort)) && builder.rows.scope.contains(&place);
+        let is_elsewhere = self.places.get(&entry.digest).is_some_and(|old| *old != place && builder.rows.covers(old));
+        if !is_in_scope || is_elsewhere || !builder.rows.covers(&place) {
+            return Ok(());
         }
-        self.shown_bytes += self.index.shown_size(schema, &item);
-        if self.fetches {
-            self.fetched += Capacity::read(item_size(&item), self.builder.consistent_read.into());
-        } else if self.index.projection != IndexProjection::All {
-            item.retain(|name, _| self.index.shows(schema, name));
+        let index_bytes = index.shown_size(schema, &item.image);
+        if !self.fetches && index.projection != IndexProjection::All {
+            item.image.retain(|name, _| index.shows(schema, name));
         }
-        self.builder.add(self.last_item.insert(item), requester)
-    }
-
-    /// Returns the keys of the last item that was evaluated.
-    fn last_key(&self, schema: &KeySchema) -> Option<Item> {
-        let attributes = self.last_item.as_ref()?.iter();
-        let keys = attributes.filter(|(name, _)| schema.contains(name) || self.index.is_key_attribute(name));
-        Some(keys.map(|(name, value)| (name.clone(), value.clone())).collect())
+        self.places.insert(entry.digest, place.clone());
+        builder.add(place, &item, index_bytes, requester)
     }
 }

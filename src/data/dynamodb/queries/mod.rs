@@ -10,11 +10,13 @@
 //! | `scan` | `Scan` and its segments |
 //! | `walk` | [`TableWalk`], the iteration that `Scan` and the sweeper use |
 //! | `page` | The parameters and the result that both operations share |
+//! | `rows` | The order and the end of a page, and the rereads that keep transactions in order |
 
 mod index;
 mod page;
 mod query;
 mod range;
+mod rows;
 mod scan;
 mod walk;
 

@@ -4,20 +4,25 @@
 //! a page, because some applications take a short page for the last one. A page that outlasts its request fails,
 //! unless it has too many live items for any retry to succeed: see [`PageBuilder::end_in_time`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_model::registers::Snapshot;
-use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::register::Revision;
+use quorate_protocol::types::{Address, Instant, WallTime};
 use quorate_protocol::wire::GetReply;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
+use super::rows::{PageRows, Row, Scope};
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
+use crate::envelope::{Intent, Pending};
 use crate::error::Violations;
 use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BYTES_MAX};
 use crate::items::StoredItem;
-use crate::key::{EncodedKey, KeySchema};
+use crate::key::{EncodedKey, KeyAttribute, KeySchema};
 use crate::tables::{LeasedTable, TableName};
+use crate::value::stored::write_attributes;
 use crate::value::{Item, item_size, json_size};
 use crate::{Error, Requester, Store};
 
@@ -63,32 +68,34 @@ pub(super) struct PageParameters {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Page {
-    /// The items are kept as JSON, because a decoded item can take a hundred times its size.
     #[serde(skip_serializing_if = "Option::is_none")]
     items: Option<Vec<Box<RawValue>>>,
     count: usize,
     scanned_count: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
-    last_evaluated_key: Option<Item>,
+    pub(super) last_evaluated_key: Option<Item>,
     #[serde(skip_serializing_if = "Option::is_none")]
     consumed_capacity: Option<ConsumedCapacity>,
 }
 
+/// An item as a page shows it.
+pub(super) struct VisibleItem {
+    pub(super) image: Item,
+    /// The revision that was read, unless the image also depends on a transaction.
+    revision: Option<Revision>,
+}
+
 /// A page that is being filled.
 pub(super) struct PageBuilder {
-    page: Page,
-    /// The size of the items that were evaluated.
-    bytes: usize,
+    pub(super) rows: PageRows,
+    /// The names of the attributes of a `LastEvaluatedKey`.
+    key_names: BTreeSet<String>,
     /// The [work](Condition::work) of the filter since the last pause.
     work: usize,
     /// The end of [`SLOW_PAGE_TIME`], if that applies.
     slow_at: Option<Instant>,
-    is_slow: bool,
-    /// An upper bound on the JSON of the items in the page.
-    json_bytes: usize,
     /// The highest version of the table's definition that an envelope has named.
     definition_version: u64,
-    limit: usize,
     pub(super) index_name: Option<String>,
     pub(super) select: Option<Select>,
     pub(super) consistent_read: Option<bool>,
@@ -108,17 +115,13 @@ impl PageBuilder {
         violations.finish()?;
         check_select(select, &parameters)?;
         let expressions = parameters.expressions.parse()?;
-        let items = (select != Some(Select::Count)).then(Vec::new);
         let limit = parameters.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
         Ok(Self {
-            page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
-            bytes: 0,
+            rows: PageRows::new(limit),
+            key_names: BTreeSet::new(),
             work: 0,
             slow_at: None,
-            is_slow: false,
-            json_bytes: 0,
             definition_version: 0,
-            limit,
             index_name: parameters.index_name,
             select,
             consistent_read: parameters.consistent_read,
@@ -135,64 +138,86 @@ impl PageBuilder {
         self.slow_at = Some(now.after(SLOW_PAGE_TIME));
     }
 
+    /// Sets the scope of the page and the attributes of its cursor, before the first read.
+    pub(super) fn begin<'a>(&mut self, scope: Scope, keys: impl Iterator<Item = &'a KeyAttribute>, now: WallTime) {
+        self.rows.begin(scope, now);
+        self.key_names = keys.map(|key| key.name.clone()).collect();
+    }
+
     /// Returns the number of items until the page reaches its `Limit`.
     pub(super) const fn items_left(&self) -> usize {
-        self.limit - self.page.scanned_count
+        self.rows.items_left()
     }
 
     /// Returns the number of bytes until the page reaches [`PAGE_BYTES`].
     pub(super) const fn bytes_left(&self) -> usize {
-        PAGE_BYTES.saturating_sub(self.bytes)
+        PAGE_BYTES.saturating_sub(self.rows.bytes())
     }
 
-    /// Decodes the item that was read at `address`, if it exists.
-    pub(super) async fn decode<S: Store>(
+    /// Evaluates the item of a table that was read at `address`. Returns whether the page is then full.
+    pub(super) async fn add_stored<S: Store>(
         &mut self,
         table: &LeasedTable<S>,
         address: &Address,
         reply: GetReply,
-    ) -> Result<Option<Item>, Error> {
+        requester: &dyn Requester,
+    ) -> Result<bool, Error> {
         let stored = Snapshot::from_reply::<S>(reply).map_err(|error| Error::from_store::<S>(&error))?;
-        self.resolve(table, address, table.decode(address, &stored)?).await
+        if !self.rows.has_revision(address, stored.revision) {
+            match self.resolve(table, address, table.decode(address, &stored)?).await? {
+                Some(item) => self.add(address.clone(), &item, 0, requester)?,
+                None => self.rows.remove(address),
+            }
+        }
+        Ok(self.rows.is_full())
     }
 
-    /// Returns the image that a reader shows for `item`.
+    /// Returns the image that the page shows for `item`, if it exists.
     pub(super) async fn resolve<S: Store>(
         &mut self,
         table: &LeasedTable<S>,
         address: &Address,
         item: StoredItem,
-    ) -> Result<Option<Item>, Error> {
+    ) -> Result<Option<VisibleItem>, Error> {
         if self.work >= WORK_BYTES_MAX {
             self.work = 0;
             table.store.sleep(FILTER_PAUSE).await;
         }
-        self.is_slow =
-            self.page.scanned_count >= SLOW_PAGE_ITEMS && self.slow_at.is_some_and(|at| table.store.instant() >= at);
-        let envelope = table.visible(address, item).await?;
+        if self.rows.as_slice().len() >= SLOW_PAGE_ITEMS && self.slow_at.is_some_and(|at| table.store.instant() >= at) {
+            self.rows.end_here();
+        }
+        let has_intent = matches!(item.envelope.pending, Some(Pending::Intent(Intent { change: Some(_), .. })));
+        let revision = (!has_intent).then_some(item.revision);
+        let envelope = table.visible_with(address, item, &mut self.rows.outcomes).await?;
         self.definition_version = self.definition_version.max(envelope.definition_version);
-        Ok(envelope.into_image())
+        Ok(envelope.into_image().map(|image| VisibleItem { image, revision }))
     }
 
-    /// Evaluates the next item. Returns whether the page is then full.
-    pub(super) fn add(&mut self, item: &Item, requester: &dyn Requester) -> Result<bool, Error> {
-        self.page.scanned_count += 1;
-        let bytes = item_size(item);
-        self.bytes += bytes;
-        self.work += self.filter.as_ref().map_or(0, |filter| filter.work(bytes));
-        if self.filter.as_ref().is_none_or(|filter| filter.holds(item)) {
-            self.page.count += 1;
-            if let Some(items) = &mut self.page.items {
-                let projected = self.projection.as_ref().map(|projection| projection.apply(item));
-                let returned = projected.as_ref().unwrap_or(item);
-                if let Some(quota) = requester.response_quota() {
-                    self.json_bytes += json_size(returned);
-                    quota.reserve(self.json_bytes)?;
-                }
-                items.push(to_raw_value(returned).expect("an item has strings as keys"));
+    /// Evaluates the item whose place in the page is `address`, and of which an index projects `index_bytes`.
+    pub(super) fn add(
+        &mut self,
+        address: Address,
+        item: &VisibleItem,
+        index_bytes: usize,
+        requester: &dyn Requester,
+    ) -> Result<(), Error> {
+        let image = &item.image;
+        let passes_filter = self.filter.as_ref().is_none_or(|filter| filter.holds(image));
+        let mut json = None;
+        if passes_filter && self.select != Some(Select::Count) {
+            let projected = self.projection.as_ref().map(|projection| projection.apply(image));
+            let returned = projected.as_ref().unwrap_or(image);
+            if let Some(quota) = requester.response_quota() {
+                quota.reserve(self.rows.json_bytes() + json_size(returned))?;
             }
+            json = Some(to_raw_value(returned).expect("an item has strings as keys"));
         }
-        Ok(self.items_left() == 0 || self.bytes_left() == 0 || self.is_slow)
+        let mut key = Vec::new();
+        write_attributes(image, &self.key_names, &mut key);
+        let bytes = item_size(image);
+        self.work += self.filter.as_ref().map_or(0, |filter| filter.work(bytes));
+        self.rows.insert(Row { address, revision: item.revision, key, bytes, index_bytes, passes_filter, json });
+        Ok(())
     }
 
     /// Renews the lease. Fails if the table has been deleted, because its purge may have removed items from the page.
@@ -202,24 +227,42 @@ impl PageBuilder {
 
     /// Completes a page of a table.
     pub(super) async fn finish<S: Store>(
-        self,
+        mut self,
         name: &TableName,
         mut table: LeasedTable<S>,
-        last_evaluated_key: Option<Item>,
+        requester: &dyn Requester,
     ) -> Result<Page, Error> {
+        while let Some(rereads) = self.rows.reread(&table, table.definition().storage()).await? {
+            for reread in rereads {
+                self.rows.remove_missing(&reread);
+                let bytes = reread.items.iter().flat_map(|(_, reply)| &reply.versions).map(|it| it.value.len()).sum();
+                for (address, reply) in reread.items {
+                    self.add_stored(&table, &address, reply, requester).await?;
+                }
+                release_reads(requester, bytes);
+            }
+        }
         self.confirm(&mut table).await?;
-        let capacity = Capacity::read(self.bytes, self.consistent_read.into());
+        let capacity = Capacity::read(self.rows.bytes(), self.consistent_read.into());
         let consumed_capacity = capacity.report(name, self.return_consumed_capacity);
-        Ok(self.into_page(last_evaluated_key, consumed_capacity))
+        Ok(self.into_page(consumed_capacity))
     }
 
-    /// Returns the page, which is the last one if it has no `last_evaluated_key`.
-    pub(super) fn into_page(
-        self,
-        last_evaluated_key: Option<Item>,
-        consumed_capacity: Option<ConsumedCapacity>,
-    ) -> Page {
-        Page { last_evaluated_key, consumed_capacity, ..self.page }
+    /// Returns the page, which is the last one unless it is full.
+    pub(super) fn into_page(self, consumed_capacity: Option<ConsumedCapacity>) -> Page {
+        let last_evaluated_key = if self.rows.is_full() { self.rows.last_key() } else { None };
+        let rows = self.rows.into_vec();
+        let scanned_count = rows.len();
+        let count = rows.iter().filter(|row| row.passes_filter).count();
+        let items = (self.select != Some(Select::Count)).then(|| rows.into_iter().filter_map(|row| row.json).collect());
+        Page { items, count, scanned_count, last_evaluated_key, consumed_capacity }
+    }
+}
+
+/// Ends the charge for stored items of `bytes` that a page has read and dropped.
+pub(super) fn release_reads(requester: &dyn Requester, bytes: usize) {
+    if let Some(quota) = requester.response_quota() {
+        quota.release_reads(bytes);
     }
 }
 

@@ -15,7 +15,7 @@ use crate::expression::{
 use crate::key::KeySchema;
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
-use crate::value::{Item, UniqueMap, Value};
+use crate::value::{UniqueMap, Value};
 use crate::{Error, InjectedBug, Session, Store};
 
 /// The parameters of `Query`.
@@ -102,20 +102,25 @@ impl Request for Query {
             }
         }
         page.filter.as_ref().map(|filter| filter.check_query_filter(&|name| schema.contains(name))).transpose()?;
-        let last_key = fill(session, &leased, range, &mut page).await?;
-        // Without a sort key, no item can follow, and a cursor would be refused.
-        let last_key = if schema.sort.is_some() { last_key } else { None };
-        page.finish(&self.table_name, leased, last_key).await
+        page.begin(range.scope(), schema.attributes(), session.store.now());
+        fill(session, &leased, range, &mut page).await?;
+        let has_sort_key = schema.sort.is_some();
+        let mut page = page.finish(&self.table_name, leased, session.requester).await?;
+        if !has_sort_key {
+            // No item can follow, and a cursor would be refused.
+            page.last_evaluated_key = None;
+        }
+        Ok(page)
     }
 }
 
-/// Adds the items of `range` to `page`. Returns the `LastEvaluatedKey`.
+/// Adds the items of `range` to `page` until it is full.
 async fn fill<S: Store>(
     session: &Session<'_, S>,
     leased: &LeasedTable<S>,
     mut range: KeyRange,
     page: &mut PageBuilder,
-) -> Result<Option<Item>, Error> {
+) -> Result<(), Error> {
     let store = &session.store;
     let table = leased.definition();
     while let Some(request) = range.request(table.storage(), page.items_left(), page.bytes_left()) {
@@ -126,16 +131,14 @@ async fn fill<S: Store>(
         }
         for (sort, reply) in found.items {
             address.set_sort(sort).map_err(|_| invalid_sort_key())?;
-            if let Some(item) = page.decode(leased, &address, reply).await?
-                && page.add(&item, session.requester)?
-            {
-                return Ok(Some(table.key_schema.key_of(&item)));
+            if page.add_stored(leased, &address, reply, session.requester).await? {
+                return Ok(());
             }
         }
         let Some(last) = found.last_key else { break };
         range.advance(last);
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Returns the stored sort keys that `condition` selects.

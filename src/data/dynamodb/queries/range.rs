@@ -3,12 +3,14 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use quorate_model::item_store::read_page;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-use quorate_protocol::types::{Consistency, TableName, end_of_prefix};
-use quorate_protocol::wire::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeRequest};
+use quorate_protocol::types::{Address, Consistency, TableName, end_of_prefix};
+use quorate_protocol::wire::{GetReply, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeRequest};
 
+use super::rows::Scope;
 use crate::key::EncodedKey;
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, Store};
 
 /// The size that a range read may have beyond the rest of the page. Records are larger than their items.
 const RANGE_SPARE_BYTES: usize = 256 * 1024;
@@ -56,6 +58,10 @@ impl KeyRange {
         self.reverse
     }
 
+    pub(super) fn scope(&self) -> Scope {
+        Scope::Query { partition: self.partition.clone(), sort: self.sort.clone(), is_reverse: self.reverse }
+    }
+
     /// Continues after an `ExclusiveStartKey`, which must be in the range.
     pub(super) fn resume(&mut self, key: EncodedKey) -> Result<(), Error> {
         check_start(&self.sort, &key.sort)?;
@@ -98,6 +104,19 @@ impl KeyRange {
             ..RangeRequest::from(first.address(table))
         })
     }
+}
+
+/// The result of [`read_range`].
+pub(super) struct RangeItems {
+    pub(super) items: Vec<(Address, GetReply)>,
+    /// The last sort key that the read covers, or `None` at the end of the range.
+    pub(super) last_key: Option<Bytes>,
+}
+
+pub(super) async fn read_range<S: Store>(store: &S, request: RangeRequest) -> Result<RangeItems, Error> {
+    let found = read_page(store, request.clone()).await.map_err(|error| Error::from_store::<S>(&error))?;
+    let items = found.items.into_iter().map(|(sort, reply)| Some((request.address_of(sort)?, reply)));
+    Ok(RangeItems { items: items.collect::<Option<_>>().ok_or_else(invalid_sort_key)?, last_key: found.last_key })
 }
 
 /// Refuses an `ExclusiveStartKey` whose sort key is not in `range`.

@@ -13,11 +13,12 @@ use serde::Deserialize;
 use super::TableWalk;
 use super::index::IndexRead;
 use super::page::{Page, PageBuilder, PageParameters, encode_start_key, invalid_start_key};
+use super::rows::Scope;
 use crate::error::Violations;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values, check_key_paths};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
-use crate::value::{Item, UniqueMap, Value};
+use crate::value::{UniqueMap, Value};
 use crate::{Error, Session, Store};
 
 /// Maximum value of `TotalSegments`.
@@ -86,28 +87,27 @@ impl Request for Scan {
         let start = start.map(|key| encode_start_key(&table.key_schema, &key)).transpose()?;
         let start = start.map(|key| key.address(table.storage()));
         let walk = segment.walk(&session.store, table.storage(), start.as_ref())?.expecting(page.items_left());
-        let last_key = fill(session, &leased, walk, &mut page).await?;
-        page.finish(&self.table_name, leased, last_key).await
+        page.begin(segment.scope(&session.store, start)?, table.key_schema.attributes(), session.store.now());
+        fill(session, &leased, walk, &mut page).await?;
+        page.finish(&self.table_name, leased, session.requester).await
     }
 }
 
-/// Adds the items of `walk` to `page`. Returns the `LastEvaluatedKey`.
+/// Adds the items of `walk` to `page` until it is full.
 async fn fill<S: Store>(
     session: &Session<'_, S>,
     leased: &LeasedTable<S>,
     mut walk: TableWalk<S>,
     page: &mut PageBuilder,
-) -> Result<Option<Item>, Error> {
+) -> Result<(), Error> {
     while let Some(batch) = walk.next_batch().await? {
         for (address, reply) in batch {
-            if let Some(item) = page.decode(leased, &address, reply).await?
-                && page.add(&item, session.requester)?
-            {
-                return Ok(Some(leased.definition().key_schema.key_of(&item)));
+            if page.add_stored(leased, &address, reply, session.requester).await? {
+                return Ok(());
             }
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// One of the parts of a parallel scan.
@@ -148,6 +148,12 @@ impl Segment {
         let hash = KeyHash::of(address, order.hash_seed);
         self.check_start(hash)?;
         Ok(walk.after(address, hash))
+    }
+
+    /// Returns the addresses that [`Self::walk`] visits.
+    pub(super) fn scope<S: Store>(self, store: &S, after: Option<Address>) -> Result<Scope, Error> {
+        let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
+        Ok(Scope::Scan { hash_seed: order.hash_seed, hashes: self.hashes(), after })
     }
 
     /// Returns the key hashes of the segment's items.

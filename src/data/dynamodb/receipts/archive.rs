@@ -4,6 +4,7 @@
 //! one revision, which is its sort key, and expires by a native TTL. Every writer of a row therefore writes the same
 //! true receipts, whether or not its compare-and-set then succeeds, and nodes can cache rows for as long as they like.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -73,8 +74,8 @@ impl ArchiveCache {
     fn insert(&self, key: (ItemKey, Revision), row: Arc<Receipts>) {
         let CachedRows { rows, order, bytes } = &mut *self.lock();
         let added = ROW_BYTES + row.bytes();
-        if !rows.contains_key(&key) {
-            rows.insert(key, row);
+        if let Entry::Vacant(entry) = rows.entry(key) {
+            entry.insert(row);
             order.push_back(key);
             *bytes += added;
         }

@@ -17,7 +17,7 @@
 //! # Limitations
 //!
 //! - A receipt lasts until [`WINDOW`] after its signature, and while it is among the newest 8 MiB of its item.
-//! - A delete on a full disk leaves no receipt, and drops those in the envelope.
+//! - A delete on a full disk may leave no receipt, and drop those in the envelope.
 
 mod archive;
 #[cfg(test)]

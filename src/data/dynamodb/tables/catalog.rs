@@ -193,7 +193,7 @@ pub(crate) async fn alter_table<S: Store>(
     Ok(altered.expect("a successful change has run its function"))
 }
 
-/// Fails if there are [`NAMES_MAX`] tables besides `new`. The names of deleted tables do not count, but those beyond
+/// Fails if there are [`NAMES_MAX`] tables other than `new`. The names of deleted tables do not count, but those beyond
 /// the limit lose their streams, so that they end with their purges.
 async fn make_room<S: Store>(store: &S, new: &TableName) -> Result<(), Error> {
     let mut names = list_names(store, None).await?;

@@ -20,7 +20,7 @@ const TAG_BYTES_MAX: usize = 10 * 1024;
 const KEY_LENGTH_MAX: usize = 128;
 /// Maximum number of characters of a value, as at AWS.
 const VALUE_LENGTH_MAX: usize = 256;
-/// The characters that a tag can have besides letters, digits and spaces, as at AWS.
+/// The characters that a tag can have in addition to letters, digits and spaces, as at AWS.
 const PUNCTUATION: &str = "+-=._:/@";
 
 type Tags = BTreeMap<String, String>;

@@ -7,11 +7,14 @@
 //! | `local` | Local | `p` | `l` | Keys only |
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use futures_util::future::{join, join_all};
+use futures_util::FutureExt as _;
+use futures_util::future::{Either, join, join_all, select};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
@@ -141,12 +144,12 @@ impl Things {
         ids(&self.pages("Query", json!({})))
     }
 
-    /// Returns the entries of the index `whole`, once the background work has ended.
+    /// Returns the entries of the index `whole` that are not retired, once the background work has ended.
     fn entries(&self) -> Vec<Address> {
         self.cluster.advance(SECOND);
         let state = self.cluster.state();
         let addresses = state.items.keys().filter(|address| address.table() == self.index().id.storage());
-        addresses.filter(|address| !state.get(address).versions.is_empty()).cloned().collect()
+        addresses.filter(|at| state.get(at).versions.iter().any(|it| it.expires_at.time().is_none())).cloned().collect()
     }
 
     /// Applies `fault` to the requests of one node and kind in one internal table.
@@ -164,7 +167,7 @@ impl Things {
 
     /// Returns the ranges, the gets and the writes in each of `tables` that `work` causes.
     fn cost(&self, tables: [&TableName; 2], work: impl FnOnce()) -> [[usize; 3]; 2] {
-        self.cluster.advance(SECOND);
+        self.cluster.advance(3 * SECOND);
         self.cluster.take_requests();
         work();
         self.cluster.advance(SECOND);
@@ -399,11 +402,45 @@ fn query_costs_one_range_and_one_get_for_each_result() {
 }
 
 #[test]
-fn page_ends_after_large_items_of_which_it_shows_little() {
+fn query_gets_no_item_that_had_moved_away_before_it_began() {
     let things = Things::new();
-    (0..30).for_each(|id| things.put(&with(key(id), &json!({"l": text("l"), "y": text(&"y".repeat(400_000))}))));
-    let pages = things.pages("Scan", json!({"IndexName": "local"}));
-    assert_eq!((pages.len(), BTreeSet::from_iter(ids(&pages)).len(), ids(&pages).len()), (2, 30, 30));
+    (0..101).for_each(|id| things.put(&thing(id, &[u8::from(id == 100)])));
+    (0..100).for_each(|id| things.put(&thing(id, b"z")));
+    let query = || assert_eq!(ids(&[things.read("Query", &json!({"Limit": 1})).unwrap()]), [100]);
+    assert_eq!(things.cost([things.table.storage(), things.index().id.storage()], query)[0], [0, 1, 0]);
+}
+
+#[test]
+fn page_ends_by_the_size_of_what_the_index_projects() {
+    let things = Things::new();
+    let large = json!({"x": text(&"x".repeat(100_000)), "y": text(&"y".repeat(290_000))});
+    (0..25).for_each(|id| things.put(&with(with(listed_everywhere(), &key(id)), &large)));
+    for (index, counts) in [("local", &[25][..]), ("multi", &[11, 11, 3])] {
+        let pages = things.pages("Scan", json!({"IndexName": index, "Select": "COUNT"}));
+        assert_eq!(pages.iter().map(|page| page["Count"].clone()).collect::<Vec<_>>(), counts);
+    }
+}
+
+#[test]
+fn large_item_is_not_fetched_while_its_summary_is_current() {
+    let things = Things::new();
+    let large = |x| with(listed_everywhere(), &json!({"x": text(x), "y": text(&"y".repeat(100_000))}));
+    // A range reads the item's revision, and a get its value.
+    let cost = |x| {
+        let scan = || assert_eq!(things.read("Scan", &json!({"IndexName": "multi"})).unwrap()["Items"][0]["x"]["S"], x);
+        things.cost([things.table.storage(); 2], scan)[0]
+    };
+    things.cluster.state().format_level = FormatLevel::V2;
+    things.put(&large("old"));
+    assert_eq!([cost("old"), cost("old")], [[0, 1, 0]; 2]);
+    things.cluster.state().format_level = FormatLevel::V3;
+    assert_eq!([cost("old"), cost("old")], [[0, 1, 0], [1, 0, 0]], "a reader adds the summary");
+    things.put(&large("new"));
+    assert_eq!(cost("new"), [1, 0, 0], "a writer replaces it");
+    let whole = things.read("Scan", &json!({"IndexName": "local", "Select": "ALL_ATTRIBUTES"})).unwrap();
+    assert!(whole["Items"][0] == large("new"));
+    things.put(&listed_everywhere());
+    assert_eq!([cost("x"), cost("x")], [[1, 1, 0], [0, 1, 0]], "a stale one is not shown, and is dropped");
 }
 
 #[test]
@@ -437,39 +474,131 @@ fn dead_entries_neither_show_nor_shorten_a_page_and_are_removed() {
 }
 
 #[test]
-fn slow_page_does_not_end_among_dead_entries() {
+fn page_that_outlasts_retired_entries_fails() {
     let things = Things::new();
-    things.put(&thing(1, b"m"));
-    for (id, r) in (2..100).zip([b"a", b"z"].into_iter().cycle()) {
-        things.put_only_entry(&thing(id, r));
-    }
-    let table = things.table.storage().as_bytes().clone();
-    things.cluster.set_hook(move |it| match it.kind {
-        RequestKind::Write => Some(Fault::Fail(FailureCode::NotApplied)),
-        _ => (it.table == table).then_some(Fault::DelayReply(3 * SECOND)),
-    });
-    for (operation, parameters) in
-        [("Query", json!({})), ("Query", json!({"ScanIndexForward": false})), ("Scan", json!({}))]
-    {
-        let pages = things.pages(operation, parameters);
-        assert_eq!(pages.len(), 1);
-        assert_eq!(ids(&pages), [1]);
+    things.set_fault(0, RequestKind::Range, things.index().id.storage(), Fault::DelayRequest(REQUEST_TIMEOUT));
+    assert_eq!(things.read("Query", &json!({})).unwrap_err().kind, ErrorKind::ServiceUnavailable);
+}
+
+/// Item 3 moves after the entries were listed, and before either they or the items are read.
+#[test]
+fn i30_item_that_moves_during_a_page_is_shown_once_at_its_new_place() {
+    let is_in_order = |bug, delays_entries, target: u8, (operation, parameters): &(&str, Json)| {
+        let things = Things::with_bug(bug);
+        let mut keys: Vec<_> = (10..90).step_by(10).zip(0..).collect();
+        for (r, id) in &keys {
+            things.put(&thing(*id, &[*r]));
+        }
+        things.cluster.advance(3 * SECOND);
+        things.cluster.state().are_owners_divided = true;
+        let delayed = if delays_entries { things.index().id.storage() } else { things.table.storage() };
+        things.set_fault(0, RequestKind::Get, delayed, Fault::DelayRequest(SECOND / 2));
+        let [reader, writer, _] = &things.cluster.nodes;
+        let change = async {
+            things.cluster.sleep(SECOND / 4).await;
+            writer.call("PutItem", put(&thing(3, &[target]))).await.unwrap();
+        };
+        let (page, ()) = things.cluster.run(join(reader.call(operation, read(operation, parameters)), change));
+        keys[3].0 = target;
+        keys.sort_unstable();
+        keys.retain(|(r, _)| *r > 7 || parameters.get("KeyConditionExpression").is_none());
+        if parameters["ScanIndexForward"] == false {
+            keys.reverse();
+        }
+        keys.truncate(parameters["Limit"].as_u64().unwrap_or(8).try_into().unwrap());
+        ids(&[page.unwrap()]).iter().eq(keys.iter().map(|(_, id)| id))
+    };
+    let values = json!({":g": text("g"), ":r": binary(&[7])});
+    let reads = [
+        ("Query", json!({})),
+        ("Query", json!({"Limit": 5})),
+        ("Query", json!({"Limit": 5, "ScanIndexForward": false})),
+        ("Query", json!({"KeyConditionExpression": "g = :g AND r > :r", "ExpressionAttributeValues": values})),
+        ("Scan", json!({"Limit": 8})),
+    ];
+    for (delays_entries, bug) in [(true, InjectedBug::NoRetiredEntry), (false, InjectedBug::SkipMovedItem)] {
+        for read in &reads {
+            for target in [5, 45, 95] {
+                assert!(is_in_order(None, delays_entries, target, read), "{read:?} {delays_entries} {target}");
+            }
+            assert!(!is_in_order(Some(bug), delays_entries, 45, read), "{read:?} {bug:?}");
+        }
     }
 }
 
 #[test]
-fn item_whose_key_changes_during_a_page_is_shown_once() {
+fn i30_pages_are_complete_while_all_items_keep_moving() {
     let things = Things::new();
-    things.put(&thing(0, b"a"));
-    (1..20).for_each(|id| things.put(&thing(id, b"m")));
-    things.put_only_entry(&thing(0, b"z"));
-    things.set_fault(0, RequestKind::Get, things.table.storage(), Fault::DelayReply(SECOND / 2));
-    let change = async {
-        things.cluster.sleep(SECOND / 4).await;
-        things.cluster.nodes[1].call("PutItem", put(&thing(0, b"z"))).await.unwrap();
+    (0..8).for_each(|id| things.put(&thing(id, b"r")));
+    things.cluster.state().are_owners_divided = true;
+    let [reader, writer, _] = &things.cluster.nodes;
+    let beat = async |id: u8| {
+        for beat in 0..=u8::MAX {
+            writer.call("PutItem", put(&thing(id.into(), &[beat.wrapping_mul(97) ^ id]))).await.unwrap();
+        }
     };
-    let (page, ()) = things.cluster.run(join(things.cluster.nodes[0].call("Query", read("Query", &json!({}))), change));
-    assert_eq!(page.unwrap()["Count"], 20);
+    let reads = async {
+        for operation in ["Query", "Scan", "Query", "Scan"] {
+            let page = reader.call(operation, read(operation, &json!({"Limit": 9}))).await.unwrap();
+            assert_eq!((&page["Count"], BTreeSet::from_iter(ids(std::slice::from_ref(&page))).len()), (&json!(8), 8));
+        }
+    };
+    let first =
+        things.cluster.run(select(pin!(reads), join_all((0..8).map(beat))).map(|it| matches!(it, Either::Left(_))));
+    assert!(first, "the reads must end before the writes");
+}
+
+/// The reader begins while the first item has no intent yet, and one of its requests stalls until after the commit.
+/// The cases also differ in whether the items exist, and whether two installs stall.
+#[test]
+fn i27_page_shows_no_later_item_of_a_transaction_without_an_earlier_one() {
+    let is_atomic = |bug, (operation, request): &(&str, Json), case: usize| {
+        let things = Things::with_bug(bug);
+        let stalls_installs = case & 1 == 0;
+        if case & 2 == 0 {
+            (1..=3).for_each(|id: u8| things.put(&thing(id.into(), &[id])));
+            things.cluster.advance(3 * SECOND);
+        }
+        let table = things.table.storage().as_bytes().clone();
+        let mut reads = 0;
+        let mut item_requests = 0;
+        things.cluster.set_hook(move |it| {
+            if it.node == 0 {
+                reads += 1;
+                return (reads == 1 + case / 4).then_some(Fault::DelayRequest(SECOND / 4));
+            }
+            item_requests += usize::from(it.table == table);
+            let delay = match item_requests {
+                1 => SECOND / 10,
+                7 | 9 if stalls_installs => SECOND,
+                _ => return None,
+            };
+            (it.table == table).then_some(Fault::DelayRequest(delay))
+        });
+        let [reader, writer, _] = &things.cluster.nodes;
+        let puts =
+            [1, 2, 3].map(|id: u8| json!({"Put": put(&with(thing(id.into(), &[id]), &json!({"x": text("x")})))}));
+        let page = async {
+            things.cluster.sleep(SECOND / 20).await;
+            reader.call(operation, request.clone()).await.unwrap()
+        };
+        let (page, _) =
+            things.cluster.run(join(page, writer.call("TransactWriteItems", json!({"TransactItems": puts}))));
+        matches!(page["Items"].as_array().unwrap().iter().filter_map(|item| item.get("x")).count(), 0 | 3)
+    };
+    let values = json!({":p": text("p")});
+    let query = json!({"TableName": "things", "KeyConditionExpression": "p = :p", "ExpressionAttributeValues": values});
+    for read in [
+        ("Query", with(query.clone(), &json!({"Limit": 3, "ScanIndexForward": false}))),
+        ("Query", query),
+        ("Scan", json!({"TableName": "things"})),
+        ("Query", read("Query", &json!({}))),
+        ("Scan", read("Scan", &json!({}))),
+    ] {
+        let mut cases = 0..4 * if read.0 == "Scan" { 24 } else { 6 };
+        assert_eq!(cases.clone().find(|case| !is_atomic(None, &read, *case)), None, "{read:?}");
+        assert!(cases.any(|case| !is_atomic(Some(InjectedBug::NoPageReread), &read, case)), "{read:?}");
+    }
 }
 
 /// The writer's item arrives long after its entry, and a query looks at the entry in between.

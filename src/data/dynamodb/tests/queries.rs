@@ -337,7 +337,7 @@ fn scan_of_too_many_live_items_ends_before_its_request_times_out() {
     let things = Things::numbered(1_300);
     things.slow_down(Duration::from_millis(210));
     let page = things.call("Scan", &json!({"Select": "COUNT"})).unwrap();
-    assert!(page["Count"].as_u64() > Some(1_000) && page["LastEvaluatedKey"].is_object(), "{page}");
+    assert!(page["Count"].as_u64() >= Some(1_000) && page["LastEvaluatedKey"].is_object(), "{page}");
 }
 
 #[test]

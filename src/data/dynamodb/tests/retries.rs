@@ -18,8 +18,8 @@ use crate::envelope::Envelope;
 use crate::tables::TableName;
 use crate::{Error, InjectedBug, Invocation, Receipts, Requester, sweeper};
 
-/// A caller that may do everything, in a cluster with this format level.
-pub(super) struct Sdk(pub(super) FormatLevel, pub(super) Option<Invocation>);
+/// A caller that may do everything, with the invocation of its request.
+struct Sdk(Option<Invocation>);
 
 impl Requester for Sdk {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
@@ -38,17 +38,13 @@ impl Requester for Sdk {
         ADMIN.endpoint()
     }
 
-    fn format_level(&self) -> FormatLevel {
-        self.0
-    }
-
     fn invocation(&self) -> Option<Invocation> {
-        self.1
+        self.0
     }
 }
 
 fn sdk(id: usize, attempt: Attempt, signed_at: WallTime) -> Sdk {
-    Sdk(FormatLevel::V3, Some(Invocation::new(&[&id.to_be_bytes()], signed_at, attempt)))
+    Sdk(Some(Invocation::new(&[&id.to_be_bytes()], signed_at, attempt)))
 }
 
 fn now(cluster: &TestCluster) -> WallTime {
@@ -188,7 +184,8 @@ fn receipts_of_a_hot_item_cost_few_requests_and_go_away() {
 #[test]
 fn format_level_2_stores_no_receipts() {
     let cluster = cluster();
-    let caller = Sdk(FormatLevel::V2, sdk(1, Repeat, now(&cluster)).1);
+    cluster.state().format_level = FormatLevel::V2;
+    let caller = sdk(1, Repeat, now(&cluster));
     cluster.run(cluster.nodes[0].call_as(&caller, "UpdateItem", increment())).unwrap();
     assert_eq!(stored(&cluster).unwrap().receipts, Receipts::default());
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::test_util::evaluate;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::index_order;
 use quorate_protocol::register::{Change, Condition, RegisterState};
 use quorate_protocol::replica::{ItemKey, ScanOrder};
@@ -78,6 +79,7 @@ pub(crate) struct State {
     pub(crate) are_owners_divided: bool,
     /// The item whose gets and writes fail.
     pub(crate) unreadable: Option<Address>,
+    pub(crate) format_level: FormatLevel,
     pub(super) now: Duration,
     pub(super) hook: Hook,
     pub(super) requests: Vec<StoreRequest>,
@@ -95,7 +97,7 @@ impl State {
         read(self.items.get(address).unwrap_or(&Siblings::default()))
     }
 
-    /// Stores a value without a request, and thus without taking any time.
+    /// Stores a value without a request, as if it had been written a minute ago.
     pub(crate) fn put(&mut self, address: Address, value: impl Into<Bytes>) {
         self.change(address, Change::put(value));
     }
@@ -106,9 +108,11 @@ impl State {
     }
 
     fn change(&mut self, address: Address, change: Change) {
-        let write_id = WriteId::of_caller(u64::try_from(self.random_id() >> 64).unwrap(), Hlc::at(self.wall_time()));
+        let time = WallTime::from_millis(self.wall_time().as_millis() - 60_000);
+        let write_id = WriteId::of_caller(u64::try_from(self.random_id() >> 64).unwrap(), Hlc::at(time));
         let request = UpdateRequest::new(address, write_id, Condition::None, change);
-        assert!(matches!(self.write(&request, Attempt::First), Ok(UpdateReply::Decided(_))));
+        let item = self.items.entry(request.address.clone()).or_default();
+        assert!(matches!(evaluate(item, &request, false, time), Ok(UpdateReply::Decided(_))));
     }
 
     fn wall_time(&self) -> WallTime {
@@ -199,6 +203,7 @@ impl Shared {
             items: BTreeMap::new(),
             are_owners_divided: false,
             unreadable: None,
+            format_level: FormatLevel::LATEST,
             now: Duration::ZERO,
             hook: Box::new(|_| None),
             requests: Vec::new(),
@@ -430,6 +435,10 @@ impl RegisterStore for TestStore {
 
     fn purpose(&self) -> WritePurpose {
         self.purpose
+    }
+
+    fn format_level(&self) -> FormatLevel {
+        self.shared.lock().format_level
     }
 
     fn local_error(failure: Failure) -> Failure {

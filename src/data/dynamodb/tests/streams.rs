@@ -12,7 +12,6 @@ use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::{FailureCode, WritePurpose};
 use serde_json::{Value as Json, json};
 
-use super::retries::Sdk;
 use super::write_path::LimitedRequester;
 use super::{Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
 use crate::streams::{CutCause, PassStart, begin_pass, end_pass, maintain, trim};
@@ -432,10 +431,10 @@ fn writes_of_a_hot_item_share_an_event_of_bounded_size() {
         cluster.call("PutItem", json!({"TableName": "things", "Item": image(0)})).unwrap();
         // The item is absent in the middle of a batch.
         let images: Vec<_> = (0..=count).map(|n| if n == 2 { Json::Null } else { image(n) }).collect();
-        let caller = Sdk(level, None);
+        cluster.state().format_level = level;
         let calls = images[1..].iter().map(|image| match image {
-            Json::Null => cluster.nodes[0].call_as(&caller, "DeleteItem", key("a")),
-            _ => cluster.nodes[0].call_as(&caller, "PutItem", json!({"TableName": "things", "Item": image})),
+            Json::Null => cluster.nodes[0].call("DeleteItem", key("a")),
+            _ => cluster.nodes[0].call("PutItem", json!({"TableName": "things", "Item": image})),
         });
         // Unlike `join_all`, this polls many futures in order.
         let mut calls: Vec<_> = calls.map(Box::pin).collect();
@@ -711,8 +710,8 @@ fn every_delete_works_on_a_full_disk_and_has_its_record() {
         cluster.sleep(delay * LATENCY).await;
         kind(node.call("UpdateItem", increment("single")).await)
     }));
-    let (deleted, updated) = cluster.run(join(node.call("DeleteItem", key("single")), updates));
-    assert_eq!((deleted.map(drop), updated), (Ok(()), vec![ErrorKind::InsufficientStorage; 20]));
+    let (removal, errors) = cluster.run(join(node.call("DeleteItem", key("single")), updates));
+    assert_eq!((removal.map(drop), errors), (Ok(()), vec![ErrorKind::InsufficientStorage; 20]));
     let deletes = ["batch", "unpublished"].map(|k| json!({"DeleteRequest": {"Key": key(k)["Key"]}}));
     cluster.call("BatchWriteItem", json!({"RequestItems": {"things": deletes}})).unwrap();
     cluster.call("TransactWriteItems", json!({"TransactItems": [{"Delete": key("transaction")}]})).unwrap();
@@ -737,7 +736,8 @@ fn i31_cut_keeps_the_newest_records_and_repeats_none() {
         }
         let mut early = fixture.iterator("TRIM_HORIZON");
         let name = "things".parse().unwrap();
-        while cluster.elapsed() < RETENTION / 10 {
+        let end = cluster.elapsed() + RETENTION / 10;
+        while cluster.elapsed() < end {
             cluster.advance(cluster.run(maintain(&node.database, &node.store, &name, None)).unwrap());
         }
         assert_eq!(kind(fixture.page(&mut early, 1)), ErrorKind::TrimmedDataAccess);

@@ -396,6 +396,15 @@ fn batch_that_fits_only_in_part_returns_the_rest_and_its_repeat_the_cause() {
     assert_eq!(failure(cluster.call("BatchWriteItem", batch_of_puts(3))), Some(ErrorKind::InsufficientStorage));
 }
 
+#[test]
+fn unprocessed_put_if_absent_is_returned_as_such() {
+    let cluster = cluster();
+    on_write(&cluster, |number, _| (number > 0).then_some(Fault::Fail(FailureCode::DiskFull)));
+    let puts = [0, 1].map(|name| json!({"QuoratePutIfAbsent": {"Item": key(name)}}));
+    let response = cluster.call("BatchWriteItem", json!({"RequestItems": {"things": puts}})).unwrap();
+    assert_eq!(response["UnprocessedItems"], json!({"things": [puts[1]]}));
+}
+
 /// A caller that may do everything, and whose quota counts the bytes that it admits.
 #[derive(Clone, Default)]
 struct MeteredRequester(Arc<AtomicU64>);

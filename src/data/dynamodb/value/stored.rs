@@ -52,7 +52,14 @@ pub(crate) fn write_image(item: &Item, output: &mut Vec<u8>) {
     write_entries(item, output);
 }
 
-fn write_entries(map: &Item, output: &mut Vec<u8>) {
+/// Appends the image that has only the attributes of `item` with these `names`.
+pub(crate) fn write_attributes(item: &Item, names: &BTreeSet<String>, output: &mut Vec<u8>) {
+    let attributes = names.iter().filter_map(|name| item.get_key_value(name));
+    write_integer(attributes.clone().count() as u64, output);
+    write_entries(attributes, output);
+}
+
+fn write_entries<'a>(map: impl IntoIterator<Item = (&'a String, &'a Value)>, output: &mut Vec<u8>) {
     for (name, value) in map {
         write_with_length(name.as_bytes(), output);
         write_value(value, output);

@@ -20,6 +20,7 @@ mod wakeups;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, WriteId};
 use quorate_protocol::wire::{
@@ -73,6 +74,11 @@ pub trait RegisterStore: ItemStore {
     /// Returns the purpose that writes state. It is [`WritePurpose::Store`] until format level 3 is enabled.
     fn purpose(&self) -> WritePurpose {
         WritePurpose::Store
+    }
+
+    /// Returns the level whose formats may be stored. By default, it is the one that every node can read.
+    fn format_level(&self) -> FormatLevel {
+        FormatLevel::OLDEST
     }
 
     /// Reserves memory for one more concurrent write of `bytes` until the guard is dropped. Returns `None` if memory is

@@ -231,7 +231,7 @@ async fn write_data(table: &TableClient, store: &FileStore, checkpoint: &mut Che
             item_count,
             md5_checksum: output::base64(&md5),
             etag: format!("{:032x}", u128::from_be_bytes(md5.into())),
-            data_file_s3_key: bucket_key(&store.location, &path),
+            key: bucket_key(&store.location, &path),
         });
         checkpoint.save(table, store).await?;
     }

@@ -121,13 +121,14 @@ pub(super) struct DataFile {
     #[serde(default)]
     pub(super) etag: String,
     /// The key in the bucket to which the export was first written. Only its last component is used.
-    pub(super) data_file_s3_key: String,
+    #[serde(rename = "dataFileS3Key")]
+    pub(super) key: String,
 }
 
 impl DataFile {
     /// Returns the name of the file in `data`, unless its key points elsewhere.
     fn name(&self) -> Option<&str> {
-        let (directory, name) = self.data_file_s3_key.rsplit_once('/')?;
+        let (directory, name) = self.key.rsplit_once('/')?;
         let is_inside = directory.rsplit('/').next() == Some("data") && !directory.split('/').any(|part| part == "..");
         (is_inside && !name.is_empty() && Path::parse(name).is_ok()).then_some(name)
     }
@@ -167,7 +168,7 @@ impl<'a> Export<'a> {
         for (number, line) in (1_u64..).zip(list.split_inclusive(|byte| *byte == b'\n')) {
             let place = format!("{list_name}, line {number}");
             let file: DataFile = serde_json::from_slice(line).with_context(|| place.clone())?;
-            let key = &file.data_file_s3_key;
+            let key = &file.key;
             let name = file.name().with_context(|| format!("{place}: {key} is not in the export's data directory"))?;
             ensure!(names.insert(name.to_owned()), "{place}: {name} is listed twice");
             files.push(file);
@@ -267,7 +268,7 @@ struct DataReader<'a> {
 impl<'a> DataReader<'a> {
     async fn open(export: &Export<'a>, file: &'a DataFile, start: u64) -> anyhow::Result<Self> {
         let store = export.store;
-        let name = file.name().with_context(|| format!("invalid name of a data file: {}", file.data_file_s3_key))?;
+        let name = file.name().with_context(|| format!("invalid name of a data file: {}", file.key))?;
         let path = Path::parse(format!("{}data/{name}", export.directory))?;
         let size = match store.store.head(&path).await {
             Err(object_store::Error::NotFound { .. }) => {

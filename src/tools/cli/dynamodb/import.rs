@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io, slice};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use futures_util::TryStreamExt as _;
 use quorate_backup::Location;
@@ -178,13 +178,14 @@ async fn write_batch(table: &TableClient, batch: Batch, existing: ExistingPolicy
     };
     let write = async |lines: &[Line]| {
         let puts: Vec<_> = lines.iter().map(|line| format!(r#"{{"{kind}":{}}}"#, line.text)).collect();
-        let request = format!(r#"{{"RequestItems":{{"{}":[{}]}}}}"#, table.name, puts.join(","));
-        let response: Json = table.endpoints.call("BatchWriteItem", request).await?;
-        ensure!(
-            response["UnprocessedItems"] == json!({}),
-            "the server left items unprocessed, which Quorate never does"
-        );
-        Ok(())
+        let mut unwritten = format!(r#"{{"{}":[{}]}}"#, table.name, puts.join(","));
+        // A response with unprocessed items has applied others, so this ends.
+        while unwritten != "{}" {
+            let request = format!(r#"{{"RequestItems":{unwritten}}}"#);
+            let response: Json = table.endpoints.call("BatchWriteItem", request).await?;
+            unwritten = response["UnprocessedItems"].to_string();
+        }
+        anyhow::Ok(())
     };
     match write(&batch.lines).await {
         // The error does not say which item a quota or an index has refused. A batch also cannot have a key twice.

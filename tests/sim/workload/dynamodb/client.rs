@@ -97,7 +97,7 @@ impl Client {
                     }
                     return reply;
                 }
-                refused if unknown.is_none() => return refused,
+                refused @ Reply::Refused(..) if unknown.is_none() => return refused,
                 Reply::Refused(..) => {}
             }
             self.pause().await;

@@ -13,7 +13,6 @@ use quorate_dynamodb::tables::TableName;
 use quorate_dynamodb::{Database, Error, Invocation, Requester};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::view::View;
@@ -66,10 +65,6 @@ impl Requester for Administrator {
 
     fn endpoint(&self) -> &'static str {
         "localhost"
-    }
-
-    fn format_level(&self) -> FormatLevel {
-        FormatLevel::LATEST
     }
 
     fn invocation(&self) -> Option<Invocation> {

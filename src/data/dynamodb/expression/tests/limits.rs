@@ -71,7 +71,8 @@ fn deepest_expressions_need_less_than_1_mib_of_stack() {
         for text in [nest("(NOT", "(a<>b)", ")", 299), nest("(", "a=b", " OR a=b)", 149)] {
             assert!(parse(CONDITION, &text).unwrap().condition.unwrap().holds(&subject));
         }
-        let update = parse(UPDATE, &format!("SET a={}", nest("list_append(", "a", ",b)", 272))).unwrap().update;
+        let value = nest("list_append(if_not_exists(x,", "a", "),b)", 127);
+        let update = parse(UPDATE, &format!("SET a={value}")).unwrap().update;
         assert_eq!(update.unwrap().apply(&subject), Ok(subject));
         for (parameter, text, expected) in [
             (CONDITION, "(".repeat(4096), "Syntax error"),
@@ -102,7 +103,7 @@ fn oversized_result_is_refused_while_it_is_built() {
     for (text, value) in [
         (format!("SET {}, z=absent", repeat("a%=:v", ",", 460)), json!(large)),
         (format!("SET {}, y=:v, z=absent", repeat("a%=l", ",", 500)), json!(1)),
-        (format!("SET a={}:v{}, z=absent", "list_append(l,".repeat(250), ")".repeat(250)), json!([])),
+        (format!("SET a={}:v{}, z=absent", "list_append(l,if_not_exists(x,".repeat(99), "))".repeat(99)), json!([])),
         (format!("ADD {} SET z=absent", repeat("a% :v", ",", 460)), json!({"SS": [large]})),
     ] {
         assert_refused(apply(&text, &value, &old), "Item size to update has exceeded", &text[..20]);

@@ -7,7 +7,7 @@ use quorate_dynamodb::tables::read_definition;
 use quorate_dynamodb::{ErrorKind, Operation};
 use serde_json::{Value, json};
 
-use super::super::client::{Reply, number};
+use super::super::client::{PARTITION_KEYS, Reply, key, number};
 use super::super::frontend::Job;
 use super::options::Lifetime;
 use super::{TABLE, User};
@@ -27,7 +27,7 @@ pub(super) struct KnownIndex {
     /// The time from which every new write maintains the index, at the latest.
     complete_from: u64,
     /// Whether a request to delete the index was sent.
-    may_be_deleted: bool,
+    pub(super) may_be_deleted: bool,
 }
 
 /// Adds an index to a `CreateTable` request.
@@ -93,7 +93,7 @@ impl User {
         Ok(names)
     }
 
-    /// Queries and scans the indexes forever.
+    /// Queries and scans the indexes, and queries the table, forever.
     pub(super) async fn read_indexes(&mut self) {
         loop {
             self.sleep_up_to(self.options.think_ms).await;
@@ -101,6 +101,11 @@ impl User {
             let Some(name) = self.records.borrow().indexes.keys().nth_back(age).cloned() else { continue };
             let partition = self.client.rng.chance(850_000).then(|| self.client.rng.below(INDEX_PARTITIONS));
             self.list_index(&name, partition).await;
+            if self.options.transactions > 0 {
+                let values = json!({":g": key(self.client.rng.index(PARTITION_KEYS))["p"]});
+                let request = json!({"KeyConditionExpression": "p = :g", "ExpressionAttributeValues": values});
+                _ = self.list(Operation::Query, request, &[]).await;
+            }
         }
     }
 

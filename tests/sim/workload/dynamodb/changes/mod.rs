@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use self::indexes::KnownIndex;
 use self::options::{ChangeOptions, Lifetime};
 use self::streams::{Cursor, KnownStream};
-use super::client::{Client, Reply, create_table, key, number, parse_number};
+use super::client::{Client, PARTITION_KEYS, Reply, create_table, key, number, parse_number};
 use super::{Scenario, Task};
 use crate::checkers::dynamodb::Period;
 use crate::checkers::dynamodb_writes::{Contents, Image, WriteHistory};
@@ -44,7 +44,7 @@ pub(super) struct Changes(Rc<RefCell<Records>>);
 
 impl Changes {
     pub(super) fn new(options: &ChangeOptions) -> Self {
-        let writes = WriteHistory { items: Vec::new(), clock_error: options.clock_error_ms * MS };
+        let writes = WriteHistory { clock_error: options.clock_error_ms * MS, ..WriteHistory::default() };
         Self(Rc::new(RefCell::new(Records { writes, ..Records::default() })))
     }
 
@@ -211,16 +211,46 @@ impl User {
                 Reply::Success(page) => page,
                 other => return Err(other),
             };
+            let first = shown.len();
             for item in page["Items"].as_array().expect("a page lists its items") {
                 let number = parse_number(&item["s"]);
                 self.check_read(began, number, parse_image(item));
                 shown.extend(parse_image(item).map(|image| (number, image)));
             }
+            self.check_page(began, &request, &page["LastEvaluatedKey"], &shown[first..]);
             request["ExclusiveStartKey"] = page["LastEvaluatedKey"].take();
             if request["ExclusiveStartKey"].is_null() {
                 self.client.stats().listings += 1;
                 return Ok(shown);
             }
+        }
+    }
+
+    /// Checks the items of the page that answers `request`, and that ends at the key `last`.
+    fn check_page(&self, began: u64, request: &Value, last: &Value, shown: &[(usize, Image)]) {
+        let records = self.records.borrow();
+        let index = request["IndexName"].as_str();
+        let (checker, sort_name) =
+            if index.is_some() { (Checker::DynamoDbIndexes, "h") } else { (Checker::DynamoDbItems, "s") };
+        let mut bounds = [&request["ExclusiveStartKey"], last]
+            .map(|key| (!key.is_null()).then(|| parse_number::<u64>(&key[sort_name])));
+        if request["ScanIndexForward"] == false {
+            bounds.reverse();
+        }
+        let operand = request["ExpressionAttributeValues"].get(":g");
+        // The order of a scan is unknown.
+        if operand.is_none() && bounds != [None; 2] || index.is_some_and(|name| records.indexes[name].may_be_deleted) {
+            return;
+        }
+        let place = |item: usize, image: &Image| {
+            let (partition, sort) =
+                if index.is_some() { image.index_key? } else { ((item % PARTITION_KEYS) as u64, item as u64) };
+            let value = if index.is_some() { number(partition) } else { key(item)["p"].take() };
+            let is_within = bounds[0].is_none_or(|low| low < sort) && bounds[1].is_none_or(|high| sort < high);
+            (is_within && operand.is_none_or(|operand| *operand == value)).then_some((partition, sort))
+        };
+        if let Err(problem) = records.writes.check_page(self.period_from(began), place, shown) {
+            self.client.report(checker, format!("{request}: {problem}"));
         }
     }
 

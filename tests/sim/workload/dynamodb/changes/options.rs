@@ -114,6 +114,9 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
         | Bug::AbsentNotFenced
         | Bug::EntryWithoutNonce
         | Bug::EntryAfterItem
+        | Bug::SkipMovedItem
+        | Bug::NoRetiredEntry
+        | Bug::NoPageReread
         | Bug::IntentNonceNotNamed => (Lifetime::Always, Lifetime::Never),
         Bug::NoWaitForLeases | Bug::NoCheckAfterWrite | Bug::NoChangeSkipsSettle => {
             (Lifetime::Changing, Lifetime::Never)
@@ -155,6 +158,13 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
         clock_error_ms: DRIFT_MS_MAX,
         ..ChangeOptions::default()
     };
+    provoke(options, bug);
+}
+
+/// Adds the requests and delays that `bug` needs in particular.
+fn provoke(options: &mut SimOptions, bug: InjectedBug) {
+    use InjectedBug as Bug;
+    let dynamodb = &mut options.load.dynamodb;
     let changes = &mut dynamodb.changes;
     match bug {
         // A query finds the entry of a write that stalls just before it stores its item.
@@ -176,6 +186,14 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
             options.nemesis.lull_ms = 0;
         }
         Bug::IntentNonceNotNamed => changes.transactions = 500_000,
+        Bug::NoRetiredEntry => dynamodb.torn_ranges = 500_000,
+        Bug::NoPageReread => {
+            changes.transactions = 1_000_000;
+            changes.new_items = 500_000;
+            changes.active_items = 4;
+            dynamodb.torn_ranges = 500_000;
+            dynamodb.stall_ms_max = 100;
+        }
         // A backfill overtakes the only write of an item.
         Bug::NoWaitForLeases => changes.new_items = 500_000,
         Bug::NoCheckAfterWrite | Bug::NoChangeSkipsSettle => {

@@ -76,6 +76,11 @@ impl User {
         items.dedup();
         let writes: Vec<_> = items.into_iter().map(|item| self.begin_write(item)).collect();
         let is_batch = operation == Operation::BatchWriteItem;
+        // A page tells by the clocks which rows may have been written during it.
+        let has_good_clocks = self.options.wrong_clock_ms == 0 && self.options.clock_error_ms < 1_000;
+        if let (false, true, [left, right]) = (is_batch, has_good_clocks, &writes[..]) {
+            self.records.borrow_mut().writes.transactions.push([left, right].map(|write| (write.item, write.index)));
+        }
         let element = |write: &OpenWrite| {
             let kind = if write.image.is_some() { "Put" } else { "Delete" };
             let mut parameters = write.parameters();
