@@ -18,7 +18,7 @@ const STREAMS_TARGET: &str = "DynamoDBStreams_20120810";
 
 /// The parameters of one operation. Implementations refuse unknown fields.
 pub(crate) trait Request: DeserializeOwned + Send {
-    /// The body of a successful response. That of `()` is empty.
+    /// The body of a successful response.
     type Response: Serialize;
 
     /// The level that the caller needs on each of [`Self::tables`].
@@ -197,7 +197,6 @@ impl<S: Store> Session<'_, S> {
             self.database.check_arn(table)?;
         }
         let response = request.run(self).await?;
-        let json = serde_json::to_vec(&response).expect("a response has only strings as keys");
-        Ok(if json == b"null" { Vec::new() } else { json })
+        Ok(serde_json::to_vec(&response).expect("a response has only strings as keys"))
     }
 }

@@ -82,14 +82,14 @@ pub(crate) struct TagResource {
 }
 
 impl Request for TagResource {
-    type Response = ();
+    type Response = Json;
     const LEVEL: AccessLevel = AccessLevel::Admin;
 
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         iter::once(&self.resource_arn)
     }
 
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<(), Error> {
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let tags = parse_tags(self.tags)?;
         if tags.is_empty() {
             return Err(Error::validation("At least one Tag needs to be provided as Input."));
@@ -98,7 +98,8 @@ impl Request for TagResource {
             table.tags.extend(tags.clone());
             check_size(&table.tags)
         };
-        catalog::alter_table(session, &self.resource_arn, &mut add).await.map(drop)
+        catalog::alter_table(session, &self.resource_arn, &mut add).await?;
+        Ok(json!({}))
     }
 }
 
@@ -111,14 +112,14 @@ pub(crate) struct UntagResource {
 }
 
 impl Request for UntagResource {
-    type Response = ();
+    type Response = Json;
     const LEVEL: AccessLevel = AccessLevel::Admin;
 
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         iter::once(&self.resource_arn)
     }
 
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<(), Error> {
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         match self.tag_keys.len() {
             0 => return Err(Error::validation("At least one Tag Key needs to be provided as Input.")),
             1..=TAGS_MAX => {}
@@ -133,7 +134,8 @@ impl Request for UntagResource {
             table.tags.retain(|key, _| !self.tag_keys.contains(key));
             Ok(())
         };
-        catalog::alter_table(session, &self.resource_arn, &mut remove).await.map(drop)
+        catalog::alter_table(session, &self.resource_arn, &mut remove).await?;
+        Ok(json!({}))
     }
 }
 
