@@ -73,11 +73,13 @@ pub(crate) struct RequestKind {
     pub(crate) kind: Kind,
     pub(crate) attempt: Attempt,
     pub(crate) receipt_key: ReceiptKey,
+    /// Whether a scan lists all tombstones.
+    pub(crate) needs_tombstones: bool,
 }
 
 impl From<Kind> for RequestKind {
     fn from(kind: Kind) -> Self {
-        Self { kind, attempt: Attempt::First, receipt_key: ReceiptKey::WriteId }
+        Self { kind, attempt: Attempt::First, receipt_key: ReceiptKey::WriteId, needs_tombstones: false }
     }
 }
 
@@ -298,6 +300,7 @@ impl NodeConnection {
         // Give the node slightly less time, so that its more informative error arrives before the client times out.
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
+        let header = if request_kind.needs_tombstones { header } else { header.without_tombstones() };
         let frame = Frame::encode(request_kind.attempt.mark(header).with_receipt_key(request_kind.receipt_key), body);
         let class = StreamClass::for_size(frame.len());
         // Record the request first, because another thread may receive the reply at once.

@@ -66,6 +66,17 @@ impl ClientItemStore {
         Self { by_model, ..self }
     }
 
+    /// Reads a page of a scan that also lists the deleted items.
+    pub(crate) async fn scan_with_tombstones(&self, request: ScanRequest) -> Result<ScanReply, ClientError> {
+        self.send_scan(request, RequestKind { needs_tombstones: true, ..Kind::Scan.into() }).await
+    }
+
+    async fn send_scan(&self, request: ScanRequest, kind: RequestKind) -> Result<ScanReply, ClientError> {
+        let mut retrying = RetryingRequest::for_partition(&self.shared, request.partition, kind, self.next_timeout());
+        let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
+        retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await
+    }
+
     fn require_writable(&self, address: &Address) -> Result<(), ClientError> {
         if self.by_model { Ok(()) } else { Ok(address.table().require_directly_writable()?) }
     }
@@ -134,10 +145,7 @@ impl ScanStore for ClientItemStore {
     }
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, ClientError> {
-        let mut retrying =
-            RetryingRequest::for_partition(&self.shared, request.partition, Kind::Scan.into(), self.next_timeout());
-        let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
-        retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await
+        self.send_scan(request, Kind::Scan.into()).await
     }
 }
 
@@ -178,7 +186,7 @@ impl RegisterStore for ClientItemStore {
         if !matches!(request.change, Change::Delete) || require_known(&request.address).is_ok() {
             self.require_writable(&request.address).map_err(WriteError::NotApplied)?;
         }
-        let kind = RequestKind { kind: Kind::Update, attempt, receipt_key: request.receipt_key };
+        let kind = RequestKind { attempt, receipt_key: request.receipt_key, ..Kind::Update.into() };
         RetryingRequest::new(&self.shared, &request.address, kind, None, self.next_timeout()).run_update(request).await
     }
 

@@ -6,13 +6,12 @@
 //!
 //! # Limitations
 //!
-//! A scan is not a snapshot and may or may not include concurrent writes. Deleted items can be listed until they
-//! are purged; use a get to check. Items written with a W below the cluster's, or to fallbacks, may be missed until
-//! their owners have caught up.
+//! A scan is not a snapshot and may or may not include concurrent writes. Deleted items are listed until they are
+//! purged; use a get to check. Items written with a W below the cluster's, or to fallbacks, may be missed until their
+//! owners have caught up.
 
 use std::sync::Arc;
 
-use quorate_model::item_store::ScanStore as _;
 use quorate_model::scan::fetch_pages;
 use quorate_protocol::replica::{Listing, ListingStep, ScanEntry};
 use quorate_protocol::types::Address;
@@ -66,7 +65,9 @@ impl Scan {
                 ListingStep::Fetch(request) => request,
             };
             let store = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
-            let pages = fetch_pages(self.listing.with_read_ahead(request), |request| store.scan(request)).await?;
+            let pages =
+                fetch_pages(self.listing.with_read_ahead(request), |request| store.scan_with_tombstones(request))
+                    .await?;
             self.listing.add_pages(pages);
         }
     }

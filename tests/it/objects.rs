@@ -225,7 +225,7 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
         }
         assert_eq!(count_chunks(&client, &runtime), Ok(8));
     }
-    // A scan can list a tombstone until it is purged.
+    // A scan lists tombstones until they are purged.
     admin(&cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
     // Advance all clocks by two hours.
     for node in 0..3 {

@@ -334,6 +334,10 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
         }
+        InjectedBug::OmitDisputedTombstone => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
+            (options.load.keys, options.load.scanners, options.network.loss) = (20, 4, 50_000);
+        }
         // An item is often deleted, listed and created again.
         InjectedBug::KeepTombstoneRun => {
             with_registers(options, &[]);

@@ -116,6 +116,14 @@ impl Dispatcher {
             ShardEvent::CoordinationFailed { source, frame, partition, failure } => {
                 self.requests.queue_failed(cx, source, frame, partition, failure);
             }
+            ShardEvent::OtherOwnersFull { source, frame } => {
+                let correlation = frame.header.correlation;
+                if let Err(failure) =
+                    self.registers.handle_update(cx, &mut self.requests.replicator.monitor, source, frame)
+                {
+                    cx.env_mut().reply_failure(source, correlation, &failure);
+                }
+            }
             ShardEvent::OwnershipChanged(partition) => {
                 self.anti_entropy.handle_ownership_change(cx, partition);
                 self.recheck.handle_ownership_change(partition);

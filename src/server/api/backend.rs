@@ -166,7 +166,7 @@ impl NodeShared {
         let inbox = &self.inboxes[routing_index(request, layout).unwrap_or(0) % self.inboxes.len()];
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
         let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted().with_receipt_key(receipt_key);
-        let frame = Frame::new(attempt.mark(header), body.clone());
+        let frame = Frame::new(attempt.mark(header).without_tombstones(), body.clone());
         let (sender, receiver) = oneshot::channel();
         let reply_to = ReplyTo::FrontEnd(sender, permit);
         let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), is_from_client: false };

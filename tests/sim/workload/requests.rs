@@ -371,6 +371,7 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     sim.trace(|| trace::format_attempt(id, attempt, node, strictness, &op_kind));
     let (kind, body) = encode_request(sim, &op_kind, attempt, strictness);
     let header = Header::new(kind, id, budget, sim.nodes[0].view.layout.id());
+    let header = if id.is_multiple_of(2) { header.without_tombstones() } else { header };
     let header = if is_repeat { header.as_repeat() } else { header };
     let bytes = Frame::new(header, body.into()).to_bytes();
     let latency = sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);

@@ -35,6 +35,8 @@ const FLAG_UNROUTED: u16 = 32;
 const FLAG_BATCHED_ACKS: u16 = 64;
 /// On a client's `Hello`: the session carries data requests, even if it was opened to the control port.
 const FLAG_DATA_SESSION: u16 = 128;
+/// On a `Scan` of a quorum: the reply may omit agreed tombstones. No other bit that release 0.3 ignores is free.
+const FLAG_OMIT_TOMBSTONES: u16 = FLAG_DATA_SESSION;
 /// On an `Accept`, since format level 3: [`WritePurpose::FreeSpace`].
 const FLAG_FREES_SPACE: u16 = 256;
 
@@ -165,6 +167,21 @@ impl Header {
     #[must_use]
     pub const fn has_node_flags(&self) -> bool {
         self.flags & (FLAG_FORWARDED | FLAG_FSYNC | FLAG_HEADER_ONLY | FLAG_BATCHED_ACKS | FLAG_FREES_SPACE) != 0
+    }
+
+    /// Returns whether this is a scan whose sender needs no tombstones, unlike a backup or a restore.
+    #[must_use]
+    pub const fn omits_tombstones(&self) -> bool {
+        self.kind == Kind::Scan as u8 && self.flags & FLAG_OMIT_TOMBSTONES != 0
+    }
+
+    /// Lets the reply to a scan omit the tombstones on which its quorum agrees. Has no effect on other kinds of frames.
+    #[must_use]
+    pub const fn without_tombstones(mut self) -> Self {
+        if self.kind == Kind::Scan as u8 {
+            self.flags |= FLAG_OMIT_TOMBSTONES;
+        }
+        self
     }
 
     /// Returns whether this `Hello` opens a session for a client's data requests.

@@ -29,6 +29,8 @@ pub(crate) enum ShardEvent {
     ForwardToOwner { source: Source, frame: Frame, partition: PartitionId },
     /// This node has failed to coordinate a request, and must forward it to the other owners.
     CoordinationFailed { source: Source, frame: Frame, partition: PartitionId, failure: Failure },
+    /// The other owners have no space for a linearizable write that this owner has forwarded, so it must try itself.
+    OtherOwnersFull { source: Source, frame: Frame },
     /// The partition's replica configuration or this node's role changed, or its local storage was created or dropped.
     OwnershipChanged(PartitionId),
     /// A peer that had an outdated replica configuration for the partition has adopted the current one.

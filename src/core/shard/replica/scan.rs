@@ -13,9 +13,10 @@
 //!
 //! # Tombstones
 //!
-//! The merged page omits the tombstones that those owners agree on: I41 (only agreed deletes are skipped). It keeps its
-//! last key if more follow, because that is the cursor. Only the coordinator reads the records of linearizable items,
-//! to see whether they are at rest and need their proposer. Equal hashes prove the same of the other copies.
+//! If the request allows it, the merged page omits the tombstones that those owners agree on: I41 (only agreed deletes
+//! are skipped). It keeps its last key if more follow, because that is the cursor. Only the coordinator reads the
+//! records of linearizable items, to see whether they are at rest and need their proposer. Equal hashes prove the same
+//! of the other copies.
 //!
 //! From format level 3 on, the other owners send one digest in place of their deleted items. If it is that of the
 //! coordinator's own, the coordinator knows the owner's full page. Otherwise it asks that owner for a full page.
@@ -223,8 +224,9 @@ impl Scans {
         let (scan_id, partition) = (self.last_id, request.partition);
         let owners = *cx.env().owners(partition);
         let is_verified = !cx.is_table_unverified(partition, &range.table);
-        let is_short = is_verified && cx.env().view.formats.enabled() >= FormatLevel::V3;
-        let range = ScanRange { rows_max: if is_short { RANGE_ROWS_MAX } else { 0 }, with_tombstones: true, ..range };
+        let with_tombstones = frame.header.omits_tombstones();
+        let is_short = with_tombstones && is_verified && cx.env().view.formats.enabled() >= FormatLevel::V3;
+        let range = ScanRange { rows_max: if is_short { RANGE_ROWS_MAX } else { 0 }, with_tombstones, ..range };
         let mut scan = CoordinatedScan {
             source,
             frame,
@@ -285,6 +287,7 @@ impl Scans {
             (ScanRequester::Local(scan_id), page) => {
                 let Some(mut scan) = self.coordinated.remove(&scan_id) else { return };
                 match (scan.owners.slot_of(cx.env().view.my_index()), page) {
+                    (Some(slot), Ok((page, _))) if !scan.frame.header.omits_tombstones() => scan.count(slot, page),
                     (Some(slot), Ok((page, tombstones))) => scan.count_local(cx, slot, page, tombstones),
                     (Some(slot), Err(_)) => scan.failed.insert(slot),
                     (None, _) => {}
@@ -336,7 +339,8 @@ impl Scans {
 
     fn advance(&mut self, cx: &mut ShardContext<'_>, scan_id: u64, mut scan: CoordinatedScan) {
         let local_slot = scan.owners.slot_of(cx.env().view.my_index());
-        let awaits_local = !scan.has_waited && local_slot.is_some_and(|slot| scan.is_pending(slot));
+        let may_wait = scan.frame.header.omits_tombstones() && !scan.has_waited;
+        let awaits_local = may_wait && local_slot.is_some_and(|slot| scan.is_pending(slot));
         for (slot, reply) in std::mem::take(&mut scan.replies) {
             let proposer = reply.proposer;
             if !scan.is_pending(slot) {
@@ -361,7 +365,7 @@ impl Scans {
             QuorumStatus::Failed => return scan.fail(cx),
             QuorumStatus::Pending => !scan.replies.is_empty(),
             QuorumStatus::Met if awaits_local => scan.pages.iter().flat_map(|page| &page.items).any(is_deleted),
-            QuorumStatus::Met => !scan.has_waited && scan.awaits_proposer(cx),
+            QuorumStatus::Met => may_wait && scan.awaits_proposer(cx),
         };
         if must_wait && scan.wait_until.is_none() {
             let now = cx.now().instant;

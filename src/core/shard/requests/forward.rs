@@ -279,6 +279,18 @@ impl Forwarder {
             self.undelivered.push(forward);
             return;
         }
+        // This owner may only have preferred the others. The new header is not unrouted, so it is not tried twice.
+        if forward.is_unrouted
+            && forward.kind == Kind::Update
+            && forward.last_failure.as_ref().is_some_and(|failure| failure.code == FailureCode::DiskFull)
+            && forward.open_attempts.is_empty()
+            && cx.env().owns(forward.partition)
+            && has_time
+        {
+            let frame = Frame::new(forward.header(forward.correlation, now, cx.env()), forward.body);
+            cx.notify(ShardEvent::OtherOwnersFull { source: Source { arrived: now.instant, ..forward.source }, frame });
+            return;
+        }
         let (verb, source, correlation) = (forward.verb(), forward.source, forward.correlation);
         let failure =
             forward.final_failure(forward.last_failure.clone().unwrap_or_else(|| owners_unavailable(&forward)));
@@ -472,6 +484,8 @@ pub(super) fn forward_of_frame(
     let deadline = deadline_of(source, &header);
     let mut forward = ForwardedRequest::new(source, header.correlation, kind, body, partition, candidates, deadline);
     forward.attempted = header.is_repeat();
+    forward.is_unrouted = header.is_unrouted();
+    forward.omits_tombstones = header.omits_tombstones();
     forward.receipt_key = header.receipt_key();
     forward.purge_epoch = cx.env().purge.epoch;
     forward

@@ -504,6 +504,7 @@ fn local_slot_and_key(
 
 /// A request that this shard has forwarded to an owner.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct ForwardedRequest {
     /// The correlation ID of the forwarded frame: an operation ID with `FORWARD_BIT` set. Zero until registered.
     pub(super) id: u64,
@@ -538,6 +539,10 @@ pub(crate) struct ForwardedRequest {
     /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
     /// agree on the owners.
     pub(super) stale_owners: bool,
+    /// Whether the request is from one of this node's own APIs, which cannot try another owner.
+    pub(super) is_unrouted: bool,
+    /// The value of [`Header::omits_tombstones`].
+    pub(super) omits_tombstones: bool,
     /// The error to return if no remaining owner serves the request. If set, this node does not act as a fallback.
     pub(super) last_failure: Option<Failure>,
     /// The time at which this shard began forwarding the request.
@@ -561,6 +566,7 @@ impl ForwardedRequest {
     pub(super) fn header(&self, correlation: u64, now: Now, env: &ShardEnv) -> Header {
         let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), env.view.layout.id());
         let header = header.with_purge_epoch(env.purge.epoch).with_receipt_key(self.receipt_key);
+        let header = if self.omits_tombstones { header.without_tombstones() } else { header };
         let is_repeat = self.kind.is_write() && (self.attempted || !self.open_attempts.is_empty());
         if is_repeat { header.as_repeat() } else { header }
     }
@@ -629,6 +635,8 @@ impl ForwardedRequest {
             receipt_key: ReceiptKey::WriteId,
             open_attempts: Vec::new(),
             stale_owners: false,
+            is_unrouted: false,
+            omits_tombstones: false,
             last_failure: None,
             started_at,
             sent_at,

@@ -125,10 +125,7 @@ fn i20_entries_combine_the_records_of_the_owners_across_pages() {
     }
     isolate(&mut cluster, 2);
     for node in [0, 1] {
-        // An agreed tombstone is listed only as the cursor of a page.
-        let found = entries(&mut cluster, node).unwrap();
-        let is_due = |entry: &&ScanEntry| entry.live || entry.hash.is_none() || found.contains(entry);
-        assert!(found.iter().eq(expected.iter().filter(is_due)) && found.len() < expected.len());
+        assert_eq!(entries(&mut cluster, node).unwrap(), expected);
     }
 }
 

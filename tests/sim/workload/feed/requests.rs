@@ -94,7 +94,7 @@ pub(crate) fn send(sim: &mut SimCluster, sender: Sender, request: ItemRequest, n
     };
     sim.feed_requests.started += 1;
     sim.feed_requests.pending.insert(id, PendingRequest { sender, node, log, started_at: sim.now });
-    let bytes = Frame::new(Header::new(kind, id, budget_ms, sim.layout().id()), body).to_bytes();
+    let bytes = Frame::new(Header::new(kind, id, budget_ms, sim.layout().id()).without_tombstones(), body).to_bytes();
     let arrival = sim.now + sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);
     let node = choose_process(sim, node);
     sim.events.push(arrival, SimEvent::Request { node, operation: id, attempt: 1, bytes });

@@ -117,7 +117,7 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     };
     let budget = if is_loading { rng.between(load.budget_ms_min, load.budget_ms_max) } else { HEALED_BUDGET_MS };
     let budget_ms = u32::try_from(budget).expect("a time budget is at most a few seconds");
-    let header = Header::new(kind, id, budget_ms, sim.nodes[0].view.layout.id());
+    let header = Header::new(kind, id, budget_ms, sim.nodes[0].view.layout.id()).without_tombstones();
     let header = if pending.open.start() == Attempt::Repeat && kind.is_write() { header.as_repeat() } else { header };
     let header = if rng.chance(300_000) { header.as_unrouted() } else { header };
     let header = match &pending.request {

@@ -4,6 +4,7 @@ use quorate_protocol::types::{Expiry, OBJECTS_TABLE, TableName};
 use quorate_protocol::wire::WritePurpose;
 
 use super::*;
+use crate::tests::purge::ranked_owners;
 use crate::{DiskLevel, DiskSpace};
 
 /// Sends a write to node 0, and returns the code of its failure, if any.
@@ -58,5 +59,25 @@ fn write_that_frees_space_may_use_all_but_an_eighth_of_the_reserve() {
         }
         let request = UpdateRequest { purpose, ..scenario.request(Condition::None, Change::put(vec![7; bytes])) };
         assert_eq!(failure_of(&mut scenario, &request), expected, "{purpose:?} of {bytes} bytes with {free} free");
+    }
+}
+
+/// Regression test: an owner with space forwarded the write to the first owner, and never tried itself.
+#[test]
+fn write_is_refused_only_if_all_owners_are_full() {
+    for (full, expected) in [(2, None), (3, Some(FailureCode::DiskFull))] {
+        let mut scenario = Scenario::new(three_nodes(Durability::Os));
+        let owners = ranked_owners(&scenario.cluster, &scenario.k);
+        for &owner in &owners[..full] {
+            let shard = scenario.cluster.nodes[owner].shard.as_mut().unwrap();
+            shard.set_disk_level(DiskLevel::Reserve, DiskSpace::default());
+        }
+        for &at in &owners {
+            let body = scenario.request(Condition::None, Change::put(vec![7])).to_body();
+            let id = scenario.cluster.send_with_header(at, Kind::Update, body.into(), Header::as_unrouted);
+            let response = scenario.finish(id, &ALL).unwrap();
+            let failure = (!matches!(response, Response::Update(_))).then(|| response.unwrap_failure().code);
+            assert_eq!(failure, expected, "through node {at} of {owners:?}");
+        }
     }
 }

@@ -9,7 +9,7 @@ use quorate_protocol::register::{Ballot, ProposalKind};
 use quorate_protocol::replica::{Batch, DigestCodec, Mutation, RANGE_ROWS_MAX, ScanOrder};
 use quorate_protocol::types::{Address, Hlc, PartitionId};
 use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Body, Kind, RangeRequest, ScanReply, ScanRequest};
+use quorate_protocol::wire::{Body, Header, Kind, RangeRequest, ScanReply, ScanRequest};
 
 use super::{ALL, Scenario, check};
 use crate::InjectedBug;
@@ -33,7 +33,7 @@ fn plant(s: &mut Scenario, at: usize, address: &Address, item: &Siblings) {
 
 fn send_scan(s: &mut Scenario, after: Bytes) -> u64 {
     let request = ScanRequest { partition: partition(s), limit: 2, table: "t.cas".into(), after, use_quorum: true };
-    s.cluster.send_request(1, Kind::Scan, request.to_body().into())
+    s.cluster.send_with_header(1, Kind::Scan, request.to_body().into(), Header::without_tombstones)
 }
 
 fn scan(s: &mut Scenario, after: Bytes) -> ScanReply {
