@@ -98,7 +98,7 @@ impl<T: Send + 'static> JobRunner<T> {
     pub fn spawn_workers(&self, jobs: &impl JobSet<Task = T>) {
         // Each worker has one weak reference.
         let idle = WORKERS_MAX.saturating_sub(Arc::weak_count(&self.0));
-        let count = self.schedule().due_jobs(jobs.store().instant()).take(idle).count();
+        let count = self.schedule().due_jobs(jobs.store().instant()).flatten().take(idle).count();
         for _ in 0..count {
             let worker = Worker { schedule: ScheduleRef(Arc::downgrade(&self.0)), claim: None };
             jobs.store().spawn(worker.run(jobs.clone()));

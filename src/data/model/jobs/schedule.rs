@@ -141,7 +141,7 @@ pub struct Claim<T> {
 }
 
 #[derive(Debug)]
-pub(super) struct Job<T> {
+struct Job<T> {
     /// The state, unless a worker has it.
     task: Option<T>,
     owners: JobOwners,
@@ -170,10 +170,30 @@ struct KindState {
     paid_at: Instant,
 }
 
+/// The jobs that no worker has, in the order of their due times. Each kind has one queue for its productive jobs.
+#[derive(Debug)]
+struct JobQueues(BTreeMap<(&'static JobKind, bool), BTreeSet<(Instant, JobKey)>>);
+
+impl JobQueues {
+    fn insert<T>(&mut self, key: &JobKey, job: &Job<T>) {
+        if job.task.is_some() {
+            self.0.entry((key.kind, job.is_productive)).or_default().insert((job.due, key.clone()));
+        }
+    }
+
+    /// Removes a job, which must precede any change of it.
+    fn remove<T>(&mut self, key: &JobKey, job: &Job<T>) {
+        if let Some(queue) = self.0.get_mut(&(key.kind, job.is_productive)) {
+            queue.remove(&(job.due, key.clone()));
+        }
+    }
+}
+
 /// The jobs of one runner.
 #[derive(Debug)]
 pub struct Schedule<T> {
     jobs: BTreeMap<JobKey, Job<T>>,
+    queues: JobQueues,
     kinds: BTreeMap<&'static str, KindState>,
     /// The partitions that this node has taken over, each with the end of that.
     takeovers: BTreeMap<PartitionId, Instant>,
@@ -182,7 +202,8 @@ pub struct Schedule<T> {
 
 impl<T> Schedule<T> {
     pub(super) const fn new(speed: u32) -> Self {
-        Self { jobs: BTreeMap::new(), kinds: BTreeMap::new(), takeovers: BTreeMap::new(), speed }
+        let queues = JobQueues(BTreeMap::new());
+        Self { jobs: BTreeMap::new(), queues, kinds: BTreeMap::new(), takeovers: BTreeMap::new(), speed }
     }
 
     /// Starts a job, or updates the one that has its key.
@@ -190,7 +211,7 @@ impl<T> Schedule<T> {
         let JobSpec { key, owners, task, delay, version, is_urgent, weight } = spec;
         self.kinds.entry(key.kind.name).or_default();
         let due = now.after(delay);
-        let job = self.jobs.entry(key).or_insert_with(|| Job {
+        let job = self.jobs.entry(key.clone()).or_insert_with(|| Job {
             task: Some(task),
             owners,
             version,
@@ -203,17 +224,21 @@ impl<T> Schedule<T> {
             unfinished_since: None,
             passed_at: now,
         });
+        self.queues.remove(&key, job);
         job.weight = weight;
         job.is_productive |= is_urgent;
         if std::mem::replace(&mut job.version, version) != version {
             job.due = job.due.min(due);
             job.pause = delay;
         }
+        self.queues.insert(&key, job);
     }
 
     /// Ends the jobs that `keep` rejects. A slice that is running is not canceled.
     pub fn retain(&mut self, keep: impl Fn(&JobKey, JobOwners) -> bool) {
-        self.jobs.retain(|key, job| keep(key, job.owners));
+        for (key, job) in self.jobs.extract_if(.., |key, job| !keep(key, job.owners)) {
+            self.queues.remove(&key, &job);
+        }
     }
 
     /// Inserts `wanted`, and ends the other jobs that `is_in_scope` accepts.
@@ -231,24 +256,27 @@ impl<T> Schedule<T> {
         self.takeovers.get(&partition).is_some_and(|end| now < *end)
     }
 
-    fn kind(&self, key: &JobKey) -> KindState {
-        self.kinds.get(key.kind.name).copied().unwrap_or_default()
+    fn kind(&self, kind: &JobKind) -> KindState {
+        self.kinds.get(kind.name).copied().unwrap_or_default()
     }
 
-    /// Returns the jobs that may run a slice now.
-    pub(super) fn due_jobs(&self, now: Instant) -> impl Iterator<Item = (&JobKey, &Job<T>)> {
-        self.jobs.iter().filter(move |(_, job)| job.due <= now && job.task.is_some()).filter(move |(key, job)| {
-            let kind = self.kind(key);
-            let has_time = kind.paid_at.since(now) < BURST * 100 / key.kind.percent;
-            (has_time || job.is_productive) && (kind.running == 0 || !key.kind.is_serial)
-        })
+    /// Returns the jobs that may run a slice now, queue by queue.
+    pub(super) fn due_jobs(&self, now: Instant) -> impl Iterator<Item = impl Iterator<Item = &(Instant, JobKey)>> {
+        let queues = self.queues.0.iter().filter(move |((kind, is_productive), _)| {
+            let state = self.kind(kind);
+            let has_time = state.paid_at.since(now) < BURST * 100 / kind.percent;
+            (has_time || *is_productive) && (state.running == 0 || !kind.is_serial)
+        });
+        queues.map(move |(_, queue)| queue.iter().take_while(move |(due, _)| *due <= now))
     }
 
     /// Takes the job whose turn it is, after skipping the turns that are not this node's.
     pub(super) fn claim(&mut self, now: Instant, rank: impl Fn(JobOwners) -> Option<usize>) -> Option<Claim<T>> {
         loop {
-            let (key, job) = self.due_jobs(now).min_by_key(|(key, job)| (self.kind(key).turn, job.due))?;
-            let key = key.clone();
+            let firsts = self.due_jobs(now).filter_map(|mut queue| queue.next());
+            let key = firsts.min_by_key(|first| (self.kind(first.1.kind).turn, *first))?.1.clone();
+            let job = self.jobs.get(&key)?;
+            self.queues.remove(&key, job);
             let is_taken_over = matches!(job.owners, JobOwners::Partition(it) if self.has_taken_over(it, now));
             let rank = if is_taken_over { Some(0) } else { rank(job.owners) };
             let period = rank.map(|rank| STANDBY_FACTOR.saturating_pow(rank.try_into().unwrap_or(u32::MAX)));
@@ -256,6 +284,7 @@ impl<T> Schedule<T> {
             if period.is_none_or(|period| !job.pause.is_zero() && job.skipped < period - 1) {
                 job.skipped = job.skipped.saturating_add(1);
                 job.due = now.after(job.pause.max(SKIP_PAUSE_MIN));
+                self.queues.insert(&key, job);
                 continue;
             }
             job.skipped = 0;
@@ -308,6 +337,8 @@ impl<T> Schedule<T> {
         }
         if job.due == NEVER {
             self.jobs.remove(&key);
+        } else {
+            self.queues.insert(&key, job);
         }
     }
 
