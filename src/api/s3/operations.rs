@@ -308,6 +308,9 @@ mod tests {
         ] {
             assert!(route(line, &[header]).expect_err(header.0).contains(header.0));
         }
+        for line in ["GET /abc?start-after=b", "GET /abc?list-type=2&marker=b", "PUT /abc/k?If-None-Match=*"] {
+            route(line, &[]).expect_err(line);
+        }
         route("PUT /abc/k", &[("x-amz-trailer", "x-amz-checksum-xxhash3")]).unwrap_err();
         route("PUT /abc/k", &[(COPY_SOURCE, "abc/j"), ("x-amz-copy-source-range", "bytes=0-1")]).unwrap_err();
         route("PUT /abc/k", &[("x-amz-acl", "private"), ("x-amz-tagging", ""), ("x-amz-cf-id", "x")]).unwrap();
@@ -323,7 +326,7 @@ mod tests {
             ("POST /abc/k?uploads", ("x-amz-sdk-checksum-algorithm", "CRC32"), "CreateMultipartUpload uploads"),
             ("DELETE /abc/k", ("x-amz-acl", "public-read"), "DeleteObject"),
             ("GET /abc/k?v", ("x-amz-checksum-crc32", "AAAAAA=="), "GetObject"),
-            ("GET /abc?continuation-token=a&marker=b", ("x-amz-future", "x"), "ListObjects marker"),
+            ("GET /abc?fetch-owner=true&marker=b", ("x-amz-future", "x"), "ListObjects marker"),
         ] {
             assert_eq!(route(line, &[header]).as_deref(), Ok(expected), "{line}");
         }

@@ -5,8 +5,8 @@
 //! 1. The operation lists it. The handler evaluates it.
 //! 2. AWS would apply it to this operation, but Quorate lacks the feature ([`LIMITED`]). It is refused, unless its
 //!    value asks for what the server does anyway.
-//! 3. It narrows the request to another target, or is a condition or range of a write. It is refused, because the
-//!    request would do more without it.
+//! 3. It narrows the request to another target, or is the cursor of another listing, or a condition or range of a
+//!    write. It is refused, because the request would do more without it.
 //! 4. It belongs to another operation or to responses. It is ignored, as at AWS.
 //! 5. It is unknown. It is ignored, unless it has a form in which AWS adds features: an `x-amz-` header of a write, or
 //!    a parameter without a value. A PUT with a new subresource would otherwise overwrite the object.
@@ -41,6 +41,8 @@ const RESPONSE_HEADERS: &[&str] = &[
 const WRITE_RESTRICTIONS: &[&str] = &["if-", "content-range", "x-amz-copy-source-range"];
 /// The parameters that select a target within an object.
 const SELECTORS: &[&str] = &["partNumber", "versionId"];
+/// The cursors of the two listings of objects. A client that pages with the wrong one would never end.
+const CURSORS: &[&str] = &["continuation-token", "marker", "start-after"];
 
 const ALL: &[&str] = &[];
 const CREATE_OBJECT: &[&str] = &["PutObject", "PostObject", "CopyObject", "CreateMultipartUpload"];
@@ -120,8 +122,11 @@ impl Operation {
     /// Returns whether a parameter that the handler does not evaluate can be ignored.
     fn ignores(&self, name: &str, value: &str) -> bool {
         // A form has its conditions among its parameters.
-        if SUBRESOURCES.contains(&name) || self.is_narrowed_by(name) {
+        if SUBRESOURCES.contains(&name) || self.is_narrowed_by(&name.to_ascii_lowercase()) {
             return false;
+        }
+        if CURSORS.contains(&name) && matches!(self.name, "ListObjects" | "ListObjectsV2") {
+            return value.is_empty();
         }
         if SELECTORS.contains(&name) {
             return value.is_empty() || matches!(self.scope, Scope::Service | Scope::Bucket);

@@ -71,6 +71,8 @@ REDUNDANT = {
         ObjectOwnership=.* BucketNamespace=global""",
     "CopyObject": "AnnotationDirective=(COPY|EXCLUDE)",
     "ListBuckets": "BucketRegion",
+    # These lists are always empty.
+    "ListBucket(Analytics|IntelligentTiering|Inventory|Metrics)Configurations": "ContinuationToken",
     "PutBucketAcl PutObjectAcl": ".*DisplayName .*Grantee.Type=.*",
     "PutBucketPolicy": "ConfirmRemoveSelfBucketAccess=.*",
     "PutBucketLifecycleConfiguration": """.*ExpiredObjectDeleteMarker=False

@@ -15,13 +15,13 @@ touch -d 2020-01-02 tree/*
 trap 'fusermount -uz mnt' EXIT
 mount_bucket
 tar -c tree | tar -x -C mnt
-mv mnt/tree mnt/moved
 mkdir mnt/copied
 cp -p tree/* mnt/copied
+mv mnt/copied mnt/moved
 fusermount -u mnt
 mount_bucket
-test ! -e mnt/tree
-for directory in mnt/moved mnt/copied; do
-    diff -r tree $directory
-    test "$(describe tree)" = "$(describe $directory)"
-done
+test ! -e mnt/copied
+diff -r tree mnt/tree
+diff -r tree mnt/moved
+# Version 1.90 drops the times that tar sets, with MinIO too.
+test "$(describe tree)" = "$(describe mnt/moved)"
