@@ -12,7 +12,7 @@ use crate::dev_command::DevProcess;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::{CliCommand, shell_with_timeout};
 use crate::support::dynamodb::DynamoDbClient;
-use crate::support::process::PROGRAM;
+use crate::support::process::{PROGRAM, Signal};
 use crate::wait_for;
 
 /// Returns `quorate dynamodb ARGUMENTS`, with the key and the endpoints of `clients`.
@@ -76,14 +76,15 @@ fn killed_transfers_resume_despite_throttling_and_a_dead_node() {
         }
     };
     fill(super::item);
-    let kill_after_progress = |arguments, file, pointer| {
-        let mut process = command(&cluster, &slow, arguments).spawn();
+    let start_until_progress = |arguments, file, pointer| {
+        let process = command(&cluster, &slow, arguments).spawn();
         wait_for("the command saves some progress", || {
             let saved = serde_json::from_slice::<Json>(&fs::read(cluster.path(file)).unwrap_or_default());
             saved.ok().and_then(|it| it.pointer(pointer)?.as_u64()).filter(|it| *it > 0).ok_or_else(|| process.log())
         });
-        process.kill();
+        process
     };
+    let kill_after_progress = |arguments, file, pointer| start_until_progress(arguments, file, pointer).kill();
     kill_after_progress("export source out", "out/AWSDynamoDB/source.quorate-progress", "/files/0/itemCount");
     command(&cluster, &clients, "import target out").run().expect_code(1).expect_stderr(&["not a finished export"]);
     let resumed = command(&cluster, &clients, "export source out").run().expect_code(0);
@@ -94,6 +95,15 @@ fn killed_transfers_resume_despite_throttling_and_a_dead_node() {
     let exported = scan(&clients[0], "source");
     fill(|id| json!({ "id": { "S": id.to_string() } }));
     command(&cluster, &clients, "export source changed").run().expect_code(6).expect_stderr(&["not a snapshot"]);
+
+    // A second command takes over from one that is only paused.
+    let mut paused =
+        start_until_progress("export source both", "both/AWSDynamoDB/source.quorate-progress", "/files/0/itemCount");
+    paused.signal(Signal::STOP);
+    command(&cluster, &clients, "export source both").run().expect_code(0);
+    paused.signal(Signal::CONT);
+    assert!(paused.wait().code() == Some(1) && paused.log().contains("has taken it over"), "{}", paused.log());
+    command(&cluster, &clients, "import source both").run().expect_code(0);
 
     kill_after_progress("import target out", "target.quorate-progress", "/written");
     let mut import = command(&cluster, &slow, "import target out").spawn();

@@ -3,8 +3,11 @@
 //! The pages of a parallel `Scan` fill one data file at a time. After each file, the cursors of all segments are saved
 //! next to the export, so a resumed export has no item twice. The manifests are written last, once the files have been
 //! read back and compared with a second scan.
+//!
+//! A command cannot tell whether the one that it resumes has ended, so it takes the export over, and the other stops.
+//! Data files are named by their content, so that a late write of the other replaces none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::DirBuilder;
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -68,6 +71,8 @@ type Cursors = BTreeMap<u64, Json>;
 struct Checkpoint {
     table_id: String,
     export_id: String,
+    /// A random number that identifies the command which has resumed the export last.
+    writer: u32,
     started_millis: u64,
     files: Vec<DataFile>,
     cursors: Cursors,
@@ -140,21 +145,31 @@ fn progress_path(table: &TableClient) -> String {
 impl Checkpoint {
     /// Returns the state of the table's unfinished export in `store`, or else that of a new one.
     async fn load(table: &TableClient, store: &FileStore) -> anyhow::Result<Self> {
-        if let Some(saved) = store.read(&progress_path(table)).await? {
-            let saved: Self = serde_json::from_slice(&saved)?;
+        let random = getrandom::u32().expect("the OS random number generator is available after boot");
+        if let Some(saved) = Self::read(table, store).await? {
             ensure!(saved.table_id == table.id, "it belongs to another table of this name");
             output::print_stderr(&format!("resuming export {}", saved.export_id));
-            return Ok(saved);
+            return Ok(Self { writer: random, ..saved });
         }
         let started_millis = table.endpoints.now().as_millis();
-        let random = getrandom::u32().expect("the OS random number generator is available after boot");
         Ok(Self {
             table_id: table.id.clone(),
             export_id: format!("{started_millis:014}-{random:08x}"),
+            writer: random,
             started_millis,
             files: Vec::new(),
             cursors: all_segments(),
         })
+    }
+
+    async fn read(table: &TableClient, store: &FileStore) -> anyhow::Result<Option<Self>> {
+        Ok(store.read(&progress_path(table)).await?.map(|saved| serde_json::from_slice(&saved)).transpose()?)
+    }
+
+    async fn check_writer(&self, table: &TableClient, store: &FileStore) -> anyhow::Result<()> {
+        let is_own = Self::read(table, store).await?.is_some_and(|saved| saved.writer == self.writer);
+        ensure!(is_own, "another command has taken it over; run one export of a table to a location at a time");
+        Ok(())
     }
 
     async fn save(&self, table: &TableClient, store: &FileStore) -> anyhow::Result<()> {
@@ -203,7 +218,7 @@ fn scan<'a>(
     stream::iter(cursors).flat_map_unordered(table.in_flight, pages).inspect_ok(report).boxed_local()
 }
 
-/// Writes the remaining data files. Their names are numbers, so a file that a kill left unrecorded is replaced.
+/// Writes the remaining data files.
 async fn write_data(table: &TableClient, store: &FileStore, checkpoint: &mut Checkpoint) -> anyhow::Result<()> {
     checkpoint.save(table, store).await?;
     let started = Instant::now();
@@ -225,12 +240,15 @@ async fn write_data(table: &TableClient, store: &FileStore, checkpoint: &mut Che
         }
         let content = encoder.finish()?;
         let md5 = Md5::digest(&content);
-        let path = format!("{}/data/{:06}.json.gz", checkpoint.directory(), checkpoint.files.len());
+        let etag = format!("{:032x}", u128::from_be_bytes(md5.into()));
+        let path = format!("{}/data/{:06}-{etag:.8}.json.gz", checkpoint.directory(), checkpoint.files.len());
+        checkpoint.check_writer(table, store).await?;
         store.write(&path, content).await?;
+        checkpoint.check_writer(table, store).await?;
         checkpoint.files.push(DataFile {
             item_count,
             md5_checksum: output::base64(&md5),
-            etag: format!("{:032x}", u128::from_be_bytes(md5.into())),
+            etag,
             key: bucket_key(&store.location, &path),
         });
         checkpoint.save(table, store).await?;
@@ -264,6 +282,14 @@ async fn compare(table: &TableClient, export: &Export<'_>) -> anyhow::Result<boo
 
 async fn write_manifests(table: &TableClient, export: &Export<'_>, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     let Export { store, directory, files } = export;
+    checkpoint.check_writer(table, store).await?;
+    // A kill can leave a file unrecorded, and AWS imports all files of the directory.
+    let recorded: BTreeSet<_> = files.iter().map(|file| &file.key).collect();
+    for path in store.list(&format!("{directory}data")).await? {
+        if !recorded.contains(&bucket_key(&store.location, path.as_ref())) {
+            store.delete(path.as_ref()).await?;
+        }
+    }
     let list = files.iter().map(|file| json!(file).to_string() + "\n").collect();
     store.write_manifest(&format!("{directory}{FILE_LIST}"), list).await?;
     let (bucket, prefix) = match &store.location {

@@ -85,6 +85,12 @@ impl FileStore {
         written.map(drop).with_context(|| format!("cannot write {}", self.name(path)))
     }
 
+    /// Returns the paths of the files in a directory.
+    pub(super) async fn list(&self, directory: &str) -> anyhow::Result<Vec<Path>> {
+        let paths = self.store.list(Some(&Path::parse(directory)?)).map_ok(|file| file.location).try_collect().await;
+        paths.with_context(|| format!("cannot list {}", self.name(directory)))
+    }
+
     pub(super) async fn delete(&self, path: &str) -> anyhow::Result<()> {
         self.store.delete(&Path::parse(path)?).await.with_context(|| format!("cannot delete {}", self.name(path)))
     }
