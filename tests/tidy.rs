@@ -332,7 +332,7 @@ fn server_leaves_api_libraries_to_the_front_ends() {
 #[test]
 fn all_builds_enable_the_same_features_of_dependencies() {
     let features = |selection: &[&str]| {
-        let arguments = [&["tree", "--offline", "--prefix=none", "--format={p} {f}"], selection].concat();
+        let arguments = [&["tree", "--prefix=none", "--format={p} {f}"], selection].concat();
         let tree = output_of(env!("CARGO"), &arguments).expect("`cargo tree` succeeds");
         tree.lines().map(|line| line.replace(" (*)", "")).collect::<BTreeSet<_>>()
     };
