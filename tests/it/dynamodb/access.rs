@@ -381,13 +381,13 @@ fn storage_quota_refuses_only_growth_and_follows_the_name() {
     wait_for_items(2);
     assert_eq!(put(client, "Orders", "c", BYTES).unwrap_err().name, "ValidationException");
 
-    // The record of a delete is always admitted, and takes the place of the item.
+    // The record of a delete is always admitted, and does not count.
     let stream = json!({ "StreamEnabled": true, "StreamViewType": "OLD_IMAGE" });
     client.call("UpdateTable", json!({ "TableName": "Orders", "StreamSpecification": stream })).unwrap();
     client.call("DeleteItem", json!({ "TableName": "Orders", "Key": key("a") })).unwrap();
     set_quota("1MiB");
     wait_for("the node knows the quota", || put(client, "Orders", "c", 3 * BYTES).map_err(|it| it.message));
-    wait_for_items(5);
+    wait_for_items(4);
 }
 
 #[test]

@@ -90,6 +90,11 @@ impl Update {
         self.actions.is_empty() || !self.actions.iter().all(|(_, action)| takes_away(action))
     }
 
+    /// Returns whether the update changes the top-level attribute `name`, or a part of it.
+    pub(crate) fn has_target_in(&self, name: &str) -> bool {
+        self.actions.iter().any(|(path, _)| *path.attribute == *name)
+    }
+
     /// Returns the new item, within the limits of size and depth. For an absent item, `old` is its key.
     pub fn apply(&self, old: &Item) -> Result<Item, Error> {
         let mut budget = SizeBudget(ITEM_BYTES_MAX);

@@ -1,13 +1,13 @@
 //! The answer in a [receipt](crate::receipts), from which a retry gets the result of the attempt that was applied.
 //!
 //! An answer is a tag and a payload, or empty for a success that returns nothing. Attributes that are too large to keep
-//! are replaced by their hash. A retry then takes them from the item if it still has them, and otherwise fails, because
-//! other attributes would be a wrong answer that no client could detect.
+//! are replaced by their hash, and by those that the write has updated. A retry takes the others from the item. It
+//! fails if the hash then differs, because other attributes would be a wrong answer that no client could detect.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::draft::{Action, ItemWrite, Written, condition_failed, reserve_response};
+use super::draft::{Action, ItemQuota, ItemWrite, Written, condition_failed, reserve_response};
 use crate::capacity::{Capacity, IndexCapacity};
 use crate::envelope::Envelope;
 use crate::value::{Item, item_size};
@@ -16,11 +16,12 @@ use crate::{Error, ErrorKind, ResponseQuota};
 const APPLIED: u8 = 0;
 const CONDITION_FAILED: u8 = 2;
 const INVALID: u8 = 4;
-/// The bit of a tag that marks the payload as a hash.
+/// The bit of a tag that marks the payload as a hash, followed by any updated attributes.
 const HASHED: u8 = 1;
 /// Maximum size of the attributes in an answer. They stay in the envelope, and crowd out the item's other receipts.
 const ATTRIBUTES_BYTES_MAX: usize = 1 << 10;
-/// The same for a delete. Its answer is archived at once, and cannot be taken from the item.
+/// The same for a delete in a table without a storage quota, toward which the archive does not count. That answer is
+/// archived at once, and cannot be taken from the item.
 const DELETED_BYTES_MAX: usize = 64 << 10;
 
 /// Encodes the attributes that a write returns.
@@ -29,7 +30,13 @@ pub(super) fn encode_attributes(attributes: Item) -> Bytes {
 }
 
 /// Returns the answer for `result`, whose attributes are `returned`. There is none for an error that SDKs retry.
-pub(super) fn encode(write: &ItemWrite, result: &Result<Written, Error>, returned: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn encode(
+    write: &ItemWrite,
+    result: &Result<Written, Error>,
+    returned: Option<&Bytes>,
+    quota: Option<&ItemQuota>,
+) -> Option<Vec<u8>> {
+    let returned = returned.cloned().unwrap_or_default();
     let tag = match result {
         Ok(_) if returned.is_empty() => return Some(Vec::new()),
         Ok(_) => APPLIED,
@@ -40,10 +47,21 @@ pub(super) fn encode(write: &ItemWrite, result: &Result<Written, Error>, returne
         Err(_) => return None,
     };
     let is_deleted = tag == APPLIED && matches!(write.action, Action::Delete { .. });
-    if returned.len() > if is_deleted { DELETED_BYTES_MAX } else { ATTRIBUTES_BYTES_MAX } {
-        return Some([&[tag | HASHED][..], &xxh3_64(returned).to_be_bytes()[..]].concat());
+    let bytes_max = if is_deleted && quota.is_none() { DELETED_BYTES_MAX } else { ATTRIBUTES_BYTES_MAX };
+    if returned.len() <= bytes_max {
+        return Some([&[tag][..], &returned].concat());
     }
-    Some([&[tag][..], returned].concat())
+    let updated = updated_attributes(write, &returned).unwrap_or_default();
+    Some([&[tag | HASHED][..], &xxh3_64(&returned).to_be_bytes(), &updated].concat())
+}
+
+/// Returns those of the `returned` attributes that an update names, if they are small. Other writers of a counter or a
+/// status change the same ones.
+fn updated_attributes(write: &ItemWrite, returned: &Bytes) -> Option<Bytes> {
+    let Action::Update { update, .. } = &write.action else { return None };
+    let mut attributes = Envelope::decode(returned).ok()?.into_image()?;
+    attributes.retain(|name, _| update.has_target_in(name));
+    Some(encode_attributes(attributes)).filter(|encoded| encoded.len() <= ATTRIBUTES_BYTES_MAX)
 }
 
 /// Returns the result that `answer` describes. `image` is the current item, by which the capacity is reported.
@@ -58,13 +76,21 @@ pub(super) fn replay(
         return Err(Error::validation(String::from_utf8_lossy(payload).into_owned()));
     }
     let is_applied = tag & !HASHED == APPLIED;
+    let decode = |stored: &[u8]| match stored {
+        [] => Ok(None),
+        _ => Envelope::decode(&answer.slice_ref(stored)).map(Envelope::into_image),
+    };
     let attributes = match tag {
-        APPLIED | CONDITION_FAILED if payload.is_empty() => None,
-        APPLIED | CONDITION_FAILED => Envelope::decode(&answer.slice_ref(payload))?.into_image(),
+        APPLIED | CONDITION_FAILED => decode(payload)?,
         _ => {
+            let (hash, updated) = payload.split_first_chunk().ok_or_else(|| lost_attributes(is_applied))?;
             let current = if is_applied { write.returned_attributes(image, image) } else { image.cloned() };
-            let is_same = |current: &Item| xxh3_64(&encode_attributes(current.clone())).to_be_bytes() == *payload;
-            Some(current.filter(is_same).ok_or_else(|| lost_attributes(is_applied))?)
+            let mut rebuilt = current.unwrap_or_default();
+            rebuilt.extend(decode(updated)?.unwrap_or_default());
+            if xxh3_64(&encode_attributes(rebuilt.clone())).to_be_bytes() != *hash {
+                return Err(lost_attributes(is_applied));
+            }
+            Some(rebuilt)
         }
     };
     reserve_response(response, attributes.as_ref())?;
@@ -73,14 +99,7 @@ pub(super) fn replay(
     }
     let bytes = image.map_or(0, item_size);
     let capacity = Capacity::write(bytes);
-    Ok(Written {
-        attributes,
-        capacity,
-        bytes,
-        index_capacity: IndexCapacity::default(),
-        is_change: false,
-        intent: None,
-    })
+    Ok(Written { attributes, capacity, bytes, index_capacity: IndexCapacity::default(), is_change: true, intent: None })
 }
 
 fn lost_attributes(is_applied: bool) -> Error {

@@ -223,9 +223,11 @@ fn unprocessed<S: Store>(
     for (element, _) in elements.iter().zip(results).filter(|(_, result)| result.is_err()) {
         unprocessed.entry(element.name.clone()).or_default().push(Unprocessed(element.write.clone()));
     }
-    // A write that a repeat could not apply may still be applied by an earlier attempt.
-    let is_open =
-        error.kind == ErrorKind::InternalServerError || requester.invocation().is_some_and(Invocation::is_repeat);
+    // A write that a repeat could not apply may still be applied by an earlier attempt, unless its refusal has left a
+    // receipt.
+    let is_repeat = requester.invocation().is_some_and(Invocation::is_repeat);
+    let is_open = error.kind == ErrorKind::InternalServerError
+        || is_repeat && errors.iter().any(|error| error.kind != ErrorKind::Validation);
     let bytes = unprocessed.values().flatten().map(|write| json_size(write.parts().2)).sum();
     if !is_open && requester.response_quota().is_none_or(|quota| quota.reserve(bytes).is_ok()) {
         return Ok(unprocessed);

@@ -66,7 +66,8 @@ pub(crate) struct Written {
     pub(crate) bytes: usize,
     /// The capacity in the indexes, if the options ask for the consumed capacity.
     pub(crate) index_capacity: IndexCapacity,
-    /// Whether the write changed the item. If it did not, its request may still report that it had no effect.
+    /// Whether the write, or an attempt that it repeats, may have changed the item. If not, its request may still
+    /// report that it had no effect.
     pub(crate) is_change: bool,
     /// The item with the intent, if the write was stored as one.
     pub(crate) intent: Option<Snapshot>,

@@ -182,7 +182,7 @@ impl<S: Store> QueuedWrite<S> {
         if self.leaves_receipt
             && let Some(invocation) = self.invocation
             && (is_change || invocation.is_repeat() && !table.has_bug(InjectedBug::RepeatWithoutReceipt))
-            && let Some(answer) = answer::encode(write, &output.result, output.returned.as_deref().unwrap_or_default())
+            && let Some(answer) = answer::encode(write, &output.result, output.returned.as_ref(), self.quota.as_ref())
         {
             receipts.add(invocation, &answer);
         }

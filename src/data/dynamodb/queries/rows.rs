@@ -5,7 +5,12 @@
 //! reads each partition key that has a [recent](RECENT_AGE) row again, in descending order, and takes the changes.
 //!
 //! A row is final once every higher one was known before its latest read began, because that read shows all that had
-//! committed by then. After a change, only the rows below it are therefore read again, which ends under any load.
+//! committed by then. After a change, only the rows below it are therefore read again.
+//!
+//! # Limitations
+//!
+//! A large partition can change faster than it is read. Its page ends after [`EXTRA_REREAD_ROWS_MAX`], and is then only
+//! read committed, as at AWS.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -38,6 +43,9 @@ const REREADS_MAX: usize = 16;
 const RESTARTS_MAX: usize = 4;
 /// The number of rows above which a page does not restart. It would take too long, and rarely find all unchanged.
 const RESTART_ROWS_MAX: usize = 1_000;
+/// The number of rows, beyond those of the page, after whose reread a change causes no further one. Every page can thus
+/// be reread twice, which is enough for a log that grows at its end.
+const EXTRA_REREAD_ROWS_MAX: usize = (RESTARTS_MAX + 1) * RESTART_ROWS_MAX;
 
 /// The addresses that a page may show, and their order.
 pub(super) enum Scope {
@@ -129,6 +137,8 @@ pub(super) struct PageRows {
     /// The partition keys to reread, each with the place below which its rows are not final.
     rereads: BTreeMap<Bytes, Position>,
     is_rereading: bool,
+    /// The number of rows that the rereads have returned.
+    reread_rows: usize,
     has_met_intent: bool,
     restarts: usize,
 }
@@ -147,6 +157,7 @@ impl PageRows {
             outcomes: BTreeMap::new(),
             rereads: BTreeMap::new(),
             is_rereading: false,
+            reread_rows: 0,
             has_met_intent: false,
             restarts: 0,
         }
@@ -281,6 +292,9 @@ impl PageRows {
 
     /// Schedules the reread that a change at `address` requires.
     pub(super) fn note_change(&mut self, address: &Address) {
+        if self.reread_rows > self.rows.len() + EXTRA_REREAD_ROWS_MAX {
+            return;
+        }
         let may_restart = self.may_restart();
         let end = if !self.is_rereading || may_restart { Position::End } else { Position::At(address.sort().clone()) };
         let scheduled = self.rereads.entry(address.key().clone()).or_insert(Position::START);
@@ -339,6 +353,7 @@ impl PageRows {
                 covered.start = Position::At(last);
                 self.rereads.insert(first.key().clone(), covered.start.clone());
             }
+            self.reread_rows += found.items.len();
             rereads.push(Reread { first, covered, items: found.items });
         }
         Ok((!rereads.is_empty()).then_some(rereads))

@@ -212,11 +212,17 @@ impl Cut {
         if table.definition().streams.iter().all(|other| other.id != stream.id) {
             return Ok(false);
         }
-        if !database.has_bug(InjectedBug::CutWithoutPass)
-            && let Some(next) = clear_events(table, cursor).await?
-        {
-            *cursor = next;
-            return Ok(false);
+        if !database.has_bug(InjectedBug::CutWithoutPass) {
+            let (next, waiting) = clear_events(table, cursor).await?;
+            // Such an event may be in any slot from its own on. The earlier slots can go, which makes room for it.
+            for (address, event) in waiting.iter().filter(|(_, event)| event.stream == stream.id.as_u128()) {
+                let slot = &mut mark[usize::from(stream.shard_of(address))];
+                *slot = event.slot.min(*slot);
+            }
+            if let Some(next) = next {
+                *cursor = next;
+                return Ok(false);
+            }
         }
         let mark = std::mem::take(mark);
         self.pass = None;

@@ -15,7 +15,7 @@ use super::page::{Cursor, ItemPage, visit};
 use super::schedule::Slice;
 use super::state::{SavedState, StateAccess};
 use super::worker::Context;
-use crate::envelope::Pending;
+use crate::envelope::{Event, Pending};
 use crate::items::{Action, ItemWrite, Purpose, ReturnOptions, StoredItem, deadlines};
 use crate::streams::{self, PassStart};
 use crate::tables::{LeasedTable, TableDefinition};
@@ -156,19 +156,25 @@ const fn has_event(item: &StoredItem) -> bool {
     matches!(item.envelope.pending, Some(Pending::Event(_)))
 }
 
-/// Clears the events of the page after `cursor`, for a pass that does nothing else. Returns the next cursor, if any.
+/// Clears the events of the page after `cursor`, for a pass that does nothing else. Returns the next cursor, if any,
+/// and the events that stay because the disks are full.
 pub(crate) async fn clear_events<S: Store>(
     mut table: LeasedTable<S>,
     cursor: &Cursor,
-) -> Result<Option<Cursor>, Error> {
+) -> Result<(Option<Cursor>, Vec<(Address, Event)>), Error> {
     let page = ItemPage::read(&table.store, &table.definition().id, cursor).await?;
     table.renew(0).await?;
-    let handler = |table, address, item: StoredItem| async move {
-        if has_event(&item) { sweep_item(table, address, item, None).await } else { Ok(false) }
+    let handler = |table, address: Address, item: StoredItem| async move {
+        let Some(Pending::Event(event)) = item.envelope.pending.clone() else { return Ok(None) };
+        match sweep_item(table, address.clone(), item, None).await {
+            Err(error) if error.kind == ErrorKind::InsufficientStorage => Ok(Some((address, event))),
+            result => result.map(|_| None),
+        }
     };
     let visits = visit(&table, page.items, handler).await;
+    let waiting = visits.results.into_iter().flatten().collect();
     // An unreadable item may hold an event.
-    visits.failures.into_iter().chain(page.unreadable).next().map_or(Ok(page.next), Err)
+    visits.failures.into_iter().chain(page.unreadable).next().map_or(Ok((page.next, waiting)), Err)
 }
 
 /// Settles an item, and deletes it if it has expired at `now`. Returns whether it was deleted.

@@ -22,7 +22,6 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::formats::FormatLevel;
 use serde_json::{Value as Json, json};
 
 pub(crate) use self::store::{Fault, LATENCY, RequestKind, StoreRequest, TestStore};
@@ -62,10 +61,6 @@ impl Requester for TestRequester {
 
     fn endpoint(&self) -> &'static str {
         "localhost:8000"
-    }
-
-    fn format_level(&self) -> FormatLevel {
-        FormatLevel::LATEST
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::join;
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
@@ -159,6 +160,27 @@ fn number_keys_are_ordered_by_their_exact_values() {
         "s": {"ComparisonOperator": "BETWEEN", "AttributeValueList": [{"N": "-2.50"}, {"N": "9007199254740992"}]},
     }});
     assert_eq!(things.items("Query", request), images[1..7]);
+}
+
+/// Each reread finds a change just below the previous one.
+#[test]
+fn writes_during_a_page_cause_few_rereads() {
+    let things = Things::numbered(2_000);
+    things.call("PutItem", &json!({"Item": key("a", 2_000)})).unwrap();
+    let writer = async {
+        for number in (1_900..2_000).rev() {
+            things.put(&json!({"p": {"S": "a"}, "s": {"N": number.to_string()}, "is_new": {"BOOL": true}}));
+            things.cluster.sleep(Duration::from_millis(50)).await;
+        }
+    };
+    things.slow_down(Duration::from_millis(50));
+    let values = json!({":p": {"S": "a"}});
+    let request =
+        json!({"TableName": "things", "KeyConditionExpression": "p = :p", "ExpressionAttributeValues": values});
+    let (page, ()) = things.cluster.run(join(things.cluster.nodes[0].call("Query", request), writer));
+    assert_eq!(page.unwrap()["Count"], 2_001);
+    let [_, ranges, _] = things.take_costs();
+    assert!(ranges <= 20, "{ranges} range reads");
 }
 
 #[test]

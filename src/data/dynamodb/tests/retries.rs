@@ -1,5 +1,6 @@
 //! The recognition of retried writes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,10 +17,22 @@ use super::write_path::{address, count_writes, counter, create_request, incremen
 use super::{ADMIN, Fault, RequestKind, TestCluster};
 use crate::envelope::Envelope;
 use crate::tables::TableName;
-use crate::{Error, InjectedBug, Invocation, Receipts, Requester, sweeper};
+use crate::{Error, InjectedBug, Invocation, Receipts, Requester, StorageQuota, sweeper};
 
 /// A caller that may do everything, with the invocation of its request.
-struct Sdk(Option<Invocation>);
+struct Sdk {
+    invocation: Invocation,
+    quota: Option<Arc<dyn StorageQuota>>,
+}
+
+/// A quota that admits any growth of up to 1,000 bytes.
+struct SmallWritesOnly;
+
+impl StorageQuota for SmallWritesOnly {
+    fn admit(&self, bytes: u64) -> Result<(), Error> {
+        if bytes <= 1_000 { Ok(()) } else { Err(Error::validation("the quota is used up")) }
+    }
+}
 
 impl Requester for Sdk {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
@@ -39,12 +52,16 @@ impl Requester for Sdk {
     }
 
     fn invocation(&self) -> Option<Invocation> {
-        self.0
+        Some(self.invocation)
+    }
+
+    fn storage_quota(&self, _: &TableName) -> Option<Arc<dyn StorageQuota>> {
+        self.quota.clone()
     }
 }
 
 fn sdk(id: usize, attempt: Attempt, signed_at: WallTime) -> Sdk {
-    Sdk(Some(Invocation::new(&[&id.to_be_bytes()], signed_at, attempt)))
+    Sdk { invocation: Invocation::new(&[&id.to_be_bytes()], signed_at, attempt), quota: None }
 }
 
 fn now(cluster: &TestCluster) -> WallTime {
@@ -141,16 +158,18 @@ fn repeat_without_an_effect_keeps_a_late_first_attempt_from_having_one() {
 }
 
 #[test]
-fn large_answer_is_taken_from_the_unchanged_item_and_is_never_wrong() {
+fn large_answer_is_rebuilt_from_the_item_and_is_never_wrong() {
     let cluster = cluster();
     cluster.call("PutItem", put_request(&sized_item("a", 5_000))).unwrap();
     let request = with(increment(), &json!({"ReturnValues": "ALL_NEW"}));
     let update = |attempt| send(&cluster, 1, attempt, "UpdateItem", request.clone());
-    assert_eq!(update(First).unwrap(), update(Repeat).unwrap());
-    assert!(stored(&cluster).unwrap().receipts.bytes() < 20);
+    let answer = update(First).unwrap();
+    assert!(stored(&cluster).unwrap().receipts.bytes() < 40);
     add_others(&cluster, 1, 1);
+    assert_eq!((update(Repeat), counter(&get(&cluster, "a"))), (Ok(answer), 2));
+    cluster.call("PutItem", put_request(&sized_item("a", 6_000))).unwrap();
     assert!(update(Repeat).unwrap_err().message.contains("was applied, and is not applied again"));
-    assert_eq!(counter(&get(&cluster, "a")), 2);
+    assert_eq!(get(&cluster, "a"), sized_item("a", 6_000));
 }
 
 #[test]
@@ -203,6 +222,28 @@ fn repeat_of_a_batch_skips_the_writes_that_were_applied() {
     cluster.call("PutItem", put_request(&key("b"))).unwrap();
     assert_eq!(send(&cluster, 1, Repeat, "BatchWriteItem", batch), Ok(json!({"UnprocessedItems": {}})));
     assert_eq!([get(&cluster, "a"), get(&cluster, "b")], [Json::Null, key("b")]);
+}
+
+#[test]
+fn batch_that_exceeds_a_quota_in_part_gets_the_same_answer_again() {
+    let cluster = cluster();
+    let puts = [key("a"), sized_item("b", 5_000)].map(|item| json!({"PutRequest": {"Item": item}}));
+    for attempt in [First, Repeat] {
+        let caller = Sdk { quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, attempt, now(&cluster)) };
+        let call = cluster.nodes[0].call_as(&caller, "BatchWriteItem", json!({"RequestItems": {"things": puts}}));
+        assert_eq!(cluster.run(call), Ok(json!({"UnprocessedItems": {"things": [puts[1]]}})));
+    }
+}
+
+#[test]
+fn table_with_a_quota_archives_no_large_deleted_item() {
+    let cluster = cluster();
+    cluster.call("PutItem", put_request(&sized_item("a", 5_000))).unwrap();
+    cluster.take_requests();
+    let caller = Sdk { quota: Some(Arc::new(SmallWritesOnly)), ..sdk(1, First, now(&cluster)) };
+    let request = with(key_request("a"), &json!({"ReturnValues": "ALL_OLD"}));
+    cluster.run(cluster.nodes[0].call_as(&caller, "DeleteItem", request)).unwrap();
+    assert!(cluster.take_requests().iter().all(|request| request.value_bytes < 100));
 }
 
 #[test]

@@ -778,6 +778,40 @@ fn full_disks_cut_open_and_closed_streams_to_a_megabyte() {
     }
 }
 
+/// Regression test: the cut needed the space that it would free.
+#[test]
+fn event_that_waits_for_space_keeps_only_later_records_from_a_cut() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    for _ in 0..5 {
+        fixture.increment(0, "a").unwrap();
+    }
+    fixture.abandon("unpublished", 1);
+    let mut oldest = fixture.iterator("TRIM_HORIZON");
+    fixture.fill_disks(false);
+    let (cluster, name) = (&fixture.cluster, "things".parse().unwrap());
+    assert_eq!(cluster.run(trim(&cluster.nodes[1].store, &name, |_| true)), Ok(1));
+    assert_eq!(kind(fixture.page(&mut oldest, 1)), ErrorKind::TrimmedDataAccess);
+    cluster.set_hook(|_| None);
+    fixture.sweep(3);
+    assert_eq!(counts(&fixture.records()), [5, 1]);
+}
+
+/// The event is in the log, but a full disk refuses the write that would show it.
+#[test]
+fn i31_cut_on_a_full_disk_repeats_no_record() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    fixture.increment(0, "a").unwrap();
+    fixture.abandon("published", 2);
+    fixture.increment(0, "a").unwrap();
+    fixture.fill_disks(false);
+    let (cluster, name) = (&fixture.cluster, "things".parse().unwrap());
+    cluster.run(trim(&cluster.nodes[1].store, &name, |_| true)).unwrap();
+    cluster.set_hook(|_| None);
+    let mut latest = fixture.iterator("LATEST");
+    fixture.increment(1, "published").unwrap();
+    assert_eq!(counts(&fixture.page(&mut latest, 10).unwrap()), [2]);
+}
+
 #[test]
 fn trim_drops_the_records_of_the_chosen_streams() {
     let mut fixture = Fixture::new(BOTH, 1, None);

@@ -141,8 +141,8 @@ pub(super) async fn run<S: Store>(
     session: &Session<'_, S>,
     request: WriteTransaction,
 ) -> Result<TransactWriteResponse, Error> {
-    let only_deletes =
-        request.writes.iter().all(|it| matches!(it.action, Action::Delete { .. } | Action::Check { .. }));
+    let changes = || request.writes.iter().filter(|it| !matches!(it.action, Action::Check { .. }));
+    let only_deletes = changes().next().is_some() && changes().all(|it| matches!(it.action, Action::Delete { .. }));
     let purpose = if only_deletes { WritePurpose::FreeSpace } else { WritePurpose::Store };
     let node_store = &session.node_store.with_purpose(purpose);
     let session = &Session { store: session.store.with_purpose(purpose), node_store, ..*session };

@@ -151,23 +151,25 @@ def use_retried_counter(client, node):
     """Adds through a client with the default retries, whose attempts rotate like those behind a load balancer."""
     request = {"UpdateExpression": "ADD val :one", "ExpressionAttributeValues": {":one": number(1)}}
     request |= {"TableName": TABLE, "Key": key("retried"), "ReturnValues": "UPDATED_NEW"}
-    attempts = 0
+    # Whether each attempt of the current call may have been applied.
+    attempts = []
 
     def choose_node(request, **_):
-        nonlocal attempts
-        request.url = endpoints[(node + attempts) % len(endpoints)] + "/"
-        attempts += 1
+        request.url = endpoints[(node + len(attempts)) % len(endpoints)] + "/"
+
+    def record_attempt(exception, response_dict, **_):
+        is_refused = isinstance(exception, EndpointConnectionError) or (response_dict or {}).get("status_code") == 503
+        attempts.append(not is_refused)
 
     def add():
-        nonlocal attempts
-        attempts = 0
+        attempts.clear()
         try:
-            return client.update_item(**request)["Attributes"] | {"attempts": number(attempts)}
+            return client.update_item(**request)["Attributes"] | {"attempts": number(len(attempts))}
         except (BotoCoreError, ClientError) as error:
-            assert attempts >= 10, error
-            raise ReadTimeoutError(endpoint_url="all nodes") from error
+            raise (ReadTimeoutError if any(attempts) else EndpointConnectionError)(endpoint_url="all nodes") from error
 
     client.meta.events.register("before-sign.dynamodb", choose_node)
+    client.meta.events.register("response-received.dynamodb", record_attempt)
     while not pathlib.Path("stop").exists():
         perform({"kind": "retried_add"}, add)
 

@@ -231,18 +231,25 @@ fn check(events: &[Event]) {
     assert!(sums.len() > 5 * unknown, "{unknown} unknown outcomes say too little about {} additions", sums.len());
     eprintln!("{replies} replies of registers; a total of {total} after {} + {unknown} unknown additions", sums.len());
 
-    // I40 (DynamoDB retries apply once). A call fails only if no node answers for as long as the SDK retries.
+    check_retried_counter(events);
+}
+
+/// Checks I40 (DynamoDB retries apply once). Until a call has failed, the counter is the number of successful calls.
+fn check_retried_counter(events: &[Event]) {
     let calls = || events.iter().filter(|event| event.kind == Kind::RetriedAdd);
     let sums: Vec<_> = calls().filter_map(|event| event.val).collect();
-    let failed = calls().count() - sums.len();
-    let retried = calls().filter(|event| event.attempts > Some(1)).count();
+    let unknown = || calls().filter(|event| event.is_unknown());
     let total = events.iter().find(|event| event.kind == Kind::RetriedTotal).and_then(|event| event.val);
-    check_counter(&sums, failed, total.expect("the counter was read")).unwrap_or_else(|error| panic!("{error}"));
-    assert!(retried >= 10 && failed <= MEMBERS.len(), "{retried} calls were retried, and {failed} have failed");
-    eprintln!(
-        "a total of {total:?} after {} calls, of which {retried} were retried, and {failed} failures",
-        sums.len()
-    );
+    let total = total.expect("the counter was read");
+    check_counter(&sums, unknown().count(), total).unwrap_or_else(|error| panic!("{error}"));
+
+    let first_failure = unknown().map(|event| event.began).min().unwrap_or(u64::MAX);
+    let exact = || calls().filter(|event| event.ended < first_failure);
+    let last = exact().filter_map(|event| event.val).max().unwrap_or(0);
+    assert_eq!((1..=last).find(|sum| !sums.contains(sum)), None, "no call has returned this sum");
+    let retried = exact().filter(|event| event.attempts > Some(1)).count();
+    assert!(retried >= 10, "only {retried} calls were retried before the first failure");
+    eprintln!("{last} calls, of which {retried} were retried, are exact; {} of {total} failed", unknown().count());
 }
 
 #[test]
