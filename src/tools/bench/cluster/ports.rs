@@ -87,6 +87,8 @@ fn address(port: u16) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
     use super::*;
 
     #[test]
@@ -97,6 +99,11 @@ mod tests {
         assert_eq!(b.http(1).port() - b.control(0).port(), HTTP_OFFSET + 1);
         let first = a.first;
         drop(a);
-        assert!(TcpListener::bind(address(first + BLOCK_SIZE - 1)).is_ok());
+        // Another test can reserve the block, or start a process that inherits the listener for a moment.
+        let deadline = Instant::now() + Duration::from_mins(1);
+        while let Err(error) = TcpListener::bind(address(first + BLOCK_SIZE - 1)) {
+            assert!(Instant::now() < deadline, "the block stays reserved: {error}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 }
