@@ -142,7 +142,7 @@ impl ShardContext<'_> {
         };
         self.env.counters.unreadable += u64::from(copy.is_err());
         if copy.as_ref().is_ok_and(|copy| !copy.as_ref().is_some_and(StoredItem::is_header_only)) {
-            self.forget_damage(at);
+            self.handle_successful_read(at);
         }
         copy
     }
@@ -170,7 +170,7 @@ impl ShardContext<'_> {
         let at = ItemRef::new(read.partition, &read.key);
         match (&result, &read.row) {
             (Err(error), Some(row)) => self.handle_failed_read(at, row.bytes.clone(), error.clone()),
-            _ => self.forget_damage(at),
+            _ => self.handle_successful_read(at),
         }
         self.env.counters.unreadable += u64::from(result.is_err());
         let copy = result.map(|(item, record)| Some(StoredItem::with_row(item, record, read.row.clone())));

@@ -285,6 +285,24 @@ fn read_of_a_missing_or_corrupt_file_repairs_it() {
     }
 }
 
+#[test]
+fn read_that_predates_corruption_does_not_clear_the_finding_of_a_scrub() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    cluster.nodes[1].disk.hold_file_jobs = true;
+    cluster.send_get(1, &chunk("k"), 1);
+    let disk = &mut cluster.nodes[1].disk;
+    let (id, read) = disk.file_jobs.pop_front().unwrap();
+    let outcome = read.run(&mut disk.files);
+    disk.hold_file_jobs = false;
+    flip_bits(&mut cluster, 1);
+    scrub(&mut cluster, 1);
+    let node = &mut cluster.nodes[1];
+    node.shard.as_mut().unwrap().handle_file_job(cluster.now, id, outcome, &mut node.disk);
+    cluster.advance(Duration::from_secs(31));
+    assert_eq!(shard(&cluster, 1).counters().corrupt_items_repaired, 1);
+}
+
 /// A loss of records gives the partition new actors, and delays purging and moves.
 #[test]
 fn repair_counts_as_a_loss_of_records_only_if_it_changes_the_item() {

@@ -788,7 +788,8 @@ fn event_that_waits_for_space_keeps_only_later_records_from_a_cut() {
     fixture.abandon("unpublished", 1);
     let mut oldest = fixture.iterator("TRIM_HORIZON");
     fixture.fill_disks(false);
-    let (cluster, name) = (&fixture.cluster, "things".parse().unwrap());
+    let cluster = &fixture.cluster;
+    let name = "things".parse().unwrap();
     assert_eq!(cluster.run(trim(&cluster.nodes[1].store, &name, |_| true)), Ok(1));
     assert_eq!(kind(fixture.page(&mut oldest, 1)), ErrorKind::TrimmedDataAccess);
     cluster.set_hook(|_| None);
@@ -804,7 +805,8 @@ fn i31_cut_on_a_full_disk_repeats_no_record() {
     fixture.abandon("published", 2);
     fixture.increment(0, "a").unwrap();
     fixture.fill_disks(false);
-    let (cluster, name) = (&fixture.cluster, "things".parse().unwrap());
+    let cluster = &fixture.cluster;
+    let name = "things".parse().unwrap();
     cluster.run(trim(&cluster.nodes[1].store, &name, |_| true)).unwrap();
     cluster.set_hook(|_| None);
     let mut latest = fixture.iterator("LATEST");
@@ -821,7 +823,8 @@ fn trim_drops_the_records_of_the_chosen_streams() {
     fixture.arn = create(&fixture.cluster, "things", BOTH);
     fixture.abandon("a", 2);
     let mut iterators = ["TRIM_HORIZON", "LATEST"].map(|kind| fixture.iterator(kind));
-    let (cluster, name) = (&fixture.cluster, "things".parse().unwrap());
+    let cluster = &fixture.cluster;
+    let name = "things".parse().unwrap();
     fixture.fill_disks(true);
     assert_eq!(cluster.run(trim(&cluster.nodes[1].store, &name, |stream| !stream.is_open())), Ok(1));
     assert_eq!((kind(fixture.page(&mut of_deleted, 1)), fixture.records().len()), (ErrorKind::TrimmedDataAccess, 1));

@@ -75,6 +75,7 @@ impl FailedRead {
 
 /// The state of a local copy that has failed a read or a scrub.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent fact")]
 struct UnreadableItem {
     partition: PartitionId,
     found_at: Instant,
@@ -82,6 +83,8 @@ struct UnreadableItem {
     read: Option<FailedRead>,
     /// Whether the latest read found corruption, and not just an I/O error.
     is_corrupt: bool,
+    /// Whether a disk read was in progress when the damage was reported. Its success says nothing about the damage.
+    has_older_read: bool,
     /// The earliest time of the next round. Without it, two unreadable owners would trigger each other's rounds
     /// forever.
     round_at: Instant,
@@ -103,6 +106,7 @@ impl UnreadableItem {
             found_at: now,
             read: None,
             is_corrupt: false,
+            has_older_read: false,
             round_at: now,
             read_at: now,
             irreparable_since: None,
@@ -198,7 +202,18 @@ impl ShardContext<'_> {
             repairs.items.insert(at.key.clone(), UnreadableItem::new(at.partition, self.now.instant));
             repairs.poll_at = repairs.poll_at.min(self.now.instant.after(POLL_INTERVAL));
         }
+        if let Some(item) = repairs.items.get_mut(at.key) {
+            item.has_older_read = self.local.items.is_latched(at.key);
+        }
         is_new
+    }
+
+    /// Records that a copy was read successfully.
+    pub(super) fn handle_successful_read(&mut self, at: ItemRef<'_>) {
+        let Some(item) = self.local.repairs.items.get_mut(at.key) else { return };
+        if !std::mem::take(&mut item.has_older_read) {
+            self.forget_damage(at);
+        }
     }
 
     /// Records that the value `stored` could not be read as an item, and starts a round if one is due.
