@@ -39,6 +39,7 @@ pub use server::NodeAction;
 use server::ServerProcess;
 
 use crate::observer::MonitoredProcess;
+use crate::store::{AccessKey, Api, Authentication, Endpoints};
 
 mod error;
 mod ports;
@@ -91,7 +92,7 @@ impl Default for LocalClusterOptions {
         Self {
             dir: None,
             server: None,
-            durability: "os".to_owned(),
+            durability: "sync".to_owned(),
             nodes: 3,
             shards: 1,
             partitions: 64,
@@ -189,12 +190,27 @@ impl LocalCluster {
         self.dir.0.join(node)
     }
 
-    /// Creates an access key, installs it on every node, and returns its ID and secret.
-    pub async fn create_access_key(&self) -> Result<(String, String), LocalClusterError> {
+    /// Creates an access key and installs it on every node.
+    pub async fn create_access_key(&self) -> Result<AccessKey, LocalClusterError> {
         let (id, secret) = generate_access_key()?;
         self.change_access(&AccessPolicy::new_access_key(principal(), id.clone(), secret.clone(), wall_clock_now()))
             .await?;
-        Ok((id, secret.expose().to_owned()))
+        Ok(AccessKey { id, secret: secret.expose().to_owned(), session_token: None, region: "us-east-1".to_owned() })
+    }
+
+    /// Returns the nodes' listeners for `api` with new credentials, or `None` for the native API.
+    pub async fn endpoints(&self, api: Api) -> Result<Option<Endpoints>, LocalClusterError> {
+        let (addresses, authentication) = match api {
+            Api::Native => return Ok(None),
+            Api::Http => (self.http_addresses(), Authentication::Http(Some(self.http_token.clone()))),
+            Api::DynamoDb => (
+                (0..self.servers.len()).map(|node| self.dynamodb_address(node)).collect(),
+                Authentication::DynamoDb(self.create_access_key().await?),
+            ),
+            Api::S3 => (self.s3_addresses().collect(), Authentication::S3(self.create_access_key().await?)),
+        };
+        let urls = addresses.iter().map(|address| format!("http://{address}")).collect();
+        Ok(Some(Endpoints { urls, ca: None, authentication }))
     }
 
     /// Stores the default quorums on every node.

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, REQUEST_TIMEOUT};
+use quorate_client::REQUEST_TIMEOUT;
 
 use crate::error::{LoadError, SettingsError};
 use crate::observer::{MonitoredProcess, NoopObserver};
@@ -19,6 +19,7 @@ use crate::report::RunReport;
 use crate::rng::WorkloadRng;
 use crate::run::{Preparation, prepare, run};
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
+use crate::store::{Api, Store};
 
 /// Unmeasured warmup before each short run, which lets caches fill and the CPU frequency settle.
 const WARMUP: Duration = Duration::from_millis(250);
@@ -68,6 +69,7 @@ impl ComparisonConfig {
             StoreRequest::Get => OpMix { get: 1, ..OpMix::default() },
         };
         RunSettings {
+            api: Api::Native,
             mix,
             keys: KeyDistribution::Uniform,
             key_count: self.keys,
@@ -97,11 +99,11 @@ impl ComparisonConfig {
 /// Fails if either cluster does not respond.
 pub async fn run_interleaved(
     config: &ComparisonConfig,
-    clusters: [(&Client, &[MonitoredProcess]); 2],
+    clusters: [(&Store, &[MonitoredProcess]); 2],
     mut on_progress: impl FnMut(u32),
 ) -> Result<Vec<[RunReport; 2]>, LoadError> {
     let load_settings = config.settings(StoreRequest::Put);
-    let [first, second] = clusters.map(|(client, _)| client);
+    let [first, second] = clusters.map(|(store, _)| store);
     let mut items = [
         prepare(first, &load_settings, Preparation::Load, &mut NoopObserver).await?,
         prepare(second, &load_settings, Preparation::Load, &mut NoopObserver).await?,
@@ -114,8 +116,8 @@ pub async fn run_interleaved(
             let first_side = rng.range_inclusive(0, 1);
             let mut runs = Vec::new();
             for side in [first_side, 1 - first_side] {
-                let (client, servers) = clusters[side];
-                runs.push(run(client, &settings, &mut items[side], servers, &mut NoopObserver).await?);
+                let (store, servers) = clusters[side];
+                runs.push(run(store, &settings, &mut items[side], servers, &mut NoopObserver).await?);
             }
             runs.rotate_left(first_side);
             pairs.extend(<[RunReport; 2]>::try_from(runs));

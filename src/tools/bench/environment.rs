@@ -32,8 +32,22 @@ impl LocalServers {
     /// Finds the local processes that listen on the addresses of the cluster's members.
     #[must_use]
     pub fn discover(roster: &Roster) -> Self {
-        let mut nodes: Vec<(String, &HostPort)> =
-            roster.members().iter().map(|member| (member.name.clone(), &member.address)).collect();
+        let nodes = roster.members().iter().map(|member| (member.name.clone(), &member.address));
+        Self::find(nodes.collect(), &SocketTable::udp())
+    }
+
+    /// Finds the local processes that listen on the given TCP addresses.
+    #[must_use]
+    pub fn discover_listeners(addresses: &[HostPort]) -> Self {
+        let nodes = addresses.iter().map(|address| (format!("port {}", address.port()), address));
+        let mut servers = Self::find(nodes.collect(), &SocketTable::tcp());
+        if !servers.monitored.is_empty() {
+            servers.warnings.push("only the processes behind --endpoint count as servers in the CPU time".to_owned());
+        }
+        servers
+    }
+
+    fn find(mut nodes: Vec<(String, &HostPort)>, sockets: &SocketTable) -> Self {
         nodes.sort();
         let (local_nodes, remote_nodes): (Vec<_>, Vec<_>) =
             nodes.into_iter().partition(|(_, address)| local_addresses(address).next().is_some());
@@ -46,7 +60,6 @@ impl LocalServers {
                 names_with_verb(&names)
             ));
         }
-        let sockets = UdpSockets::read();
         let wanted: BTreeMap<u64, &str> = local_nodes
             .iter()
             .filter_map(|(name, address)| {
@@ -96,13 +109,19 @@ fn local_addresses(address: &HostPort) -> impl Iterator<Item = SocketAddr> {
     (address.host(), address.port()).to_socket_addrs().into_iter().flatten().filter(|at| is_local(at.ip()))
 }
 
-/// A table of this machine's UDP sockets by address and inode, used to find the process that listens on a node's
+/// A table of this machine's sockets by address and inode, used to find the process that listens on a node's
 /// address.
 #[derive(Debug, Default)]
-struct UdpSockets(Vec<(SocketAddr, u64)>);
+struct SocketTable(Vec<(SocketAddr, u64)>);
 
-impl UdpSockets {
-    fn read() -> Self {
+impl SocketTable {
+    fn tcp() -> Self {
+        let sockets = [procfs::net::tcp(), procfs::net::tcp6()].into_iter().flatten().flatten();
+        let listeners = sockets.filter(|socket| socket.state == procfs::net::TcpState::Listen);
+        Self(listeners.map(|socket| (socket.local_address, socket.inode)).collect())
+    }
+
+    fn udp() -> Self {
         let sockets = [procfs::net::udp(), procfs::net::udp6()].into_iter().flatten().flatten();
         Self(sockets.map(|socket| (socket.local_address, socket.inode)).collect())
     }

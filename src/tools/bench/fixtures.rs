@@ -9,10 +9,12 @@ use crate::report::{
     Report, RunReport, ScheduleStats, SecondStats, VersionStats,
 };
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
+use crate::store::Api;
 
 /// Returns sample settings for tests: a closed-loop benchmark of puts.
 pub(crate) fn settings() -> RunSettings {
     RunSettings {
+        api: Api::Native,
         mix: OpMix { put: 1, ..OpMix::default() },
         keys: KeyDistribution::Uniform,
         key_count: 1000,

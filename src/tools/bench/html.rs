@@ -11,8 +11,6 @@
 
 use std::fmt::Write as _;
 
-use quorate_protocol::types::plural;
-
 use markup::{HtmlPage, escape};
 
 use crate::report::{Report, RunReport};
@@ -68,25 +66,13 @@ fn write_header(page: &mut HtmlPage, report: &Report) {
 
 /// Returns the labeled fields of the page header: date, build, machine, cluster and command.
 fn metadata(report: &Report) -> Vec<(&'static str, String)> {
-    let (machine, cluster) = (&report.machine, &report.cluster);
+    let machine = &report.machine;
     let gib = machine.memory_bytes as f64 / f64::from(1 << 30);
     vec![
         ("created", report.created_at.clone()),
         ("program", report.program.clone()),
         ("machine", format!("{} x {}, {gib:.1} GiB, {}", machine.cores, machine.cpu, machine.kernel)),
-        (
-            "cluster",
-            format!(
-                "{}, {}, N={} R={} W={}, durability {}, version {}",
-                plural(cluster.nodes, "node"),
-                plural(cluster.partitions, "partition"),
-                cluster.replicas,
-                cluster.read_quorum,
-                cluster.write_quorum,
-                cluster.durability.join(" and "),
-                cluster.versions.join(" and ")
-            ),
-        ),
+        ("cluster", report.cluster.to_string()),
         ("command", report.command.join(" ")),
     ]
 }
@@ -100,6 +86,9 @@ fn section(page: &mut HtmlPage, run: &RunReport) {
     }
     for warning in &run.warnings {
         page.line(&format!("<p class=\"warning\">{}</p>", escape(warning)));
+    }
+    if let Some(verification) = &run.verification {
+        page.line(&format!("<p>Verification: {verification}</p>"));
     }
     summary::errors(page, run);
     page.line("<div class=\"figures\">");

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::{BufMut, Bytes};
-use quorate_client::{Context, Page, Versions};
+use quorate_client::Context;
 use quorate_protocol::types::{Address, TableName};
 
 use crate::contexts::{ContextCache, KeyBitmap};
@@ -28,6 +28,7 @@ use crate::error::SettingsError;
 use crate::keys::KeySampler;
 use crate::rng::WorkloadRng;
 use crate::settings::RunSettings;
+use crate::store::{ItemPage, ItemRead};
 use crate::values::{Arena, ValueGenerator};
 use crate::verify::{AckedSequence, ObservedVersion, Verifier, WriteKind};
 use crate::worker_share::WorkerShare;
@@ -117,6 +118,11 @@ impl ItemState {
 
     pub(crate) const fn table(&self) -> &TableName {
         &self.table
+    }
+
+    /// Returns the number of keys that were loaded. It is at least 1.
+    pub(crate) const fn key_count(&self) -> u64 {
+        self.loaded.div_ceil(self.per_key)
     }
 
     /// Returns the number of the first new key that this load generator process inserts. New keys are numbered after
@@ -263,18 +269,14 @@ impl ItemState {
     pub(crate) fn end_range(
         &mut self,
         min_acked_by_key: Vec<(u64, Option<AckedSequence>)>,
-        page: &Page,
+        page: &ItemPage,
         values: &ValueGenerator,
     ) {
         let per_key = self.per_key;
         let sort_index =
             |sort: &Bytes| std::str::from_utf8(sort).ok().and_then(|sort| sort.parse::<u64>().ok()).unwrap_or(0);
-        let items: BTreeMap<u64, &Versions> =
-            page.items.iter().map(|item| (sort_index(&item.sort), &item.versions)).collect();
-        let last = match &page.next {
-            None => Some(u64::MAX),
-            Some(_) => items.keys().next_back().copied(),
-        };
+        let items: BTreeMap<u64, &ItemRead> = page.items.iter().map(|(sort, item)| (sort_index(sort), item)).collect();
+        let last = if page.has_more { items.keys().next_back().copied() } else { Some(u64::MAX) };
         let Some(verifier) = &mut self.verifier else { return };
         for (key, min_acked) in
             min_acked_by_key.into_iter().filter(|(key, _)| last.is_some_and(|last| key % per_key <= last))
@@ -305,7 +307,7 @@ impl ItemState {
     }
 
     /// Caches the causal context returned by a read, unless a write in flight will return a newer one.
-    pub(crate) fn offer_context(&mut self, key: u64, read: &Versions) {
+    pub(crate) fn offer_context(&mut self, key: u64, read: &ItemRead) {
         if !self.share.owns(key) || self.is_busy(key) {
             return;
         }
@@ -353,7 +355,7 @@ impl ItemState {
         &mut self,
         key: u64,
         min_acked: Option<AckedSequence>,
-        read: &Versions,
+        read: &ItemRead,
         values: &ValueGenerator,
     ) {
         if let (Some(verifier), Some(min_acked)) = (&mut self.verifier, min_acked) {
@@ -362,7 +364,7 @@ impl ItemState {
     }
 
     /// Checks the read of `key` at the end of a benchmark for lost writes and wrong values.
-    pub(crate) fn end_final_read(&mut self, key: u64, read: &Versions, values: &ValueGenerator) {
+    pub(crate) fn end_final_read(&mut self, key: u64, read: &ItemRead, values: &ValueGenerator) {
         if let Some(verifier) = &mut self.verifier {
             verifier.end_final_read(key, &observed_versions(key, read, values));
         }
@@ -370,7 +372,7 @@ impl ItemState {
 
     /// Initializes the load generator's state for a key from the values that the cluster already stores. Returns
     /// `false` if `--verify` is on and one of the values was written without it.
-    pub(crate) fn adopt(&mut self, key: u64, read: &Versions, values: &ValueGenerator) -> bool {
+    pub(crate) fn adopt(&mut self, key: u64, read: &ItemRead, values: &ValueGenerator) -> bool {
         // This context lets the first write replace all existing siblings.
         self.contexts.insert(self.share.local_index(key), read.context.as_token());
         self.verifier.as_mut().is_none_or(|verifier| verifier.adopt(key, &observed_versions(key, read, values)))
@@ -395,6 +397,12 @@ impl ItemState {
 
 const DIGITS: usize = 12;
 
+/// Returns whether a benchmark writes keys like `key`.
+pub(crate) fn is_benchmark_key(key: &[u8]) -> bool {
+    let number = key.strip_prefix(b"key-").or_else(|| key.strip_prefix(b"new-"));
+    key == b"counter" || number.is_some_and(|number| number.len() == DIGITS && number.iter().all(u8::is_ascii_digit))
+}
+
 /// Formats `number` as zero-padded decimal digits, so that byte order matches numeric order.
 fn digits(mut number: u64) -> [u8; DIGITS] {
     let mut digits = [b'0'; DIGITS];
@@ -406,9 +414,9 @@ fn digits(mut number: u64) -> [u8; DIGITS] {
 }
 
 /// Decodes the write sequence number from each value that a read of `key` returned.
-fn observed_versions(key: u64, read: &Versions, values: &ValueGenerator) -> Vec<ObservedVersion> {
+fn observed_versions(key: u64, read: &ItemRead, values: &ValueGenerator) -> Vec<ObservedVersion> {
     let number = |bytes: &[u8]| values.decode_tag(bytes).filter(|tag| tag.key == key).map(|tag| tag.sequence);
-    read.values.iter().map(|value| number(&value.bytes)).collect()
+    read.values.iter().map(|value| number(value)).collect()
 }
 
 #[cfg(test)]

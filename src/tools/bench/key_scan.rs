@@ -4,14 +4,16 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::{Client, ClientError, Context, Versions, WriteResult};
+use quorate_client::Context;
+use quorate_client::Revision;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::error::LoadError;
+use crate::error::{LoadError, StoreError};
 use crate::item_state::ItemState;
 use crate::observer::{RunObserver, RunPhase, RunProgress};
 use crate::rng::WorkloadRng;
+use crate::store::{ItemRead, Store, WriteMode, WrittenItem};
 use crate::values::{ValueGenerator, ValueTag};
 use crate::verify::WriteKind;
 
@@ -30,7 +32,7 @@ pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State shared by the tasks that load or read all benchmark keys before and after a run.
 pub(crate) struct KeyScan {
-    pub(crate) client: Client,
+    pub(crate) store: Store,
     pub(crate) timeout: Duration,
     pub(crate) items: Rc<RefCell<ItemState>>,
     pub(crate) values: ValueGenerator,
@@ -102,10 +104,10 @@ impl KeyScan {
             return Ok(());
         }
         let read = self.read(key).await.map_err(|source| LoadError::prepare(key, "read", source))?;
-        self.write(key, Some(&read.context)).await.map(drop).map_err(failed)
+        self.write(key, Some(read.context)).await.map(drop).map_err(failed)
     }
 
-    async fn write(&self, key: u64, context: Option<&Context>) -> Result<WriteResult, ClientError> {
+    async fn write(&self, key: u64, context: Option<Context>) -> Result<WrittenItem, StoreError> {
         let (address, value, number) = {
             let (items, rng) = (&mut *self.items.borrow_mut(), &mut *self.rng.borrow_mut());
             let size = self.values.sample_size(rng);
@@ -116,24 +118,17 @@ impl KeyScan {
             };
             (items.address(key), value, number)
         };
-        // Use the same write ID in every attempt so that retries do not create siblings.
-        let id = self.client.next_write_id();
-        let was_sent = std::cell::Cell::new(false);
-        let put = async || {
-            let put = self.client.put(address.clone(), value.clone());
-            let put = if was_sent.replace(true) { put.write_id(id) } else { put.unused_write_id(id) };
-            let put = match context {
-                Some(context) => put.context(context),
-                None if address.table().is_linearizable() => put,
-                None => put.sibling(),
-            };
-            put.timeout(self.timeout).send().await
+        let mode = match context {
+            Some(context) => WriteMode::WithContext(context),
+            None if address.table().is_linearizable() => WriteMode::Overwrite,
+            None => WriteMode::Blind,
         };
-        let written = with_retries(put).await;
+        let write = self.store.new_write(address, Some(value), mode);
+        let written = with_retries(async || self.store.write(&write, self.timeout).await).await;
         let mut items = self.items.borrow_mut();
         items.end_write(key, number, written.is_ok());
         let written = written?;
-        items.store_context(key, &written.context, usize::from(written.versions));
+        items.store_context(key, &written.context, written.versions);
         Ok(written)
     }
 
@@ -142,20 +137,20 @@ impl KeyScan {
         let read = self.read(key).await.map_err(|source| LoadError::prepare(key, "read", source))?;
         match self.items.borrow_mut().adopt(key, &read, &self.values) {
             // A revision does not tell a deleted item from one that was never written.
-            true if read.revision().is_some() => Ok(!read.is_absent()),
-            true => Ok(!read.context.has_seen_nothing()),
+            true if Revision::from_token(read.context.as_token()).is_some() => Ok(!read.values.is_empty()),
+            true => Ok(!read.values.is_empty() || !read.context.has_seen_nothing()),
             false => Err(LoadError::ForeignValue { key }),
         }
     }
 
-    async fn read(&self, key: u64) -> Result<Versions, ClientError> {
+    async fn read(&self, key: u64) -> Result<ItemRead, StoreError> {
         let address = self.items.borrow_mut().address(key);
-        with_retries(async || self.client.get(address.clone()).timeout(self.timeout).send().await).await
+        with_retries(async || self.store.get(address.clone(), self.timeout).await).await
     }
 }
 
 /// Sends a request until it succeeds, at most [`ATTEMPTS_MAX`] times.
-async fn with_retries<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+async fn with_retries<T>(request: impl AsyncFn() -> Result<T, StoreError>) -> Result<T, StoreError> {
     for _ in 1..ATTEMPTS_MAX {
         match request().await {
             Ok(done) => return Ok(done),

@@ -1,10 +1,10 @@
 //! The load-testing harness behind `quorate bench`.
 //!
 //! Users run it to find out whether a cluster can handle their traffic. Developers run it to find out whether a change
-//! made Quorate faster. Workers send requests through the Rust client and record the results.
+//! made Quorate faster. Workers send requests through one of the APIs and record the results.
 //!
 //! ```text
-//!   RunSettings --> run: workers --> Client --> cluster
+//!   RunSettings --> run: workers --> Store --> cluster
 //!                    |  schedule, keys, operations, values, verify
 //!                    v
 //!                RunReport (counts, latencies, timeline, processes) --> Report --> JSON, table, HTML, comparison
@@ -24,6 +24,7 @@
 //! | [`settings`] | Parameters of a run: operations, keys, concurrency or rate, and duration |
 //! | [`run`] | Execution of one run in this process |
 //! | [`multi_process`], `worker_share` | Runs with several client processes, and each one's share of the load |
+//! | [`store`] | The system under test, behind the native, HTTP, DynamoDB or S3 API |
 //! | `key_scan` | Passes over all keys before and after a run |
 //! | `worker` | Tasks that execute operations and record the results |
 //! | `schedule`, `timer` | Send times of requests, and a high-resolution timer |
@@ -76,6 +77,7 @@ pub mod report;
 pub mod report_file;
 pub mod run;
 pub mod settings;
+pub mod store;
 pub mod suite;
 pub mod values;
 pub mod verify;

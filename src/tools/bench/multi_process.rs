@@ -35,6 +35,7 @@ use crate::recorder::LatencyDetail;
 use crate::report::{MachineInfo, RunReport};
 use crate::run::{Preparation, measure, prepare, prepare_share, run};
 use crate::settings::RunSettings;
+use crate::store::{Endpoints, Store};
 use crate::totals::RunTotals;
 use crate::worker_share::WorkerShare;
 
@@ -58,6 +59,8 @@ struct WorkerAssignment {
     settings: RunSettings,
     share: WorkerShare,
     preparation: Preparation,
+    /// The servers and credentials of an API over HTTP. They pass through the pipe, where no other user can see them.
+    endpoints: Option<Endpoints>,
 }
 
 /// A message from a load generator worker process to its parent.
@@ -72,7 +75,7 @@ enum WorkerMessage {
 ///
 /// With one process, this is equivalent to [`prepare`] followed by [`run`].
 pub async fn run_multi_process(
-    client: &Client,
+    store: &Store,
     settings: &RunSettings,
     preparation: Preparation,
     worker_command: &WorkerCommand,
@@ -81,18 +84,18 @@ pub async fn run_multi_process(
 ) -> Result<RunReport, LoadError> {
     settings.check()?;
     if settings.processes == 1 {
-        let mut items = prepare(client, settings, preparation, observer).await?;
-        return run(client, settings, &mut items, monitored, observer).await;
+        let mut items = prepare(store, settings, preparation, observer).await?;
+        return run(store, settings, &mut items, monitored, observer).await;
     }
-    let mut workers = WorkerProcesses::start(settings, preparation, worker_command)?;
+    let mut workers = WorkerProcesses::start(settings, preparation, store.endpoints(), worker_command)?;
     let share = WorkerShare { index: 0, count: settings.processes };
     let mut aggregator = AggregatingObserver { observer, workers: &mut workers };
-    let mut items = prepare_share(client, settings, share, preparation, &mut aggregator).await?;
+    let mut items = prepare_share(store, settings, share, preparation, &mut aggregator).await?;
     workers.wait_ready().await?;
     workers.send_go()?;
     let mut aggregator = AggregatingObserver { observer, workers: &mut workers };
     let mut totals =
-        measure(client, settings, &mut items, LatencyDetail::Distributions, monitored, &mut aggregator).await?;
+        measure(store, settings, &mut items, LatencyDetail::Distributions, monitored, &mut aggregator).await?;
     for other in workers.collect_totals().await? {
         totals.merge(other);
     }
@@ -100,12 +103,19 @@ pub async fn run_multi_process(
 }
 
 /// Runs a worker process: reads its assignment from standard input, generates the load and reports to the parent.
-pub async fn run_worker(client: &Client) -> Result<(), LoadError> {
+///
+/// `client` is needed only for the native API.
+pub async fn run_worker(client: Option<&Client>) -> Result<(), LoadError> {
     let assignment = next_line().await?;
-    let WorkerAssignment { settings, share, preparation } =
+    let WorkerAssignment { settings, share, preparation, endpoints } =
         serde_json::from_str(&assignment).map_err(|error| ipc_error("the assignment", error.into()))?;
+    let store = &match (endpoints, client) {
+        (Some(endpoints), _) => Store::web(&endpoints)?,
+        (None, Some(client)) => Store::native(client),
+        (None, None) => return Err(ipc_error("the endpoints", io::ErrorKind::InvalidInput.into())),
+    };
     let mut sender = ProgressSender;
-    let mut items = prepare_share(client, &settings, share, preparation, &mut sender).await?;
+    let mut items = prepare_share(store, &settings, share, preparation, &mut sender).await?;
     send_message(&WorkerMessage::Ready)?;
     let line = next_line().await?;
     if line.trim_end() != GO {
@@ -119,7 +129,7 @@ pub async fn run_worker(client: &Client) -> Result<(), LoadError> {
         io::copy(&mut io::stdin().lock(), &mut io::sink()).unwrap_or_default();
         std::process::exit(1);
     });
-    let totals = measure(client, &settings, &mut items, LatencyDetail::Distributions, &[], &mut sender).await?;
+    let totals = measure(store, &settings, &mut items, LatencyDetail::Distributions, &[], &mut sender).await?;
     send_message(&WorkerMessage::Done(Box::new(totals)))
 }
 
@@ -191,6 +201,7 @@ impl WorkerProcesses {
     fn start(
         settings: &RunSettings,
         preparation: Preparation,
+        endpoints: Option<&Endpoints>,
         worker_command: &WorkerCommand,
     ) -> Result<Self, LoadError> {
         let (tx, messages) = unbounded_channel();
@@ -204,7 +215,8 @@ impl WorkerProcesses {
         };
         for index in 1..settings.processes {
             let share = WorkerShare { index, count: settings.processes };
-            let assignment = WorkerAssignment { settings: settings.clone(), share, preparation };
+            let assignment =
+                WorkerAssignment { settings: settings.clone(), share, preparation, endpoints: endpoints.cloned() };
             let process = WorkerProcess::start(index, worker_command, &assignment, tx.clone())?;
             workers.processes.push(process);
         }

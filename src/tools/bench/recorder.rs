@@ -9,6 +9,9 @@ use crate::operations::OpKind;
 use crate::report::{LATENCY_MAX_US, LatencyDistribution, OpStats, SecondStats, VersionStats};
 use crate::schedule::SendSlot;
 
+/// The number of distinct error names per operation type, which a server could otherwise raise without limit.
+const ERROR_NAMES_MAX: usize = 64;
+
 /// The way a benchmark paces its requests: a closed loop sends after each reply, and an open loop sends on a schedule.
 ///
 /// Only an open loop records service time separately, because its actual and intended send times can differ.
@@ -28,23 +31,23 @@ pub(crate) enum LatencyDetail {
 
 /// The timing and outcome of a completed benchmark operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CompletedOp {
+pub(crate) struct CompletedOp<'a> {
     pub(crate) kind: OpKind,
     pub(crate) slot: SendSlot,
     /// The time at which the request was actually sent.
     pub(crate) sent: Instant,
     pub(crate) completed: Instant,
-    pub(crate) outcome: OpOutcome,
+    pub(crate) outcome: OpOutcome<'a>,
 }
 
 /// The outcome of a completed benchmark operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum OpOutcome {
+pub(crate) enum OpOutcome<'a> {
     Success,
     /// The cluster served a conditional write and did not apply it, which is not an error.
     ConditionFailed,
     /// The operation failed with the named error.
-    Error(&'static str),
+    Error(&'a str),
 }
 
 /// A collector of the latencies and errors of one load generator process.
@@ -63,7 +66,7 @@ pub(crate) struct Recorder {
 struct OpHistograms {
     latency: Histogram<u64>,
     service: Histogram<u64>,
-    errors: BTreeMap<&'static str, u64>,
+    errors: BTreeMap<String, u64>,
     failed_conditions: u64,
 }
 
@@ -87,7 +90,7 @@ impl Recorder {
     }
 
     /// Records the latency and outcome of a completed operation.
-    pub(crate) fn record(&mut self, op: CompletedOp) {
+    pub(crate) fn record(&mut self, op: CompletedOp<'_>) {
         let CompletedOp { kind, slot, sent, completed, outcome } = op;
         let is_error = matches!(outcome, OpOutcome::Error(_));
         let latency = micros(slot.intended, completed);
@@ -109,7 +112,10 @@ impl Recorder {
         match outcome {
             OpOutcome::Success => {}
             OpOutcome::ConditionFailed => counts.failed_conditions += 1,
-            OpOutcome::Error(name) => *counts.errors.entry(name).or_default() += 1,
+            OpOutcome::Error(name) => {
+                let has_room = counts.errors.len() < ERROR_NAMES_MAX || counts.errors.contains_key(name);
+                *counts.errors.entry(if has_room { name } else { "other" }.to_owned()).or_default() += 1;
+            }
         }
     }
 
@@ -138,7 +144,6 @@ impl Recorder {
                 LoopKind::Closed => latency.clone(),
                 LoopKind::Open => LatencyDistribution::from_histogram(&service),
             };
-            let errors = errors.into_iter().map(|(name, count)| (name.to_owned(), count)).collect();
             Some((
                 kind.name().to_owned(),
                 OpStats { count: latency.count(), errors, failed_conditions, latency, service },
@@ -231,7 +236,7 @@ mod tests {
 
     use super::*;
 
-    fn completed_op(started_at: Instant, intended_ms: u64, sent_ms: u64, completed_ms: u64) -> CompletedOp {
+    fn completed_op(started_at: Instant, intended_ms: u64, sent_ms: u64, completed_ms: u64) -> CompletedOp<'static> {
         let at = |ms| started_at + Duration::from_millis(ms);
         let slot = SendSlot { intended: at(intended_ms), taken: at(sent_ms), is_measured: true };
         CompletedOp {

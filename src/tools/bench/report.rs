@@ -3,8 +3,10 @@
 //! Latency distributions are stored as histograms, which unlike percentiles can be merged across processes and time.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use hdrhistogram::Histogram;
+use quorate_protocol::types::plural;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::RunSettings;
@@ -48,8 +50,8 @@ pub struct MachineInfo {
     pub kernel: String,
 }
 
-/// The size and settings of a benchmarked cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The size and settings of a benchmarked cluster. It has no nodes if only the URLs of an API were known.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterInfo {
     /// Number of cluster members.
     pub nodes: usize,
@@ -195,6 +197,30 @@ pub struct ScheduleStats {
     pub late_max_us: u64,
     /// Number of requests that were due during the measurement but still unsent when it ended.
     pub unsent: u64,
+}
+
+impl fmt::Display for ClusterInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions } = self;
+        if *nodes == 0 {
+            return f.write_str("the servers at --endpoint");
+        }
+        write!(
+            f,
+            "{} of version {}, {}, N={replicas} R={read_quorum} W={write_quorum}, durability {}",
+            plural(nodes, "node"),
+            versions.join(" and "),
+            plural(partitions, "partition"),
+            durability.join(" and ")
+        )
+    }
+}
+
+impl fmt::Display for VerificationStats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { checked, wrong, stale, lost } = self;
+        write!(f, "checked {}: {wrong} wrong, {stale} stale, {} lost", plural(checked, "read"), plural(lost, "write"))
+    }
 }
 
 impl LatencyDistribution {

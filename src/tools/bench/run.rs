@@ -14,7 +14,6 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use quorate_client::Client;
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::background_load;
@@ -30,6 +29,7 @@ use crate::resource_usage::UsageTracker;
 use crate::rng::WorkloadRng;
 use crate::schedule::{Arrivals, Scheduler};
 use crate::settings::RunSettings;
+use crate::store::Store;
 use crate::timer::{PreciseTimer, WAKE_INTERVAL_MIN};
 use crate::totals::RunTotals;
 use crate::values::ValueGenerator;
@@ -63,32 +63,32 @@ enum RngStream {
 /// The returned state can be reused by consecutive runs with the same table, key count, items per key and `verify`
 /// setting. Must be awaited on the client's `current_thread` runtime.
 pub async fn prepare(
-    client: &Client,
+    store: &Store,
     settings: &RunSettings,
     preparation: Preparation,
     observer: &mut dyn RunObserver,
 ) -> Result<SharedItemState, LoadError> {
-    prepare_share(client, settings, WorkerShare::ALL, preparation, observer).await
+    prepare_share(store, settings, WorkerShare::ALL, preparation, observer).await
 }
 
 /// Executes one benchmark run in this process. See [`multi_process`](crate::multi_process) for several processes.
 ///
 /// Must be awaited on the client's `current_thread` runtime, which must be otherwise idle.
 pub async fn run(
-    client: &Client,
+    store: &Store,
     settings: &RunSettings,
     items: &mut SharedItemState,
     monitored: &[MonitoredProcess],
     observer: &mut dyn RunObserver,
 ) -> Result<RunReport, LoadError> {
-    let totals = measure(client, settings, items, LatencyDetail::Percentiles, monitored, observer).await?;
+    let totals = measure(store, settings, items, LatencyDetail::Percentiles, monitored, observer).await?;
     Ok(totals.into_run(settings, MachineInfo::detect().cores))
 }
 
 /// Prepares the benchmark keys assigned to one load generator process, by writing them or by reading their causal
 /// contexts.
 pub(crate) async fn prepare_share(
-    client: &Client,
+    store: &Store,
     settings: &RunSettings,
     share: WorkerShare,
     preparation: Preparation,
@@ -96,7 +96,7 @@ pub(crate) async fn prepare_share(
 ) -> Result<SharedItemState, LoadError> {
     settings.check()?;
     let items = SharedItemState(Rc::new(RefCell::new(ItemState::new(settings, share)?)));
-    let scan = new_key_scan(client, settings, &items);
+    let scan = new_key_scan(store, settings, &items);
     let work = async {
         match preparation {
             Preparation::Load => scan.load(observer).await?,
@@ -108,9 +108,9 @@ pub(crate) async fn prepare_share(
     Ok(items)
 }
 
-fn new_key_scan(client: &Client, settings: &RunSettings, items: &SharedItemState) -> Rc<KeyScan> {
+fn new_key_scan(store: &Store, settings: &RunSettings, items: &SharedItemState) -> Rc<KeyScan> {
     Rc::new(KeyScan {
-        client: client.clone(),
+        store: store.clone(),
         timeout: settings.timeout,
         items: items.0.clone(),
         values: ValueGenerator::new(settings.value),
@@ -132,7 +132,7 @@ fn stream_rng(settings: &RunSettings, share: WorkerShare, stream: RngStream) -> 
 ///
 /// The future is boxed, so that it is compiled in this crate instead of the less optimized command line.
 pub(crate) fn measure<'a>(
-    client: &'a Client,
+    store: &'a Store,
     settings: &'a RunSettings,
     items: &'a mut SharedItemState,
     detail: LatencyDetail,
@@ -145,12 +145,12 @@ pub(crate) fn measure<'a>(
         if let Some(verifier) = items.0.borrow_mut().verifier_mut() {
             verifier.take_results();
         }
-        LocalSet::new().run_until(measure_local(client, settings, items, detail, monitored, observer)).await
+        LocalSet::new().run_until(measure_local(store, settings, items, detail, monitored, observer)).await
     })
 }
 
 async fn measure_local(
-    client: &Client,
+    store: &Store,
     settings: &RunSettings,
     items: &SharedItemState,
     detail: LatencyDetail,
@@ -159,7 +159,7 @@ async fn measure_local(
 ) -> Result<RunTotals, LoadError> {
     let share = items.0.borrow().share;
     let times = RunTimes::from_now(settings);
-    let cx = Rc::new(new_worker_context(client, settings, items, detail, times));
+    let cx = Rc::new(new_worker_context(store, settings, items, detail, times));
     let mut workers = JoinSet::new();
     for worker in 0..share.portion_of(settings.in_flight) {
         let cx = cx.clone();
@@ -192,7 +192,8 @@ async fn measure_local(
     }
     let cx = Rc::into_inner(cx).expect("all worker tasks have finished");
     let mut totals = RunTotals { busy_us, ..collect_totals(cx, processes, warnings) };
-    let needs_contexts = settings.mix.has_writes() && !settings.blind && !settings.replace;
+    let needs_contexts =
+        settings.mix.has_writes() && !settings.blind && !settings.replace && settings.api.has_contexts();
     if needs_contexts && !items.0.borrow().caches_all_contexts() {
         totals.warnings.push(format!(
             "only {CONTEXTS_MAX} of {} keys fit in the context cache; writes to uncached keys read first",
@@ -200,7 +201,7 @@ async fn measure_local(
         ));
     }
     if settings.verify {
-        totals.counters.unreadable = new_key_scan(client, settings, items).verify(observer).await?;
+        totals.counters.unreadable = new_key_scan(store, settings, items).verify(observer).await?;
         let results = items.0.borrow_mut().verifier_mut().map(crate::verify::Verifier::take_results);
         let (verification, violations) = results.expect("a verified run has a verifier");
         (totals.verification, totals.violations) = (Some(verification), violations);
@@ -225,7 +226,7 @@ impl RunTimes {
 }
 
 fn new_worker_context(
-    client: &Client,
+    store: &Store,
     settings: &RunSettings,
     items: &SharedItemState,
     detail: LatencyDetail,
@@ -239,10 +240,10 @@ fn new_worker_context(
     let offered = pace.rate().unwrap_or_default();
     let seconds = settings.duration.as_secs();
     WorkerContext {
-        client: client.clone(),
+        store: store.clone(),
         timeout: settings.timeout,
         is_blind: settings.blind,
-        overwrites: settings.replace,
+        overwrites: settings.replace || !settings.api.has_contexts(),
         scheduler: Scheduler::new(arrivals, offered, times.started_at, times.measured_from, times.until),
         items: items.0.clone(),
         values: ValueGenerator::new(settings.value),
@@ -251,7 +252,6 @@ fn new_worker_context(
             value_rng: stream_rng(settings, share, RngStream::Values),
             mix: settings.mix,
             sampler: KeySampler::new(settings.keys, readable),
-            partitions: client.view().parameters.partitions.into(),
         }),
         recorder: RefCell::new(Recorder::new(kind, detail, times.started_at, times.measured_from, seconds)),
         counters: RefCell::new(WriteCounters::default()),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::contexts::KeyBitmap;
 use crate::error::SettingsError;
+use crate::store::Api;
 
 pub use crate::operations::OpMix;
 
@@ -24,6 +25,9 @@ pub const ITEMS_PER_KEY_MAX: u16 = RANGE_ITEMS_MAX;
 /// Maximum number of load generator processes.
 pub const PROCESSES_MAX: u16 = 64;
 
+/// Maximum size of a value in a DynamoDB item of 400 KiB, which also holds the key.
+const DYNAMODB_VALUE_BYTES_MAX: usize = 400 * 1024 - 64;
+
 /// Maximum number of keys with `--verify`, which needs 12 bytes of memory per key.
 pub const VERIFIED_KEYS_MAX: u64 = 50_000_000;
 
@@ -34,6 +38,9 @@ pub const VALUE_TAG_BYTES: usize = 32;
 /// The workload settings of one benchmark run. They are stored in the report so that the run can be reproduced.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunSettings {
+    /// The API that receives the requests.
+    #[serde(default)]
+    pub api: Api,
     /// Relative weights of the operation types.
     pub mix: OpMix,
     /// The distribution from which keys are sampled.
@@ -145,8 +152,9 @@ impl RunSettings {
             (false, false) => "",
         };
         let is_linearizable = TableName::new(self.table.clone().into()).is_ok_and(|table| table.is_linearizable());
-        let table = if is_linearizable { " linearizable" } else { "" };
-        format!("{} {size}{group}{keys}{write_mode}{table}, {pace}", self.mix)
+        let table = if is_linearizable && self.api.has_contexts() { " linearizable" } else { "" };
+        let api = if self.api == Api::Native { String::new() } else { format!("{}: ", self.api) };
+        format!("{api}{} {size}{group}{keys}{write_mode}{table}, {pace}", self.mix)
     }
 
     /// Validates the benchmark settings.
@@ -173,6 +181,9 @@ impl RunSettings {
 
     fn check_table(&self) -> Result<(), SettingsError> {
         let table = TableName::new(Bytes::copy_from_slice(self.table.as_bytes()))?;
+        if !self.api.has_contexts() {
+            return self.check_aws();
+        }
         if table.is_linearizable() && self.blind {
             return Err(SettingsError::field("blind", "a .cas table has no siblings; omit --blind or use --replace"));
         }
@@ -185,10 +196,24 @@ impl RunSettings {
         Ok(())
     }
 
+    fn check_aws(&self) -> Result<(), SettingsError> {
+        if self.blind {
+            return Err(SettingsError::field("blind", format!("the {} API has no siblings; omit --blind", self.api)));
+        }
+        if self.api == Api::S3 && self.mix.add > 0 {
+            return Err(SettingsError::field("mix", "the s3 API has no counters; remove add"));
+        }
+        Ok(())
+    }
+
     fn check_value(&self) -> Result<(), SettingsError> {
         let (min, max) = (self.value.min(), self.value.max());
-        if max > VALUE_BYTES_MAX {
-            let reason = format!("a value of {max} bytes is too large; the limit is {VALUE_BYTES_MAX}");
+        let limit = match self.api {
+            Api::Native | Api::Http | Api::S3 => VALUE_BYTES_MAX,
+            Api::DynamoDb => DYNAMODB_VALUE_BYTES_MAX,
+        };
+        if max > limit {
+            let reason = format!("a value of {max} bytes is too large; the limit is {limit}");
             return Err(SettingsError::field("value-size", reason));
         }
         if min > max {

@@ -17,6 +17,7 @@ use quorate_client::REQUEST_TIMEOUT;
 use crate::operations::OpMix;
 use crate::report::RunReport;
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
+use crate::store::Api;
 
 /// Parameters of the standard benchmark suite: value sizes, concurrency levels and durations.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,6 +109,7 @@ impl Suite {
 
     fn settings(&self, size: usize, mix: OpMix, pace: Pacing, in_flight: usize) -> RunSettings {
         RunSettings {
+            api: Api::Native,
             mix,
             keys: KeyDistribution::Uniform,
             key_count: self.keys,

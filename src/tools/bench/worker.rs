@@ -7,37 +7,25 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ClientError, Context, Versions};
 use quorate_protocol::types::Address;
 
+use crate::error::StoreError;
 use crate::item_state::{ItemState, SampledKey};
 use crate::keys::KeySampler;
 use crate::operations::{OpKind, OpMix};
 use crate::recorder::{CompletedOp, OpOutcome, Recorder};
 use crate::rng::WorkloadRng;
 use crate::schedule::{Scheduler, SendSlot};
+use crate::store::{ItemRead, Store, WriteMode};
 use crate::values::{ValueGenerator, ValueTag};
 use crate::verify::WriteKind;
 
 /// Maximum number of items per benchmark scan or range read, as in YCSB.
 const SCAN_KEYS_MAX: u16 = 100;
 
-/// The choice of which existing versions a benchmark write replaces.
-enum WriteMode {
-    /// A write that replaces the versions covered by the given causal context, which comes from an earlier read or
-    /// write.
-    WithContext(Context),
-    /// Replaces the versions that the coordinator finds with a quorum read.
-    Overwrite,
-    /// Replaces nothing and adds a sibling.
-    Blind,
-    /// Creates an item in a `.cas` table unless it exists.
-    IfAbsent,
-}
-
 /// State shared by all worker tasks of a load generator process.
 pub(crate) struct WorkerContext {
-    pub(crate) client: Client,
+    pub(crate) store: Store,
     pub(crate) timeout: Duration,
     pub(crate) is_blind: bool,
     pub(crate) overwrites: bool,
@@ -58,8 +46,6 @@ pub(crate) struct OpGenerator {
     pub(crate) value_rng: WorkloadRng,
     pub(crate) mix: OpMix,
     pub(crate) sampler: KeySampler,
-    /// Number of partitions. Each scan starts at a random one.
-    pub(crate) partitions: u64,
 }
 
 /// Counters of how often a benchmark had to deviate from the requested workload, for example by picking another key to
@@ -77,7 +63,7 @@ pub(crate) struct WriteCounters {
 }
 
 /// The actual send time and the outcome of a benchmark operation.
-type OpResult = (Instant, Result<(), ClientError>);
+type OpResult = (Instant, Result<(), StoreError>);
 
 impl WorkerContext {
     /// Executes operations as they become due, until the run ends.
@@ -97,10 +83,10 @@ impl WorkerContext {
                 OpKind::Insert => self.insert(slot).await,
                 OpKind::Add => self.add(slot).await,
             };
-            let outcome = match result {
+            let outcome = match &result {
                 Ok(()) => OpOutcome::Success,
-                Err(ClientError::ConditionFailed(_)) => OpOutcome::ConditionFailed,
-                Err(error) => OpOutcome::Error(error_name(&error)),
+                Err(StoreError::ConditionFailed) => OpOutcome::ConditionFailed,
+                Err(error) => OpOutcome::Error(error.name()),
             };
             self.recorder.borrow_mut().record(CompletedOp { kind, slot, sent, completed: Instant::now(), outcome });
         }
@@ -122,9 +108,9 @@ impl WorkerContext {
     }
 
     /// Reads an item and, with `--verify`, checks the result.
-    async fn read(&self, slot: SendSlot, key: u64, address: Address) -> Result<Versions, ClientError> {
+    async fn read(&self, slot: SendSlot, key: u64, address: Address) -> Result<ItemRead, StoreError> {
         let min_acked = self.items.borrow().begin_read(key);
-        let read = self.client.get(address).timeout(self.timeout).send().await?;
+        let read = self.store.get(address, self.timeout).await?;
         self.items.borrow_mut().end_read(key, min_acked, &read, &self.values);
         self.recorder.borrow_mut().record_versions(slot, read.values.len());
         Ok(read)
@@ -146,7 +132,7 @@ impl WorkerContext {
             (Instant::now(), read.map(|read| WriteMode::WithContext(read.context)))
         };
         let result = match mode {
-            Ok(mode) => self.write(slot, key, address, change, &mode).await,
+            Ok(mode) => self.write(slot, key, address, change, mode).await,
             Err(error) => Err(error),
         };
         self.items.borrow_mut().release(key);
@@ -156,7 +142,7 @@ impl WorkerContext {
     async fn read_modify_write(&self, slot: SendSlot) -> OpResult {
         let (key, address) = self.claim_key(slot);
         let result = match self.read(slot, key, address.clone()).await {
-            Ok(read) => self.write(slot, key, address, WriteKind::Put, &WriteMode::WithContext(read.context)).await,
+            Ok(read) => self.write(slot, key, address, WriteKind::Put, WriteMode::WithContext(read.context)).await,
             Err(error) => Err(error),
         };
         self.items.borrow_mut().release(key);
@@ -170,12 +156,14 @@ impl WorkerContext {
             (number, key, items.address(key))
         };
         let mode = if address.table().is_linearizable() { WriteMode::IfAbsent } else { WriteMode::Blind };
-        let result = self.write(slot, key, address, WriteKind::Put, &mode).await;
-        let mut items = self.items.borrow_mut();
-        if let Err(ClientError::ConditionFailed(failure)) = &result {
-            // The search for the inserts of earlier runs stops at a long sequence of deleted items.
-            items.adopt(key, &failure.current, &self.values);
+        let result = self.write(slot, key, address.clone(), WriteKind::Put, mode).await;
+        // The search for the inserts of earlier runs stops at a long sequence of deleted items.
+        if matches!(result, Err(StoreError::ConditionFailed))
+            && let Ok(current) = self.store.get(address, self.timeout).await
+        {
+            self.items.borrow_mut().adopt(key, &current, &self.values);
         }
+        let mut items = self.items.borrow_mut();
         items.release(key);
         // Complete failed inserts too, or later keys would never become readable. Reading an absent key is valid.
         let readable = items.end_insert(number);
@@ -186,7 +174,7 @@ impl WorkerContext {
 
     async fn add(&self, slot: SendSlot) -> OpResult {
         let address = self.items.borrow().counter_address();
-        (slot.taken, self.client.add(address, 1).timeout(self.timeout).send().await.map(drop))
+        (slot.taken, self.store.add(address, self.timeout).await)
     }
 
     /// Reads consecutive items of one key and, with `--verify`, checks the result.
@@ -196,31 +184,22 @@ impl WorkerContext {
             let key = items.sample(&generator.sampler, &mut generator.rng);
             (items.begin_range(key), items.address(key), sample_scan_length(&mut generator.rng))
         };
-        let page = self.client.range(first).limit(limit).timeout(self.timeout).send().await;
+        let page = self.store.range(first, limit, self.timeout).await;
         if let Ok(page) = &page {
             self.items.borrow_mut().end_range(min_acked_by_key, page, &self.values);
             let mut recorder = self.recorder.borrow_mut();
-            page.items.iter().for_each(|item| recorder.record_versions(slot, item.versions.values.len()));
+            page.items.iter().for_each(|(_, item)| recorder.record_versions(slot, item.values.len()));
         }
         (slot.taken, page.map(drop))
     }
 
     async fn scan(&self, slot: SendSlot) -> OpResult {
-        let (skipped, limit) = {
-            let OpGenerator { rng, partitions, .. } = &mut *self.generator.borrow_mut();
-            (rng.below(*partitions), sample_scan_length(rng))
+        let (position, limit) = {
+            let rng = &mut self.generator.borrow_mut().rng;
+            (rng.below(self.items.borrow().key_count()), sample_scan_length(rng))
         };
         let table = self.items.borrow().table().clone();
-        let mut scan = self.client.scan(Some(&table)).skip_partitions(usize::try_from(skipped).unwrap_or(0));
-        let listing = async {
-            for _ in 0..limit {
-                if scan.next().await?.is_none() {
-                    break;
-                }
-            }
-            Ok(())
-        };
-        (slot.taken, listing.await)
+        (slot.taken, self.store.scan(&table, position, limit, self.timeout).await.map(drop))
     }
 
     /// Picks a random key to write and marks it as having a write in flight.
@@ -247,29 +226,20 @@ impl WorkerContext {
         key: u64,
         address: Address,
         change: WriteKind,
-        mode: &WriteMode,
-    ) -> Result<(), ClientError> {
+        mode: WriteMode,
+    ) -> Result<(), StoreError> {
         let number = self.items.borrow_mut().begin_write(key, change);
-        let put = match change {
-            WriteKind::Put => self.client.put(address, self.value(key, number)),
-            WriteKind::Delete => self.client.delete(address),
-        };
-        let put = match mode {
-            WriteMode::WithContext(context) => put.context(context),
-            WriteMode::Overwrite => put,
-            WriteMode::Blind => put.sibling(),
-            WriteMode::IfAbsent => put.if_absent(),
-        };
-        let written = put.timeout(self.timeout).send().await;
+        let value = (change == WriteKind::Put).then(|| self.value(key, number));
+        let written = self.store.write(&self.store.new_write(address, value, mode), self.timeout).await;
         let mut items = self.items.borrow_mut();
         items.end_write(key, number, written.is_ok());
         let written = written.inspect_err(|_| items.forget_context(key))?;
         match self.is_blind {
             // A later run that uses contexts must read the siblings first.
             true => items.forget_context(key),
-            false => items.store_context(key, &written.context, usize::from(written.versions)),
+            false => items.store_context(key, &written.context, written.versions),
         }
-        self.recorder.borrow_mut().record_versions(slot, usize::from(written.versions));
+        self.recorder.borrow_mut().record_versions(slot, written.versions);
         Ok(())
     }
 
@@ -286,29 +256,4 @@ impl WorkerContext {
 /// Returns a random number of items for a scan or range read.
 fn sample_scan_length(rng: &mut WorkloadRng) -> u16 {
     1 + u16::try_from(rng.below(SCAN_KEYS_MAX.into())).unwrap_or(0)
-}
-
-/// Returns the name under which reports count a client error.
-pub(crate) fn error_name(error: &ClientError) -> &'static str {
-    match error {
-        ClientError::Rejected { failure, .. } | ClientError::Local(failure) => failure.code.as_str(),
-        ClientError::ConditionFailed(_) => "condition_failed",
-        ClientError::OutcomeUnknown { .. } | ClientError::Unconfirmed { .. } => "outcome_unknown",
-        ClientError::TableKind(_) => "bad_input",
-        ClientError::NoResponse { .. } => "no_response",
-        ClientError::Corrupt { .. } => "corrupt",
-        ClientError::Malformed { .. } => "malformed",
-        ClientError::TooLarge { .. } => "too_large",
-        ClientError::Tls(_)
-        | ClientError::Bind(_)
-        | ClientError::NoNodes
-        | ClientError::Unreachable { .. }
-        | ClientError::Session { .. }
-        | ClientError::Layout { .. }
-        | ClientError::Metadata { .. }
-        | ClientError::NoSuchNode(_) => "unreachable",
-        ClientError::Cursor(_) => "cursor",
-        ClientError::Record(_) | ClientError::Cell(_) => "model",
-        ClientError::Expiry(_) => "expiry",
-    }
 }

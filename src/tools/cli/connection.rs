@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientError, ClientOptions};
 use quorate_config::profile::PROFILE_PATH;
 use quorate_config::{PROFILE_VARIABLE, Profile};
-use quorate_pki::{CertTime, Credentials};
+use quorate_pki::{CertTime, Credentials, Role};
+use quorate_protocol::wire::{Failure, FailureCode};
 use tracing_subscriber::EnvFilter;
 
 /// The environment variable that sets the log filter of client commands, as in `QUORATE_LOG=debug`.
@@ -42,10 +43,15 @@ impl Connector {
         (is_default && profile.exists() && Profile::discover(None).is_ok()).then(|| Self::new(Some(profile)))
     }
 
+    /// Loads the client configuration file.
+    pub(super) fn profile(&self) -> anyhow::Result<Profile> {
+        Ok(Profile::discover(self.profile.as_deref())?)
+    }
+
     /// Loads the client configuration file and its certificate, and returns the connection options. `timeout` overrides
     /// the timeout in the file.
     pub(super) fn options(&self, timeout: Option<Duration>) -> anyhow::Result<ClientOptions> {
-        let profile = Profile::discover(self.profile.as_deref())?;
+        let profile = self.profile()?;
         let credentials = Credentials::load_at(&profile.tls, CertTime::now())
             .context("cannot load the certificate of the client profile")?;
         let mut options = ClientOptions::new(profile.nodes, credentials);
@@ -53,6 +59,20 @@ impl Connector {
         options.quorums.read = profile.read_quorum;
         options.quorums.write = profile.write_quorum;
         Ok(options)
+    }
+
+    /// Like [`Self::with_client`], for a command that needs the profile of an administrator.
+    pub(super) fn with_admin_client<T>(
+        &self,
+        work: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let dev_admin = self.dev_admin();
+        let connector = dev_admin.as_ref().unwrap_or(self);
+        if !matches!(connector.options(None)?.credentials.identity().role, Role::Admin(_)) {
+            let text = "this command needs the profile of an administrator, such as --profile certs/admin.toml";
+            return Err(ClientError::Local(Failure::new(FailureCode::NotAllowed, text)).into());
+        }
+        connector.with_client(None, work)
     }
 
     /// Connects a client, runs `work` with it, and closes the connections.

@@ -81,7 +81,6 @@ pub(crate) fn default_nodes(options: &Options) -> LocalClusterOptions {
     LocalClusterOptions {
         server: Some(options.server.clone()),
         dir: Some(options.dir.clone()),
-        durability: "sync".to_owned(),
         ..LocalClusterOptions::default()
     }
 }

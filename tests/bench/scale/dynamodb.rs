@@ -5,14 +5,12 @@
 
 use std::cell::Cell;
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::time::{Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use quorate_bench::cluster::LocalClusterOptions;
-use ring::digest::{SHA256, digest};
-use ring::hmac;
+use quorate_bench::store::Signer;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, default_nodes, wait_for};
@@ -34,32 +32,12 @@ const EXPIRED_ITEMS: u64 = 24_000;
 /// A connection to a node's DynamoDB listener, which signs its requests.
 struct SigningConnection {
     http: HttpConnection,
-    address: SocketAddr,
-    key_id: String,
-    secret: String,
+    signer: Signer,
 }
 
 impl SigningConnection {
     async fn call(&mut self, operation: &str, request: &Value) -> Result<Vec<u8>> {
-        const SIGNED: &str = "host;x-amz-date;x-amz-target";
-        let sha256 = |text: &str| hex(digest(&SHA256, text.as_bytes()).as_ref());
-        let sign = |key: Vec<u8>, text: &str| {
-            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
-        };
-        let body = request.to_string();
-        let date = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
-        let scope = format!("{}/us-east-1/dynamodb/aws4_request", &date[..8]);
-        let headers = format!("x-amz-date:{date}\nx-amz-target:DynamoDB_20120810.{operation}\n");
-        let canonical = format!("POST\n/\n\nhost:{}\n{headers}\n{SIGNED}\n{}", self.address, sha256(&body));
-        let key = scope.split('/').fold(format!("AWS4{}", self.secret).into_bytes(), sign);
-        let signature = hex(&sign(key, &format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", sha256(&canonical))));
-        let headers = format!(
-            "{}content-type: application/x-amz-json-1.0\r\nauthorization: AWS4-HMAC-SHA256 Credential={}/{scope}, \
-             SignedHeaders={SIGNED}, Signature={signature}\r\n",
-            headers.replace('\n', "\r\n"),
-            self.key_id
-        );
-        Ok(self.http.send("POST", "/", &headers, body.as_bytes()).await?.body)
+        self.http.dynamodb(&self.signer, operation, request.to_string().as_bytes()).await
     }
 
     /// Creates a table. `features` has further parameters of the request.
@@ -139,12 +117,12 @@ impl Worker {
 
 async fn start(options: &Options) -> Result<(Cluster, Vec<Worker>)> {
     let cluster = Cluster::start(&LocalClusterOptions { dynamodb: true, ..default_nodes(options) }).await?;
-    let (key_id, secret) = cluster.nodes.create_access_key().await?;
+    let key = cluster.nodes.create_access_key().await?;
     let mut workers = Vec::new();
     for index in 0..IN_FLIGHT {
         let address = cluster.nodes.dynamodb_address(index % NODES);
         let http = HttpConnection::open(address, None).await?;
-        let dynamodb = SigningConnection { http, address, key_id: key_id.clone(), secret: secret.clone() };
+        let dynamodb = SigningConnection { http, signer: Signer::new(key.clone()) };
         workers.push(Worker { index: index as u64, native: cluster.http(index % NODES).await?, dynamodb });
     }
     Ok((cluster, workers))
@@ -434,7 +412,7 @@ async fn scan_cost(options: &Options) -> Result<()> {
     // The nodes may have closed the idle connections.
     for (_, workers) in &mut clusters {
         let connection = &mut workers[0].dynamodb;
-        connection.http = HttpConnection::open(connection.address, None).await?;
+        connection.http = HttpConnection::open(connection.http.peer_address()?, None).await?;
     }
     let mut costs = [Vec::new(), Vec::new()];
     for _ in 0..ROUNDS {

@@ -1,8 +1,10 @@
 //! A minimal HTTP/1.1 client, which takes little CPU time from the servers on the same machine.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use quorate_bench::store::Signer;
 use quorate_protocol::types::Address;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -10,6 +12,7 @@ use tokio::net::TcpStream;
 /// A persistent connection to a node's HTTP listener.
 pub(crate) struct HttpConnection {
     stream: BufReader<TcpStream>,
+    host: String,
     headers: String,
 }
 
@@ -19,10 +22,47 @@ impl HttpConnection {
         stream.set_nodelay(true)?;
         let authorization = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
         let headers = format!("host: {address}\r\n{authorization}");
-        Ok(Self { stream: BufReader::new(stream), headers })
+        Ok(Self { stream: BufReader::new(stream), host: address.to_string(), headers })
     }
 
-    /// Sends a request and returns the response body. Fails unless the status is 200, or 300 for siblings.
+    pub(crate) fn peer_address(&self) -> Result<SocketAddr> {
+        Ok(self.host.parse()?)
+    }
+
+    /// Sends a DynamoDB request and returns the response body.
+    pub(crate) async fn dynamodb(&mut self, signer: &Signer, operation: &str, body: &[u8]) -> Result<Vec<u8>> {
+        let headers = header_lines(&signer.sign_dynamodb(&self.host, operation, body));
+        Ok(self.send("POST", "/", &headers, body).await?.body)
+    }
+
+    /// Sends an S3 request and returns the response body.
+    pub(crate) async fn s3(&mut self, signer: &Signer, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
+        let headers = header_lines(&signer.sign_s3(&self.host, method, path));
+        Ok(self.send(method, path, &headers, body).await?.body)
+    }
+
+    /// Uploads an object, one chunk per `interval`.
+    pub(crate) async fn upload_paced(
+        &mut self,
+        signer: &Signer,
+        path: &str,
+        chunks: &[&[u8]],
+        interval: Duration,
+    ) -> Result<()> {
+        let headers = header_lines(&signer.sign_s3(&self.host, "PUT", path));
+        let head = self.head("PUT", path, &headers, chunks.iter().map(|chunk| chunk.len()).sum());
+        self.stream.write_all(head.as_bytes()).await?;
+        let mut ticks = tokio::time::interval(interval);
+        for chunk in chunks {
+            ticks.tick().await;
+            self.stream.write_all(chunk).await?;
+        }
+        let head = self.read_head().await?;
+        ensure!(head.split(' ').nth(1) == Some("200"), "PUT {path}: {head}");
+        Ok(())
+    }
+
+    /// Sends a request and returns the response body. Fails unless the status is 200, 204, or 300 for siblings.
     pub(crate) async fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
         Ok(self.send(method, path, "", body).await?.body)
     }
@@ -30,10 +70,10 @@ impl HttpConnection {
     /// Like [`Self::request`], with further header lines, and returns the whole response.
     pub(crate) async fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<HttpResponse> {
         let head = self.start_request(method, path, headers, body).await?;
-        let length = header(&head, "content-length")?;
+        let length = if head.starts_with("HTTP/1.1 204") { "0" } else { header(&head, "content-length")? };
         let mut body = vec![0; length.parse()?];
         self.stream.read_exact(&mut body).await?;
-        let is_success = matches!(head.split(' ').nth(1), Some("200" | "300"));
+        let is_success = matches!(head.split(' ').nth(1), Some("200" | "204" | "300"));
         ensure!(is_success, "{method} {path}: {head}{}", String::from_utf8_lossy(&body));
         Ok(HttpResponse { head, body })
     }
@@ -53,12 +93,19 @@ impl HttpConnection {
 
     /// Sends a request, and returns the head of its response.
     async fn start_request(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<String> {
-        let head =
-            format!("{method} {path} HTTP/1.1\r\n{}{headers}content-length: {}\r\n\r\n", self.headers, body.len());
+        let head = self.head(method, path, headers, body.len());
         self.stream.write_all(&[head.as_bytes(), body].concat()).await?;
+        self.read_head().await
+    }
+
+    fn head(&self, method: &str, path: &str, headers: &str, length: usize) -> String {
+        format!("{method} {path} HTTP/1.1\r\n{}{headers}content-length: {length}\r\n\r\n", self.headers)
+    }
+
+    async fn read_head(&mut self) -> Result<String> {
         let mut head = String::with_capacity(512);
         while !head.ends_with("\r\n\r\n") {
-            ensure!(self.stream.read_line(&mut head).await? > 0, "{method} {path}: the connection was closed");
+            ensure!(self.stream.read_line(&mut head).await? > 0, "{}: the connection was closed", self.host);
         }
         Ok(head)
     }
@@ -74,6 +121,10 @@ impl HttpResponse {
     pub(crate) fn header(&self, name: &str) -> Result<&str> {
         header(&self.head, name)
     }
+}
+
+fn header_lines(headers: &[(&str, String)]) -> String {
+    headers.iter().flat_map(|(name, value)| [name, ": ", value.as_str(), "\r\n"]).collect()
 }
 
 fn header<'a>(head: &'a str, name: &str) -> Result<&'a str> {

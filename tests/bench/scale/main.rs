@@ -34,7 +34,6 @@ mod ordered;
 mod previous;
 mod repair;
 mod requests;
-mod s3;
 mod slow_node;
 mod storage;
 

@@ -3,6 +3,7 @@
 //! Each build has three default nodes of its own, and their rounds alternate.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -10,11 +11,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use quorate_bench::cluster::LocalClusterOptions;
+use quorate_bench::store::Signer;
 
 use crate::cluster::{Cluster, Servers as _, default_nodes};
+use crate::http::HttpConnection;
 use crate::load::{Keys, closed_loop, fill, get, open_loop, p99_ms, scatter, value};
 use crate::requests::report_cpu;
-use crate::s3::{S3Connection, S3Endpoint};
 use crate::{KIB, MIB, Options, ROUNDS, median, mib, report, report_at_least};
 
 /// The share by which a result may be worse and still count as equal, because two runs of one build differ as much.
@@ -105,7 +107,8 @@ pub(crate) async fn large_objects(options: &Options) -> Result<()> {
 /// A cluster with one bucket, and the measurements of its rounds so far.
 struct ObjectWorkload {
     cluster: Cluster,
-    endpoint: S3Endpoint,
+    address: SocketAddr,
+    signer: Signer,
     body: Bytes,
     objects: u64,
     put_cpu_us: f64,
@@ -118,14 +121,14 @@ struct ObjectWorkload {
 
 impl ObjectWorkload {
     async fn new(cluster: Cluster) -> Result<Self> {
-        let (access_key, secret_key) = cluster.nodes.create_access_key().await?;
+        let signer = Signer::new(cluster.nodes.create_access_key().await?);
         let address = cluster.nodes.s3_addresses().next().context("the cluster has no nodes")?;
-        let endpoint = S3Endpoint { address, region: "us-east-1".to_owned(), access_key, secret_key };
-        S3Connection::open(&endpoint).await?.request("PUT", "/bench", &[]).await?;
+        HttpConnection::open(address, None).await?.s3(&signer, "PUT", "/bench", &[]).await?;
         cluster.wait_until_idle().await?;
         Ok(Self {
             cluster,
-            endpoint,
+            address,
+            signer,
             body: value(0, OBJECT_BYTES),
             objects: 0,
             put_cpu_us: 0.0,
@@ -140,11 +143,11 @@ impl ObjectWorkload {
         let count = options.scaled(OBJECTS_PER_ROUND);
         let numbers = self.objects..self.objects + count;
         self.objects = numbers.end;
-        let mut s3 = S3Connection::open(&self.endpoint).await?;
+        let mut http = HttpConnection::open(self.address, None).await?;
         let before = self.cluster.usage()?;
         for number in numbers.clone() {
             let started = Instant::now();
-            s3.request("PUT", &format!("/bench/{number}"), &[&self.body]).await?;
+            http.s3(&self.signer, "PUT", &format!("/bench/{number}"), &self.body).await?;
             self.upload_rates.push(OBJECT_BYTES as f64 / started.elapsed().as_secs_f64());
         }
         self.cluster.wait_until_idle().await?;
@@ -152,10 +155,10 @@ impl ObjectWorkload {
         self.put_cpu_us += used.cpu_us;
         self.written += used.written;
 
-        let mut s3 = S3Connection::open(&self.endpoint).await?;
+        let mut http = HttpConnection::open(self.address, None).await?;
         let before = self.cluster.usage()?;
         for number in (0..GETS_PER_OBJECT).flat_map(|_| numbers.clone()) {
-            let length = s3.request("GET", &format!("/bench/{number}"), &[]).await?;
+            let length = http.s3(&self.signer, "GET", &format!("/bench/{number}"), &[]).await?.len();
             ensure!(length == OBJECT_BYTES, "an object has {length} bytes");
         }
         self.get_cpu_us.push((self.cluster.usage()? - before).cpu_us / (GETS_PER_OBJECT * count) as f64);
@@ -171,10 +174,10 @@ impl ObjectWorkload {
         let stored_before = stored()?;
         let before = self.cluster.usage()?;
         let started = Instant::now();
-        let mut s3 = S3Connection::open(&self.endpoint).await?;
+        let mut http = HttpConnection::open(self.address, None).await?;
         let mut deleted = 0.0;
         for number in (0..self.objects).step_by(2) {
-            s3.request("DELETE", &format!("/bench/{number}"), &[]).await?;
+            http.s3(&self.signer, "DELETE", &format!("/bench/{number}"), &[]).await?;
             deleted += (nodes.len() * OBJECT_BYTES) as f64;
         }
         let mut freed = 0.0;
@@ -202,9 +205,10 @@ impl ObjectWorkload {
         for round in 0..ROUNDS {
             self.cluster.wait_until_idle().await?;
             alone.push(small_puts().await?);
-            let mut s3 = S3Connection::open(&self.endpoint).await?;
+            let mut http = HttpConnection::open(self.address, None).await?;
             let path = format!("/bench/paced-{round}");
-            let (p99, _) = tokio::try_join!(small_puts(), s3.request_paced("PUT", &path, &pieces, UPLOAD_INTERVAL))?;
+            let (p99, ()) =
+                tokio::try_join!(small_puts(), http.upload_paced(&self.signer, &path, &pieces, UPLOAD_INTERVAL))?;
             during.push(p99);
         }
         let alone = median(alone);

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::markup::{HtmlPage, escape, format_compact, format_millis};
-use crate::report::{Report, RunReport};
+use crate::report::{Report, RunReport, VerificationStats};
 
 /// Writes the summary table of the HTML report, with one row per benchmark run.
 pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
@@ -20,6 +20,7 @@ pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
         "p99.9 ms",
         "max ms",
         "errors",
+        "verified",
         "servers us/op",
         "clients us/op",
     ];
@@ -41,6 +42,8 @@ fn row(run: &RunReport) -> Vec<String> {
     }
     let errors: u64 = run.all().map_or(0, |all| all.errors.values().sum());
     cells.push(errors.to_string());
+    let verdict = |stats: VerificationStats| if stats.is_clean() { "passed" } else { "FAILED" };
+    cells.push(run.verification.map_or("-", verdict).to_owned());
     cells.push(or_dash(servers > 0.0, format_compact(servers)));
     cells.push(or_dash(clients > 0.0, format_compact(clients)));
     cells

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_client::{Cursor, RangeItem, Value};
-use quorate_protocol::types::{ActorId, Hlc, WallTime, WriteId};
-use quorate_protocol::version::Dot;
-
 use super::*;
 use crate::operations::OpMix;
 use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
+use crate::store::Api;
 use crate::values::ValueTag;
 
 fn settings(keys: u64) -> RunSettings {
     RunSettings {
+        api: Api::Native,
         mix: OpMix { put: 1, ..OpMix::default() },
         keys: KeyDistribution::Zipfian(0.99),
         key_count: keys,
@@ -119,31 +117,19 @@ fn range_verification_detects_missing_items() {
         let number = state.begin_write(key, WriteKind::Put);
         state.end_write(key, number, true);
         let bytes = values.tagged(ValueTag { key, sequence: number.unwrap() }, 100, state.arena());
-        let value = Value {
-            bytes,
-            dot: Dot::new(ActorId::new(1), 1),
-            write_id: WriteId::new(1),
-            written_at: WallTime::from_millis(1),
-            hlc: Hlc::ZERO,
-            expires_at: None,
-        };
-        RangeItem {
-            sort: state.address(key).sort().clone(),
-            versions: Versions { context: Context::none(), values: vec![value] },
-        }
+        (state.address(key).sort().clone(), ItemRead::from(Some(bytes)))
     };
-    let items: Vec<RangeItem> = (1..4).map(&mut written).collect();
-    let cursor = |sort: &Bytes| Some(Cursor::after(sort.clone()));
-    for (returned, next, stale) in [
-        (vec![0, 1, 2], None, 0),
-        (vec![0, 1], cursor(&items[1].sort), 0),
-        (vec![0, 1], None, 1),
-        (vec![1], cursor(&items[1].sort), 1),
-        (vec![], None, 3),
+    let items: Vec<_> = (1..4).map(&mut written).collect();
+    for (returned, has_more, stale) in [
+        (vec![0, 1, 2], false, 0),
+        (vec![0, 1], true, 0),
+        (vec![0, 1], false, 1),
+        (vec![1], true, 1),
+        (vec![], false, 3),
     ] {
         let min_acked_by_key = state.begin_range(1);
         assert_eq!(min_acked_by_key.len(), 3);
-        let page = Page { items: returned.iter().map(|at| items[*at].clone()).collect(), next };
+        let page = ItemPage { items: returned.iter().map(|at| items[*at].clone()).collect(), has_more };
         state.end_range(min_acked_by_key, &page, &values);
         let (found, _) = state.verifier_mut().unwrap().take_results();
         assert_eq!((found.stale, found.wrong), (stale, 0), "{returned:?}");
@@ -183,7 +169,7 @@ fn context_is_cached_until_siblings_appear_or_it_is_evicted() {
     assert_eq!(state.context(3), Some(token(b"one")));
     state.store_context(3, &token(b"two"), 2);
     assert_eq!(state.context(3), None, "the write's context does not cover the sibling");
-    let read = Versions { context: token(b"read"), values: Vec::new() };
+    let read = ItemRead { context: token(b"read"), values: Vec::new() };
     state.busy.set(3);
     state.offer_context(3, &read);
     assert_eq!(state.context(3), None, "a write is in flight");

@@ -6,9 +6,11 @@ use super::*;
 use crate::observer::RunPhase;
 use crate::operations::OpMix;
 use crate::settings::{KeyDistribution, Pacing, ValueSize};
+use crate::store::Api;
 
 fn settings(processes: u16) -> RunSettings {
     RunSettings {
+        api: Api::Native,
         mix: OpMix { get: 1, ..OpMix::default() },
         keys: KeyDistribution::Uniform,
         key_count: 100,
@@ -42,7 +44,7 @@ impl RunObserver for RecordingObserver {
 fn spawn_workers(processes: u16, script: &str) -> WorkerProcesses {
     let arguments = ["-c", script].map(Into::into).to_vec();
     let worker_command = WorkerCommand { program: "/bin/sh".into(), arguments };
-    WorkerProcesses::start(&settings(processes), Preparation::Load, &worker_command).expect("/bin/sh starts")
+    WorkerProcesses::start(&settings(processes), Preparation::Load, None, &worker_command).expect("/bin/sh starts")
 }
 
 #[tokio::test(flavor = "current_thread")]

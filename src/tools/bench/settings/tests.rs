@@ -4,6 +4,7 @@ use super::*;
 
 fn valid_settings() -> RunSettings {
     RunSettings {
+        api: Api::Native,
         mix: OpMix { get: 95, put: 5, ..OpMix::default() },
         keys: KeyDistribution::Zipfian(0.99),
         key_count: 20_000,

@@ -5,9 +5,11 @@ use std::time::Duration;
 use super::*;
 use crate::operations::OpMix;
 use crate::settings::{KeyDistribution, Pacing, ValueSize};
+use crate::store::Api;
 
 fn settings() -> RunSettings {
     RunSettings {
+        api: Api::Native,
         mix: OpMix { put: 1, ..OpMix::default() },
         keys: KeyDistribution::Uniform,
         key_count: 1000,

@@ -11,6 +11,7 @@ use quorate_bench::cluster::LocalClusterOptions;
 use quorate_bench::compare::{Comparison, Measurement, Metric, MetricComparison, RunComparison, Verdict};
 use quorate_bench::compare_builds::{ComparisonConfig, run_interleaved};
 use quorate_bench::report::{Report, RunReport};
+use quorate_bench::store::Store;
 use quorate_client::REQUEST_TIMEOUT;
 
 use super::super::connection::block_on;
@@ -51,7 +52,7 @@ pub(super) struct CompareArgs {
     /// Number of distinct keys when comparing executables [default: 100000].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2000..))]
     keys: Option<u64>,
-    /// Durability mode of the nodes when comparing executables [default: os].
+    /// Durability mode of the nodes when comparing executables [default: sync].
     #[arg(long, value_name = "MODE", value_parser = ["os", "interval", "sync"])]
     durability: Option<String>,
 }
@@ -119,7 +120,7 @@ impl CompareArgs {
         }
         let options = |server: &Path| LocalClusterOptions {
             server: Some(server.to_owned()),
-            durability: self.durability.clone().unwrap_or_else(|| "os".to_owned()),
+            durability: self.durability.clone().unwrap_or_else(|| "sync".to_owned()),
             ..LocalClusterOptions::default()
         };
         let (mut before, mut after) = (start(&options(&self.before)).await?, start(&options(&self.after)).await?);
@@ -131,7 +132,8 @@ impl CompareArgs {
         let mut pairs = Vec::new();
         for config in &configs {
             output::print_stderr(&format!("{} B: loading both clusters", config.value_bytes));
-            let clusters = [(&clients[0], &servers[0][..]), (&clients[1], &servers[1][..])];
+            let stores = clients.each_ref().map(Store::native);
+            let clusters = [(&stores[0], &servers[0][..]), (&stores[1], &servers[1][..])];
             let on_progress = |round| output::print_stderr(&format!("  {round} of {} rounds", config.rounds));
             let result = run_interleaved(config, clusters, on_progress).await;
             // Report a crashed server first, since it explains any other error.

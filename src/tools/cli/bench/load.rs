@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_bench::keys::ZIPF_EXPONENT;
 use quorate_bench::settings::{KeyDistribution, OpMix, Pacing, RunSettings, ValueSize};
+use quorate_bench::store::Api;
 use quorate_bench::ycsb::YcsbWorkload;
 use quorate_client::REQUEST_TIMEOUT;
 
@@ -20,9 +21,12 @@ const IN_FLIGHT_OPEN: usize = 1024;
 #[derive(Debug, Clone, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 pub(super) struct LoadArgs {
+    /// API that receives the requests: native (QUIC), http, dynamodb or s3.
+    #[arg(long, value_name = "API", default_value = "native", value_parser = parse_api)]
+    api: Api,
     /// Relative weights of the operations get, put, delete, scan, range, rmw (read-modify-write), insert and add, such
     /// as get=95,put=5. A range reads 1 to 100 consecutive items of one key, and a scan lists 1 to 100 item addresses.
-    /// An add increments one shared counter, and needs a .cas table.
+    /// An add increments one shared counter, and needs a .cas table or --api dynamodb.
     #[arg(long, value_name = "WEIGHTS", default_value = "get=50,put=50", conflicts_with = "workload")]
     mix: OpMix,
     /// YCSB workload, which sets the operations and key distribution: a (50% updates), b (5% updates), c (reads only),
@@ -78,8 +82,8 @@ pub(super) struct LoadArgs {
     /// Number of single-threaded client processes that share the load.
     #[arg(long, value_name = "N", default_value_t = 1)]
     processes: u16,
-    /// Table to read and write. The data is not deleted after the run. If the name ends in .cas, puts and deletes
-    /// are conditional on the last revision unless --replace is set, and inserts on the absence of the item.
+    /// Table or bucket to read and write. The data is not deleted after the run. If the name ends in .cas, puts and
+    /// deletes are conditional on the last revision unless --replace is set, and inserts on the absence of the item.
     #[arg(long, value_name = "TABLE", default_value = "bench")]
     table: String,
 }
@@ -105,6 +109,7 @@ impl LoadArgs {
         let half = usize::try_from(self.keys / 2).unwrap_or(usize::MAX);
         let in_flight = in_flight.min(half).max(usize::from(self.processes).max(1));
         let settings = RunSettings {
+            api: self.api,
             mix: self.workload.map_or(self.mix, YcsbWorkload::mix),
             keys: self.distribution.or(self.workload.map(YcsbWorkload::keys)).unwrap_or(KeyDistribution::Uniform),
             key_count: self.keys,
@@ -126,6 +131,12 @@ impl LoadArgs {
         settings.check().map_err(|error| UsageError(format!("--{error}")))?;
         Ok(settings)
     }
+}
+
+/// Parses the name of an API.
+fn parse_api(text: &str) -> Result<Api, String> {
+    let found = [Api::Native, Api::Http, Api::DynamoDb, Api::S3].into_iter().find(|api| api.to_string() == text);
+    found.ok_or_else(|| "unknown API; use native, http, dynamodb or s3".to_owned())
 }
 
 /// Parses the letter of a YCSB workload.

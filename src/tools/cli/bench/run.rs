@@ -12,12 +12,12 @@ use super::load::LoadArgs;
 use super::progress::ProgressDisplay;
 use super::report_output::OutputArgs;
 use super::table;
-use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_running_cluster};
+use super::target::{BenchTarget, TargetArgs};
 
 /// Run a workload and measure throughput, latency and resource usage.
 ///
-/// The target is the cluster in the client profile or, with --local, a temporary three-node cluster. All keys are
-/// written first. CPU and memory usage are measured for nodes on this machine.
+/// The target is the cluster in the client profile, the servers at --endpoint or, with --local, a temporary three-node
+/// cluster. All keys are written first. CPU and memory usage are measured for nodes on this machine.
 ///
 /// With --rate, latency is measured from each request's intended send time, so a stall affects every request that was
 /// due during it. Without --rate, a fixed number of requests is kept in flight, and the latencies do not reflect a
@@ -29,11 +29,8 @@ use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_runn
 pub(super) struct RunArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// Run against a temporary three-node cluster on this machine.
-    #[arg(long)]
-    local: bool,
     #[command(flatten)]
-    cluster: LocalClusterArgs,
+    target: TargetArgs,
     /// Reuse the keys of an earlier run: read them first instead of writing them.
     #[arg(long, visible_alias = "skip-load", conflicts_with = "local")]
     keep: bool,
@@ -49,21 +46,13 @@ pub(super) struct RunArgs {
 /// # Errors
 /// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
 pub(super) fn run(args: &RunArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let mut settings = args.load.to_settings()?;
-    if !args.local {
-        args.cluster.reject_if_set()?;
-    }
+    let settings = args.load.to_settings()?;
+    args.target.check(settings.api)?;
     args.output.check_writable()?;
-    let (cluster, runs) = if args.local {
-        with_local_cluster(&args.cluster.options(), settings.timeout, async |target| {
-            args.run_repetitions(target, &settings).await
-        })?
-    } else {
-        settings.timeout = connector.options(args.load.timeout)?.timeouts.request;
-        with_running_cluster(connector, args.load.timeout, async |target| {
-            args.run_repetitions(target, &settings).await
-        })?
-    };
+    let (cluster, runs) =
+        args.target.with_target(connector, settings, args.load.timeout, async |target, settings| {
+            args.run_repetitions(target, settings).await
+        })?;
     let report = Report::new(cluster, runs, BUILD.commit);
     args.output.publish(&report, table::render)
 }
@@ -72,7 +61,7 @@ impl RunArgs {
     /// Runs the workload `--repeat` times, each time with a different seed.
     async fn run_repetitions(
         &self,
-        target: &BenchTarget<'_>,
+        target: &BenchTarget,
         settings: &RunSettings,
     ) -> anyhow::Result<(ClusterInfo, Vec<RunReport>)> {
         let mut runs = Vec::new();

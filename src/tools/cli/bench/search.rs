@@ -16,7 +16,7 @@ use super::load::{LoadArgs, parse_duration};
 use super::progress::ProgressDisplay;
 use super::report_output::OutputArgs;
 use super::table;
-use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_running_cluster};
+use super::target::{BenchTarget, TargetArgs};
 
 /// Find the highest request rate at which p99 latency stays within a limit.
 ///
@@ -43,13 +43,10 @@ pub(super) struct SearchArgs {
     /// Stop when the highest passing and lowest failing rates differ by at most this fraction.
     #[arg(long, value_name = "FRACTION", default_value_t = 0.05)]
     precision: f64,
-    /// Run against a temporary three-node cluster on this machine.
-    #[arg(long)]
-    local: bool,
     #[command(flatten)]
     load: LoadArgs,
     #[command(flatten)]
-    cluster: LocalClusterArgs,
+    target: TargetArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -59,16 +56,13 @@ pub(super) struct SearchArgs {
 /// # Errors
 /// Fails if the settings are invalid (before connecting), the cluster does not respond, or a file cannot be written.
 pub(super) fn run(args: &SearchArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let mut settings = args.to_settings()?;
+    let settings = args.to_settings()?;
+    args.target.check(settings.api)?;
     args.output.check_writable()?;
-    let (cluster, runs, best) = if args.local {
-        with_local_cluster(&args.cluster.options(), settings.timeout, async |target| {
-            args.search(target, &settings).await
-        })?
-    } else {
-        settings.timeout = connector.options(args.load.timeout)?.timeouts.request;
-        with_running_cluster(connector, args.load.timeout, async |target| args.search(target, &settings).await)?
-    };
+    let (cluster, runs, best) =
+        args.target.with_target(connector, settings, args.load.timeout, async |target, settings| {
+            args.search(target, settings).await
+        })?;
     let report = Report::new(cluster, runs, BUILD.commit);
     let bound = humantime::format_duration(args.p99);
     args.output.publish(&report, |report| {
@@ -84,9 +78,6 @@ pub(super) fn run(args: &SearchArgs, connector: &Connector) -> anyhow::Result<Co
 
 impl SearchArgs {
     fn to_settings(&self) -> anyhow::Result<RunSettings> {
-        if !self.local {
-            self.cluster.reject_if_set()?;
-        }
         if self.load.is_paced() {
             return Err(UsageError::for_argument(
                 "--rate",
@@ -109,7 +100,7 @@ impl SearchArgs {
 
     async fn search(
         &self,
-        target: &BenchTarget<'_>,
+        target: &BenchTarget,
         settings: &RunSettings,
     ) -> anyhow::Result<(ClusterInfo, Vec<RunReport>, Option<f64>)> {
         let slo = Slo::new(self.p99);

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_bench::cluster::LocalClusterOptions;
 use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::{Preparation, prepare, run as load};
 use quorate_bench::settings::RunSettings;
+use quorate_bench::store::Api;
 use quorate_bench::suite::Suite;
 
 use super::super::build_info::BUILD;
@@ -84,9 +84,8 @@ impl SuiteArgs {
             server: self.server.clone(),
             dir: self.dir.clone(),
         };
-        let options: LocalClusterOptions = local.options();
         let last = suite.sizes.last().copied().unwrap_or_default();
-        with_local_cluster(&options, quorate_client::REQUEST_TIMEOUT, async |target| {
+        with_local_cluster(&local, Api::Native, quorate_client::REQUEST_TIMEOUT, async |target| {
             let mut runs = Vec::new();
             if durability == "sync" {
                 runs.extend(run_series(target, vec![suite.sync_run(last)], repetition, counter).await?);
@@ -105,7 +104,7 @@ impl SuiteArgs {
 
 /// Executes a series of benchmark runs on the same table, writing the initial values only before the first run.
 async fn run_series(
-    target: &BenchTarget<'_>,
+    target: &BenchTarget,
     cases: Vec<(String, RunSettings)>,
     repetition: u64,
     counter: &mut RunCounter,
@@ -118,10 +117,10 @@ async fn run_series(
         display.finish();
         counter.announce(&name);
         if items.is_none() {
-            items = Some(prepare(target.client, &settings, Preparation::Load, &mut display).await?);
+            items = Some(prepare(&target.store, &settings, Preparation::Load, &mut display).await?);
         }
         if let Some(items) = &mut items {
-            let run = load(target.client, &settings, items, &target.monitored, &mut display).await?;
+            let run = load(&target.store, &settings, items, &target.monitored, &mut display).await?;
             runs.push(RunReport { name, ..run });
         }
     }

@@ -14,9 +14,7 @@ use std::fmt::Write as _;
 
 use quorate_bench::compare::BACKGROUND_LOAD_MAX;
 use quorate_bench::recovery::{Recovery, recoveries};
-use quorate_bench::report::{
-    ALL_OPERATIONS, ClusterInfo, LatencyDistribution, MachineInfo, OpStats, Report, RunReport,
-};
+use quorate_bench::report::{ALL_OPERATIONS, LatencyDistribution, MachineInfo, OpStats, Report, RunReport};
 use quorate_bench::settings::Pacing;
 use quorate_bench::ycsb::OpKind;
 use quorate_protocol::types::plural;
@@ -249,30 +247,16 @@ fn details(run: &RunReport) -> Vec<String> {
             schedule.unsent
         ));
     }
-    if let Some(verification) = &run.verification {
-        lines.push(format!(
-            "checked {}: {} wrong, {} stale, {} lost",
-            plural(verification.checked, "read"),
-            verification.wrong,
-            verification.stale,
-            plural(verification.lost, "write")
-        ));
-    }
+    lines.extend(run.verification.map(|verification| verification.to_string()));
     lines
 }
 
 /// Formats the cluster, machine and build that produced a report.
 pub(super) fn render_environment(report: &Report) -> String {
     let MachineInfo { cpu, cores, memory_bytes, kernel } = &report.machine;
-    let ClusterInfo { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions } = &report.cluster;
-    let (nodes, partitions) = (plural(nodes, "node"), plural(partitions, "partition"));
     let mut out = String::new();
-    let (durability, versions) = (durability.join(" and "), versions.join(" and "));
     let lines = [
-        format!(
-            "cluster: {nodes} of version {versions}, {partitions}, N={replicas} R={read_quorum} \
-             W={write_quorum}, durability {durability}"
-        ),
+        format!("cluster: {}", report.cluster),
         format!("machine: {cpu}, {}, {}, {kernel}", plural(cores, "core"), mebibytes(*memory_bytes)),
         format!("{}, {}", report.program, report.created_at),
     ];

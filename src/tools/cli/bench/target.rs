@@ -1,4 +1,4 @@
-//! The cluster under test: either an existing cluster or a temporary local one.
+//! The cluster under test: an existing cluster, the endpoints of an API, or a temporary local cluster.
 //!
 //! A local cluster is removed when the command finishes, fails, or receives SIGINT, SIGTERM or SIGHUP.
 
@@ -15,6 +15,7 @@ use quorate_bench::observer::{MonitoredProcess, RunObserver};
 use quorate_bench::report::{ClusterInfo, RunReport};
 use quorate_bench::run::Preparation;
 use quorate_bench::settings::RunSettings;
+use quorate_bench::store::{AccessKey, Api, Authentication, Endpoints, Store};
 use quorate_client::Client;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -27,7 +28,7 @@ use super::super::output;
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct LocalClusterArgs {
     /// Durability mode of the local cluster: os (no fsync), interval (periodic fsync) or sync (fsync before each
-    /// acknowledgment) [default: os].
+    /// acknowledgment) [default: sync].
     #[arg(long, value_name = "MODE", value_parser = ["os", "interval", "sync"])]
     pub(super) durability: Option<String>,
     /// Server executable for the local cluster, such as an older build [default: this executable].
@@ -40,19 +41,21 @@ pub(super) struct LocalClusterArgs {
 }
 
 impl LocalClusterArgs {
-    /// Converts the arguments to options for starting a local cluster.
-    pub(super) fn options(&self) -> LocalClusterOptions {
+    /// Converts the arguments to options for starting a local cluster that serves `api`.
+    pub(super) fn options(&self, api: Api) -> LocalClusterOptions {
         let default = LocalClusterOptions::default();
         LocalClusterOptions {
             dir: self.dir.clone(),
             server: self.server.clone(),
             durability: self.durability.clone().unwrap_or(default.durability),
+            s3: api == Api::S3,
+            dynamodb: api == Api::DynamoDb,
             ..default
         }
     }
 
     /// Rejects any flag that configures a local cluster. Called when `--local` is absent.
-    pub(super) fn reject_if_set(&self) -> Result<(), UsageError> {
+    fn reject_if_set(&self) -> Result<(), UsageError> {
         let Self { durability, server, dir } = self;
         let flags = [("--durability", durability.is_some()), ("--server", server.is_some()), ("--dir", dir.is_some())];
         match flags.iter().find(|(_, is_set)| *is_set) {
@@ -64,9 +67,121 @@ impl LocalClusterArgs {
     }
 }
 
-/// A connected cluster against which benchmarks can run.
-pub(super) struct BenchTarget<'a> {
-    pub(super) client: &'a Client,
+/// Command-line arguments that select the system under test.
+#[derive(Debug, Args)]
+pub(super) struct TargetArgs {
+    /// Run against a temporary three-node cluster on this machine.
+    #[arg(long, conflicts_with_all = ["endpoint", "ca", "region", "use_existing"])]
+    local: bool,
+    #[command(flatten)]
+    cluster: LocalClusterArgs,
+    /// URLs of the servers for --api, separated by commas. Any compatible server works. The credentials are taken from
+    /// QUORATE_TOKEN, or from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN [default for http: those
+    /// in the client profile].
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    #[expect(clippy::doc_markdown, reason = "this is help text")]
+    endpoint: Vec<String>,
+    /// PEM file of the CA that signed the certificates of https endpoints [default: the system's].
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Region in the signatures of the AWS APIs [default: from the environment, or us-east-1].
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// Write to the table or bucket even if a benchmark did not create it. Its items named like key-000000000042 are
+    /// overwritten.
+    #[arg(long)]
+    use_existing: bool,
+}
+
+impl TargetArgs {
+    /// Rejects flags that do not apply to the target or to `api`.
+    pub(super) fn check(&self, api: Api) -> Result<(), UsageError> {
+        if api == Api::Native && (!self.endpoint.is_empty() || self.ca.is_some() || self.region.is_some()) {
+            return Err(UsageError::for_argument("--api", &"--endpoint, --ca and --region need http, dynamodb or s3"));
+        }
+        if self.local { Ok(()) } else { self.cluster.reject_if_set() }
+    }
+
+    /// Connects to the system under test, creates the table, and runs `work`.
+    ///
+    /// Without a `timeout`, the settings get that of the client profile if the native API uses one.
+    pub(super) fn with_target<T>(
+        &self,
+        connector: &Connector,
+        mut settings: RunSettings,
+        timeout: Option<Duration>,
+        work: impl AsyncFnOnce(&BenchTarget, &RunSettings) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let endpoints = if self.local { None } else { self.endpoints(connector, settings.api)? };
+        if !self.local && endpoints.is_none() {
+            settings.timeout = connector.options(timeout)?.timeouts.request;
+        }
+        let work = async |target: &BenchTarget| {
+            let is_own = target.store.create_table(&settings.table).await?;
+            anyhow::ensure!(
+                is_own || self.use_existing,
+                "{} exists and was not created by a benchmark; choose another name with --table, or add --use-existing",
+                settings.table
+            );
+            work(target, &settings).await
+        };
+        if self.local {
+            return with_local_cluster(&self.cluster, settings.api, settings.timeout, work);
+        }
+        let worker_command = build_worker_command(connector, settings.api, timeout)?;
+        let Some(endpoints) = endpoints else {
+            return connector.with_client(timeout, async |client| {
+                let cluster = query_cluster(client).await;
+                let LocalServers { monitored, warnings } = LocalServers::discover(&client.view().roster);
+                work(&BenchTarget { store: Store::native(client), cluster, monitored, warnings, worker_command }).await
+            });
+        };
+        let addresses = endpoints.addresses().map_err(|error| UsageError(format!("--{error}")))?;
+        let LocalServers { monitored, warnings } = LocalServers::discover_listeners(&addresses);
+        let store = Store::web(&endpoints)?;
+        block_on(work(&BenchTarget { store, cluster: ClusterInfo::default(), monitored, warnings, worker_command }))
+    }
+
+    /// Returns the servers and credentials for `api`, or `None` for the native API.
+    fn endpoints(&self, connector: &Connector, api: Api) -> anyhow::Result<Option<Endpoints>> {
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let access_key = || {
+            let required =
+                |name| variable(name).ok_or_else(|| UsageError(format!("--api {api} needs {name} in the environment")));
+            let region =
+                self.region.clone().or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
+            Ok::<_, UsageError>(AccessKey {
+                id: required("AWS_ACCESS_KEY_ID")?,
+                secret: required("AWS_SECRET_ACCESS_KEY")?,
+                session_token: variable("AWS_SESSION_TOKEN"),
+                region: region.unwrap_or_else(|| "us-east-1".to_owned()),
+            })
+        };
+        let mut ca = self.ca.clone();
+        let urls = match api {
+            Api::Native => return Ok(None),
+            Api::Http if self.endpoint.is_empty() => {
+                let profile = connector.profile()?;
+                ca.get_or_insert(profile.tls.ca);
+                profile.http
+            }
+            Api::Http | Api::DynamoDb | Api::S3 => self.endpoint.clone(),
+        };
+        if urls.is_empty() {
+            return Err(UsageError(format!("--api {api} needs the URL of a server in --endpoint, or --local")).into());
+        }
+        let authentication = match api {
+            Api::Native | Api::Http => Authentication::Http(variable("QUORATE_TOKEN")),
+            Api::DynamoDb => Authentication::DynamoDb(access_key()?),
+            Api::S3 => Authentication::S3(access_key()?),
+        };
+        Ok(Some(Endpoints { urls, ca, authentication }))
+    }
+}
+
+/// A system against which benchmarks can run.
+pub(super) struct BenchTarget {
+    pub(super) store: Store,
     /// The cluster's size and settings, for the report.
     pub(super) cluster: ClusterInfo,
     /// The server processes whose CPU and memory usage is measured.
@@ -76,7 +191,7 @@ pub(super) struct BenchTarget<'a> {
     worker_command: WorkerCommand,
 }
 
-impl BenchTarget<'_> {
+impl BenchTarget {
     /// Prepares the keys and executes one benchmark run.
     pub(super) async fn run(
         &self,
@@ -84,37 +199,24 @@ impl BenchTarget<'_> {
         preparation: Preparation,
         observer: &mut dyn RunObserver,
     ) -> anyhow::Result<RunReport> {
-        let Self { client, worker_command, monitored, warnings, .. } = self;
-        let mut run = run_multi_process(client, settings, preparation, worker_command, monitored, observer).await?;
+        let Self { store, worker_command, monitored, warnings, .. } = self;
+        let mut run = run_multi_process(store, settings, preparation, worker_command, monitored, observer).await?;
         run.warnings.extend(warnings.iter().cloned());
         Ok(run)
     }
 }
 
-/// Connects to the cluster in the client profile and runs `work` against it.
-pub(super) fn with_running_cluster<T>(
-    connector: &Connector,
-    timeout: Option<Duration>,
-    work: impl AsyncFnOnce(&BenchTarget<'_>) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let worker_command = build_worker_command(connector, timeout)?;
-    connector.with_client(timeout, async |client| {
-        let cluster = query_cluster(client).await;
-        let LocalServers { monitored, warnings } = LocalServers::discover(&client.view().roster);
-        work(&BenchTarget { client, cluster, monitored, warnings, worker_command }).await
-    })
-}
-
 /// Starts a local cluster, runs `work` against it, and removes the cluster.
 pub(super) fn with_local_cluster<T>(
-    options: &LocalClusterOptions,
+    args: &LocalClusterArgs,
+    api: Api,
     timeout: Duration,
-    work: impl AsyncFnOnce(&BenchTarget<'_>) -> anyhow::Result<T>,
+    work: impl AsyncFnOnce(&BenchTarget) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     block_on(until_interrupted(async {
-        let mut local = start(options).await?;
+        let mut local = start(&args.options(api)).await?;
         let client = connect(&local, timeout).await?;
-        let result = work(&local_target(&client, &local, timeout).await?).await;
+        let result = work(&local_target(&client, &local, api, timeout).await?).await;
         client.close().await;
         // Report a crashed node first, since it explains any other error.
         local.check_alive()?;
@@ -137,14 +239,19 @@ pub(super) async fn connect(local: &LocalCluster, timeout: Duration) -> anyhow::
 }
 
 /// Bundles a local cluster's client, settings and server processes so that benchmarks can run against it.
-pub(super) async fn local_target<'a>(
-    client: &'a Client,
+pub(super) async fn local_target(
+    client: &Client,
     local: &LocalCluster,
+    api: Api,
     timeout: Duration,
-) -> anyhow::Result<BenchTarget<'a>> {
-    let worker_command = build_worker_command(&Connector::new(Some(local.profile())), Some(timeout))?;
+) -> anyhow::Result<BenchTarget> {
+    let worker_command = build_worker_command(&Connector::new(Some(local.profile())), api, Some(timeout))?;
     let cluster = query_cluster(client).await;
-    Ok(BenchTarget { client, cluster, monitored: local.monitored_processes(), warnings: Vec::new(), worker_command })
+    let store = match local.endpoints(api).await? {
+        Some(endpoints) => Store::web(&endpoints)?,
+        None => Store::native(client),
+    };
+    Ok(BenchTarget { store, cluster, monitored: local.monitored_processes(), warnings: Vec::new(), worker_command })
 }
 
 /// Returns the cluster's size and settings. Warns, once per command, if a debug build distorts the measurement.
@@ -158,10 +265,13 @@ pub(super) async fn query_cluster(client: &Client) -> ClusterInfo {
 }
 
 /// Returns the command line that starts an additional load generator process.
-fn build_worker_command(connector: &Connector, timeout: Option<Duration>) -> anyhow::Result<WorkerCommand> {
+fn build_worker_command(connector: &Connector, api: Api, timeout: Option<Duration>) -> anyhow::Result<WorkerCommand> {
     let program = std::env::current_exe().context("cannot find the current executable to start worker processes")?;
     let mut arguments = connector.arguments();
     arguments.extend(["bench", "worker"].map(Into::into));
+    if api != Api::Native {
+        arguments.push("--web".into());
+    }
     if let Some(timeout) = timeout {
         arguments.extend(["--timeout".into(), humantime::format_duration(timeout).to_string().into()]);
     }

@@ -52,7 +52,7 @@ pub(super) struct TimelineArgs {
 /// written.
 pub(super) fn run(args: &TimelineArgs) -> anyhow::Result<CommandOutcome> {
     let settings = args.load.to_settings()?;
-    let options = args.cluster.options();
+    let options = args.cluster.options(settings.api);
     let names: Vec<String> = (1..=options.nodes).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let script =
@@ -77,9 +77,10 @@ impl TimelineArgs {
     }
 
     async fn run_script(&self, settings: &RunSettings, script: FaultScript) -> anyhow::Result<Report> {
-        let local = start(&self.cluster.options()).await?;
+        let local = start(&self.cluster.options(settings.api)).await?;
         let client = connect(&local, settings.timeout).await?;
-        let target = local_target(&client, &local, settings.timeout).await?;
+        let target = local_target(&client, &local, settings.api, settings.timeout).await?;
+        target.store.create_table(&settings.table).await?;
         let mut observer =
             TimelineObserver { display: ProgressDisplay::default(), injector: FaultInjector::spawn(local, script)? };
         let run = target.run(settings, Preparation::Load, &mut observer).await;

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_bench::report::ClusterInfo;
 use quorate_bench::report::{FaultEvent, ProcessStats, ScheduleStats, VerificationStats, VersionStats};
 use quorate_bench::settings::{KeyDistribution, OpMix, RunSettings, ValueSize};
+use quorate_bench::store::Api;
 
 use super::*;
 
@@ -31,6 +33,7 @@ fn report(pace: Pacing) -> Report {
     let run = RunReport {
         name: "put 1024 B, 64 in flight".to_owned(),
         settings: RunSettings {
+            api: Api::Native,
             mix: OpMix { put: 1, ..OpMix::default() },
             keys: KeyDistribution::Uniform,
             key_count: 1000,
