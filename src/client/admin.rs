@@ -21,8 +21,8 @@ use quorate_protocol::types::{Address, HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, Kind,
     LOST_ITEMS_PAGE_MAX, NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget,
-    RecordBackupRequest, RekeyRequest, TableAdminCheck, TableChange, ViewReply, WireError, decode_control,
-    decode_with_layout, encode_control,
+    RecordBackupRequest, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange, ViewReply, WireError,
+    decode_control, decode_with_layout, encode_control,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -267,6 +267,20 @@ impl AdminClient {
         }
     }
 
+    /// Sends a query that the node answers for the whole cluster. Requires a node of release 0.4.
+    pub(crate) async fn query_cluster<T: DeserializeOwned>(
+        &self,
+        kind: Kind,
+        body: Bytes,
+        expected: Kind,
+    ) -> Result<T, ClientError> {
+        if self.hello().supported_level() < FormatLevel::V3 {
+            let text = format!("{} runs an older release than 0.4, which cannot answer this; upgrade it", self.address);
+            return Err(ClientError::Local(Failure::new(FailureCode::Unsupported, text)));
+        }
+        self.call_decoded(kind, body, expected, "reply").await
+    }
+
     /// Fails if the node is too old to be a member of a cluster at this format level.
     pub fn check_supported(&self, level: FormatLevel) -> Result<(), ClientError> {
         let supported = level.check_supported(self.hello().supported_level());
@@ -390,6 +404,10 @@ impl AdminClient {
         let node = || self.address.to_string();
         let reply = match outcome_check(kind) {
             Some(check) => self.call_change(kind, body, check).await?,
+            // The node waits for the other members.
+            None if matches!(kind, Kind::Traces | Kind::HotKeys | Kind::TableList) => {
+                self.rpc.call(kind, body, self.timeout + TABLE_LIST_TIMEOUT).await
+            }
             None => self.rpc.call(kind, body, self.timeout).await,
         };
         let frame = reply.map_err(|error| match error {

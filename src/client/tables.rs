@@ -16,7 +16,11 @@ use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::settings::TableDefaults;
 use quorate_protocol::types::{Address, PartitionId, TableName};
-use quorate_protocol::wire::{Kind, RANGE_ITEMS_MAX, TableAdminCheck, TableChange, UsageRequest, decode_usage_reply};
+use quorate_protocol::wire::{
+    FailureCode, Gathered, HotKeys, Kind, ListedTable, RANGE_ITEMS_MAX, RequestTrace, TableAdminCheck, TableChange,
+    TableListing, TraceQuery, UsageRequest, decode_usage_reply, encode_control,
+};
+use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -201,6 +205,23 @@ impl TableAdmin {
         total
     }
 
+    /// Returns the tables of all APIs that have items and that the client may read. Unlike [`Self::usage`], it names
+    /// every table, however many there are.
+    pub async fn list(&self) -> Result<TableListing, ClientError> {
+        match self.0.query_cluster(Kind::TableList, Bytes::new(), Kind::TableListReply).await {
+            Err(error) if error.code() == Some(FailureCode::Unsupported) => {}
+            result => return result,
+        }
+        let ClusterUsage { tables, other, missing } = self.usage().await;
+        let listed = |(name, usage): (TableName, _)| ListedTable { name: name.as_str().to_owned(), usage: Some(usage) };
+        let mut warnings =
+            vec!["a node of release 0.3 lists no DynamoDB tables, and a limited number of others".into()];
+        warnings.extend(missing.values().next().map(|error| format!("the list lacks some partitions: {error}")));
+        let missing_partitions = u32::try_from(missing.len()).unwrap_or(u32::MAX);
+        let tables = tables.into_iter().map(listed).collect();
+        Ok(TableListing { tables, dynamodb: Vec::new(), other, missing_partitions, warnings })
+    }
+
     async fn partition_usage(&self, partition: PartitionId) -> Result<PartitionUsage, ClientError> {
         let shared = &self.0.0;
         let mut retrying =
@@ -274,6 +295,10 @@ impl TableAdmin {
                 Ok(member) => match request(member).await {
                     Err(error) if error.code().is_some_and(|code| code.is_retryable() && !code.may_have_applied()) => {
                         refusal = Some(error);
+                    }
+                    // The member runs an older release, and was sent nothing.
+                    Err(error @ ClientError::Local(_)) if error.code() == Some(FailureCode::Unsupported) => {
+                        refusal.get_or_insert(error);
                     }
                     result => return result,
                 },
@@ -357,4 +382,23 @@ impl TableAdmin {
 /// Waits for a task and returns its output, propagating any panic.
 async fn join_task<T>(task: JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+}
+
+impl Client {
+    /// Returns the records of recent requests through all nodes. Requires an admin certificate.
+    pub async fn traces(&self, query: TraceQuery) -> Result<Gathered<Vec<RequestTrace>>, ClientError> {
+        self.query_cluster(Kind::Traces, encode_control(&query), Kind::TracesReply).await
+    }
+
+    /// Returns the busiest keys, and keeps the nodes sampling for a minute. Requires an admin certificate.
+    pub async fn hot_keys(&self) -> Result<Gathered<HotKeys>, ClientError> {
+        self.query_cluster(Kind::HotKeys, Bytes::new(), Kind::HotKeysReply).await
+    }
+
+    async fn query_cluster<T: DeserializeOwned>(&self, kind: Kind, body: Bytes, reply: Kind) -> Result<T, ClientError> {
+        let body = &body;
+        self.tables()
+            .ask_any_member(|member| async move { member.query_cluster(kind, body.clone(), reply).await })
+            .await
+    }
 }

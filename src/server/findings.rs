@@ -54,10 +54,18 @@ impl FindingsCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the body of a `FindingsReply`.
-    pub(crate) fn reply(&self) -> Result<Bytes, Failure> {
+    /// Returns the body of a `FindingsReply` for a member that supports `level`.
+    pub(crate) fn reply(&self, level: FormatLevel) -> Result<Bytes, Failure> {
+        use FindingKind::{
+            DataLoss, DatabaseReadErrors, LossyLink, NodeUnhealthy, PartitionSkew, SlowDisk, StaleSeeds, WriteStall,
+        };
+        /// Release 0.3 rejects a reply that has one of these kinds.
+        const NEW_KINDS: [FindingKind; 8] =
+            [DataLoss, DatabaseReadErrors, LossyLink, NodeUnhealthy, PartitionSkew, SlowDisk, StaleSeeds, WriteStall];
         let missing = || Failure::new(FailureCode::Unreadable, "this node has no recent findings; ask another member");
-        self.get().map(|counts| encode_control(&counts)).ok_or_else(missing)
+        let mut counts = self.get().ok_or_else(missing)?;
+        counts.retain(|count| level >= FormatLevel::V3 || !NEW_KINDS.contains(&count.first.kind));
+        Ok(encode_control(&counts))
     }
 }
 

@@ -18,6 +18,7 @@
 //! | `quota` | Enforcement of storage quotas and rate quotas, and measurement of their usage |
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
 //! | `api` | The backend of the front ends, and their thread |
+//! | `requests` | Logs, traces and metrics of users' requests, and hot keys |
 //! | [`audit`] | The audit log of administrative actions |
 //! | [`log_queue`], [`panic_hook`] | Output that never blocks, and the exit after the loss of a thread or task |
 //! | `backups` | The last verified backup of each repository |
@@ -47,6 +48,7 @@ pub mod node;
 pub mod panic_hook;
 mod quota;
 mod readiness;
+mod requests;
 mod shard;
 mod state;
 mod systemd;

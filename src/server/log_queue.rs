@@ -88,6 +88,11 @@ pub fn flush() {
     STDERR.get().into_iter().chain(STDOUT.get()).for_each(LogQueue::flush);
 }
 
+/// Counts lines of another log that were dropped.
+pub(crate) fn count_dropped_lines(lines: u64) {
+    DROPPED_LINES.fetch_add(lines, Ordering::Relaxed);
+}
+
 /// Returns the number of lines that this process has dropped.
 pub(crate) fn dropped_lines() -> u64 {
     DROPPED_LINES.load(Ordering::Relaxed)

@@ -11,15 +11,15 @@ use quorate_frontend::{BufferKind, CertificateStatus, ClientCertificates, Client
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::ring::{ClusterMetadata, ReplicaRole};
+use quorate_protocol::ring::{ClusterMetadata, Member, ReplicaRole};
 use quorate_protocol::settings::{NodeSettings, Setting};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
-use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
+use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, HostPort, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     ChunkUsage, ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, NodeDetails, NodeFormats,
-    NodeHealth, NodeMoves, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
-    ReplicaHealth,
+    NodeHealth, NodeMoves, NodePerformance, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus,
+    PurgeSummary, ReplicaHealth,
 };
 use quorate_report::findings::expiring_credentials;
 use quorate_shard::{DiskLevel, DiskSpace};
@@ -47,6 +47,7 @@ use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::{DiskMeasurement, DiskSpaceMonitor};
 use crate::quota::QuotaControl;
 use crate::readiness::Readiness;
+use crate::requests::RequestLog;
 use crate::shard::inbox::{Inbox, ShardInput};
 use crate::shard::reachability::{LinkFailure, Reachability};
 use crate::shard::status::ShardReport;
@@ -77,6 +78,9 @@ const PUBLIC_SETTINGS: &[&str] = &[
     "feed.retention",
     "feed.bytes_max",
 ];
+
+/// The name under which the details of a node have the URL of its HTTP API.
+pub(crate) const URL_SETTING: &str = "url";
 
 /// The state that all threads of a node share.
 #[derive(Debug)]
@@ -161,6 +165,10 @@ pub(crate) struct NodeShared {
     pub(crate) http: HttpCounters,
     /// The recent client requests, for the web console.
     pub(crate) activity: ActivityLog,
+    /// The recent speed of the disk and the links.
+    pub(crate) performance: Mutex<NodePerformance>,
+    /// The records of recent requests.
+    pub(crate) requests: RequestLog,
     view: RwLock<Option<Arc<View>>>,
     /// A copy of the view's field, which the front ends read without a lock.
     pub(crate) value_bytes_max: AtomicUsize,
@@ -196,6 +204,7 @@ impl NodeShared {
             chunk_file_system: file_system_id(&chunk_dir)
                 .filter(|id| file_system_id(&config.data_dir).as_ref() != Some(id)),
             activity: ActivityLog::new(&config.data_dir),
+            requests: RequestLog::new(&config),
             build,
             config,
             derived_shards: None,
@@ -241,6 +250,7 @@ impl NodeShared {
             backups: BackupCache::default(),
             process: ProcessSampler::default(),
             http: HttpCounters::default(),
+            performance: Mutex::default(),
             view: RwLock::new(None),
             value_bytes_max: AtomicUsize::new(VALUE_BYTES_MAX_DEFAULT),
             metadata: RwLock::new(None),
@@ -323,13 +333,6 @@ impl NodeShared {
     /// Returns whether the node has learned the cluster's current purge epoch. Until then, its shards reject requests.
     pub(crate) fn is_admitted(&self) -> bool {
         self.purge.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|summary| summary.admitted)
-    }
-
-    /// Sets the threshold of the slow-request log on all shards. `None` disables the log.
-    pub(crate) fn set_slow_log_threshold(&self, threshold: Option<Duration>) {
-        for inbox in &self.inboxes {
-            inbox.push(ShardInput::SlowLogThreshold(threshold));
-        }
     }
 
     /// Measures free disk space and sends the result to the shards. Sends nothing while space remains plentiful, or
@@ -552,7 +555,9 @@ impl NodeShared {
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
             faults: self.health.state().faults,
+            performance: self.performance.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             has_seeds: !self.config.seeds.is_empty(),
+            has_stale_seeds: self.has_stale_seeds(),
             failed_shard_links: failed.map(|(node, _)| *node).collect(),
             derived_shards: self.derived_shards,
             s3_certificate_expires_in: s3.and_then(|it| it.not_after).map(until),
@@ -566,6 +571,26 @@ impl NodeShared {
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }
+    }
+
+    /// Returns whether no seed can lead to another member. A name that is not a member's may resolve to any of them.
+    fn has_stale_seeds(&self) -> bool {
+        let Some(view) = self.view() else { return false };
+        let others = || view.roster.members().iter().filter(|member| member.id != self.node);
+        let is_useful = |seed: &HostPort| {
+            let may_be =
+                |member: &Member| member.address == *seed || seed.ip().is_none() || member.address.ip().is_none();
+            *seed != self.config.advertise && others().any(may_be)
+        };
+        !self.config.seeds.is_empty() && others().next().is_some() && !self.config.seeds.iter().any(is_useful)
+    }
+
+    /// Returns the URL at which clients on other hosts reach the HTTP API, if it has a TLS listener.
+    fn https_url(&self) -> Option<String> {
+        let listen = self.config.http.data.listen?;
+        let advertise = &self.config.advertise;
+        let is_own_address = !listen.ip().is_unspecified() && listen.ip() != self.config.listen.ip();
+        Some(format!("https://{}", if is_own_address { listen.into() } else { advertise.with_port(listen.port()) }))
     }
 
     pub(crate) fn replica_health(&self) -> ReplicaHealth {
@@ -675,8 +700,9 @@ impl NodeShared {
         let settings = self.config.effective().into_iter().filter(|(name, _)| PUBLIC_SETTINGS.contains(name));
         let cluster = self.metadata().map(|metadata| metadata.effective_settings());
         let cluster = cluster.iter().flat_map(|it| Setting::ALL.map(|key| (key.name(), key.format(it.get(key)))));
+        let url = self.https_url().map(|url| (URL_SETTING, url));
         NodeDetails {
-            settings: cluster.chain(settings).map(|(name, value)| (name.to_owned(), value)).collect(),
+            settings: cluster.chain(settings).chain(url).map(|(name, value)| (name.to_owned(), value)).collect(),
             round_trips: self.round_trips(self.view().as_deref()),
         }
     }
@@ -695,7 +721,7 @@ impl NodeShared {
     fn peers(&self, view: &View) -> Vec<PeerStatus> {
         let links = self.links();
         let others = view.roster.members().iter().filter(|member| member.id != self.node);
-        let status = |member: &quorate_protocol::ring::Member| {
+        let status = |member: &Member| {
             let link = links.get(&member.id).map(Link::status);
             let control_up = link.as_ref().is_some_and(|link| link.up);
             let connected = control_up && self.reachability.is_fully_connected(member.id, self.inboxes.len());

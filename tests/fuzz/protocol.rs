@@ -99,7 +99,8 @@ fn decode_control_messages(input: &[u8]) {
         wire::ClusterSpec, wire::CompactRequest, wire::CompactionProgress, wire::EpochCheck, wire::EpochCheckReply,
         wire::Failure, wire::NodeDetails, wire::NodeMoves, wire::NodeState, wire::NodeStatsReply, wire::ReachRequest,
         wire::RecordBackupRequest, wire::RejoinReply, wire::RekeyRequest, wire::TableAdminCheck, wire::TableChange,
-        wire::ViewReply, FormatPhase, PurgeGossip, Quotas, Vec<QuotaStatus>
+        wire::ViewReply, FormatPhase, PurgeGossip, Quotas, Vec<QuotaStatus>, wire::TraceQuery, Vec<wire::RemoteSpan>,
+        Vec<wire::RequestTrace>, wire::TableListing
     }
     drop(wire::CreateRequest::decode(input));
 }

@@ -122,8 +122,8 @@ pub(crate) fn partitions(cluster: &TestCluster) -> Vec<PartitionId> {
 
 /// The requests that need no grant. This list does not come from `Kind::access_rule`, so a new kind must be denied
 /// unless it is added here.
-const OPEN_KINDS: [Kind; 7] =
-    [Kind::Ping, Kind::View, Kind::Status, Kind::Stats, Kind::Moves, Kind::Tables, Kind::Usage];
+const OPEN_KINDS: [Kind; 8] =
+    [Kind::Ping, Kind::View, Kind::Status, Kind::Stats, Kind::Moves, Kind::Tables, Kind::TableList, Kind::Usage];
 
 /// Returns a request for the table `payroll` or `payroll.cas`, and the level that it needs, if the kind names a table.
 fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
@@ -227,7 +227,7 @@ fn new_cluster_denies_until_the_printed_command_is_run() {
         count => Err(count.to_string()),
     });
     cluster.nodes[0].wait_for_log(denial);
-    assert!(cluster.nodes[0].log().matches(denial).count() < 3, "the log of denials is rate-limited");
+    assert!(cluster.nodes[0].log().matches("denied requests").count() < 3, "the summary of denials is rate-limited");
     let arguments = report.lines().find_map(|line| line.strip_prefix("  quorate ")).expect("a command is printed");
     shell(&format!("{PROGRAM} {arguments}"), &cluster.path("")).expect_code(0);
     as_app(&cluster, "put k v");

@@ -9,7 +9,7 @@ use quorate_bench::report::{LatencyDistribution, Report, RunReport};
 use quorate_client::Client;
 use quorate_protocol::types::Address;
 
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string, runtime};
 use crate::support::command::CliCommand;
 use crate::support::process::{Process, Signal};
 use crate::wait_for;
@@ -317,4 +317,43 @@ fn invalid_arguments_are_rejected_before_connecting() {
     // A worker process that receives no assignment from a parent exits.
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.quorate().args(["bench", "worker"]).run().expect_code(1).expect_stderr(&["the assignment"]);
+}
+
+/// Returns `quorate bench run` with these arguments, and the first node's endpoint and credentials for their `--api`.
+pub(crate) fn bench_command(cluster: &TestCluster, arguments: &str) -> CliCommand {
+    cluster.access("grant app admin dynamodb:* bucket:*").expect_code(0);
+    let key = cluster.access("key add app --json").expect_code(0).json();
+    let endpoint = match arguments.split(' ').nth(1) {
+        Some("http") => Some(cluster.ports.http(0)),
+        Some("dynamodb") => Some(cluster.dynamodb_address(0)),
+        Some("s3") => Some(cluster.s3_address(0)),
+        _ => None,
+    };
+    let command = cluster.quorate().args(["bench", "run"]).args(arguments.split(' '));
+    let command = command.args(endpoint.map(|address| format!("--endpoint=http://{address}")));
+    let command = command.env("AWS_ACCESS_KEY_ID", key["access_key"].as_str().expect("a string"));
+    command.env("AWS_SECRET_ACCESS_KEY", key["secret_key"].as_str().expect("a string")).env("QUORATE_TOKEN", TOKEN)
+}
+
+#[test]
+#[ignore = "system"]
+fn every_api_runs_every_operation_and_spares_foreign_tables() {
+    let cluster = crate::prometheus::start_with_all_apis();
+    cluster.dynamodb_clients("shop", "admin dynamodb:*")[0].create_table("orders");
+    cluster.http(0).put("/v1/kv/orders/1", None, b"bread").expect(200);
+    crate::access_web::s3_client(&cluster, "app").request("PUT", "/orders", None, b"").expect(200);
+    let short = "--keys 100 --items-per-key 10 --in-flight 8 --warmup 0s --duration 1s";
+    for api in ["http", "dynamodb", "s3"] {
+        let mix = "--mix get=2,put=2,delete=1,rmw=1,insert=1,range=1,scan=1";
+        // The second run finds its own table.
+        for flags in ["--processes 2", "--processes 2 --keep"] {
+            let arguments = format!("--api {api} {mix} {short} {flags} --timeout 20s --verify --json");
+            let run = parse_run(bench_command(&cluster, &arguments).run().expect_code(0).text().as_bytes());
+            assert!(run.operations.values().all(|stats| stats.errors.is_empty()), "{api}: {:?}", run.operations);
+            assert!(run.verification.is_some_and(|stats| stats.is_clean() && stats.checked > 100), "{api}: {run:?}");
+        }
+        let foreign = bench_command(&cluster, &format!("--api {api} --table orders {short}")).run();
+        assert_ne!(foreign.expect_stderr(&["orders", "--use-existing"]).code, Some(0));
+    }
+    bench_command(&cluster, &format!("--api s3 --table orders --use-existing {short}")).run().expect_code(0);
 }

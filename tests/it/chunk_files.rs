@@ -361,10 +361,9 @@ fn fill_and_empty(mount_options: &str) {
     });
     refusal.expect_stderr(&["chunk directory", "n1"]);
     let status = wait_for_agreement(&cluster, "client.toml", &[0], FULL_CHUNK_DIR);
-    assert!(
-        status.contains("the chunk directory of n1 is nearly full") && status.contains("chunk files: "),
-        "{status}"
-    );
+    assert!(status.contains("the chunk directory of n1 is nearly full"), "{status}");
+    let status = cluster.quorate().args(["status", "--verbose"]).run().text();
+    assert!(status.contains("chunk files: "), "{status}");
     assert_eq!(cluster.status(0)["node"]["chunk_dir"]["separate"], true);
     assert!(cluster.http(0).metric("quorate_chunk_dir_full") > 0.0);
     cluster.http(0).put(&item_path("t", "k"), None, &content(MIB / 2, 2)).expect(200);

@@ -11,7 +11,7 @@ use quorate_server::metrics::{MetricKind, catalog};
 use serde_json::Value as Json;
 
 /// The names of the dashboards, in reading order.
-const DASHBOARDS: [&str; 3] = ["cluster", "node", "quorum"];
+const DASHBOARDS: [&str; 4] = ["cluster", "details", "node", "quorum"];
 /// The Grafana unit IDs that panels may use.
 const UNITS: [&str; 8] = ["short", "s", "bytes", "Bps", "percentunit", "reqps", "cps", "dateTimeAsIso"];
 
@@ -176,19 +176,12 @@ fn check_unit(location: &str, unit: &str, expression: &str) {
 }
 
 #[test]
-fn every_dashboard_starts_with_an_overview_and_uses_its_variables() {
+fn every_dashboard_links_to_the_others_and_uses_its_variables() {
     for (file, dashboard) in dashboards() {
-        let rows: Vec<&str> = dashboard["panels"]
-            .as_array()
-            .expect("a dashboard has panels")
-            .iter()
-            .filter(|p| p["type"] == "row")
-            .map(title)
-            .collect();
-        assert_eq!(rows.first(), Some(&"Overview"), "{file}.json");
-        assert!(rows.len() >= 3, "{file}.json: {rows:?}");
-        let first = panels(&dashboard)[0];
-        assert_eq!(first["type"], "stat", "{file}.json must start with a stat panel");
+        let links: Vec<_> = dashboard["links"].as_array().unwrap().iter().map(|link| &link["url"]).collect();
+        for other in DASHBOARDS.iter().filter(|other| **other != file) {
+            assert!(links.contains(&&Json::from(format!("/d/quorate-{other}"))), "{file}.json has no link to {other}");
+        }
         let variables = dashboard["templating"]["list"].as_array().cloned().unwrap_or_default();
         let names: Vec<&str> = variables.iter().filter_map(|variable| variable["name"].as_str()).collect();
         assert!(names.starts_with(&["datasource", "cluster", "node"]), "{file}.json: {names:?}");
@@ -198,8 +191,6 @@ fn every_dashboard_starts_with_an_overview_and_uses_its_variables() {
         }
         assert_eq!(dashboard["uid"], format!("quorate-{file}"), "links between dashboards depend on the UID");
     }
-    let tables = |name| dashboard(name)["templating"]["list"].to_string().contains("\"table\"");
-    assert!(tables("cluster") && tables("quorum"), "dashboards with per-table panels need a table variable");
 }
 
 #[test]
@@ -289,12 +280,14 @@ fn stat_tiles_fit_one_row_without_truncated_titles() {
 }
 
 #[test]
-fn quorum_latency_and_version_counts_are_on_the_first_screen() {
+fn first_dashboard_fits_one_screen_with_quorum_latency_and_version_counts() {
     /// The number of grid rows that are visible at a height of 1080 pixels.
     const SCREEN_ROWS: u64 = 22;
     let dashboard = dashboard("cluster");
     let bottom = |panel: &Json| ["y", "h"].iter().map(|field| panel["gridPos"][field].as_u64().unwrap()).sum::<u64>();
-    let visible = panels(&dashboard).into_iter().filter(|panel| bottom(panel) <= SCREEN_ROWS);
-    let metrics: BTreeSet<_> = visible.flat_map(expressions).flat_map(metrics_in).filter_map(catalog_entry).collect();
+    let panels = panels(&dashboard);
+    assert!(panels.iter().all(|panel| bottom(panel) <= SCREEN_ROWS) && panels.len() <= 16);
+    let metrics: BTreeSet<_> =
+        panels.into_iter().flat_map(expressions).flat_map(metrics_in).filter_map(catalog_entry).collect();
     assert!(metrics.contains("quorate_quorum_seconds") && metrics.contains("quorate_read_versions"), "{metrics:?}");
 }

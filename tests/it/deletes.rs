@@ -219,7 +219,7 @@ fn stale_directory_stops_its_node_until_the_loss_is_accepted() {
     cluster.http(0).request("DELETE", STRICT_ITEM, &[], &[]).expect(200);
     cluster.start_node(2);
     wait_until_purged(&cluster);
-    let status = cluster.quorate().arg("status").run().expect_code(0).text();
+    let status = cluster.quorate().args(["status", "--verbose"]).run().expect_code(0).text();
     assert!(status.contains("s old (purge_after 1s)"), "{status}");
 
     stop(&mut cluster, 2);

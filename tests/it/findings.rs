@@ -48,8 +48,9 @@ const TWO_EMPTY_DISKS: &[FindingKind] = &[MajorityLoss];
 const BROKEN_LINK: &[FindingKind] = &[LinkDown];
 const BLOCKED_SHARD_PORTS: &[FindingKind] = &[NoQuorum, NodeIsolated, LinkDown];
 const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, NodeFailureNotSurvived];
-/// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. A unit test has this kind.
-const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
+/// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. Skew needs gigabytes.
+/// Unit tests have these kinds.
+const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch, PartitionSkew, StaleSeeds];
 /// `resource_faults.rs` provokes these kinds.
 const RESOURCE_FAULTS: &[FindingKind] = &[NodeUnhealthy, WriteStall, DatabaseReadErrors];
 /// `losses.rs` provokes these kinds.
@@ -160,6 +161,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         FULL_CHUNK_DIR,
         FAILING_CHUNK_DIR,
         CORRUPT_DATABASE,
+        crate::requests::DRILLS,
     ];
     let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(FEWER_SHARDS).chain(NOT_PROVOKED).collect();
     assert_eq!(covered, FindingKind::ALL.iter().collect());

@@ -124,7 +124,7 @@ async fn request(connection: &mut RawConnection, frame: Frame) -> Result<Frame, 
 fn new_cluster_starts_at_the_highest_level() {
     let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL });
     assert_eq!(storage_format(&cluster, 0), 11);
-    assert_prints(admin(&cluster, "status"), "\nformat level: 3 (quorate 0.4)\n");
+    assert_prints(admin(&cluster, "status --verbose"), "\nformat level: 3 (quorate 0.4)\n");
     assert_prints(admin(&cluster, "cluster enable-formats"), "format level 3 was already enabled on 1 member\n");
     assert!(cluster.http(0).get("/console").expect(200).to_string().contains("format level: 3"));
 

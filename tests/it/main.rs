@@ -168,6 +168,7 @@ mod rejoin;
 mod release_artifacts;
 mod release_data;
 mod release_fixtures;
+mod requests;
 mod resource_faults;
 mod revocation;
 mod s3;

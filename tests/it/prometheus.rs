@@ -10,13 +10,13 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use serde_json::Value as Json;
 
+use crate::bench_run::bench_command;
 use crate::dashboards::{dashboard, dashboards, expressions, grafana, panels, read, title};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::dynamodb::DynamoDbClient;
@@ -32,8 +32,16 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts Prometheus with the `prometheus.yml` in `directory`, and waits until it is ready.
-    fn start(directory: &Path, address: SocketAddr) -> Self {
+    /// Starts Prometheus with the sample configuration for `cluster`, and waits until it is ready.
+    fn start(cluster: &TestCluster) -> Self {
+        let directory = cluster.path("prometheus");
+        fs::create_dir(&directory).expect("create the directory");
+        for rules in ["rules.yml", "alerts.yml"] {
+            fs::copy(grafana(rules), directory.join(rules)).expect("copy the rules");
+        }
+        let configuration = configuration(&cluster.http_clients());
+        fs::write(directory.join("prometheus.yml"), configuration).expect("write the configuration");
+        let address = cluster.ports.http(3);
         let log = fs::File::create(directory.join("prometheus.log")).expect("create the log file");
         let child = Command::new("prometheus")
             .arg(format!("--config.file={}", path_string(&directory.join("prometheus.yml"))))
@@ -102,7 +110,7 @@ fn configuration(http_clients: &[HttpClient]) -> String {
 
 /// Substitutes the dashboard variables in a panel's expression, as Grafana does.
 fn expanded(expression: &str) -> String {
-    let variables = [("$__rate_interval", "10s"), ("$cluster", "dev"), ("$node", ".+"), ("$table", ".+")];
+    let variables = [("$__rate_interval", "10s"), ("$cluster", "dev"), ("$node", ".+"), ("$table", ".*")];
     let expanded = variables.iter().fold(expression.to_owned(), |text, (name, value)| text.replace(name, value));
     // `$1` is a capture group of `label_replace`, which Grafana leaves alone.
     assert!(!expanded.replace("$1", "").contains('$'), "unknown variable in {expression}");
@@ -173,23 +181,13 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
 #[test]
 #[ignore = "system"]
 fn every_panel_and_recording_rule_returns_data_under_load() {
-    let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
-    let config = format!("{}\n[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.config(0), cluster.s3_address(0));
-    fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
-    cluster.enable_dynamodb();
-    cluster.launch();
+    let mut cluster = start_with_all_apis();
     let dynamodb = cluster.dynamodb_clients("reports", "read dynamodb:*");
     let s3 = crate::access_web::s3_client(&cluster, "app");
     crate::backup_status::record(&cluster, "ops", "/backups", "first", 1).unwrap();
     crate::formats::admin(&cluster, "quota set table:carts 1GiB").run().expect_code(0);
     let http_clients = cluster.http_clients();
-    let directory = cluster.path("prometheus");
-    fs::create_dir(&directory).expect("create the directory");
-    for rules in ["rules.yml", "alerts.yml"] {
-        fs::copy(grafana(rules), directory.join(rules)).expect("copy the rules");
-    }
-    fs::write(directory.join("prometheus.yml"), configuration(&http_clients)).expect("write the configuration");
-    let prometheus = Prometheus::start(&directory, cluster.ports.http(3));
+    let prometheus = Prometheus::start(&cluster);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| load(&http_clients, &s3, &dynamodb[0], &stop));
@@ -219,6 +217,48 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
         let down = format!("({}) == 0", expanded(expressions(panel)[0]));
         prometheus.query(&format!("{down} and on (node) up{{node=\"n3\"}}")).unwrap();
         prometheus.query(&format!("count({down}) == 1")).unwrap();
+    }
+}
+
+/// Starts three nodes, of which the first serves S3 too.
+pub(crate) fn start_with_all_apis() -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
+    let config = format!("{}\n[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.config(0), cluster.s3_address(0));
+    fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
+    cluster.enable_dynamodb();
+    cluster.launch();
+    cluster
+}
+
+/// Regression test: requests through DynamoDB added no sample to the quorum latency, the rates or the version counts.
+#[test]
+#[ignore = "system"]
+fn first_dashboard_shows_the_load_of_each_api_alone() {
+    /// The rate of the load, which is far above that of the nodes' own requests.
+    const RATE: u32 = 100;
+    let cluster = start_with_all_apis();
+    let prometheus = Prometheus::start(&cluster);
+    let overview = dashboard("cluster");
+    let window = |expression: &str| expanded(&expression.replace("$__rate_interval", "3s").replace("[5m]", "[3s]"));
+    let rate = |series: &str| format!("sum(rate({series}[3s]))");
+    let samples = [
+        r#"quorate_quorum_seconds_count{operation="get"}"#,
+        r#"quorate_quorum_seconds_count{operation="put"}"#,
+        "quorate_read_versions_count",
+        "quorate_table_requests_total",
+    ];
+    for api in ["native", "http", "dynamodb", "s3"] {
+        wait_for("the cluster is idle", || prometheus.query(&format!("{} < {}", rate(samples[1]), RATE / 10)));
+        let arguments = format!("--api {api} --table load-{api} --keys 20 --rate {RATE} --warmup 0s --duration 600s");
+        let _load = bench_command(&cluster, &arguments).spawn();
+        for series in samples {
+            wait_for(api, || prometheus.query(&format!("{} > {}", rate(series), RATE / 4)));
+        }
+        for panel in panels(&overview) {
+            for expression in expressions(panel) {
+                wait_for(&format!("{api}: {}", title(panel)), || prometheus.query(&window(expression)));
+            }
+        }
     }
 }
 

@@ -158,7 +158,7 @@ fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
     cluster.launch();
     for (node, shards) in [(0, derived), (1, 1)] {
         assert!(cluster.nodes[node].log().contains(&ports(&cluster, node, shards)), "{}", cluster.nodes[node].log());
-        assert_prints(admin(&cluster, "status"), &ports(&cluster, node, shards));
+        assert_prints(admin(&cluster, "status --verbose"), &ports(&cluster, node, shards));
     }
     let status = admin(&cluster, "status").run().text();
     let warning = format!("it would have {derived} and need {}", ports(&cluster, 1, derived));

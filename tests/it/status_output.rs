@@ -66,7 +66,7 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
     assert!(down["error"].as_str().is_some_and(|error| !error.is_empty()), "{json}");
     assert_eq!(node(&json, "nodes", "n1")["state"], "alive", "{json}");
 
-    let text = cluster.quorate().args(["status", "--timeout", "1s"]).run().expect_code(0).text();
+    let text = cluster.quorate().args(["status", "--verbose", "--timeout", "1s"]).run().expect_code(0).text();
     println!("{text}");
     let line = |name: &str| {
         let found = text.lines().find(|line| line.starts_with(name));
@@ -335,19 +335,16 @@ fn slow_request_logs_one_line_with_a_latency_breakdown() {
     });
     println!("{line}");
     let text = |field: &str| line[field].as_str().unwrap_or_default().to_owned();
-    let known = [text("level"), text("node"), text("kind"), text("outcome"), text("table")];
-    assert_eq!(known, ["WARN", "n1", "put", "quorum_not_met", "carts"], "{line}");
+    let known = [text("level"), text("node"), text("operation"), text("outcome"), text("table")];
+    assert_eq!(known, ["WARN", "n1", "PUT /v1/kv", "quorum_not_met", "carts"], "{line}");
     assert!(line["elapsed_ms"].as_f64().is_some_and(|took| (650.0..5_000.0).contains(&took)), "{line}");
-    let early = |field: &str| line[field].as_f64().is_some_and(|time| time < 500.0);
-    assert!(early("queued_ms") && early("local_read_ms") && early("local_write_ms"), "{line}");
-    assert!(text("peers").contains("n3 sent at ") && text("peers").contains(" no reply"), "{line}");
-    assert!(text("peers").contains("n2 sent at ") && text("peers").contains("replied at"), "{line}");
-    assert!(text("write_id").len() == 32 && line["request"].is_null(), "expected only a write ID over HTTP: {line}");
+    assert!(text("waited_for").starts_with("replica n3") && !text("waited_for").contains("n2"), "{line}");
+    assert!(text("principal") == "client app" && !text("request").is_empty(), "{line}");
     let output = cluster.quorate().args(["key", "inspect", "secret", "--table", "carts", "--json", "--timeout", "1s"]);
     let output = output.run().expect_code(0).json();
     assert_eq!(text("hash"), output["hash"].as_str().unwrap_or_default(), "{line} {output}");
     let partition = output["partition"].as_u64().unwrap_or_default();
-    assert_eq!(text("partition"), format!("p{partition:04}"), "{line}");
+    assert_eq!(line["partition"], partition, "{line}");
     assert!(!line.to_string().contains("secret"), "the log must not contain the key: {line}");
 
     // A reload can disable and reenable the slow-request log.
@@ -372,7 +369,7 @@ fn slow_request_logs_one_line_with_a_latency_breakdown() {
         if lines.len() > 1 { Ok(lines) } else { Err(log) }
     });
     assert!(lines[1..].iter().all(|line| line["table"] == "default"), "logged while disabled: {lines:#?}");
-    assert!(lines[1]["request"].as_str().is_some_and(|request| request.len() == 16), "{lines:#?}");
+    assert_eq!(lines[1]["api"], "quic", "{lines:#?}");
     cluster.nodes[2].signal(Signal::CONT);
 }
 

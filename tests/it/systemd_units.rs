@@ -83,6 +83,7 @@ fn template_unit_differs_only_by_the_instance_name() {
         .replace("/etc/quorate/node.", "/etc/quorate/%i.")
         .replace("/etc/quorate/quorate.", "/etc/quorate/%i.")
         .replace("StateDirectory=quorate\n", "StateDirectory=quorate-%i\n")
+        .replace("LogsDirectory=quorate\n", "LogsDirectory=quorate-%i\n")
         .replace("RuntimeDirectory=quorate\n", "RuntimeDirectory=quorate-%i\n");
     assert_eq!(settings(unit("quorate@.service")), settings(expected));
 }

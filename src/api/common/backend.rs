@@ -14,17 +14,21 @@ use quorate_model::objects::BucketName;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::register::ReceiptKey;
-use quorate_protocol::types::{Instant, NodeId, WallTime};
+use quorate_protocol::timeline::Timeline;
+use quorate_protocol::types::{Address, Instant, NodeId, WallTime};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
-use tokio::sync::oneshot;
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, Step};
+use tokio::sync::oneshot::{self, error::RecvError};
 
 use crate::audit::AuditEvent;
+use crate::request_record::{RequestRecord, RequestRecorder};
 use crate::{BufferKind, ClientIdentity, HttpCounters, HttpMemoryBudget, NodeMemory, StorageMeter};
 
 /// Extra time to wait for a shard after a request's deadline. Shards enforce deadlines themselves, so this only matters
 /// if a shard is stuck.
 const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
+/// The time for which the record of an abandoned request waits for the steps of its shard.
+const ABANDONED_WAIT: Duration = Duration::from_secs(10);
 
 /// A node's shards, view, clock, access policy and audit log.
 ///
@@ -101,6 +105,12 @@ pub trait Backend: Debug + Send + Sync {
     /// Records an action that was requested at `time`. Front ends use [`crate::audit::PendingActions`].
     fn audit(&self, time: WallTime, event: AuditEvent);
 
+    /// Takes the record of a finished request.
+    fn record_request(&self, record: RequestRecord);
+
+    /// Records that a write has found `ahead` others in the queue of its item, for the list of hot keys.
+    fn record_write_queue(&self, _address: &Address, _ahead: usize) {}
+
     /// Returns the request counters of all listeners.
     fn counters(&self) -> &HttpCounters;
 
@@ -144,11 +154,13 @@ pub struct ShardReply {
     pub frame: Frame,
     /// The guard that counts a large reply toward the node's memory until the front end receives it.
     pub charge: Option<Box<dyn Debug + Send + Sync>>,
+    /// The steps of the request in the shard. There are none if it was fast.
+    pub steps: Timeline,
 }
 
 impl From<Frame> for ShardReply {
     fn from(frame: Frame) -> Self {
-        Self { frame, charge: None }
+        Self { frame, charge: None, steps: Timeline::default() }
     }
 }
 
@@ -157,8 +169,43 @@ impl From<Frame> for ShardReply {
 pub struct PendingReply {
     kind: Kind,
     timeout: Duration,
-    receiver: oneshot::Receiver<ShardReply>,
+    receiver: RecordingReceiver,
     wakeup: Option<WakeOnDrop>,
+}
+
+/// The receiver of a reply, which adds the span of the request to a record even if it is dropped.
+#[derive(Debug)]
+struct RecordingReceiver {
+    receiver: Option<oneshot::Receiver<ShardReply>>,
+    span: Option<(RequestRecorder, Step, Instant)>,
+}
+
+impl RecordingReceiver {
+    /// Returns `None` after `timeout`.
+    async fn receive(&mut self, timeout: Duration) -> Option<Result<ShardReply, RecvError>> {
+        let reply = tokio::time::timeout(timeout, self.receiver.as_mut()?).await.ok();
+        if let Some((recorder, step, start)) = self.span.take() {
+            match &reply {
+                Some(Ok(reply)) => recorder.add_span(step, start, &reply.steps),
+                Some(Err(_)) | None => recorder.add_span(Step::SilentShard, start, &Timeline::default()),
+            }
+        }
+        reply
+    }
+}
+
+impl Drop for RecordingReceiver {
+    fn drop(&mut self) {
+        let Some((recorder, step, start)) = self.span.take() else { return };
+        if let Some(receiver) = self.receiver.take()
+            && tokio::runtime::Handle::try_current().is_ok()
+        {
+            crate::spawn(async move {
+                let reply = tokio::time::timeout(ABANDONED_WAIT, receiver).await.ok().and_then(Result::ok);
+                recorder.add_span(step, start, &reply.map(|reply| reply.steps).unwrap_or_default());
+            });
+        }
+    }
 }
 
 /// A guard that wakes a shard when it is dropped, so that a canceled task cannot leave its request unnoticed.
@@ -174,26 +221,35 @@ impl Drop for WakeOnDrop {
 impl PendingReply {
     /// Expects the reply to `request` from `receiver`. `shard` is present if the shard has yet to be woken.
     pub fn new(request: &ShardRequest<'_>, receiver: oneshot::Receiver<ShardReply>, shard: Option<Waker>) -> Self {
+        let receiver = RecordingReceiver { receiver: Some(receiver), span: None };
         Self { kind: request.kind, timeout: request.timeout, receiver, wakeup: shard.map(WakeOnDrop) }
+    }
+
+    /// Makes the wait for the reply, which has begun at `start`, a span of a record.
+    pub(crate) fn record_in(&mut self, recorder: RequestRecorder, start: Instant) {
+        let step = if self.kind == Kind::Wait { Step::ItemQueue } else { Step::Request(self.kind.as_u8()) };
+        self.receiver.span = Some((recorder, step, start));
     }
 
     /// Waits for the reply, which can be of kind [`Kind::Error`].
     ///
     /// # Errors
     /// Fails if the shard stops or is stuck.
-    pub async fn receive(self) -> Result<Frame, Failure> {
+    pub async fn receive(mut self) -> Result<Frame, Failure> {
         // Let the other ready tasks queue their requests first. Waking the shard for each one would cost a context
         // switch, a turn and a packet to a replica per request instead of per batch.
         if let Some(_wakeup) = self.wakeup {
             tokio::task::yield_now().await;
         }
-        match tokio::time::timeout(self.timeout + TIMEOUT_SLACK, self.receiver).await {
-            Ok(Ok(reply)) => Ok(reply.frame),
-            Ok(Err(_)) if self.kind == Kind::Update => {
+        match self.receiver.receive(self.timeout + TIMEOUT_SLACK).await {
+            Some(Ok(reply)) => Ok(reply.frame),
+            Some(Err(_)) if self.kind == Kind::Update => {
                 Err(Failure::new(FailureCode::OutcomeUnknown, "this node shut down while the write was in progress"))
             }
-            Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node")),
-            Err(_) => {
+            Some(Err(_)) => {
+                Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node"))
+            }
+            None => {
                 let text = format!(
                     "the shard did not reply within {} ms; a write may still take effect; retry it with the same \
                      write ID",

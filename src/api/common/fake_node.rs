@@ -456,6 +456,8 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
 }
 
 impl Backend for FakeBackend {
+    fn record_request(&self, _: crate::request_record::RequestRecord) {}
+
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
         let mut state = self.state.lock().unwrap();
         state.clients.push(request.client.clone());

@@ -34,6 +34,7 @@ impl HttpPeer {
     /// anonymous ones, and from principals with more connections.
     pub fn set_authenticated(&self, principal: &Role) {
         self.activity.set_authenticated(principal);
+        crate::request_record::update(|record| record.client = ClientIdentity::Principal(principal.clone()));
     }
 
     /// Returns whether an endless response has to end, because the node is draining or shutting down, or because the

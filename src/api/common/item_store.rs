@@ -21,6 +21,7 @@ use quorate_protocol::wire::{
     RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
 };
 
+use crate::request_record::RequestRecorder;
 use crate::system::random;
 use crate::{ClientIdentity, MemoryCharge, ShardClient, is_malformed_reply};
 
@@ -63,6 +64,8 @@ pub struct NodeItemStore {
     started: Option<Instant>,
     accounting: Option<Arc<dyn StoreAccounting>>,
     purpose: WritePurpose,
+    /// The record of the request that created the store, which another task may use.
+    recorder: Option<RequestRecorder>,
 }
 
 impl NodeItemStore {
@@ -75,8 +78,17 @@ impl NodeItemStore {
     pub const INITIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
     /// Creates a store whose requests count against the quota of `client`, and may each take `timeout`.
-    pub const fn new(shards: Arc<ShardClient>, client: ClientIdentity, timeout: Duration) -> Self {
-        Self { shards, client, timeout, deadline: None, started: None, accounting: None, purpose: WritePurpose::Store }
+    pub fn new(shards: Arc<ShardClient>, client: ClientIdentity, timeout: Duration) -> Self {
+        Self {
+            shards,
+            client,
+            timeout,
+            deadline: None,
+            started: None,
+            accounting: None,
+            purpose: WritePurpose::Store,
+            recorder: RequestRecorder::current(),
+        }
     }
 
     /// Creates a store for the node's own background tasks.
@@ -114,6 +126,11 @@ impl NodeItemStore {
         remaining.into_iter().chain(earned).fold(self.timeout, Duration::min)
     }
 
+    /// Runs a request to a shard as a part of the store's user request.
+    fn recorded<F: Future>(&self, request: F) -> impl Future<Output = F::Output> + use<F> {
+        RequestRecorder::scope_of(self.recorder.clone(), request)
+    }
+
     async fn admit_read(&self) -> Result<(), Failure> {
         match self.accounting.as_ref().and_then(|accounting| accounting.admit_read(&self.client)) {
             Some(admission) => admission.await,
@@ -143,8 +160,9 @@ impl ItemStore for NodeItemStore {
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
         self.admit_read().await?;
-        let mut reply =
-            self.shards.get(&self.client, &request, self.next_timeout(request.address.table().as_bytes())).await?;
+        let mut reply = self
+            .recorded(self.shards.get(&self.client, &request, self.next_timeout(request.address.table().as_bytes())))
+            .await?;
         self.charge_reply(&reply)?;
         let bytes = reply.token.len() + reply.versions.iter().map(|version| version.value.len()).sum::<usize>();
         self.attach_charge(&mut reply.token, bytes)?;
@@ -157,12 +175,13 @@ impl ItemStore for NodeItemStore {
 
     async fn put_encoded(&self, request: PutRequest, body: Bytes) -> Result<PutReply, Failure> {
         let timeout = self.next_timeout(request.address.table().as_bytes());
-        self.shards.put_encoded(&self.client, request, Some(body), Attempt::First, timeout).await
+        self.recorded(self.shards.put_encoded(&self.client, request, Some(body), Attempt::First, timeout)).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
-        let reply =
-            self.shards.range(&self.client, &request, self.next_timeout(request.first.table().as_bytes())).await?;
+        let reply = self
+            .recorded(self.shards.range(&self.client, &request, self.next_timeout(request.first.table().as_bytes())))
+            .await?;
         reply.items.iter().filter_map(|(_, item)| item.as_ref()).try_for_each(|item| self.charge_reply(item))?;
         Ok(reply)
     }
@@ -202,7 +221,7 @@ impl ScanStore for NodeItemStore {
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, Failure> {
         self.admit_read().await?;
-        self.shards.scan(&self.client, &request, self.next_timeout(&request.table)).await
+        self.recorded(self.shards.scan(&self.client, &request, self.next_timeout(&request.table))).await
     }
 }
 
@@ -241,11 +260,17 @@ impl FeedStore for NodeItemStore {
 
 impl RegisterStore for NodeItemStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
-        self.shards.update(&self.client, request, attempt, self.next_timeout(request.address.table().as_bytes())).await
+        self.recorded(self.shards.update(
+            &self.client,
+            request,
+            attempt,
+            self.next_timeout(request.address.table().as_bytes()),
+        ))
+        .await
     }
 
     async fn wait_for_change(&self, request: &WaitRequest) -> bool {
-        self.shards.wait(&self.client, request).await.is_ok()
+        self.recorded(self.shards.wait(&self.client, request)).await.is_ok()
     }
 
     fn session(&self) -> &RegisterSession {
@@ -288,6 +313,13 @@ impl SpawningStore for NodeItemStore {
     fn executor_id(&self) -> u64 {
         0
     }
+
+    fn report_queue_wait(&self, address: &Address, ahead: usize, since: Instant) {
+        self.shards.backend.record_write_queue(address, ahead);
+        if let Some(recorder) = &self.recorder {
+            recorder.update(|record| record.add_queue_wait(since, self.instant()));
+        }
+    }
 }
 
 impl TimedItemStore for NodeItemStore {
@@ -297,7 +329,7 @@ impl TimedItemStore for NodeItemStore {
 
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, Failure> {
         let timeout = self.next_timeout(request.address.table().as_bytes());
-        self.shards.put(&self.client, request, attempt, timeout).await
+        self.recorded(self.shards.put(&self.client, request, attempt, timeout)).await
     }
 
     fn failure_code(failure: &Failure) -> Option<FailureCode> {

@@ -25,6 +25,7 @@
 //! | `client_certificates` | The client certificates that are in use |
 //! | `storage_meter` | The usage of a table or bucket that has a storage quota |
 //! | [`audit`] | Administrative actions in progress |
+//! | [`request_record`] | The record of each request, for logs, traces and metrics |
 //! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
 //! | [`system`] | Operating system entropy |
 //! | `fake_node` | An in-memory node for tests, with the feature `test-util` |
@@ -42,6 +43,7 @@ mod limits;
 mod listener;
 mod log_limit;
 mod poll_counter;
+pub mod request_record;
 mod shard_client;
 pub mod sigv4;
 mod stats;

@@ -11,15 +11,17 @@ use bytes::Bytes;
 use quorate_model::item_store::{Attempt, drop_corrupt_items};
 use quorate_model::registers::{OpenAttempts, RegisterSession, WriteError};
 use quorate_protocol::merkle::PartitionUsage;
-use quorate_protocol::types::{Address, TableName, TableOwner, backoff};
+use quorate_protocol::timeline::Timeline;
+use quorate_protocol::types::{self, Address, TableName, TableOwner, backoff};
 use quorate_protocol::wire::{
     Body as _, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, Kind, PutReply,
-    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, UsageRequest,
+    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, Step, UpdateReply, UpdateRequest, UsageRequest,
     WaitRequest, decode_control, decode_usage_reply,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use crate::request_record::{self, RequestRecorder};
 use crate::{Backend, ClientIdentity, PendingReply, ShardRequest, body};
 
 /// The delay before the first retry under [`RetryPolicy::FailFast`]: about the duration of one Paxos round.
@@ -214,6 +216,7 @@ impl ShardClient {
         timeout: Duration,
     ) -> Result<ChangesReply, Failure> {
         let message = ShardRequest::new(client, Kind::Changes, request.to_body(), request.wait() + timeout);
+        request_record::update(|record| record.is_long_poll = true);
         let body = receive_body(self.backend.submit(&message), Kind::ChangesReply).await?;
         ChangesReply::decode(body).map_err(malformed_reply)
     }
@@ -221,7 +224,8 @@ impl ShardClient {
     /// Waits for a linearizable item to change, in one attempt.
     pub(crate) async fn wait(&self, client: &ClientIdentity, request: &WaitRequest) -> Result<(), Failure> {
         let message = ShardRequest::new(client, Kind::Wait, request.to_body(), 2 * ITEM_WAIT_MAX);
-        receive_body(self.backend.submit(&message), Kind::Pong).await.map(drop)
+        let start = self.backend.instant();
+        receive_body(recorded(self.backend.submit(&message), start), Kind::Pong).await.map(drop)
     }
 
     /// Returns the size of each table in one partition.
@@ -263,15 +267,18 @@ impl ShardClient {
         loop {
             request.attempt = attempts.as_deref_mut().map_or(Attempt::First, OpenAttempts::start);
             request.timeout = self.retries.attempt_timeout(kind, retries, remaining);
+            let mut start = self.backend.instant();
             let submitted = match self.retries {
                 RetryPolicy::Persistent if retries == 0 && request.body.len() > SMALL_REQUEST_BYTES => {
                     // Time in the admission queue does not count against the deadline.
-                    self.backend.submit_queued(&request).await.inspect(|_| deadline = Instant::now() + timeout)
+                    let submitted = self.backend.submit_queued(&request).await;
+                    start = self.backend.instant();
+                    submitted.inspect(|_| deadline = Instant::now() + timeout)
                 }
                 _ => self.backend.submit(&request),
             };
             let was_sent = submitted.is_ok();
-            let mut failure = match receive_body(submitted, expected).await.and_then(&decode) {
+            let mut failure = match receive_body(recorded(submitted, start), expected).await.and_then(&decode) {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
@@ -283,7 +290,11 @@ impl ShardClient {
             }
             match self.retries.delay(&failure, retries, deadline.saturating_duration_since(Instant::now())) {
                 Some(delay) if self.retries.should_retry(kind, failure.code, attempts.as_deref()) => {
+                    let start = self.backend.instant();
                     tokio::time::sleep(delay).await;
+                    if let Some(recorder) = RequestRecorder::current() {
+                        recorder.add_span(Step::RetryDelay, start, &Timeline::default());
+                    }
                 }
                 _ => {
                     // The last attempt has little time, so its timeout says less than an earlier error.
@@ -311,6 +322,14 @@ impl ShardClient {
             Failure::new(FailureCode::Overloaded, text)
         })
     }
+}
+
+/// Makes the wait for a reply a span of the current request, if there is one.
+fn recorded(mut submitted: Result<PendingReply, Failure>, start: types::Instant) -> Result<PendingReply, Failure> {
+    if let (Ok(pending), Some(recorder)) = (&mut submitted, RequestRecorder::current()) {
+        pending.record_in(recorder, start);
+    }
+    submitted
 }
 
 async fn receive_body(submitted: Result<PendingReply, Failure>, expected: Kind) -> Result<Bytes, Failure> {

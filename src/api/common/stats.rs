@@ -9,6 +9,8 @@ use axum::http::StatusCode;
 use quorate_protocol::types::{Histogram, Seconds};
 use quorate_protocol::wire::{ClientInterface, FailureCode, RequestCounts, RequestOutcome};
 
+use crate::request_record::Outcome;
+
 /// The request counters of all HTTP listeners of a node. A mutex is sufficient because HTTP is not the high-throughput
 /// path.
 #[derive(Debug, Default)]
@@ -35,7 +37,7 @@ impl HttpCounters {
     ) {
         let (routes, client_requests) = &mut *self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(interface) = interface {
-            client_requests.record(interface, outcome_of(status, elapsed));
+            client_requests.record(interface, Outcome::from(status).counted(elapsed));
         }
         let RouteStats { responses, times: latency } = routes.0.entry(route).or_default();
         let class = usize::from(status.as_u16() / 100).saturating_sub(1);
@@ -71,15 +73,6 @@ impl HttpCounters {
     #[must_use]
     pub fn stats(&self) -> HttpStats {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
-    }
-}
-
-fn outcome_of(status: StatusCode, elapsed: Duration) -> RequestOutcome {
-    match status.as_u16() {
-        // An absent item and a false condition are answers, as they are over QUIC.
-        ..400 | 404 | 412 => RequestOutcome::Served(elapsed),
-        429 | 500.. => RequestOutcome::Failed,
-        _ => RequestOutcome::Invalid,
     }
 }
 

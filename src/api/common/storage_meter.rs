@@ -16,6 +16,8 @@ use quorate_protocol::access::{QuotaStatus, QuotaSubject};
 use quorate_protocol::wire::{Failure, FailureCode};
 use quorate_report::units;
 
+/// The words by which the message of a rejected write is recognized. Failure codes belong to the wire format.
+pub(crate) const QUOTA_PHRASE: &str = "of its storage quota of";
 /// The retry delay suggested to a write that has to wait for the next measurement.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of samples. Beyond it, a slow measurement leaves more bytes pending than necessary.
@@ -100,7 +102,7 @@ impl StorageMeter {
         let subject = &self.subject;
         let [used, limit, size] = [self.measured.load(SeqCst), self.limit.load(SeqCst), bytes].map(units::bytes);
         format!(
-            "{subject} uses {used} of its storage quota of {limit}, and a write of {size} {problem}; {remedy}, or an \
+            "{subject} uses {used} {QUOTA_PHRASE} {limit}, and a write of {size} {problem}; {remedy}, or an \
              administrator can run: quorate quota set {subject} SIZE"
         )
     }

@@ -1,10 +1,9 @@
 //! The errors of a request: those of its operation, and those of HTTP and signatures.
 
-use std::time::Duration;
-
 use axum::http::StatusCode;
 use quorate_dynamodb::{Error, ErrorKind};
-use quorate_protocol::wire::{Failure, FailureCode, RequestOutcome};
+use quorate_frontend::request_record::Outcome;
+use quorate_protocol::wire::{Failure, FailureCode};
 
 /// A failed request.
 #[derive(Debug)]
@@ -83,20 +82,35 @@ impl RequestError {
         }
     }
 
-    /// Classifies the request for the web console. The status cannot do that, because most errors have status 400.
-    pub(crate) fn outcome(&self, elapsed: Duration) -> RequestOutcome {
-        let Self::Operation(error) = self else { return RequestOutcome::Invalid };
+    pub(crate) fn message(&self) -> &str {
+        match self {
+            Self::Rejected(_, message) => message,
+            Self::Operation(error) => &error.message,
+        }
+    }
+
+    /// Classifies the request. The status cannot do that, because most errors have status 400.
+    pub(crate) fn outcome(&self) -> Outcome {
+        let error = match self {
+            Self::Rejected(
+                Rejection::MissingToken | Rejection::InvalidSignature | Rejection::UnrecognizedClient,
+                _,
+            ) => {
+                return Outcome::Denied;
+            }
+            Self::Rejected(..) => return Outcome::Invalid,
+            Self::Operation(error) => error,
+        };
         match error.kind {
             ErrorKind::ConditionalCheckFailed
             | ErrorKind::TransactionCanceled
             | ErrorKind::TransactionConflict
             | ErrorKind::TransactionInProgress
             | ErrorKind::ResourceNotFound
-            | ErrorKind::ResourceInUse => RequestOutcome::Served(elapsed),
-            ErrorKind::Throttling | ErrorKind::ServiceUnavailable | ErrorKind::InternalServerError => {
-                RequestOutcome::Failed
-            }
-            _ => RequestOutcome::Invalid,
+            | ErrorKind::ResourceInUse => Outcome::Served,
+            ErrorKind::AccessDenied => Outcome::Denied,
+            ErrorKind::Throttling | ErrorKind::ServiceUnavailable | ErrorKind::InternalServerError => Outcome::Failed,
+            _ => Outcome::Invalid,
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The HTTP service that takes a request from its headers to its response.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody as _};
@@ -14,18 +13,16 @@ use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use futures_util::future::BoxFuture;
 use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, REQUEST_TIMEOUT, Session};
-use quorate_frontend::body;
 use quorate_frontend::sigv4::{
     Signature, SignedRequest, SigningKeyCache, hex_digest, set_response_date, single_header,
 };
-use quorate_frontend::system::random;
 use quorate_frontend::{
     BodyBudget, BufferKind, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
-    RateLimitedLog, Router,
+    Router, body, request_record,
 };
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret};
-use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutcome};
+use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestId, RequestOutcome};
 
 use crate::cors;
 use crate::error::{Rejection, RequestError};
@@ -59,9 +56,6 @@ struct DynamoDbService {
     /// proxy with other clients behind it.
     small_bodies: BodyBudget,
     signing_keys: SigningKeyCache,
-    /// The next `x-amzn-RequestId`. It starts at random, so that nodes and restarts do not repeat an ID.
-    next_request_id: AtomicU64,
-    error_log: RateLimitedLog,
 }
 
 /// The body of a response, with the error that it describes, if any.
@@ -77,7 +71,7 @@ impl From<RequestError> for Reply {
 }
 
 /// A request in progress, which is counted on drop. The listener drops a request whose client has disconnected.
-struct RequestRecord<'a> {
+struct CountedRequest<'a> {
     shared: &'a DynamoDbShared,
     started: Instant,
     operation: &'static str,
@@ -85,7 +79,7 @@ struct RequestRecord<'a> {
     status: StatusCode,
 }
 
-impl Drop for RequestRecord<'_> {
+impl Drop for CountedRequest<'_> {
     fn drop(&mut self) {
         let mut stats = self.shared.lock_stats();
         stats.server_errors += u64::from(self.status.is_server_error());
@@ -107,8 +101,6 @@ impl DynamoDbShared {
             // One client may use half of a budget.
             small_bodies: budget(HttpMemoryBudget::new(2 * CONNECTIONS_MAX * SMALL_BODY_BYTES, Arc::default())),
             signing_keys: SigningKeyCache::default(),
-            next_request_id: AtomicU64::new(u64::from_be_bytes(random())),
-            error_log: RateLimitedLog::default(),
         })
     }
 }
@@ -118,10 +110,10 @@ impl Router for DynamoDbService {
         let cors = cors::response_headers(&self.shared.cors_origins, request.method(), request.headers());
         Box::pin(async move {
             let mut response = match (request.method() == Method::OPTIONS, &cors) {
-                (true, Some(_)) => respond(self.request_id(), StatusCode::OK, "text/plain", Bytes::new()),
+                (true, Some(_)) => respond(request_record::next_id(), StatusCode::OK, "text/plain", Bytes::new()),
                 (true, None) => {
                     let text = "the origin is not allowed; add it to dynamodb.cors_origins on the nodes\n";
-                    respond(self.request_id(), StatusCode::FORBIDDEN, "text/plain", text.into())
+                    respond(request_record::next_id(), StatusCode::FORBIDDEN, "text/plain", text.into())
                 }
                 _ if self.is_monitoring(&request) => self.health(),
                 _ => self.serve(&peer, request).await,
@@ -144,26 +136,23 @@ impl Router for DynamoDbService {
     fn encode_error(&self, failure: Failure) -> Response<Bytes> {
         self.shared.backend.counters().record_unrouted(ClientInterface::DynamoDb, failure.code);
         let error = RequestError::from(failure);
-        respond(self.request_id(), error.status(), JSON, error.to_json().into())
+        respond(request_record::next_id(), error.status(), JSON, error.to_json().into())
     }
 }
 
 impl DynamoDbService {
-    fn request_id(&self) -> u64 {
-        self.next_request_id.fetch_add(1, Ordering::Relaxed)
-    }
-
     fn health(&self) -> Response<Bytes> {
         let (status, text) = match (self.is_ready)() {
             true => (StatusCode::OK, "healthy\n"),
             false => (StatusCode::SERVICE_UNAVAILABLE, "not ready; `quorate status` shows why\n"),
         };
-        respond(self.request_id(), status, "text/plain", text.into())
+        respond(request_record::next_id(), status, "text/plain", text.into())
     }
 
     async fn serve(&self, peer: &HttpPeer, request: Request) -> Response<Bytes> {
-        let id = self.request_id();
-        let mut record = RequestRecord {
+        let id =
+            request_record::start(&self.shared.backend, ClientInterface::DynamoDb, peer.identity(), request.headers());
+        let mut record = CountedRequest {
             shared: &self.shared,
             started: Instant::now(),
             operation: NO_OPERATION,
@@ -176,19 +165,12 @@ impl DynamoDbService {
         let mut outcome = RequestOutcome::Served(elapsed);
         record.outcome = "ok";
         if let Some(error) = &reply.error {
-            outcome = error.outcome(elapsed);
+            request_record::update(|record| record.set_error(error.outcome(), error.name(), error.message()));
+            outcome = error.outcome().counted(elapsed);
             record.outcome = error.name();
             record.status = error.status();
         }
         self.shared.backend.counters().record_request(ClientInterface::DynamoDb, outcome);
-        if let Some(RequestError::Operation(error)) = &reply.error
-            && error.kind == ErrorKind::InternalServerError
-            && let Some(count) = self.error_log.record()
-        {
-            // SDKs log the request ID, which lets operators find the failure.
-            let id = format!("{id:016X}");
-            tracing::warn!(%id, operation = record.operation, %error, count, "a DynamoDB request failed");
-        }
         let mut response = respond(id, record.status, JSON, reply.body);
         set_response_date(response.headers_mut(), self.shared.backend.now());
         response
@@ -207,6 +189,10 @@ impl DynamoDbService {
         validate_http(request)?;
         let operation = Operation::from_target(single_header(&request.headers, "x-amz-target")?.unwrap_or_default())?;
         *label = operation.name();
+        request_record::update(|record| {
+            record.operation = operation.name();
+            record.is_write = operation.level() != AccessLevel::Read;
+        });
 
         let signature = parse_signature(&request.headers, backend.now())?;
         self.find_key(&signature)?;
@@ -320,13 +306,13 @@ fn abandoned(operation: Operation) -> Error {
 }
 
 /// Builds a response. It is never compressed, because SDKs disagree on which bytes the checksum then covers.
-fn respond(id: u64, status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Bytes> {
+fn respond(id: RequestId, status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Bytes> {
     let checksum = crc_fast::checksum(CrcAlgorithm::Crc32IsoHdlc, &body);
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    headers.insert(REQUEST_ID, HeaderValue::try_from(format!("{id:016X}")).expect("digits are valid in a header"));
+    headers.insert(REQUEST_ID, request_record::id_header(id));
     headers.insert(CRC32, checksum.into());
     response
 }

@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::body::BufferedBody;
-use quorate_frontend::{ClientIdentity, HttpPeer};
+use quorate_frontend::{ClientIdentity, HttpPeer, request_record};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, QuotaSubject, Resource};
 use quorate_protocol::types::TableName;
@@ -130,6 +130,7 @@ pub(crate) fn admit_operation(
     table: &TableName,
     level: AccessLevel,
 ) -> Result<(), ApiError> {
+    request_record::update(|record| record.add_resource(table.as_bytes()));
     check_table(state, client, table, level)?;
     Ok(state.backend.admit_request(principal(client)?)?)
 }
@@ -191,7 +192,9 @@ pub(crate) fn visible_metrics(state: &AppState, parts: &Parts) -> Bytes {
     };
     let is_visible = |line: &&str| {
         let label = |start: &str| Some(line.split_once(start)?.1.split_once('"')?.0).filter(|name| *name != "(other)");
-        let table = label("table=\"").map(|name| Resource::Table(name.as_bytes()));
+        let is_dynamodb = label("api=\"") == Some("dynamodb");
+        let table = label("table=\"")
+            .map(|name| if is_dynamodb { Resource::DynamoDb(name) } else { Resource::Table(name.as_bytes()) });
         let resource = table.or_else(|| label("bucket=\"").map(Resource::Bucket));
         let quota = label("quota=\"").and_then(|subject| subject.parse::<QuotaSubject>().ok());
         resource.is_none_or(|resource| state.backend.may_read(principal, resource))

@@ -15,6 +15,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_frontend::is_malformed_reply;
+use quorate_frontend::request_record;
 use quorate_model::registers::{WriteError, describe_outcome, outcome_name};
 use quorate_protocol::register::{Outcome, Revision};
 use quorate_protocol::types::WriteId;
@@ -298,8 +299,14 @@ impl ApiError {
         }
     }
 
+    /// Adds the error to the record of the current request.
+    pub(crate) fn record(&self) {
+        request_record::update(|record| record.set_error(self.code.status().into(), self.code.as_str(), &self.message));
+    }
+
     /// Converts the error into an HTTP response with the headers that its code requires.
     pub(crate) fn into_response(self, view: Option<&View>) -> Response {
+        self.record();
         let error = self.to_json(view);
         let write_id = error.write_id.clone();
         let mut response = json(self.code.status(), &ErrorBody { error });

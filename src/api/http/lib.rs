@@ -79,10 +79,12 @@ mod response;
 mod router;
 mod routes;
 mod state;
+mod table_list;
 mod target;
 
 pub use config::{ListenerConfig, tls_config};
 pub use state::{MemberQuery, Monitor};
+pub use table_list::TableLister;
 
 #[cfg(test)]
 mod tests;

@@ -75,6 +75,9 @@ pub(crate) fn encode_json(body: &impl Serialize) -> Bytes {
     text.into()
 }
 
+/// The header with the ID under which the logs and `quorate trace` know a request.
+pub(crate) const REQUEST_ID: &str = "quorate-request-id";
+
 /// Sets the headers that every response has. They disable caching, because contexts quickly become stale, and content
 /// type sniffing.
 pub(crate) fn set_common_headers(headers: &mut HeaderMap) {

@@ -7,11 +7,11 @@ use axum::body::{Body, HttpBody as _};
 use axum::http::header::{CONNECTION, CONTENT_LENGTH};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Request, StatusCode};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Redirect, Response};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_frontend::{HEADER_BYTES_MAX, HttpPeer, Router};
-use quorate_protocol::wire::{ClientInterface, Failure};
+use quorate_frontend::{ClientIdentity, HEADER_BYTES_MAX, HttpPeer, Router, request_record};
+use quorate_protocol::wire::{ClientInterface, Failure, RequestId};
 
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::check_unsupported_headers;
@@ -49,10 +49,15 @@ async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
     let (route, started) = (Route::from_path(parts.uri.path()), Instant::now());
     let is_head = parts.method == Method::HEAD;
     let is_console = route.is_none() && console::matches(parts.uri.path());
+    let is_recorded = route.map_or(!is_console && parts.uri.path() != "/", Route::is_data);
+    let id = is_recorded.then(|| start_record(&state, route, &parts));
     let mut response = match check_header_size(&parts).and_then(|()| state.origin.check(&parts)) {
         // A client of the API that has reached the console was redirected, and fails the check of its target.
         Ok(()) if is_console && !parts.headers.contains_key(target::TARGET) => {
             Box::pin(console::serve(state.clone(), parts, body)).await
+        }
+        Ok(()) if parts.uri.path() == "/" && matches!(parts.method, Method::GET | Method::HEAD) => {
+            Redirect::temporary(console::ROOT).into_response()
         }
         Ok(()) => match target::check(&parts).and_then(|()| check_unsupported_headers(&parts)) {
             Ok(()) => dispatch(state.clone(), route, parts, body).await,
@@ -74,10 +79,26 @@ async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
     }
     response::set_common_headers(response.headers_mut());
+    if let Some(id) = id {
+        response.headers_mut().insert(response::REQUEST_ID, request_record::id_header(id));
+    }
     let name = if is_console { console::ROOT } else { route.map_or("(other)", Route::name) };
     let interface = route.is_some_and(Route::is_data).then_some(ClientInterface::Http);
     state.backend.counters().record_route(name, interface, response.status(), started.elapsed());
     response
+}
+
+fn start_record(state: &AppState, route: Option<Route>, parts: &Parts) -> RequestId {
+    let client = parts.extensions.get::<HttpPeer>().map_or(&ClientIdentity::Anonymous, HttpPeer::identity);
+    let id = request_record::start(&state.backend, ClientInterface::Http, client, &parts.headers);
+    let methods = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
+    request_record::update(|record| {
+        record.method = methods.into_iter().find(|method| parts.method == *method).unwrap_or_default();
+        record.operation = route.map_or(record.operation, Route::name);
+        record.is_write = !parts.method.is_safe();
+        record.is_long_poll = route == Some(Route::Watch);
+    });
+    id
 }
 
 /// Authorizes a request and calls the handler of `route`.
@@ -113,7 +134,8 @@ async fn dispatch(state: Arc<AppState>, route: Option<Route>, mut parts: Parts, 
         Route::Tables => Box::pin(tables::serve_list(state, parts)).await,
         Route::Table => Box::pin(tables::serve(state, parts, body)).await,
         Route::Status => {
-            response::json(StatusCode::OK, &StatusJson::new(state.monitor.status(), state.backend.view().as_deref()))
+            let view = state.backend.view();
+            response::json(StatusCode::OK, &Box::pin(StatusJson::fetch(&*state.monitor, view.as_deref())).await)
         }
         Route::OpenApi => response::text(response::JSON, openapi::document()),
         Route::Health => match state.monitor.liveness() {

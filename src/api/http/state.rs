@@ -12,9 +12,11 @@ use quorate_frontend::body::{self, BufferedBody};
 use quorate_frontend::{Backend, BodyBudget, ClientIdentity, HttpMemoryBudget, NodeItemStore, ShardClient};
 use quorate_pki::Role;
 use quorate_protocol::access::QuotaStatus;
-use quorate_protocol::ring::{ClusterMetadata, Tables};
+use quorate_protocol::ring::{ClusterMetadata, Member, Tables};
 use quorate_protocol::types::{HostPort, NodeId};
-use quorate_protocol::wire::{Failure, FailureCode, Frame, InspectRequest, NodeStatus, TableChange};
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, Gathered, HotKeys, InspectRequest, NodeStatus, RequestTrace, TableChange, TraceQuery,
+};
 
 use crate::access::ListenerKind;
 use crate::console::ConsoleState;
@@ -22,6 +24,7 @@ use crate::error::{ApiError, ErrorCode};
 use crate::origin::OriginCheck;
 use crate::reply::{ReplyCharges, response_bytes, value_bytes};
 use crate::routes::watch::WatchLimits;
+use crate::table_list::TableLister;
 
 /// The status, metrics and member queries of a node, which the monitoring routes and the web console show, and the
 /// changes of table settings.
@@ -31,6 +34,9 @@ pub trait Monitor: Debug + Send + Sync {
 
     /// Returns the control address that the node advertises.
     fn address(&self) -> HostPort;
+
+    /// Returns the URL of the TLS listener of each of `members`, as far as it has one and has been reachable.
+    fn member_urls<'a>(&'a self, members: &'a [Member]) -> BoxFuture<'a, Vec<Option<String>>>;
 
     /// Returns the cluster metadata, including the secrets of the access policy, or `None` if there is no cluster yet.
     fn metadata(&self) -> Option<Arc<ClusterMetadata>>;
@@ -43,6 +49,12 @@ pub trait Monitor: Debug + Send + Sync {
     /// # Errors
     /// Returns a human-readable reason if the member refuses the query or does not reply within a second.
     fn query_member(&self, node: NodeId, query: MemberQuery) -> BoxFuture<'_, Result<Frame, String>>;
+
+    /// Returns the matching records of all members. The caller must have checked that the client is an administrator.
+    fn traces(&self, query: TraceQuery) -> BoxFuture<'_, Result<Gathered<Vec<RequestTrace>>, Failure>>;
+
+    /// Returns the busiest keys of the cluster, likewise.
+    fn hot_keys(&self) -> BoxFuture<'_, Result<Gathered<HotKeys>, Failure>>;
 
     /// Changes the settings of a table, and records that in the audit log with the client's address, `source`. Returns
     /// the settings of all tables. The caller must have checked the access of `principal`.
@@ -89,6 +101,10 @@ pub enum MemberQuery {
     Tables,
     /// The metadata of its copy of an item.
     Inspect(InspectRequest),
+    /// Its records of recent requests.
+    Traces(TraceQuery),
+    /// Its samples of keys, and the sizes of its partitions.
+    HotKeys,
 }
 
 /// The node interface, access checks and limits that all request handlers of one HTTP listener share.
@@ -107,6 +123,17 @@ pub(crate) struct AppState {
 }
 
 impl AppState {
+    /// Prepares a list of tables, whose requests may each take `timeout` and together `total_timeout`.
+    pub(crate) fn table_lister<'a>(
+        &'a self,
+        principal: &'a Role,
+        timeout: Duration,
+        total_timeout: Duration,
+    ) -> TableLister<'a> {
+        let deadline = tokio::time::Instant::now() + total_timeout;
+        TableLister { backend: &*self.backend, shards: &self.shards, principal, timeout, deadline }
+    }
+
     /// Returns an item store whose requests count against the quota of `client`, and may each take `timeout`.
     pub(crate) fn store(&self, client: &ClientIdentity, timeout: Duration) -> NodeItemStore {
         NodeItemStore::new(self.shards.clone(), client.clone(), timeout)

@@ -1,6 +1,5 @@
 //! The HTTP service that takes an S3 request from parsing to its response.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -12,11 +11,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::sigv4::set_response_date;
-use quorate_frontend::system::random;
-use quorate_frontend::{HttpPeer, Router, use_standard_header_case};
-use quorate_protocol::wire::{ClientInterface, Failure};
+use quorate_frontend::{HttpPeer, Router, request_record, use_standard_header_case};
+use quorate_protocol::wire::{ClientInterface, Failure, RequestId};
 
-use crate::address::{HostNameGuard, S3Address};
+use crate::address::{AddressingStyle, HostNameGuard, S3Address};
 use crate::auth::{self, S3Caller};
 use crate::buckets::REGION;
 use crate::buckets::cors::{self, CorsRequest};
@@ -37,8 +35,6 @@ struct S3Service {
     shared: Arc<S3Shared>,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     host_names: HostNameGuard,
-    /// The next `x-amz-request-id`. It starts at a random number, so that IDs do not repeat after a restart.
-    next_request_id: AtomicU64,
 }
 
 /// The facts about a request that its response needs even if the request fails.
@@ -64,12 +60,7 @@ enum AdmittedRequest {
 impl S3Shared {
     /// Returns the router that serves the S3 API. `is_ready` decides the status of the health path.
     pub fn router(self: &Arc<Self>, is_ready: Box<dyn Fn() -> bool + Send + Sync>) -> Arc<dyn Router> {
-        Arc::new(S3Service {
-            shared: self.clone(),
-            is_ready,
-            host_names: HostNameGuard::default(),
-            next_request_id: AtomicU64::new(u64::from_be_bytes(random())),
-        })
+        Arc::new(S3Service { shared: self.clone(), is_ready, host_names: HostNameGuard::default() })
     }
 }
 
@@ -97,8 +88,12 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     let is_head = request.method() == Method::HEAD;
     let started = Instant::now();
     let uri = request.uri().clone();
-    // SDKs log the request ID, which lets operators find the failure in the server log.
-    let id = format!("{:016X}", service.next_request_id.fetch_add(1, Ordering::Relaxed));
+    let id = match service.is_monitoring(&request) {
+        true => request_record::next_id(),
+        false => {
+            request_record::start(&service.shared.backend, ClientInterface::S3, peer.identity(), request.headers())
+        }
+    };
     let mut context = RequestContext { route: "s3 (other)", cors: None };
     let admitted = service.admit(&peer, request, &mut context).await;
     let operation = match &admitted {
@@ -109,10 +104,9 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     let route = context.route;
     let finish = {
         let service = service.clone();
-        let id = id.clone();
         async move {
             let result = async { service.run(admitted?).await }.await;
-            let response = result.unwrap_or_else(|error| report_error(&error, uri.path(), &id));
+            let response = result.unwrap_or_else(|error| report_error(&error, uri.path(), id));
             let interface = (route != HEALTH_PATH).then_some(ClientInterface::S3);
             service.shared.backend.counters().record_route(route, interface, response.status(), started.elapsed());
             response
@@ -134,7 +128,7 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     }
     set_response_date(response.headers_mut(), service.shared.backend.now());
     cors::add_vary(response.headers_mut());
-    set_header(response.headers_mut(), "x-amz-request-id", id);
+    response.headers_mut().insert("x-amz-request-id", request_record::id_header(id));
     // In a response to HEAD, hyper omits the body, and would also omit a length of 0.
     if is_head && let Some(length) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| length.into());
@@ -144,12 +138,10 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     response
 }
 
-/// Returns the response for an error, and logs the error if it is internal.
-fn report_error(error: &S3Error, path: &str, id: &str) -> Response {
-    if error.status == StatusCode::INTERNAL_SERVER_ERROR {
-        tracing::warn!(%id, path, error = error.message, "an S3 request failed with an internal error");
-    }
-    error_response(error, path, id)
+/// Records an error, and returns its response.
+fn report_error(error: &S3Error, path: &str, id: RequestId) -> Response {
+    request_record::update(|record| record.set_error(error.status.into(), error.code.as_str(), &error.message));
+    error_response(error, path, &id.to_string())
 }
 
 impl S3Service {
@@ -175,6 +167,10 @@ impl S3Service {
             address => address?,
         };
         if let Some(bucket) = &address.bucket {
+            // With an unknown host name, the first segment of the path may be part of a key.
+            if !matches!(address.style, AddressingStyle::AssumedPath(_)) {
+                request_record::update(|record| record.add_resource(bucket.as_str().as_bytes()));
+            }
             if method == Method::OPTIONS {
                 context.route = "s3 (preflight)";
                 return cors::preflight(&self.shared, bucket, request.headers()).await.map(AdmittedRequest::Answered);
@@ -186,6 +182,10 @@ impl S3Service {
         let operation = Operation::find(&method, &address, &query, request.headers());
         if let Ok(operation) = operation {
             context.route = operation.route;
+            request_record::update(|record| {
+                record.operation = operation.name;
+                record.is_write = !method.is_safe();
+            });
         }
 
         let body_bytes = request.body().size_hint().exact();
@@ -225,6 +225,9 @@ impl S3Service {
             AdmittedRequest::Operation { operation, request, body_bytes } => (operation, request, body_bytes),
         };
         self.host_names.check(&request).await?;
+        if let (AddressingStyle::AssumedPath(_), Some(bucket)) = (&request.address.style, &request.address.bucket) {
+            request_record::update(|record| record.add_resource(bucket.as_str().as_bytes()));
+        }
         let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
         let response = request.caller.run(operation, &request).await?;

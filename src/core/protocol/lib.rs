@@ -26,6 +26,7 @@
 //! | [`membership`] | Failure detection by SWIM with Lifeguard, and clock skew detection |
 //! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
 //! | [`purge`] | Purge epochs, and the horizon below which tombstones are removed |
+//! | [`timeline`] | The steps of a request, and the attribution of its time to them |
 //! | `test_util` | Sample values for tests (feature `test-util`) |
 
 pub mod access;
@@ -39,6 +40,7 @@ pub mod register;
 pub mod replica;
 pub mod ring;
 pub mod settings;
+pub mod timeline;
 pub mod types;
 pub mod version;
 pub mod view;

@@ -16,10 +16,10 @@ use quorate_protocol::purge::{PurgeState, QUIET_EPOCHS};
 use quorate_protocol::replica::{FileOutcome, HintPage, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Consistency, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
+use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind, Step};
 
 use crate::anti_entropy::{AntiEntropy, ExchangePair};
-use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, decode_failure};
+use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, Verb, decode_failure};
 use crate::feed_polls::FeedPolls;
 use crate::handoff::Handoff;
 use crate::key_hints::KeyHints;
@@ -30,7 +30,7 @@ use crate::rebalance::Rebalancer;
 use crate::recheck::Recheck;
 use crate::registers::{Acceptor, RegisterCoordinator};
 use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans, accept_usage};
-use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
+use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter};
 use crate::transfer::PartitionTransfer;
 
 /// The length of `ShardEnv::recent_cuts`. The horizon is the cut of [`QUIET_EPOCHS`] epochs ago. Another member can be
@@ -118,9 +118,7 @@ impl Dispatcher {
             }
             ShardEvent::OtherOwnersFull { source, frame } => {
                 let correlation = frame.header.correlation;
-                if let Err(failure) =
-                    self.registers.handle_update(cx, &mut self.requests.replicator.monitor, source, frame)
-                {
+                if let Err(failure) = self.registers.handle_update(cx, source, frame) {
                     cx.env_mut().reply_failure(source, correlation, &failure);
                 }
             }
@@ -133,10 +131,10 @@ impl Dispatcher {
             }
             ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
             ShardEvent::RegisterExpired { partition, key, overdue } => {
-                self.registers.handle_expired(cx, &mut self.requests.replicator.monitor, partition, key, overdue);
+                self.registers.handle_expired(cx, partition, key, overdue);
             }
             ShardEvent::RegisterCorrupt(partition) => {
-                self.registers.restart(cx, &mut self.requests.replicator.monitor, |other| other == partition);
+                self.registers.restart(cx, |other| other == partition);
             }
             ShardEvent::Purged => self.anti_entropy.wake_by(cx.now().instant),
         }
@@ -174,7 +172,7 @@ impl Dispatcher {
             cx.local_mut().repairs_mut().abandon_rounds(|_| true);
             self.anti_entropy.handle_new_epoch(cx);
             self.confirmation.handle_new_epoch(now);
-            self.registers.restart(cx, &mut self.requests.replicator.monitor, |_| true);
+            self.registers.restart(cx, |_| true);
         }
     }
 
@@ -183,23 +181,21 @@ impl Dispatcher {
         RequestRestarter(&mut self.requests).restart_partition(cx, partition);
         self.ranges.restart_partition(cx, partition);
         self.scans.restart(cx, partition);
-        self.registers.restart(cx, &mut self.requests.replicator.monitor, |other| other == partition);
+        self.registers.restart(cx, |other| other == partition);
     }
 
     /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
     pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
         let header = frame.header;
-        let outcome = match cx.check_deadline(source, &header) {
-            Ok(()) => cx.env_mut().check_purge_epoch(&header).and_then(|()| self.accept(cx, source, frame)),
-            Err(failure) => {
-                let slow_log = &mut self.requests.replicator.monitor.slow_log;
-                slow_log.record_frame(cx, source, &frame, cx.now().instant, Some(failure.code));
-                Err(failure)
-            }
-        };
+        let now = cx.now().instant;
+        cx.env_mut().timelines.end(source, (Step::ShardQueue, None), now);
+        let outcome = cx
+            .check_deadline(source, &header)
+            .and_then(|()| cx.env_mut().check_purge_epoch(&header))
+            .and_then(|()| self.accept(cx, source, frame));
         if let Err(failure) = outcome {
             if let Some(verb) = Kind::from_u8(header.kind).and_then(Verb::from_kind) {
-                self.requests.replicator.monitor.stats.record_failure(verb, failure.code);
+                cx.env_mut().stats.record_failure(verb, failure.code);
             }
             cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
@@ -218,12 +214,9 @@ impl Dispatcher {
                 if !request.address.table().is_linearizable() {
                     return self.requests.handle_get(cx, source, frame, request);
                 }
-                let monitor = &mut self.requests.replicator.monitor;
-                self.registers.handle_request(cx, monitor, (source, frame), request.address, None)
+                self.registers.handle_request(cx, (source, frame), request.address, None)
             }
-            Some(Kind::Update) => {
-                self.registers.handle_update(cx, &mut self.requests.replicator.monitor, source, frame)
-            }
+            Some(Kind::Update) => self.registers.handle_update(cx, source, frame),
             Some(Kind::Peek | Kind::Prepare | Kind::Accept) => self.acceptor.handle_request(cx, source, frame),
             Some(Kind::Wait) => match cx.handle_wait(source, &frame)? {
                 Some((owner, partition)) => self.feed_polls.relay(cx, source, owner, partition, frame),
@@ -259,7 +252,15 @@ impl Dispatcher {
         if let Correlation::Feed(id) = correlation {
             return self.feed_polls.handle_response(cx.env_mut(), peer, id, Some(frame));
         }
+        if frame.kind() == Some(Kind::Timings) {
+            return self.requests.handle_timings(cx, peer, &frame);
+        }
         let now = cx.now().instant;
+        if matches!(correlation, Correlation::Round(_) | Correlation::Range(_) | Correlation::Scan(_))
+            && let Some(sent_at) = cx.env_mut().sent.remove(frame.header.correlation, peer)
+        {
+            cx.env_mut().stats.record_round_trip(peer, now.since(sent_at));
+        }
         cx.env_mut().peers.latency.record_reply(peer, frame.header.correlation, frame.body.len(), now);
         // A peer with a stuck disk still answers pings, so they do not count as a response.
         if frame.header.correlation == PING_CORRELATION {
@@ -280,7 +281,7 @@ impl Dispatcher {
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
             Correlation::Scan(id) => self.scans.handle_response(cx, peer, id, Some(&frame)),
             Correlation::Round(id) => {
-                self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), Some(frame));
+                self.registers.handle_response(cx, (peer, id), Some(frame));
             }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, rpc_id, Some(&frame)),
             Correlation::Handoff(delivery_id) => self.handoff.handle_response(cx, peer, delivery_id, &frame),
@@ -294,7 +295,7 @@ impl Dispatcher {
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, None),
             Correlation::Scan(id) => self.scans.handle_response(cx, peer, id, None),
             Correlation::Round(id) => {
-                self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), None);
+                self.registers.handle_response(cx, (peer, id), None);
             }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, rpc_id, None),
             Correlation::Feed(id) => self.feed_polls.handle_response(cx.env_mut(), peer, id, None),
@@ -338,7 +339,7 @@ impl Dispatcher {
             self.transfer.handle_peer_down(cx.now().instant, peer);
             self.requests.handle_peer_down(cx, peer);
             self.feed_polls.handle_peer_down(cx.env_mut(), peer);
-            self.registers.handle_peer_down(cx, &mut self.requests.replicator.monitor, peer);
+            self.registers.handle_peer_down(cx, peer);
         }
     }
 
@@ -369,7 +370,7 @@ impl Dispatcher {
         let now = cx.now();
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
-        self.registers.handle_tick(cx, &mut self.requests.replicator.monitor);
+        self.registers.handle_tick(cx);
         self.scans.handle_tick(cx);
         self.feed_polls.handle_tick(cx);
         cx.end_waits();
@@ -464,7 +465,7 @@ impl Dispatcher {
             Ticket::Purge(id) => self.purger.handle_local_read(cx, item.partition, id, copy),
             Ticket::OrphanHint(id) => self.orphan_hints.handle_local_read(cx, item, id, copy),
             Ticket::KeyHint(peer) => self.key_hints.handle_local_read(cx, item, peer, copy),
-            Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.monitor, id, copy),
+            Ticket::Round(id) => self.registers.handle_local_read(cx, id, copy),
             Ticket::Acceptor(id) => self.acceptor.handle_local_read(cx, item, id, copy),
             Ticket::Wait => cx.handle_wait_read(item.key, &copy),
             Ticket::Repair => cx.finish_repair(item, &copy),
@@ -480,7 +481,7 @@ impl Dispatcher {
                 Waiter::Ticket(Ticket::PurgeEpoch(epoch)) => self.confirmation.handle_durable(cx, epoch),
                 Waiter::Ticket(Ticket::Rebalance(id)) => self.rebalancer.handle_durable(cx, id),
                 Waiter::Ticket(Ticket::Round(id)) => {
-                    self.registers.handle_durable(cx, &mut self.requests.replicator.monitor, id);
+                    self.registers.handle_durable(cx, id);
                 }
                 Waiter::FeedRows(sequence) => self.feed_polls.handle_stored(cx, sequence),
                 // The other tickets are only used for reads.

@@ -65,14 +65,14 @@ mod requests;
 mod transfer;
 
 pub use env::{
-    CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId, deadline_of,
+    CounterMetric, Counters, InjectedBug, Now, Output, PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, ShardConfig,
+    Source, SourceId, Verb, VerbStats, deadline_of,
 };
 pub use feed_polls::{FeedStats, POLLS_MAX as FEED_POLLS_MAX};
 pub use local::{ChunkFileConfig, DiskLevel, DiskSpace, FeedConfig, FileTables, OrphanHint, OrphanReason, VoteState};
 pub use quorate_protocol::types::limits::ABSENT_AFTER;
 pub use rebalance::MoveStatus;
 pub use registers::RegisterStats;
-pub use requests::{PEERS_MAX, PeerTiming, RequestStats, SlowRequest, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +89,7 @@ use quorate_protocol::replica::{
     StoredFeedRow,
 };
 use quorate_protocol::ring::ReplicaConfig;
+use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ReplicaHealth};
@@ -201,7 +202,7 @@ impl Shard {
     /// Returns the client request stats, accumulated since the shard was created.
     #[must_use]
     pub fn request_stats(&self) -> &RequestStats {
-        &self.dispatcher.requests.replicator.monitor.stats
+        &self.env.stats
     }
 
     /// Returns the peers that this shard avoids because they reply much later than the others.
@@ -386,16 +387,15 @@ impl Shard {
         self.env.clock_bounds = bounds;
     }
 
-    /// Sets the latency at which a client request is recorded in the slow-request log. `None` disables the log.
-    ///
-    /// Faster requests only pay for a few timestamps in their in-flight entry, regardless of the threshold.
-    pub fn set_slow_threshold(&mut self, threshold: Option<Duration>) {
-        self.dispatcher.requests.replicator.monitor.slow_log.threshold = threshold;
+    /// Starts the timeline of a client's request, which now waits for [`Shard::handle_request`]. The ID of `source`
+    /// must be a small index.
+    pub fn open_timeline(&mut self, source: Source) {
+        self.env.timelines.open(source);
     }
 
-    /// Removes and returns the slow requests recorded since the last call.
-    pub fn take_slow_requests(&mut self) -> Vec<SlowRequest> {
-        std::mem::take(&mut self.dispatcher.requests.replicator.monitor.slow_log.entries)
+    /// Returns the timeline of a request, until another one with the same source ID is opened.
+    pub fn timeline(&mut self, source: Source) -> Option<&mut Timeline> {
+        self.env.timelines.get(source)
     }
 
     /// Handles a request frame from a client or a peer.

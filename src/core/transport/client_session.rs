@@ -134,7 +134,7 @@ impl ClientSession {
         handler: &impl ReplyHandler,
     ) -> SessionError {
         let Self { peer, purpose, frame_bytes_max, streams, normal, lifetime } = self;
-        let _tracked = stats.track(peer.connection());
+        let _tracked = stats.track(&peer);
         let run = async |task| match task {
             ClientTask::Write(StreamClass::Bulk, stream, queue) => {
                 let writer = BulkWriter::new(&peer, stream, normal.clone(), |event| handler.on_link_event(event));

@@ -114,7 +114,7 @@ impl Session {
     ) -> SessionError {
         let frame_bytes_max = self.frame_bytes_max();
         let sent_bytes_max = self.sent_bytes_max();
-        let _tracked = stats.track(self.peer.connection());
+        let _tracked = stats.track(&self.peer);
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Server, self.reloads);
         let (sender, queue) = match self.quotas.member_queue.clone() {
             Some(quota) => FrameSender::for_member(quota),

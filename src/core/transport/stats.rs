@@ -6,6 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quinn::ConnectionStats;
+use quorate_protocol::types::NodeId;
+
+use crate::Peer;
 
 /// The session, error and traffic counters of one QUIC endpoint.
 #[derive(Debug, Default)]
@@ -24,7 +27,7 @@ pub struct TransportStats {
 #[derive(Debug, Default)]
 struct TrafficStats {
     next_id: u64,
-    open: BTreeMap<u64, quinn::Connection>,
+    open: BTreeMap<u64, Peer>,
     /// The accumulated traffic counters of all QUIC connections that have closed.
     closed: QuicStats,
 }
@@ -62,11 +65,11 @@ impl TransportStats {
     }
 
     /// Includes a connection in the traffic stats. When the guard is dropped, its final counts are added to the totals.
-    pub(crate) fn track(self: &Arc<Self>, connection: &quinn::Connection) -> TrackedConnection {
+    pub(crate) fn track(self: &Arc<Self>, peer: &Peer) -> TrackedConnection {
         let mut traffic = self.traffic();
         traffic.next_id += 1;
         let id = traffic.next_id;
-        traffic.open.insert(id, connection.clone());
+        traffic.open.insert(id, peer.clone());
         TrackedConnection { stats: Arc::clone(self), id }
     }
 
@@ -75,8 +78,8 @@ impl TransportStats {
     pub fn snapshot(&self) -> QuicStats {
         let traffic = self.traffic();
         let mut totals = traffic.closed.clone();
-        for connection in traffic.open.values() {
-            add_connection_stats(&mut totals, &connection.stats());
+        for peer in traffic.open.values() {
+            add_connection_stats(&mut totals, &peer.connection().stats());
         }
         QuicStats {
             connections: traffic.open.len() as u64,
@@ -88,6 +91,19 @@ impl TransportStats {
             frames_unsupported: self.unsupported.load(Ordering::Relaxed),
             ..totals
         }
+    }
+
+    /// Returns the numbers of sent and of lost packets on the open connections to each node.
+    #[must_use]
+    pub fn packets_by_node(&self) -> BTreeMap<NodeId, [u64; 2]> {
+        let mut packets = BTreeMap::new();
+        for (node, peer) in self.traffic().open.values().filter_map(|peer| Some((peer.node()?, peer))) {
+            let path = peer.connection().stats().path;
+            let [sent, lost]: &mut [u64; 2] = packets.entry(node).or_default();
+            *sent += path.sent_packets;
+            *lost += path.lost_packets;
+        }
+        packets
     }
 
     fn traffic(&self) -> MutexGuard<'_, TrafficStats> {
@@ -105,8 +121,8 @@ pub(crate) struct TrackedConnection {
 impl Drop for TrackedConnection {
     fn drop(&mut self) {
         let mut traffic = self.stats.traffic();
-        if let Some(connection) = traffic.open.remove(&self.id) {
-            add_connection_stats(&mut traffic.closed, &connection.stats());
+        if let Some(peer) = traffic.open.remove(&self.id) {
+            add_connection_stats(&mut traffic.closed, &peer.connection().stats());
         }
     }
 }

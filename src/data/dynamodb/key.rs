@@ -194,6 +194,15 @@ impl KeyAttribute {
         }
     }
 
+    /// Returns a stored key as a user would write it: a number in digits, and any other key as it is.
+    #[must_use]
+    pub fn readable(&self, stored: &[u8]) -> Vec<u8> {
+        match self.decode(&Bytes::copy_from_slice(stored)) {
+            Some(Value::Number(number)) => number.to_string().into_bytes(),
+            _ => stored.to_vec(),
+        }
+    }
+
     /// Decodes a stored key. The result is meaningless for a partition key that was stored as a digest.
     pub(crate) fn decode(&self, bytes: &Bytes) -> Option<Value> {
         match self.kind {

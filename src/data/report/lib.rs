@@ -15,6 +15,7 @@ pub mod member_report;
 pub mod member_status;
 pub mod progress;
 pub mod quotas;
+pub mod requests;
 pub mod settings;
 pub mod status_lines;
 pub mod tables;

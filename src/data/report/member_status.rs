@@ -102,7 +102,6 @@ impl MemberStatus {
     #[must_use]
     pub fn liveness<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<MemberLiveness> {
         let node = self.node?;
-        let live_peers = |status: &NodeStatus| status.peers.iter().filter(|peer| peer.liveness == "alive").count();
         let own = self.status.as_ref().map_or(0, live_peers);
         let others = all.into_iter().filter_map(|other| other.status.as_ref().ok());
         let peers = others.filter(|status| live_peers(status) >= own).flat_map(|status| &status.peers);
@@ -111,8 +110,8 @@ impl MemberStatus {
 
     /// Formats a member's condition for the STATE column of the status table, such as `alive, disk full`.
     #[must_use]
-    pub fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> TableCell {
-        let peer_view = self.liveness(all);
+    pub fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self> + Clone) -> TableCell {
+        let peer_view = self.liveness(all.clone());
         let Ok(status) = &self.status else {
             return match peer_view {
                 // Its peers still reach the member, which suggests a fault between it and this client.
@@ -129,7 +128,12 @@ impl MemberStatus {
         let (mut text, mut style) = match peer_view {
             None | Some(MemberLiveness::Alive) => ("alive".to_owned(), TextStyle::Good),
             Some(MemberLiveness::Suspect) => ("suspect".to_owned(), TextStyle::Warn),
-            Some(MemberLiveness::Unreachable) => ("unreachable".to_owned(), TextStyle::Bad),
+            Some(MemberLiveness::Unreachable) => {
+                // If the network is split in halves, no side is the one that has failed.
+                let mut others = all.into_iter().filter_map(|other| other.status.as_ref().ok());
+                let is_outnumbered = others.any(|other| live_peers(other) > live_peers(status));
+                ((if is_outnumbered { "unreachable" } else { "alive, cut off" }).to_owned(), TextStyle::Bad)
+            }
         };
         let mut append = |suffix: &str, severity: TextStyle| {
             text = format!("{text}, {suffix}");
@@ -163,6 +167,10 @@ impl MemberStatus {
     pub fn status_cell(&self, cell: impl FnOnce(&NodeStatus) -> TableCell) -> TableCell {
         self.status.as_ref().map_or_else(|_| TableCell::none(), cell)
     }
+}
+
+fn live_peers(status: &NodeStatus) -> usize {
+    status.peers.iter().filter(|peer| peer.liveness == "alive").count()
 }
 
 /// Returns the longest time for which any of the nodes has not seen `node` alive. It is a lower bound if all of them
@@ -279,7 +287,7 @@ mod tests {
         let plain = status();
         let of = |peer_view: &[&str], own: Result<NodeStatus, String>| {
             let observers = peer_view.iter().map(|name| {
-                let status = NodeStatus { peers: vec![peer(1, name)], ..plain.clone() };
+                let status = NodeStatus { peers: vec![peer(1, name), peer(3, "alive")], ..plain.clone() };
                 member(2, Ok(status))
             });
             let all: Vec<MemberStatus> = std::iter::once(member(1, own)).chain(observers).collect();
@@ -301,13 +309,19 @@ mod tests {
     }
 
     #[test]
-    fn isolated_node_does_not_make_the_others_unreachable() {
-        let all = [1, 2, 3].map(|node| {
-            let verdict = |other| peer(other, if node == 3 || other == 3 { "unreachable" } else { "alive" });
-            let peers = (1..=3).filter(|other| *other != node).map(verdict).collect();
-            member(node, Ok(NodeStatus { peers, ..status() }))
-        });
-        assert_eq!(all.each_ref().map(|member| member.state(&all).text), ["alive", "alive", "unreachable"]);
+    fn only_the_smaller_side_of_a_network_partition_is_unreachable() {
+        let states = |count| {
+            let report = |node| {
+                let verdict = |other| peer(other, if (node > 2) == (other > 2) { "alive" } else { "unreachable" });
+                let peers = (1..=count).filter(|other| *other != node).map(verdict).collect();
+                member(node, Ok(NodeStatus { peers, ..status() }))
+            };
+            let all: Vec<_> = (1..=count).map(report).collect();
+            all.iter().map(|member| member.state(&all).text).collect::<Vec<_>>()
+        };
+        assert_eq!(states(3), ["alive", "alive", "unreachable"]);
+        assert_eq!(states(4), ["alive, cut off"; 4]);
+        assert_eq!(states(5), ["unreachable", "unreachable", "alive", "alive", "alive"]);
     }
 
     #[test]

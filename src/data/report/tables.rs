@@ -7,6 +7,7 @@ use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::settings::TableDefaults;
 use quorate_protocol::types::{Strictness, TableName, TableOwner, plural};
+use quorate_protocol::wire::{ListedTable, TableListing};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -47,6 +48,17 @@ pub fn table_row(all: &Tables, defaults: TableDefaults, name: &str, usage: Usage
     ]
 }
 
+/// Formats a table of the DynamoDB API, by the name that its grants have.
+#[must_use]
+pub fn dynamodb_row(table: &ListedTable) -> Vec<TableCell> {
+    let name = format!("dynamodb:{}", table.name);
+    let mut row = Vec::from([&name, "hash", "linearizable", Strictness::Strict.as_str()].map(TableCell::new));
+    row.resize_with(COLUMNS.len() - 2, TableCell::none);
+    let figures = table.usage.map(|usage| [usage.live_items.to_string(), units::bytes(usage.bytes)]);
+    row.extend(figures.map_or_else(|| [TableCell::none(), TableCell::none()], |figures| figures.map(TableCell::new)));
+    row
+}
+
 /// Returns the quorum that applies to a table. Linearizable tables and those of the data models count only owners.
 fn quorum_label(all: &Tables, defaults: TableDefaults, name: &str) -> &'static str {
     let table = TableName::new(name.to_owned().into()).ok();
@@ -72,18 +84,29 @@ pub fn conflicts_label(name: &str, settings: &TableSettings) -> &'static str {
     }
 }
 
-/// Returns the tables that have settings or live items. A dropped table has only tombstones, and is left out.
+/// Returns the tables that have settings or live items, and that are written by one of `owners`. A dropped table has
+/// only tombstones, and is left out.
 #[must_use]
-pub fn listed_tables<'a>(all: &'a Tables, usage: &'a BTreeMap<TableName, Usage>) -> BTreeMap<&'a str, Usage> {
+pub fn listed_tables<'a>(
+    all: &'a Tables,
+    listing: &'a TableListing,
+    owners: &[TableOwner],
+) -> BTreeMap<&'a str, Usage> {
     let mut listed: BTreeMap<_, _> = all.iter().map(|(name, ..)| (name, Usage::default())).collect();
-    for (name, usage) in usage {
-        if usage.live_items > 0 || listed.contains_key(name.as_str()) {
-            listed.insert(name.as_str(), *usage);
+    for ListedTable { name, usage } in &listing.tables {
+        if let Some(usage) = usage.filter(|usage| usage.live_items > 0 || listed.contains_key(name.as_str())) {
+            listed.insert(name.as_str(), usage);
         }
     }
-    listed.retain(|name, _| TableOwner::of(name.as_bytes()) != TableOwner::Node);
+    listed.retain(|name, _| owners.contains(&TableOwner::of(name.as_bytes())));
     listed
 }
+
+/// The argument of [`listed_tables`] for the tables of applications.
+pub const APPLICATION_TABLES: &[TableOwner] = &[TableOwner::Application];
+/// The argument of [`listed_tables`] that adds the internal tables of the data models.
+pub const ALL_TABLES: &[TableOwner] =
+    &[TableOwner::Application, TableOwner::ObjectStore, TableOwner::DynamoDb, TableOwner::Unknown];
 
 /// The settings of a table, and their last change.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -148,7 +171,7 @@ pub struct TableListJson {
     tables: BTreeMap<String, TableJson>,
     other: OtherTablesJson,
     /// The number of partitions whose items are not included, because no owner reported them.
-    missing_partitions: usize,
+    missing_partitions: u32,
 }
 
 impl TableListJson {
@@ -158,8 +181,7 @@ impl TableListJson {
         all: &Tables,
         defaults: TableDefaults,
         listed: BTreeMap<&str, Usage>,
-        other: Usage,
-        missing_partitions: usize,
+        TableListing { other, missing_partitions, .. }: &TableListing,
     ) -> Self {
         let table = |(name, usage): (&str, Usage)| {
             let settings = SettingsJson::new(all, defaults, name);
@@ -167,6 +189,6 @@ impl TableListJson {
             (name.to_owned(), TableJson { settings, items: usage.live_items, deleted_items, bytes: usage.bytes })
         };
         let other = OtherTablesJson { items: other.live_items, bytes: other.bytes };
-        Self { tables: listed.into_iter().map(table).collect(), other, missing_partitions }
+        Self { tables: listed.into_iter().map(table).collect(), other, missing_partitions: *missing_partitions }
     }
 }

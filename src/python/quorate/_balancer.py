@@ -4,6 +4,9 @@ Requests stay with one healthy address, and use a failed one only if no other is
 failed addresses run in the background, so a request waits neither for a slow resolver nor for a node that is still
 down. Requests start that work; an idle client does none.
 
+The client also asks a node for the URLs of all members. It uses one only after a probe has succeeded, so members that
+it cannot reach cost no request any time. The URLs that the application gave are never dropped.
+
 There are no mutexes, which a fork could leave locked. Threads share deques, whose operations are atomic, and
 attributes, where a race costs at most an attempt, a lookup or a probe.
 """
@@ -28,6 +31,8 @@ from ._runtime import RANDOM, Connection, HttpRequest, NoResponse, Response, Run
 
 # The idle connections per address. A listener accepts 1,024 from all clients together.
 IDLE_MAX = 64
+# The number of members that a client learns, which is as many as a profile can list.
+MEMBERS_MAX = 64
 
 # The remaining constants are in seconds.
 # The time after which a client changes nodes without a failure, so that a restarted node regains its share.
@@ -79,9 +84,9 @@ class Host:
     def start_lookup(self, interval: float) -> None:
         """Starts a lookup unless one is running or has ended within `interval`."""
         if time.monotonic() - self._looked_up_at >= interval and not _is_running(self.lookup):
-            self.lookup = _start(self.runtime, self._look_up(), "quorate-lookup")
+            self.lookup = _start(self.runtime, self.look_up(), "quorate-lookup")
 
-    async def _look_up(self) -> None:
+    async def look_up(self) -> None:
         try:
             entries = await self.runtime.call_blocking(
                 lambda: socket.getaddrinfo(self._query, self.port, type=socket.SOCK_STREAM)
@@ -107,6 +112,7 @@ class Address:
         self.ip = ip
         self.failed_at: float | None = None
         self.probe: Task | None = None
+        self.has_served = False
         self._is_silent = False
         self._probe_delay = 0.0
         self._unanswered = 0.0
@@ -120,6 +126,7 @@ class Address:
         return self._is_silent, self.failed_at or -math.inf, RANDOM.random()
 
     def mark_healthy(self) -> None:
+        self.has_served = True
         self.failed_at = None
         self._probe_delay = 0
 
@@ -173,17 +180,24 @@ class Address:
             while True:
                 idle.pop().close()
 
-    async def _probe(self, tls: SSLContext | None) -> None:
+    async def ask(self, request: HttpRequest, tls: SSLContext | None) -> Response:
+        """Sends a request of the client itself, on a connection of its own."""
         connection = self._new_connection(tls)
         try:
-            request = HttpRequest("GET", "/readyz", None, {}, PROBE_TIMEOUT, PROBE_TIMEOUT)
-            # A proxy may deny this path although its node is ready.
-            is_ready = (await self._exchange(connection, request)).status < 500
-        except NoResponse:
-            is_ready = False
+            return await self._exchange(connection, request)
         finally:
             connection.close()
-        if is_ready:
+
+    async def is_ready(self, tls: SSLContext | None) -> bool:
+        try:
+            # A proxy may deny this path although its node is ready.
+            request = HttpRequest("GET", "/readyz", None, {}, PROBE_TIMEOUT, PROBE_TIMEOUT)
+            return (await self.ask(request, tls)).status < 500
+        except NoResponse:
+            return False
+
+    async def _probe(self, tls: SSLContext | None) -> None:
+        if await self.is_ready(tls):
             # The delay is kept until a request succeeds, because a node can be ready and still fail requests.
             self.failed_at = None
         elif self.failed_at is not None:
@@ -224,8 +238,12 @@ class Address:
 class Balancer:
     """The hosts of a client, and the address at which its requests start."""
 
-    def __init__(self, hosts: list[Host], runtime: Runtime, credentials: CredentialSource) -> None:
+    def __init__(self, hosts: list[Host], runtime: Runtime, credentials: CredentialSource, *, discovers: bool) -> None:
         self.hosts = hosts
+        self._given = hosts
+        self._members: dict[str, Host] = {}
+        self._discovery: Task | None = None
+        self._discover_at = -math.inf if discovers else math.inf
         self._runtime = runtime
         self._credentials = credentials
         self._current: Address | None = None
@@ -262,7 +280,8 @@ class Balancer:
                 return
 
     async def close(self) -> None:
-        for task in [host.lookup for host in self.hosts] + [address.probe for address in self.addresses()]:
+        tasks = [self._discovery, *(host.lookup for host in self.hosts), *(it.probe for it in self.addresses())]
+        for task in tasks:
             if task is not None:
                 await task.cancel()
         for address in self.addresses():
@@ -281,6 +300,43 @@ class Balancer:
         if any(address.failed_at is None for address in self.addresses()):
             for address in self.addresses():
                 address.start_probe(self._credentials.tls)
+        if now >= self._discover_at and not _is_running(self._discovery):
+            # Without TLS, nothing would prove that a URL leads to a node of this cluster.
+            sources = [it for it in self.addresses() if it.host.is_encrypted and it.has_served]
+            if source := min(sources, key=Address.rank, default=None):
+                self._discover_at = now + LOOKUP_INTERVAL
+                self._discovery = _start(self._runtime, self._discover(source), "quorate-discovery")
+
+    async def _discover(self, source: Address) -> None:
+        credentials = self._credentials.latest
+        headers = {"Authorization": f"Bearer {credentials.token}"} if credentials.token else {}
+        request = HttpRequest("GET", "/v1/cluster/status", None, headers, PROBE_TIMEOUT, PROBE_TIMEOUT)
+        try:
+            nodes = (await source.ask(request, credentials.tls)).json()["nodes"]
+            urls = [node["url"] for node in nodes if node.get("url")][:MEMBERS_MAX]
+            members = {url: self._members.get(url) or Host(url, self._runtime) for url in urls}
+        except (NoResponse, ValueError, LookupError, TypeError, AttributeError) as error:
+            LOG.debug("failed to list the members through %s: %r", source, error)
+            return
+        # A node that has just started knows only itself.
+        if len(urls) < len(nodes):
+            members = dict(list((self._members | members).items())[-MEMBERS_MAX:])
+        self._members = members
+        removed = [host for host in self.hosts if host not in self._given and host.url not in members]
+        self.hosts = [host for host in self.hosts if host not in removed]
+        for address in (address for host in removed for address in host.addresses):
+            address.mark_failed()
+            address.close()
+        candidates = [host for host in members.values() if host.is_encrypted and host not in self.hosts]
+        for host in RANDOM.sample(candidates, len(candidates)):
+            await host.look_up()
+            known = {(address.ip, address.host.port) for address in self.addresses()}
+            new = [address for address in host.addresses if (address.ip, host.port) not in known]
+            for address in new:
+                if await address.is_ready(credentials.tls):
+                    address.mark_healthy()
+                    self.hosts = [*self.hosts, host]
+                    break
 
 
 def _start(runtime: Runtime, coroutine: Coroutine[Any, Any, None], name: str) -> Task | None:

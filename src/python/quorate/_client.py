@@ -37,6 +37,7 @@ class BaseClient:
         key: FilePath | None = None,
         timeout: Duration = DEFAULT_TIMEOUT,
         mark_attempts: bool = True,
+        discover: bool = True,
     ) -> None:
         """Creates a client for one cluster, which connects on demand.
 
@@ -54,6 +55,8 @@ class BaseClient:
                 several, such as an iterator or a large batch.
             mark_attempts: Whether to tell nodes which attempt of a write is the first. Pass `False` if a proxy may
                 send a request again. Every write then counts as a retry.
+            discover: Whether to learn the other members through an `https` URL, and to use those that are reachable.
+                Pass `False` to stay with `urls`, for example with a proxy.
         """
         runtime = self._new_runtime()
         hosts = [Host(url, runtime) for url in dict.fromkeys([urls] if isinstance(urls, str) else urls)]
@@ -69,7 +72,7 @@ class BaseClient:
         files = TlsFiles(_absolute(ca), _absolute(certificate), _absolute(key))
         needs_tls = any(host.is_encrypted for host in hosts)
         credentials = CredentialSource(token, _absolute(token_file), files if needs_tls else None)
-        self._transport = Transport(runtime, hosts, credentials, marks_attempts=mark_attempts)
+        self._transport = Transport(runtime, hosts, credentials, marks_attempts=mark_attempts, discovers=discover)
         self._timeout = _validate_timeout(timeout)
         self._r: int | None = None
         self._w: int | None = None
@@ -82,6 +85,7 @@ class BaseClient:
         token: Token | None = None,
         token_file: FilePath | None = None,
         mark_attempts: bool = True,
+        discover: bool = True,
     ) -> Self:
         """Creates a client from the `http` URLs, credentials, quorums and timeout of a client profile."""
         path = Path(path)
@@ -96,7 +100,15 @@ class BaseClient:
             # The profile's certificates are then only for its QUIC addresses.
             files = {}
         timeout = _parse_duration(str(profile["timeout"])) if "timeout" in profile else DEFAULT_TIMEOUT
-        client = cls(urls, token=token, token_file=token_file, timeout=timeout, mark_attempts=mark_attempts, **files)
+        client = cls(
+            urls,
+            token=token,
+            token_file=token_file,
+            timeout=timeout,
+            mark_attempts=mark_attempts,
+            discover=discover,
+            **files,
+        )
         client._r = profile.get("read_quorum")
         client._w = profile.get("write_quorum")
         return client

@@ -61,11 +61,11 @@ class CredentialSource:
         self._files = files
         self._contents = files.read() if files else []
         self.tls = files.load() if files else None
-        self._current = Credentials(self._token, self.tls)
+        self.latest = Credentials(self._token, self.tls)
         self._reload_at = -math.inf
 
     async def current(self) -> Credentials:
-        return self._current if time.monotonic() < self._reload_at else await self.reload()
+        return self.latest if time.monotonic() < self._reload_at else await self.reload()
 
     async def reload(self) -> Credentials:
         """Reads the credentials. Raises the error of the token function if that has never returned a valid token."""
@@ -84,9 +84,9 @@ class CredentialSource:
                 self._contents = contents
         except OSError as error:
             LOG.warning("failed to reload %s, so the previous certificates stay in use: %s", self._files, error)
-        self._current = Credentials(self._token, self.tls)
+        self.latest = Credentials(self._token, self.tls)
         self._reload_at = time.monotonic() + RELOAD_INTERVAL
-        return self._current
+        return self.latest
 
     async def _reload_token(self) -> None:
         if self._token_function is not None:

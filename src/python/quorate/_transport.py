@@ -14,11 +14,17 @@ class Transport:
     """A client's runtime, nodes, credentials and source of write IDs."""
 
     def __init__(
-        self, runtime: Runtime, hosts: list[Host], credentials: CredentialSource, *, marks_attempts: bool
+        self,
+        runtime: Runtime,
+        hosts: list[Host],
+        credentials: CredentialSource,
+        *,
+        marks_attempts: bool,
+        discovers: bool,
     ) -> None:
         self.runtime = runtime
         self.credentials = credentials
-        self.balancer = Balancer(hosts, runtime, credentials)
+        self.balancer = Balancer(hosts, runtime, credentials, discovers=discovers)
         self._marks_attempts = marks_attempts
         self._decided_ids: deque[str] = deque()
         self._pid = os.getpid()

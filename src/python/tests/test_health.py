@@ -5,7 +5,7 @@ import shutil
 import socket
 import threading
 import types
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 
 import pytest
 from support import DEADLINE, FaultProxy, error_body, respond, wait_for
@@ -245,3 +245,14 @@ def test_replaced_certificates_are_used(monkeypatch, cluster, connect, table, tm
     install(ours, "other", "key")
     with pytest.raises(quorate.AccessDenied, match="other"):
         remote.put("k", "v")
+
+
+@pytest.mark.parametrize("discover", [True, False])
+def test_client_survives_its_only_url_if_it_discovers_members(cluster, connect, table, discover):
+    db = connect(cluster.tls_urls[0], ca=cluster.directory / "certs/ca.crt", token=cluster.token, discover=discover)
+    hosts = lambda: {host.url for host in db._transport.balancer.hosts}  # noqa: E731
+    db.table(table.name).put("k", "v")
+    wait_for(lambda: db.table(table.name).get("k") and hosts() == set(cluster.tls_urls[: 3 if discover else 1]))
+    cluster.kill(0)
+    with nullcontext() if discover else pytest.raises(quorate.Error):
+        db.table(table.name).put("k", "w")

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_frontend::request_record::RequestRecord;
 use quorate_frontend::{
     Backend, HttpCounters, NodeItemStore, NodeMemory, PendingReply, RetryPolicy, ShardClient, ShardRequest,
     StorageMeter,
@@ -28,6 +29,7 @@ use tokio::sync::oneshot;
 use crate::audit::{self, AuditEvent};
 use crate::limits::admission::AdmissionPermit;
 use crate::shard::inbox::{ReplyTo, ShardInput};
+use crate::shard::reporter::Origin;
 use crate::state::NodeShared;
 
 /// The longest wait for connections to the other members after startup. Earlier writes would become hints.
@@ -130,6 +132,19 @@ impl Backend for NodeShared {
         audit::record(self, time, event);
     }
 
+    fn record_request(&self, record: RequestRecord) {
+        crate::requests::record(self, record);
+    }
+
+    fn record_write_queue(&self, address: &Address, ahead: usize) {
+        let now = self.instant();
+        if self.requests.keys.is_sampling(now)
+            && let Some(view) = self.view()
+        {
+            self.requests.keys.record_queue(address, ahead, &view.layout, now);
+        }
+    }
+
     fn memory(&self) -> &NodeMemory {
         &self.memory
     }
@@ -169,7 +184,7 @@ impl NodeShared {
         let frame = Frame::new(attempt.mark(header).without_tombstones(), body.clone());
         let (sender, receiver) = oneshot::channel();
         let reply_to = ReplyTo::FrontEnd(sender, permit);
-        let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), is_from_client: false };
+        let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), origin: Origin::FrontEnd };
         Ok(PendingReply::new(request, receiver, inbox.push_batched(input)))
     }
 
@@ -180,7 +195,7 @@ impl NodeShared {
 }
 
 /// Returns the address in a request, or `None` if the request has none or is malformed.
-fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
+pub(crate) fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
     match kind {
         Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),

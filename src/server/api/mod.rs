@@ -6,7 +6,7 @@
 //! | `monitor` | Cached status and metrics for the HTTP API |
 //! | `thread` | The HTTP thread and its workers, which keep API load off the control thread |
 
-mod backend;
+pub(crate) mod backend;
 mod monitor;
 mod tables;
 pub(crate) mod thread;

@@ -5,12 +5,13 @@
 //! the view or of the verification state invalidates the cache immediately. Otherwise, a client could see a node as
 //! waiting after `quorate cluster create` reported that it had joined.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::NodeItemStore;
@@ -18,18 +19,34 @@ use quorate_http::{MemberQuery, Monitor};
 use quorate_pki::{ReloadableCredentials, Role};
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::{ClusterMetadata, Tables};
+use quorate_protocol::ring::{ClusterMetadata, Member, Tables};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, Frame, NodeStatus, TableChange};
+use quorate_protocol::wire::{
+    Failure, Frame, Gathered, HotKeys, NodeDetails, NodeStatus, ProcessId, RequestTrace, TableChange, TraceQuery,
+    decode_control,
+};
 use quorate_s3::S3Shared;
-use quorate_transport::{QuicStats, TransportStats};
+use quorate_transport::{Link, QuicStats, TransportStats};
 use tokio::sync::mpsc;
 
 use crate::cluster::membership::Gossip;
 use crate::cluster::rpc::ControlCommand;
 use crate::metrics::{NodeStats, WatchStats, render};
-use crate::state::{NodeShared, role_name};
+use crate::requests::queries;
+use crate::state::{NodeShared, URL_SETTING, role_name};
+
+/// The interval between the queries for the URL of a member that does not answer.
+const URL_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// The URL of a member's HTTP API, with the process that has reported it.
+#[derive(Debug, Default)]
+struct MemberUrl {
+    process: Option<ProcessId>,
+    url: Option<String>,
+    /// The earliest time of the next query.
+    ask_at: quorate_protocol::types::Instant,
+}
 
 /// The sources and caches of a node's status and metrics.
 #[derive(Debug)]
@@ -44,6 +61,7 @@ pub(crate) struct NodeMonitor {
     metrics_page: TtlCache<Bytes>,
     /// The time that it took to render the latest metrics page.
     last_scrape: Mutex<Option<Duration>>,
+    urls: Mutex<BTreeMap<NodeId, MemberUrl>>,
 }
 
 /// The time for which status and metrics are cached. It equals the shards'
@@ -102,6 +120,7 @@ impl NodeMonitor {
             status: TtlCache::default(),
             metrics_page: TtlCache::default(),
             last_scrape: Mutex::default(),
+            urls: Mutex::default(),
         }
     }
 
@@ -142,6 +161,7 @@ impl NodeMonitor {
             disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
             quic: QuicStats { round_trips: self.shared.round_trips(view.as_deref()), ..self.stats.snapshot() },
             http: self.shared.http.stats(),
+            tables: self.shared.requests.table_totals(),
             watches: WatchStats {
                 active: self.shared.http.watches_active.load(Ordering::Relaxed),
                 changes: self.shared.http.watch_changes.load(Ordering::Relaxed),
@@ -168,6 +188,30 @@ impl NodeMonitor {
         }
     }
 
+    /// Returns the URL of a member. It is asked once per process, because the URL changes only with a restart.
+    async fn member_url(&self, node: NodeId) -> Option<String> {
+        let urls = || self.urls.lock().unwrap_or_else(PoisonError::into_inner);
+        let process = match node == self.shared.node {
+            true => Some(self.shared.hello().process_id()),
+            false => self.shared.links().get(&node).and_then(Link::peer).map(|peer| peer.hello().process_id()),
+        };
+        let now = self.shared.clock.instant();
+        let known = {
+            let mut urls = urls();
+            let known = urls.entry(node).or_default();
+            if process.is_none() || known.process == process || now < known.ask_at {
+                return known.url.clone();
+            }
+            known.ask_at = now.after(URL_RETRY_DELAY);
+            known.url.clone()
+        };
+        let Ok(reply) = self.query_member(node, MemberQuery::Details).await else { return known };
+        let Ok(NodeDetails { settings, .. }) = decode_control(&reply.body, "details") else { return known };
+        let url = settings.into_iter().find(|(name, _)| name == URL_SETTING).map(|(_, url)| url);
+        urls().insert(node, MemberUrl { process, url: url.clone(), ask_at: now });
+        url
+    }
+
     /// Returns, for each moving partition, this node's role and the names of the members that the move is waiting for.
     fn moves(&self, view: Option<&View>) -> Vec<(&'static str, Vec<String>)> {
         let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
@@ -186,6 +230,10 @@ impl Monitor for NodeMonitor {
         self.shared.config.advertise.clone()
     }
 
+    fn member_urls<'a>(&'a self, members: &'a [Member]) -> BoxFuture<'a, Vec<Option<String>>> {
+        Box::pin(join_all(members.iter().map(|member| self.member_url(member.id))))
+    }
+
     fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
         self.shared.metadata()
     }
@@ -196,6 +244,14 @@ impl Monitor for NodeMonitor {
 
     fn query_member(&self, node: NodeId, query: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
         Box::pin(crate::cluster::member_queries::send(&self.shared, node, query))
+    }
+
+    fn traces(&self, query: TraceQuery) -> BoxFuture<'_, Result<Gathered<Vec<RequestTrace>>, Failure>> {
+        Box::pin(queries::traces(&self.shared, query))
+    }
+
+    fn hot_keys(&self) -> BoxFuture<'_, Result<Gathered<HotKeys>, Failure>> {
+        Box::pin(queries::hot_keys(&self.shared))
     }
 
     fn change_table<'a>(

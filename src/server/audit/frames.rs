@@ -120,6 +120,13 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::UsageReply
         | Kind::Findings
         | Kind::FindingsReply
+        | Kind::Traces
+        | Kind::TracesReply
+        | Kind::HotKeys
+        | Kind::HotKeysReply
+        | Kind::TableList
+        | Kind::TableListReply
+        | Kind::Timings
         | Kind::QuotaUsage
         | Kind::QuotaUsageReply
         | Kind::Update

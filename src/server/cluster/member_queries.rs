@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_frontend::{Backend as _, ClientIdentity, ShardRequest};
 use quorate_http::MemberQuery;
 use quorate_pki::Role;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
     Body as _, Failure, Frame, Header, Kind, PROTOCOL_VERSION, decode_control, encode_control,
@@ -17,6 +18,7 @@ use quorate_transport::StreamClass;
 use tokio::sync::oneshot;
 
 use crate::metrics::activity;
+use crate::requests::{self, queries::local_hot_keys};
 use crate::state::NodeShared;
 
 /// The time after which a member counts as not responding. It bounds the time to render a page.
@@ -72,12 +74,16 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Activity => frame(Kind::ActivityReply, 0, encode_control(&activity::report(shared))),
             MemberQuery::Moves => frame(Kind::MovesReply, 0, encode_control(&shared.moves())),
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
-            MemberQuery::Findings => frame(Kind::FindingsReply, 0, shared.findings.reply().map_err(|it| it.message)?),
+            MemberQuery::Findings => {
+                frame(Kind::FindingsReply, 0, shared.findings.reply(FormatLevel::LATEST).map_err(|it| it.message)?)
+            }
             MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
             MemberQuery::Tables => {
                 let tables = shared.require_view().map_err(|it| it.message)?.tables().to_record();
                 frame(Kind::TablesReply, 0, tables)
             }
+            MemberQuery::Traces(query) => frame(Kind::TracesReply, 0, encode_control(&requests::traces(shared, query))),
+            MemberQuery::HotKeys => frame(Kind::HotKeysReply, 0, encode_control(&local_hot_keys(shared))),
             MemberQuery::Inspect(request) => inspect(shared, node, request.to_body()).await.map_err(|it| it.message)?,
         }
     } else {
@@ -89,6 +95,8 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Findings => (Kind::Findings, Bytes::new()),
             MemberQuery::Quotas => (Kind::QuotaUsage, Bytes::new()),
             MemberQuery::Tables => (Kind::Tables, Bytes::new()),
+            MemberQuery::Traces(query) => (Kind::Traces, encode_control(&query)),
+            MemberQuery::HotKeys => (Kind::HotKeys, Bytes::new()),
             MemberQuery::Inspect(request) => (Kind::Inspect, request.to_body()),
         };
         let link = shared.links().get(&node).cloned().ok_or("there is no connection")?;

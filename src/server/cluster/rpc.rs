@@ -4,7 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_frontend::{spawn, spawn_transient};
+use quorate_frontend::{RetryPolicy, ShardClient, spawn, spawn_transient};
+use quorate_http::TableLister;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
@@ -13,18 +14,19 @@ use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Tables};
 use quorate_protocol::settings::SettingsChange;
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{NodeId, TableOwner};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
     CompactRequest, CreateRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind,
-    LOST_ITEMS_PAGE_MAX, NodeState, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout,
-    encode_control, encode_with_layout,
+    LOST_ITEMS_PAGE_MAX, NodeState, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange, decode_control,
+    decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::client_quota::within_fair_share;
 use quorate_transport::{
     AuthPolicy as _, CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer,
     ReadGate, RequestHandler, Session, SessionError, SessionOptions, client_config,
 };
+use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
 use super::peer_clocks::PeerClocks;
@@ -34,6 +36,7 @@ use crate::limits::accept::{AcceptPolicy, SessionHandler};
 use crate::limits::control_rate::RateLimiter;
 use crate::metrics::activity;
 use crate::node::bootstrap::Bootstrap;
+use crate::requests::queries;
 use crate::shard::driver::send_reply;
 use crate::shard::inbox::ShardInput;
 use crate::shard::thread::ShardSessionHandler;
@@ -87,6 +90,8 @@ pub(crate) enum ControlCommand {
 pub(crate) const COMMAND_QUEUE_MAX: usize = 1_024;
 /// The retry delay suggested when the control command queue is full. Most commands take an fsync.
 const COMMAND_RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The number of a client's unanswered requests beyond which it cannot list tables.
+const LISTS_PER_CLIENT_MAX: usize = 8;
 
 /// The state shared by a node's incoming and outgoing control connections, which carry gossip and administration.
 #[derive(Debug, Clone)]
@@ -221,7 +226,9 @@ impl ControlHandler {
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
-            Some(Kind::Findings) => shared.findings.reply().map(|reply| Some((Kind::FindingsReply, reply))),
+            Some(Kind::Findings) => {
+                Ok(Some((Kind::FindingsReply, shared.findings.reply(peer.hello().supported_level())?)))
+            }
             Some(Kind::QuotaUsage) => Ok(Some((Kind::QuotaUsageReply, encode_control(&shared.quotas.status())))),
             Some(Kind::ChangeQuotas) => self.handle_change_quotas(peer, frame, responder).map(|()| None),
             Some(Kind::ChangeSettings) => self.handle_change_settings(peer, frame, responder).map(|()| None),
@@ -282,6 +289,9 @@ impl ControlHandler {
             }
             Some(Kind::AcceptLoss) => self.handle_accept_loss(peer, responder).map(|()| None),
             Some(Kind::LostItems) => lost_items_reply(shared, &frame.body).map(Some),
+            Some(Kind::Traces) => self.handle_traces(peer, frame, responder),
+            Some(Kind::HotKeys) => Ok(self.handle_hot_keys(peer, responder)),
+            Some(Kind::TableList) => self.handle_table_list(role, responder).map(|()| None),
             Some(Kind::Members) => {
                 let gossip = shared.gossip().ok_or_else(Failure::uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
@@ -300,6 +310,59 @@ impl ControlHandler {
                 ),
             )),
         }
+    }
+
+    /// Returns this node's hot keys to another node, or gathers those of the cluster for an administrator.
+    fn handle_hot_keys(&self, peer: &Peer, responder: &mut Responder) -> Option<(Kind, Bytes)> {
+        let shared = self.0.shared.clone();
+        if peer.node().is_some() {
+            return Some((Kind::HotKeysReply, encode_control(&queries::local_hot_keys(&shared))));
+        }
+        self.reply_later(responder, Kind::HotKeysReply, async move { queries::hot_keys(&shared).await });
+        None
+    }
+
+    /// Replies with the result of `reply`, in a frame of this kind.
+    fn reply_later<T: Serialize>(
+        &self,
+        responder: &mut Responder,
+        kind: Kind,
+        reply: impl Future<Output = Result<T, Failure>> + Send + 'static,
+    ) {
+        let shared = self.0.shared.clone();
+        let responder = responder.defer();
+        spawn(async move { responder.send(&shared, reply.await.map(|reply| (kind, encode_control(&reply)))) });
+    }
+
+    fn handle_traces(
+        &self,
+        peer: &Peer,
+        frame: &Frame,
+        responder: &mut Responder,
+    ) -> Result<Option<(Kind, Bytes)>, Failure> {
+        let query = decode_control(&frame.body, "trace query").map_err(bad_input)?;
+        let node = self.0.shared.clone();
+        if peer.node().is_some() {
+            return Ok(Some((Kind::TracesReply, encode_control(&crate::requests::traces(&node, query)))));
+        }
+        self.reply_later(responder, Kind::TracesReply, async move { queries::traces(&node, query).await });
+        Ok(None)
+    }
+
+    fn handle_table_list(&self, role: &Role, responder: &mut Responder) -> Result<(), Failure> {
+        let node = self.0.shared.clone();
+        // One list makes hundreds of requests, and can be megabytes long.
+        if responder.client.as_ref().is_some_and(|client| Arc::strong_count(client) > LISTS_PER_CLIENT_MAX) {
+            return Err(Failure::overloaded("too many unanswered requests of this client; retry", COMMAND_RETRY_AFTER));
+        }
+        let principal = role.clone();
+        self.reply_later(responder, Kind::TableListReply, async move {
+            let shards = ShardClient::new(node.clone(), RetryPolicy::UnlessOverloaded, TableOwner::Node);
+            let deadline = tokio::time::Instant::now() + TABLE_LIST_TIMEOUT;
+            let timeout = node.config.request_timeout;
+            TableLister { backend: &*node, shards: &shards, principal: &principal, timeout, deadline }.all().await
+        });
+        Ok(())
     }
 
     fn handle_compact(&self, frame: &Frame) -> Result<Bytes, Failure> {

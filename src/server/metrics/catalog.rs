@@ -116,6 +116,8 @@ pub fn catalog() -> impl Iterator<Item = Metric> {
     METRICS.iter().copied().chain(Counters::METRICS.iter().map(shard_counter))
 }
 
+const TABLE_LABELS: &[&str] = &["table", "bucket", "operation", "api"];
+
 const METRICS: &[Metric] = &[
     // Client requests and quorums.
     family(
@@ -139,9 +141,37 @@ const METRICS: &[Metric] = &[
     family(
         "quorate_table_requests_total",
         Counter,
-        &["table", "operation"],
-        "Number of client requests by table. Each shard tracks its first 32 tables and counts the rest as (other).",
-        tables,
+        TABLE_LABELS,
+        "Number of users' requests that this node received through any API, by table or bucket. The 64 busiest have \
+         their names, and the rest count as (other). Only DynamoDB tables and buckets have the label api.",
+        |n, out| tables(n, out, |totals| totals.requests as f64),
+    ),
+    family(
+        "quorate_table_errors_total",
+        Counter,
+        TABLE_LABELS,
+        "Number of those requests that failed or were refused.",
+        |n, out| {
+            tables(n, out, |totals| totals.errors as f64);
+        },
+    ),
+    family(
+        "quorate_table_bytes_total",
+        Counter,
+        TABLE_LABELS,
+        "Size of those requests and of their responses.",
+        |n, out| {
+            tables(n, out, |totals| totals.bytes as f64);
+        },
+    ),
+    family(
+        "quorate_table_request_seconds_total",
+        Counter,
+        TABLE_LABELS,
+        "Sum of the latencies of those requests.",
+        |n, out| {
+            tables(n, out, |totals| totals.time.as_secs_f64());
+        },
     ),
     family(
         "quorate_request_seconds",
@@ -154,8 +184,12 @@ const METRICS: &[Metric] = &[
         "quorate_quorum_seconds",
         Distribution,
         &["operation"],
-        "Time from sending a request to the replicas until R or W of them have replied.",
-        |n, out| by_verb(n, out, |verb| &verb.quorum_latency),
+        "Time from sending a request to the replicas until a quorum has replied: for a get, a put, or a page of a \
+         range or a scan. Each vote on a linearizable item counts as a get or a put.",
+        |n, out| {
+            by_verb(n, out, |verb| &verb.quorum_latency);
+            out.push_histogram(&["page"], &merge_histograms(n.request_stats().map(|it| &it.page_quorum_latency)));
+        },
     ),
     family(
         "quorate_replica_round_trip_seconds",

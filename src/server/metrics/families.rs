@@ -8,10 +8,11 @@ use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::types::{Histogram, Scale, Seconds};
 use quorate_protocol::wire::FailureCode;
 use quorate_report::condition::PurgeCondition;
-use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, TableRequestStats, Verb, VerbStats};
+use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, Verb, VerbStats};
 
 use super::samples::Samples;
 use super::snapshot::{NodeStats, PeerLinkStats};
+use crate::requests::{OperationTotals, TableTotals};
 
 /// The client operations that have their own `operation` label value.
 const VERBS: [Verb; 2] = [Verb::Get, Verb::Put];
@@ -74,22 +75,14 @@ pub(super) fn purge_blockers(stats: &NodeStats, out: &mut Samples) {
     }
 }
 
-/// Adds the request counts of each table, with untracked tables under [`OTHER_LABEL`].
-pub(super) fn tables(stats: &NodeStats, out: &mut Samples) {
-    let mut tables = BTreeMap::<&str, TableRequestStats>::new();
-    let by_table = |request_stats| {
-        let RequestStats { tables, other_tables, .. }: &RequestStats = request_stats;
-        let others = std::iter::once((OTHER_LABEL, other_tables));
-        tables.iter().map(|(table, counts)| (table.as_str(), counts)).chain(others)
-    };
-    for (table, counts) in stats.request_stats().flat_map(by_table) {
-        let sum = tables.entry(table).or_default();
-        sum.gets += counts.gets;
-        sum.puts += counts.puts;
-    }
-    for (table, counts) in tables {
-        out.push(&[table, "get"], counts.gets as f64);
-        out.push(&[table, "put"], counts.puts as f64);
+/// Adds one total of the reads and of the writes of the busiest tables and buckets, and of the rest as [`OTHER_LABEL`].
+pub(super) fn tables(stats: &NodeStats, out: &mut Samples, select: fn(&OperationTotals) -> f64) {
+    for TableTotals { api, name, operations } in &stats.tables {
+        let name = if name.is_empty() { OTHER_LABEL } else { name };
+        let [table, bucket] = if *api == "s3" { ["", name] } else { [name, ""] };
+        for (verb, totals) in VERBS.iter().zip(operations) {
+            out.push(&[table, bucket, verb.as_str(), api], select(totals));
+        }
     }
 }
 

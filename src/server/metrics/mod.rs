@@ -37,10 +37,12 @@ pub(crate) mod activity;
 mod catalog;
 mod exposition;
 mod families;
+pub(crate) mod performance;
 pub(crate) mod process;
 mod samples;
 mod snapshot;
 
+pub use crate::requests::{OperationTotals, TABLES_MAX, TableTotals};
 pub use catalog::{Metric, MetricSource, MetricUnit, catalog};
 pub use exposition::render;
 pub use samples::{MetricKind, Samples};

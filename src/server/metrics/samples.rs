@@ -106,7 +106,9 @@ impl Samples {
             pair.set_value((*value).to_owned());
             pair
         };
-        Sample::from_label(self.labels.iter().zip(values).map(pair).collect())
+        // To Prometheus, an empty label is an absent one.
+        let labels = self.labels.iter().zip(values).filter(|(_, value)| !value.is_empty());
+        Sample::from_label(labels.map(pair).collect())
     }
     pub(super) fn is_empty(&self) -> bool {
         self.series.is_empty()

@@ -21,6 +21,8 @@ use quorate_shard::{Counters, RequestStats};
 use quorate_storage::{ItemCacheStats, StorageStats};
 use quorate_transport::QuicStats;
 
+use crate::requests::TableTotals;
+
 /// A snapshot of all statistics of a node, from which its metrics are rendered.
 #[derive(Debug, Clone)]
 pub struct NodeStats {
@@ -53,6 +55,8 @@ pub struct NodeStats {
     pub quic: QuicStats,
     /// Request statistics of the HTTP API.
     pub http: HttpStats,
+    /// The requests for the busiest tables and buckets.
+    pub tables: Vec<TableTotals>,
     /// Statistics of watches, other than those of the feed logs.
     pub watches: WatchStats,
     /// Statistics of S3 traffic and object garbage collection.

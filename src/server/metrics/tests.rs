@@ -7,11 +7,11 @@ use quorate_dynamodb_http::{DynamoDbStats, OperationStats};
 use quorate_frontend::{HttpStats, RouteStats};
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
-use quorate_protocol::types::{BootGeneration, Histogram, NodeId, PartitionId, TableName};
+use quorate_protocol::types::{BootGeneration, Histogram, NodeId, PartitionId};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
 use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
-use quorate_shard::{Counters, RequestStats, TableRequestStats};
+use quorate_shard::{Counters, RequestStats};
 use quorate_storage::StorageStats;
 use quorate_transport::QuicStats;
 
@@ -71,7 +71,7 @@ fn status() -> NodeStatus {
     }
 }
 
-fn shard(table: &str) -> ShardStats {
+fn shard() -> ShardStats {
     let mut counters = Counters { gets: 3, puts: 4, ..Counters::default() };
     counters.failures.insert("quorum_not_met", 2);
     counters.expired.insert("merge", 3);
@@ -79,8 +79,6 @@ fn shard(table: &str) -> ShardStats {
     request_stats.gets.succeeded = 3;
     request_stats.gets.latency.record_time(Duration::from_millis(2));
     request_stats.puts.failed.insert("quorum_not_met", 2);
-    let name = TableName::new(table.to_owned().into()).unwrap();
-    request_stats.tables.insert(name, TableRequestStats { gets: 1, puts: 2 });
     let mut round_trips = Histogram::default();
     round_trips.record_time(Duration::from_micros(300));
     request_stats.round_trips = vec![Histogram::default(), round_trips];
@@ -103,7 +101,11 @@ fn node_stats() -> NodeStats {
     NodeStats {
         commit: "test",
         status: status(),
-        shards: vec![shard("carts"), shard("carts")],
+        shards: vec![shard(), shard()],
+        tables: Vec::from([("carts", 4), ("", 0)].map(|(name, requests)| {
+            let totals = super::OperationTotals { requests, ..Default::default() };
+            super::TableTotals { api: "", name: name.to_owned(), operations: [totals; 2] }
+        })),
         node_names: vec!["n1".to_owned(), "n2".to_owned()],
         layout_loaded: 1,
         moves: vec![("learner", vec!["n2".to_owned()]), ("owner", Vec::new())],

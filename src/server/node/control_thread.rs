@@ -237,6 +237,7 @@ impl ControlPlane {
         spawn_restarting(move || backups::run(shared.clone()));
         spawn_permanent(crate::quota::run(self.shared.clone()));
         spawn_permanent(crate::metrics::activity::run(self.shared.clone()));
+        spawn_permanent(crate::metrics::performance::run(self.shared.clone(), self.cx.accept_policy.stats.clone()));
         if self.accept_loss {
             audit::record_local(
                 &self.shared,
@@ -361,7 +362,6 @@ impl ControlPlane {
         self.cx.accept_policy.authorizer.set_members(view.registry.clone());
         self.phase_reporter.enter(NodePhase::StartingShards);
         let started = self.start_shards(&store, &view).await;
-        self.shared.set_slow_log_threshold(self.shared.config.log.slow_requests);
         self.store = Some(store);
         started?;
         let gossip = Gossip::new((view.me, &metadata), self.shared.generation, self.shared.clock);

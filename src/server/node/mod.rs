@@ -181,7 +181,7 @@ impl Node {
     /// Returns a callback that sets the threshold of the slow-request log.
     pub(crate) fn slow_log_setter(&self) -> impl Fn(Option<Duration>) + 'static {
         let shared = self.shared.clone();
-        move |threshold| shared.set_slow_log_threshold(threshold)
+        move |threshold| shared.requests.set_slow_threshold(threshold)
     }
 
     /// Returns whether the node has stopped, for any reason.
@@ -192,7 +192,9 @@ impl Node {
 
     /// Waits for the node to stop, and returns the error that stopped it, if any.
     pub fn join(self) -> Result<(), NodeError> {
-        self.thread.join().unwrap_or(Err(NodeError::Panicked))
+        let result = self.thread.join().unwrap_or(Err(NodeError::Panicked));
+        self.shared.requests.flush();
+        result
     }
 }
 

@@ -22,9 +22,7 @@ use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{
-    ClientInterface, Failure, FailureCode, Frame, HEADER_BYTES, Kind, RequestCounts, RequestOutcome, decode_with_layout,
-};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, Step};
 use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
 use quorate_transport::{FrameSender, MemoryBudget, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
@@ -35,6 +33,7 @@ use super::ack_batch::AckBatch;
 use super::fair_queue::{FairQueue, PoolSlot, QueuedRequest, RequestMemory, expiry_failure};
 use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::ShardLinks;
+use super::reporter::{Reporter, RequestSummary, Steps};
 use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
 use crate::limits::admission::{Admission, AdmissionPermit};
@@ -84,7 +83,11 @@ pub(crate) struct ShardDriver<'db> {
     sync_requested: u64,
     stop_at: Option<Instant>,
     turns: TurnStats,
-    client_requests: RequestCounts,
+    reporter: Reporter,
+    /// The time of the latest turn.
+    turn_at: Instant,
+    /// The buffer into which the shard's outputs are drained.
+    outputs: Vec<Output>,
     /// The time at which the shard last published a status report.
     published_at: Instant,
     /// Whether the last report listed partitions that are unverified, await their vote check, or have lost a majority.
@@ -107,8 +110,7 @@ struct PendingReply {
     reply_to: ReplyTo,
     /// Whether the requester accepts one frame that acknowledges several replica writes.
     accepts_batched_acks: bool,
-    /// Whether the reply counts toward `ShardDriver::client_requests`.
-    is_from_client: bool,
+    summary: RequestSummary,
     /// The time after which the requester no longer waits for the reply.
     deadline: Instant,
     /// The request's claim on the fair queue, once it has started.
@@ -123,7 +125,7 @@ impl<'db> ShardDriver<'db> {
         inboxes: Vec<Arc<Inbox>>,
         links: ShardLinks,
         clock: Clock,
-        node: &NodeShared,
+        node: &Arc<NodeShared>,
     ) -> Self {
         let inbox = inboxes.get(number).cloned().expect("a node has an inbox per shard");
         Self {
@@ -142,7 +144,9 @@ impl<'db> ShardDriver<'db> {
             sync_requested: 0,
             stop_at: None,
             turns: TurnStats::default(),
-            client_requests: RequestCounts::default(),
+            reporter: Reporter::new(node.clone()),
+            turn_at: clock.instant(),
+            outputs: Vec::new(),
             published_at: Instant::default(),
             published_conditions: [false; 3],
             report_stale: true,
@@ -217,6 +221,7 @@ impl<'db> ShardDriver<'db> {
             () = self.inbox.notified() => {}
             () = timer => {}
         }
+        self.reporter.record_stall(Step::Pause, due.max(self.turn_at), self.clock.instant());
     }
 
     fn refresh_link_stats(&mut self, now: Instant) {
@@ -283,7 +288,7 @@ impl<'db> ShardDriver<'db> {
             slow_peers: self.shard.slow_peers(now).collect(),
             links: links.collect(),
             turns: self.turns,
-            client_requests: self.client_requests,
+            client_requests: self.reporter.client_requests,
             item_cache: self.storage.item_cache_stats(),
             unverified: self.shard.is_unverified(),
             unverified_partitions: self.shard.unverified_partitions().collect(),
@@ -321,15 +326,7 @@ impl<'db> ShardDriver<'db> {
         for QueuedRequest { source, frame } in self.queue.take_expired(now.instant) {
             self.admission.record_rejection();
             let bytes = failure_frame(frame.header.correlation, &expiry_failure());
-            let Some(pending) = take_source(&mut self.sources, &mut self.queue, source) else { continue };
-            if pending.is_from_client {
-                self.client_requests.record(ClientInterface::Quic, RequestOutcome::Failed);
-            }
-            match pending.reply_to {
-                ReplyTo::Stream(sender, _permit) => send_reply(&sender, bytes),
-                ReplyTo::FrontEnd(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes).into())),
-                ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
-            }
+            self.reply(source, bytes, now.instant);
         }
         let mut started = 0;
         while started < INPUTS_PER_TURN && self.shard.turn_bytes() <= TURN_BYTES_MAX {
@@ -349,18 +346,13 @@ impl<'db> ShardDriver<'db> {
 
     fn handle_input(&mut self, now: Now, input: ShardInput) -> Result<(), ShardExit> {
         match input {
-            ShardInput::Request { reply_to, frame, arrived, is_from_client } => {
+            ShardInput::Request { reply_to, frame, arrived, origin } => {
                 let requester = reply_to.requester();
                 let accepts_batched_acks = frame.header.accepts_batched_acks();
                 let source = Source { id: SourceId::new(self.sources.vacant_key() as u64), arrived };
                 let deadline = deadline_of(source, &frame.header);
-                self.sources.insert(PendingReply {
-                    reply_to,
-                    accepts_batched_acks,
-                    is_from_client,
-                    deadline,
-                    slot: None,
-                });
+                let summary = self.reporter.open(&mut self.shard, source, origin, &frame);
+                self.sources.insert(PendingReply { reply_to, accepts_batched_acks, summary, deadline, slot: None });
                 let request = QueuedRequest { source, frame };
                 let memory = self.request_memory();
                 if let Some((request, slot)) = self.queue.push(now.instant, requester, request, memory) {
@@ -427,7 +419,6 @@ impl<'db> ShardDriver<'db> {
             ShardInput::CloseFeed => self.shard.close_feed(now, &mut self.storage),
             ShardInput::PurgeState(state) => self.shard.set_purge_state(now, state, &mut self.storage),
             ShardInput::ClockBounds(bounds) => self.shard.set_clock_bounds(bounds),
-            ShardInput::SlowLogThreshold(threshold) => self.shard.set_slow_threshold(threshold),
             ShardInput::View(view) => {
                 self.links.update_view(&view);
                 self.shard.set_view(now, view, &mut self.storage);
@@ -454,6 +445,7 @@ impl<'db> ShardDriver<'db> {
                 self.sequence = self.storage.commit(&batch)?;
                 // Refresh the time so that request latencies include the commit.
                 now.instant = self.clock.instant();
+                self.reporter.record_stall(Step::Commit, started, now.instant);
                 self.turns.commit_times.record_time(now.instant.since(started));
                 self.turns.commit_writes.record(batch.mutations.len() as u64);
             }
@@ -473,9 +465,8 @@ impl<'db> ShardDriver<'db> {
             }
         }
         self.flush_outputs(now.instant);
-        for slow in self.shard.take_slow_requests() {
-            super::slow_log::log(self.shard.view(), &slow);
-        }
+        self.reporter.flush();
+        self.turn_at = now.instant;
         for orphan in self.shard.take_orphan_hints() {
             super::orphan_log::log(self.shard.view(), &orphan);
         }
@@ -491,7 +482,9 @@ impl<'db> ShardDriver<'db> {
     }
 
     fn flush_outputs(&mut self, now: Instant) {
-        for output in self.shard.drain() {
+        let mut outputs = std::mem::take(&mut self.outputs);
+        outputs.extend(self.shard.drain());
+        for output in outputs.drain(..) {
             match output {
                 Output::Send { peer, partition, correlation, bytes } => {
                     let class = StreamClass::for_size(bytes.len());
@@ -499,42 +492,55 @@ impl<'db> ShardDriver<'db> {
                         self.failed_sends.push((peer, correlation, error));
                     }
                 }
-                Output::Reply { source, bytes } => {
-                    let Some(pending) = take_source(&mut self.sources, &mut self.queue, source) else { continue };
-                    if pending.is_from_client {
-                        let outcome = outcome_of(&bytes, now.since(source.arrived));
-                        self.client_requests.record(ClientInterface::Quic, outcome);
-                    }
-                    match pending.reply_to {
-                        ReplyTo::Stream(sender, _permit) if pending.accepts_batched_acks => {
-                            if let Some(bytes) = self.acks.push(&sender, bytes) {
-                                send_reply(&sender, bytes);
-                            }
-                        }
-                        ReplyTo::Stream(sender, _permit) => {
-                            send_reply_within(&sender, bytes, Some(pending.deadline.since(now).max(REPLY_WAIT_MIN)));
-                        }
-                        ReplyTo::FrontEnd(reply_tx, permit) => {
-                            drop(reply_tx.send(charge_reply(&self.shard_replies, &self.admission, permit, bytes)));
-                        }
-                        ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
-                    }
-                }
+                Output::Reply { source, bytes } => self.reply(source, bytes, now),
                 Output::Forward { shard, source, frame } => {
-                    let Some(PendingReply { reply_to, is_from_client, .. }) =
+                    let Some(PendingReply { reply_to, summary, .. }) =
                         take_source(&mut self.sources, &mut self.queue, source)
                     else {
                         continue;
                     };
                     if let Some(inbox) = self.inboxes.get(usize::from(shard)) {
-                        inbox.push(ShardInput::Request { reply_to, frame, arrived: source.arrived, is_from_client });
+                        inbox.push(ShardInput::Request {
+                            reply_to,
+                            frame,
+                            arrived: source.arrived,
+                            origin: summary.origin,
+                        });
                     }
                 }
                 Output::Create(partition) => self.storage.create_partition(partition),
                 Output::Drop(partition) => self.storage.drop_partition(partition),
             }
         }
+        self.outputs = outputs;
         self.acks.drain().for_each(|(sender, bytes)| send_reply(&sender, bytes));
+    }
+
+    fn reply(&mut self, source: Source, bytes: Bytes, now: Instant) {
+        let Some(pending) = take_source(&mut self.sources, &mut self.queue, source) else { return };
+        let steps = self.reporter.close(&mut self.shard, source, pending.summary, &bytes, now);
+        match pending.reply_to {
+            ReplyTo::Stream(sender, _permit) if pending.accepts_batched_acks => {
+                if let Some(bytes) = self.acks.push(&sender, bytes) {
+                    send_reply(&sender, bytes);
+                }
+            }
+            ReplyTo::Stream(sender, _permit) => {
+                if let Steps::ForForwarder(timings) = steps {
+                    // The request does not depend on them.
+                    sender.try_send(timings).unwrap_or_default();
+                }
+                send_reply_within(&sender, bytes, Some(pending.deadline.since(now).max(REPLY_WAIT_MIN)));
+            }
+            ReplyTo::FrontEnd(reply_tx, permit) => {
+                let mut reply = charge_reply(&self.shard_replies, &self.admission, permit, bytes);
+                if let Steps::ForFrontEnd(timeline) = steps {
+                    reply.steps = timeline;
+                }
+                drop(reply_tx.send(reply));
+            }
+            ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
+        }
     }
 }
 
@@ -556,7 +562,7 @@ fn charge_reply(
             .into();
     };
     // The requester's ID is unique only while a permit exists.
-    ShardReply { frame, charge: Some(Box::new((charge, permit))) }
+    ShardReply { charge: Some(Box::new((charge, permit))), ..frame.into() }
 }
 
 /// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
@@ -583,16 +589,6 @@ fn send_reply_within(sender: &FrameSender, bytes: Bytes, timeout: Option<Duratio
     }
 }
 
-/// Returns the outcome of the request that has this encoded reply.
-fn outcome_of(reply: &[u8], latency: Duration) -> RequestOutcome {
-    if reply.get(KIND_OFFSET) != Some(&Kind::Error.as_u8()) {
-        return RequestOutcome::Served(latency);
-    }
-    // The code is the first field of a `Failure`.
-    let code = decode_with_layout::<FailureCode>(reply.get(HEADER_BYTES..).unwrap_or_default(), "error");
-    code.map_or(RequestOutcome::Failed, |(code, _)| code.into())
-}
-
 /// Returns the error that replaces a reply of the given kind.
 fn dropped_reply_failure(kind: Option<Kind>) -> Failure {
     let text = "the reply was dropped because too many unread replies are queued on this node; retry with backoff; a \
@@ -617,7 +613,7 @@ fn take_source(sources: &mut Slab<PendingReply>, queue: &mut FairQueue, source: 
 /// The size up to which a reply for a front end is not charged, which keeps small requests cheap.
 const UNCHARGED_REPLY_BYTES: usize = 8 * 1024;
 /// The position of the kind in an encoded frame.
-const KIND_OFFSET: usize = 5;
+pub(super) const KIND_OFFSET: usize = 5;
 /// The byte range of the correlation ID in an encoded frame.
 const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
 /// The backlog of a stream above which it takes no pages of feed logs. One write can end hundreds of polls at once, and
@@ -635,13 +631,6 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn error_reply_is_classified_by_its_code() {
-        let outcome = |code| outcome_of(&failure_frame(1, &Failure::new(code, "text")), Duration::ZERO);
-        assert_eq!(outcome(FailureCode::TooLarge), RequestOutcome::Invalid);
-        assert_eq!(outcome(FailureCode::QuorumNotMet), RequestOutcome::Failed);
-    }
 
     #[test]
     fn large_replies_that_a_front_end_has_not_received_are_bounded() {

@@ -19,6 +19,7 @@ use quorate_storage::ReadCompletion;
 use quorate_transport::{FrameSender, Peer, ReadGate};
 use tokio::sync::{Notify, oneshot};
 
+use super::reporter::Origin;
 use super::status::{ShardReport, StatusCache};
 use crate::limits::admission::{AdmissionPermit, RequesterId};
 
@@ -55,8 +56,7 @@ pub(crate) enum ShardInput {
         frame: Frame,
         /// The time at which the node received the request, before any queueing.
         arrived: Instant,
-        /// Whether a client sent this request for items over QUIC. The shard then counts its outcome.
-        is_from_client: bool,
+        origin: Origin,
     },
     /// A peer's reply to a request from this shard.
     Reply { peer: PeerIndex, frame: Frame },
@@ -102,8 +102,6 @@ pub(crate) enum ShardInput {
     PurgeState(Option<PurgeState>),
     /// The range in which this node's wall clock agrees with most members' clocks.
     ClockBounds(ClockBounds),
-    /// A new threshold for the slow-request log, or `None` to disable it.
-    SlowLogThreshold(Option<Duration>),
     /// A new view of the cluster's members, layout and settings.
     View(Arc<View>),
     /// A request for a current status report.
@@ -261,7 +259,6 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::DiskLevel(..)
         | ShardInput::ChunkDiskLevel(..)
         | ShardInput::ClockBounds(_)
-        | ShardInput::SlowLogThreshold(_)
         | ShardInput::View(_)
         | ShardInput::Report(_)
         | ShardInput::PeerConnected(_)

@@ -11,7 +11,7 @@
 //! | `ack_batch` | Batching of a turn's merge acknowledgments into one frame per peer and outcome |
 //! | `reachability` | The members that the shards can reach, for status and readiness |
 //! | `status` | The status of a shard, on request or from a cache |
-//! | `slow_log` | Logging of slow requests |
+//! | `reporter` | The records, steps and sampled keys of users' requests |
 //! | `orphan_log` | Logging of hints that cannot be delivered to their target |
 
 pub(crate) mod ack_batch;
@@ -22,6 +22,6 @@ pub(crate) mod links;
 pub(crate) mod orphan_log;
 mod poll_guard;
 pub(crate) mod reachability;
-pub(crate) mod slow_log;
+pub(crate) mod reporter;
 pub(crate) mod status;
 pub(crate) mod thread;

@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use quorate_frontend::{spawn_permanent, spawn_transient};
+use quorate_frontend::{Backend as _, ClientIdentity, spawn_permanent, spawn_transient};
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
 use quorate_protocol::formats::FormatLevel;
@@ -28,6 +28,7 @@ use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::{LinkContext, ShardLinks};
 use super::poll_guard::poll_guard;
 use super::reachability::Reachability;
+use super::reporter::{Origin, QuicClient, RequestSummary};
 use crate::audit;
 use crate::clock::Clock;
 use crate::cluster::format_gate::level2_inspect_reply;
@@ -237,8 +238,17 @@ impl SessionHandler for ShardSessionHandler {
         let admission = self.admission.for_role(&session.peer().identity().role);
         let Self { inbox, stats, clock, credentials, shared, .. } = self;
         let gate = Some(inbox.gate());
+        let identity = ClientIdentity::Principal(session.peer().identity().role.clone());
+        let client = Arc::new(QuicClient { identity, address: session.peer().connection().remote_address().ip() });
         let on_frame = move |peer: &Peer, sender: &FrameSender, mut frame: Frame| {
-            let is_from_client = peer.node().is_none() && frame.kind().is_some_and(Kind::is_item_request);
+            let origin = match peer.node() {
+                _ if !frame.kind().is_some_and(Kind::is_item_request) => Origin::Other,
+                None => Origin::Client(client.clone()),
+                Some(_) if frame.header.forwarded() && peer.hello().supported_level() >= FormatLevel::V3 => {
+                    Origin::Forwarder
+                }
+                Some(_) => Origin::Other,
+            };
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
             let supported = authorized.and_then(|()| shared.format_gate.check_request(peer, &frame));
@@ -269,11 +279,13 @@ impl SessionHandler for ShardSessionHandler {
                         },
                         _ => ReplyTo::Stream(sender.clone(), permit),
                     };
-                    inbox.push(ShardInput::Request { reply_to, frame, arrived: clock.instant(), is_from_client });
+                    inbox.push(ShardInput::Request { reply_to, frame, arrived: clock.instant(), origin });
                 }
                 Err(failure) => {
-                    if is_from_client {
+                    if let Origin::Client(_) = origin {
                         shared.activity.record_rejected(failure.code);
+                        let summary = RequestSummary::new(origin, &frame);
+                        shared.record_request(summary.to_record(&client, clock.instant(), Some(&failure)));
                     }
                     // If the error does not fit, the peer is not reading replies anyway.
                     sender.try_send(failure_frame(frame.header.correlation, &failure)).unwrap_or_default();

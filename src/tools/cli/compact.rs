@@ -158,7 +158,9 @@ fn print_results(nodes: &[NodeCompaction<'_>], json: bool) -> anyhow::Result<()>
         }
         if let Some(error) = node.error() {
             output::print_stderr(&match node.is_unknown {
-                true => format!("warning: the outcome on {name} is unknown: {error}; see OBSOLETE in `quorate status`"),
+                true => format!(
+                    "warning: the outcome on {name} is unknown: {error}; see OBSOLETE in `quorate status --verbose`"
+                ),
                 false => format!("error: failed to compact {name}: {error}"),
             });
         }

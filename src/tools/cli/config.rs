@@ -1,10 +1,13 @@
 //! `quorate config`: writes the files for a cluster's hosts, prints the configuration reference and validates
 //! configuration files.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt::Write as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
 use quorate_config::ServerConfig;
 use quorate_config::server::LoadedConfig;
@@ -30,7 +33,8 @@ enum ConfigCommand {
     Reference,
     /// Check a configuration file without starting the node.
     ///
-    /// Environment variables apply as they do for the server: `QUORATE_SHARDS` overrides `shards`. An error shows the
+    /// Environment variables apply as they do for the server: `QUORATE_SHARDS` overrides `shards`. So do those in the
+    /// file that the systemd units read: quorate.env for quorate.toml, or NAME.env for NAME.toml. An error shows the
     /// file, line, field, limit and closest valid name, and the exit code is 1.
     Check {
         /// Configuration file, in TOML. If it is omitted, all settings come from the environment.
@@ -54,7 +58,15 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
         ConfigCommand::Init(args) => output::print(args.run(Path::new(""), CertTime::now())?.as_bytes()),
         ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
         ConfigCommand::Check { file, tls, show } => {
-            let loaded = ServerConfig::load(file.as_deref(), std::env::vars_os())?;
+            let env_file = file.as_ref().map(|file| file.with_extension("env")).filter(|path| path.exists());
+            let mut variables: BTreeMap<_, _> = std::env::vars_os().collect();
+            let mut source = source_name(file.as_deref());
+            if let Some(path) = &env_file {
+                let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+                variables.extend(parse_env_file(&text).with_context(|| format!("invalid {}", path.display()))?);
+                write!(source, " with {}", path.display())?;
+            }
+            let loaded = ServerConfig::load(file.as_deref(), variables)?;
             let plan = loaded.config.memory_plan();
             for warning in loaded.config.warnings().into_iter().chain(plan.warning()) {
                 output::print_stderr(&format!("warning: {warning}"));
@@ -69,9 +81,26 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
                     writeln!(report, "# {line}")?;
                 }
             }
-            output::print(format!("{} is valid\n{report}", source_name(file.as_deref())).as_bytes())
+            output::print(format!("{source} is valid\n{report}").as_bytes())
         }
     }
+}
+
+/// Parses the assignments of a systemd `EnvironmentFile`. Escapes and continued lines are refused.
+fn parse_env_file(text: &str) -> anyhow::Result<Vec<(OsString, OsString)>> {
+    let lines = (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.starts_with(['#', ';']));
+    let parse = |(number, line): (u32, &str)| {
+        let (name, value) = line.split_once('=').with_context(|| format!("line {number} is not NAME=VALUE"))?;
+        ensure!(!name.trim().contains(' '), "systemd ignores line {number}; write NAME=VALUE, without `export`");
+        let value = value.trim();
+        let value = ['"', '\''].iter().find_map(|it| value.strip_prefix(*it)?.strip_suffix(*it)).unwrap_or(value);
+        ensure!(
+            !value.contains(['\\', '"', '\'']),
+            "line {number} has escapes or inner quotes, which cannot be checked"
+        );
+        Ok((name.trim().into(), value.into()))
+    };
+    lines.filter(|(_, line)| !line.is_empty()).map(parse).collect()
 }
 
 /// Names the source of a node's configuration for use in a message.

@@ -337,8 +337,16 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
+        "trace",
+        &[
+            ("quorate trace", "List recent slow and failed requests, with their causes"),
+            ("quorate trace 5F0C2A9B7D3E4411", "Show where one request spent its time"),
+        ],
+    ),
+    (
         "top",
         &[
+            ("quorate top --keys", "Find the busiest keys and partitions"),
             ("quorate top", "Refresh every second; press q to quit"),
             ("quorate top --once", "Measure one interval and print it as plain text"),
             ("quorate top --once --interval 10s --json", "Print the rates over ten seconds as JSON"),

@@ -18,8 +18,8 @@ const GROUPS: [(&str, &[&str]); 3] = [
     (
         "Cluster commands",
         &[
-            "dev", "server", "status", "top", "key", "cluster", "table", "dynamodb", "compact", "backup", "access",
-            "quota", "audit", "cert", "config",
+            "dev", "server", "status", "top", "trace", "key", "cluster", "table", "dynamodb", "compact", "backup",
+            "access", "quota", "audit", "cert", "config",
         ],
     ),
     ("Tools", &["probe", "bench", "sim", "completions", "man", "openapi"]),

@@ -60,6 +60,7 @@ mod status;
 mod tables;
 mod top;
 mod touch;
+mod trace;
 mod watch;
 
 mod address;
@@ -124,6 +125,7 @@ enum Command {
     Delete(delete::DeleteArgs),
     Status(status::StatusArgs),
     Top(top::TopArgs),
+    Trace(trace::TraceArgs),
     Key(key::KeyArgs),
     Bench(bench::BenchArgs),
     Cluster(cluster::ClusterArgs),
@@ -203,6 +205,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Delete(args) => delete::run(&args, &connector),
         Command::Status(args) => status::run(&args, &connector),
         Command::Top(args) => top::run(&args, &connector),
+        Command::Trace(args) => trace::run(&args, &connector),
         Command::Key(args) => key::run(&args, &connector),
         Command::Bench(args) => bench::run(&args, &connector),
         Command::Cluster(args) => cluster::run(args, &connector),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions, PolicySession};
 use quorate_pki::{CertTime, Credentials, Role};
-use quorate_protocol::formats::ClusterFormats;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::ring::{Layout, Roster};
 use quorate_protocol::types::{HostPort, NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
@@ -42,8 +42,9 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// suspect or unreachable. REPAIR AGE is the time since anti-entropy last confirmed all partitions of a node, or the
 /// number of partitions that it has not confirmed yet.
 ///
-/// STORED is the size of a node's items on disk, and OBSOLETE estimates how much of it compaction would free. LIVE is
-/// the size of the current data before compression. The age of the last verified backup counts from its start.
+/// STORED is the size of a node's items on disk, and OBSOLETE (with --verbose) estimates how much of it compaction
+/// would free. LIVE is the size of the current data before compression. The age of the last verified backup counts from
+/// its start.
 ///
 /// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds, or
 /// if a majority of the owners of a partition has lost data. With --check, it is also 1 on any critical finding.
@@ -52,6 +53,9 @@ pub(crate) struct StatusArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// Also show the format level, the purge horizon, the feed logs, the chunk files, the ports and all columns.
+    #[arg(long, short, conflicts_with = "json")]
+    verbose: bool,
     /// Exit with 1 if there is a critical finding, such as a node that is down or data without a quorum.
     #[arg(long)]
     check: bool,
@@ -73,6 +77,7 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
         cluster: ring.as_ref().map(|(view, layout)| (&view.roster, Placement::of_reply(view, layout))),
         own_certificate_expires_in: Some(expires_in(&options.credentials)),
         credential_names: &credential_names,
+        profile: &options.nodes,
         ..Observation::new(&rows, &reports)
     };
     let found = findings(&observation);
@@ -85,9 +90,9 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
     } else {
         let width = output::terminal_width();
         let colors = Colors::for_stdout();
-        output::print(
-            format!("{}\n{}", to_text(view, &rows, width, colors), findings_text(&found, width, colors)).as_bytes(),
-        )?;
+        let detail = if args.verbose { Detail::Verbose } else { Detail::Brief };
+        let text = to_text(view, &rows, detail, width, colors);
+        output::print(format!("{text}\n{}", findings_text(&found, width, colors)).as_bytes())?;
     }
     let responding = rows.iter().any(|row| row.status.is_ok());
     let has_loss = rows.iter().any(|row| row.status.as_ref().is_ok_and(|it| it.majority_loss_partitions > 0));
@@ -226,7 +231,9 @@ pub(super) fn findings_text(findings: &[Finding], width: Option<usize>, colors: 
             lines.extend(wrap(&text, width).iter().map(|line| colors.paint(severity.style(), line)));
         }
         let remedies = (1..).zip(remedies).map(|(number, remedy): (u32, _)| format!("remedy {number}: {remedy}"));
-        for text in std::iter::once(format!("effect: {effect}")).chain(remedies) {
+        // A healthy cluster has findings of this severity too, and its status should be short.
+        let effect = (*severity != Severity::Info).then(|| format!("effect: {effect}"));
+        for text in effect.into_iter().chain(remedies) {
             lines
                 .extend(wrap(&text, width.map(|width| width.saturating_sub(2))).iter().map(|line| format!("  {line}")));
         }
@@ -234,7 +241,20 @@ pub(super) fn findings_text(findings: &[Finding], width: Option<usize>, colors: 
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usize>, colors: Colors) -> String {
+/// The amount of internals that the text shows. A problem with any of them is a finding either way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    Brief,
+    Verbose,
+}
+
+fn to_text(
+    view: Option<&ViewReply>,
+    members: &[MemberStatus],
+    detail: Detail,
+    width: Option<usize>,
+    colors: Colors,
+) -> String {
     let mut lines = Vec::new();
     if let Some(view) = view {
         lines.extend(header_lines(view, members, width, colors));
@@ -244,19 +264,22 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
     let table = TextTable::new(&COLUMNS, visible.map(|member| member_row(member, members)).collect());
     let zones = members.iter().any(|member| !member.zone.is_empty());
     let table = if zones { table } else { table.without_column("ZONE") };
-    let (table, omitted) = table.render(width, colors);
+    let hidden: &[&str] = if detail == Detail::Brief { &["OBSOLETE", "SHARDS"] } else { &[] };
+    let (table, omitted) = hidden.iter().copied().fold(table, TextTable::without_column).render(width, colors);
     lines.extend(table);
     if !omitted.is_empty() {
         let text = format!("hidden columns: {}; widen the terminal or use --json", omitted.join(", ").to_lowercase());
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
-    let summary = format_line(members)
-        .into_iter()
-        .chain(horizon_line(members))
-        .chain(feed_line(members))
-        .chain(chunk_line(members))
-        .chain(backup_lines(members))
-        .chain(ports_line(members));
+    let mut summary = Vec::new();
+    // An upgrade has steps that only this line names.
+    if detail == Detail::Verbose || cluster_formats(members).is_some_and(|it| it.enabled() < FormatLevel::LATEST) {
+        summary.extend(format_line(members));
+    }
+    if detail == Detail::Verbose {
+        summary.extend([horizon_line, feed_line, chunk_line, ports_line].iter().filter_map(|line| line(members)));
+    }
+    summary.extend(backup_lines(members));
     for (style, text) in summary {
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(style, line)));
     }
@@ -418,7 +441,7 @@ mod tests {
 
     #[test]
     fn table_shows_state_size_and_repair_age_of_every_node() {
-        let text = to_text(Some(&view()), &members(), None, Colors::NONE);
+        let text = to_text(Some(&view()), &members(), Detail::Verbose, None, Colors::NONE);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[1], "2 of 3 nodes responding");
         let columns = |line: &str| {
@@ -451,7 +474,7 @@ mod tests {
     #[test]
     fn output_fits_the_terminal_and_keeps_essential_columns() {
         for width in [40, 60, 80, 100, 150] {
-            let text = to_text(Some(&view()), &members(), Some(width), Colors::NONE);
+            let text = to_text(Some(&view()), &members(), Detail::Verbose, Some(width), Colors::NONE);
             for line in text.lines().chain(text_of_findings(&members(), Some(width)).lines()) {
                 // A single word, such as an ID, cannot be wrapped.
                 let has_spaces = line.trim().contains(' ');
@@ -494,7 +517,7 @@ mod tests {
     #[test]
     fn zone_column_is_hidden_without_zones() {
         let one = [member(1, Ok(status()))];
-        let text = to_text(None, &one, None, Colors::NONE);
+        let text = to_text(None, &one, Detail::Verbose, None, Colors::NONE);
         assert!(!text.contains("ZONE") && text.contains("NODE  STATE"), "{text}");
     }
 

@@ -16,8 +16,12 @@ use futures_util::future::join_all;
 use quorate_client::{Client, ClientOptions, ItemCounts, TableAdmin, TableChangeResult};
 use quorate_model::tables::{SettingsChange, hides_siblings, require_droppable};
 use quorate_protocol::ring::{TableSettings, Tables};
-use quorate_protocol::types::{ConflictPolicy, Strictness, TableName, plural};
-use quorate_report::tables::{COLUMNS, TableListJson, listed_tables, table_row};
+use quorate_protocol::types::{ConflictPolicy, Strictness, TableName, TableOwner, plural};
+use quorate_protocol::wire::ListedTable;
+use quorate_report::tables::{
+    ALL_TABLES, APPLICATION_TABLES, COLUMNS, TableListJson, dynamodb_row, listed_tables, table_row,
+};
+use serde_json::{Value as Json, json};
 
 use super::address::parse_table_name;
 use super::cluster::{ConflictPolicyArg, MemberArgs};
@@ -25,7 +29,6 @@ use super::confirm::confirm;
 use super::connection::{Connector, block_on};
 use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::output::Colors;
 use super::text_table::TextTable;
 
 /// The suggested number of stripes. More spread a table over more nodes, but each page of a scan reads them all.
@@ -129,9 +132,13 @@ struct TableSetArgs {
 /// List the tables that have items or settings.
 ///
 /// Item counts and sizes are approximate, and count one replica. The size includes keys, version metadata and
-/// recent tombstones, and is measured before compression.
+/// recent tombstones, and is measured before compression. DynamoDB tables are shown as dynamodb:NAME, with the figures
+/// of `DescribeTable`, which can be minutes old.
 #[derive(Debug, Args)]
 struct TableListArgs {
+    /// Also list the internal tables of buckets and of the DynamoDB API.
+    #[arg(long)]
+    internal: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -226,7 +233,7 @@ impl TableSettingsArgs {
 enum TableAction {
     Create(TableName, TableSettingsArgs),
     Set(TableName, TableSettingsArgs, bool),
-    List(bool),
+    List { json: bool, internal: bool },
     Drop(TableName, bool),
 }
 
@@ -237,7 +244,7 @@ impl TableCommand {
             Self::Set(TableSetArgs { name, requested, yes, member }) => {
                 (TableAction::Set(name, requested, yes), member)
             }
-            Self::List(TableListArgs { json, member }) => (TableAction::List(json), member),
+            Self::List(TableListArgs { internal, json, member }) => (TableAction::List { json, internal }, member),
             Self::Drop(TableDropArgs { name, yes, member }) => (TableAction::Drop(name, yes), member),
         })
     }
@@ -273,7 +280,9 @@ pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<Comm
         let outcome = match &action {
             TableAction::Create(name, requested) => create(&client, name, requested).await,
             TableAction::Set(name, requested, yes) => set(&client, name, requested, *yes).await,
-            TableAction::List(json) => list(&client, *json).await,
+            TableAction::List { json, internal } => {
+                list(&client, *json, if *internal { ALL_TABLES } else { APPLICATION_TABLES }).await
+            }
             TableAction::Drop(name, yes) => drop_table(&client, name, *yes).await,
         };
         client.close().await;
@@ -301,7 +310,10 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
     let changed = tables.change(name, current, Some(settings)).await?;
     let outcome = print_change(client, name, requested, &changed).await?;
     // The table that the user has in mind may have items but no settings.
-    warn_about_similar_names(name, listed_tables(&all, &tables.usage().await.tables).into_keys());
+    warn_about_similar_names(
+        name,
+        listed_tables(&all, &tables.list().await.unwrap_or_default(), APPLICATION_TABLES).into_keys(),
+    );
     Ok(outcome)
 }
 
@@ -373,7 +385,7 @@ async fn set(
 
 /// Fails if a table has neither settings nor items, because its name is then probably mistyped.
 async fn ensure_exists(tables: &TableAdmin, all: &Tables, name: &TableName) -> anyhow::Result<()> {
-    if all.is_configured(name) || tables.usage().await.tables.get(name).is_some_and(|usage| usage.live_items > 0) {
+    if all.is_configured(name) || listed_tables(all, &tables.list().await?, ALL_TABLES).contains_key(name.as_str()) {
         return Ok(());
     }
     let similar = all.find_similar(name).map(|other| format!("the name {other:?}, or ")).unwrap_or_default();
@@ -419,33 +431,28 @@ async fn delete_all(tables: &TableAdmin, name: &TableName) -> anyhow::Result<u64
     Ok(deleted)
 }
 
-async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
+async fn list(client: &Client, json: bool, owners: &[TableOwner]) -> anyhow::Result<CommandOutcome> {
     let all = client.tables().all().await?;
     let defaults = client.tables().defaults().await?;
-    let usage = client.tables().usage().await;
-    if let Some(error) = usage.missing.values().next() {
-        let missing = plural(usage.missing.len(), "partition");
-        output::print_stderr(&format!("warning: the list does not include the items of {missing}: {error}"));
-    }
-    if usage.other.live_items > 0 {
-        let items = plural(usage.other.live_items, "item");
-        output::print_stderr(&format!("warning: the list does not include {items}, because there are too many tables"));
-    }
+    let listing = client.tables().list().await?;
+    listing.warnings.iter().for_each(|warning| output::print_stderr(&format!("warning: {warning}")));
+    let listed = listed_tables(&all, &listing, owners);
     if json {
-        let list =
-            TableListJson::new(&all, defaults, listed_tables(&all, &usage.tables), usage.other, usage.missing.len());
-        output::print_json(&serde_json::to_value(list)?)?;
+        let mut list = serde_json::to_value(TableListJson::new(&all, defaults, listed, &listing))?;
+        let entry = |ListedTable { name, usage }: &ListedTable| {
+            (name.clone(), json!({ "items": usage.map(|it| it.live_items), "bytes": usage.map(|it| it.bytes) }))
+        };
+        list["dynamodb"] = Json::Object(listing.dynamodb.iter().map(entry).collect());
+        output::print_json(&list)?;
         return Ok(CommandOutcome::Success);
     }
-    let rows =
-        listed_tables(&all, &usage.tables).into_iter().map(|(name, usage)| table_row(&all, defaults, name, usage));
-    let rows: Vec<_> = rows.collect();
+    let rows = listed.into_iter().map(|(name, usage)| table_row(&all, defaults, name, usage));
+    let rows: Vec<_> = rows.chain(listing.dynamodb.iter().map(dynamodb_row)).collect();
     if rows.is_empty() {
         output::print_stderr("found no table with items or settings");
-        return Ok(CommandOutcome::Success);
+    } else {
+        output::print(TextTable::new(&COLUMNS, rows).to_text().as_bytes())?;
     }
-    let (lines, _) = TextTable::new(&COLUMNS, rows).render(output::terminal_width(), Colors::for_stdout());
-    output::print((lines.join("\n") + "\n").as_bytes())?;
     Ok(CommandOutcome::Success)
 }
 

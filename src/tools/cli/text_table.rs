@@ -43,6 +43,11 @@ impl TextTable {
         self
     }
 
+    /// Renders the table for standard output, with a newline after each row.
+    pub(super) fn to_text(&self) -> String {
+        self.render(super::output::terminal_width(), Colors::for_stdout()).0.join("\n") + "\n"
+    }
+
     /// Renders the table within `width` columns, if given. Returns the lines, starting with the header row, and the
     /// headers of the dropped columns.
     pub(super) fn render(&self, width: Option<usize>, colors: Colors) -> (Vec<String>, Vec<&'static str>) {

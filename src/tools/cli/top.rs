@@ -21,6 +21,7 @@ use super::output;
 use super::output::Colors;
 
 mod frame;
+mod keys;
 mod rates;
 mod terminal;
 mod watch;
@@ -39,6 +40,9 @@ const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// shown. Press q or Ctrl-C to quit. The exit code is 1 if no node responds.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
+    /// Show the busiest keys and partitions of the last ten seconds instead. Requires an administrator certificate.
+    #[arg(long)]
+    keys: bool,
     /// Measure one interval, print it as plain text and exit. Implied if standard output is not a terminal.
     #[arg(long)]
     once: bool,
@@ -62,10 +66,12 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 /// Runs `quorate top`.
 pub(crate) fn run(args: &TopArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let live = !args.once && output::is_terminal(&io::stdout());
-    connector.with_client(None, async |client| match live {
-        true => watch_live(client, args.interval).await,
-        false => watch_once(client, args).await,
-    })
+    match (args.keys, live) {
+        (true, true) => connector.with_admin_client(async |client| keys::watch_live(client, args.interval).await),
+        (true, false) => connector.with_admin_client(async |client| keys::print_once(client, args).await),
+        (false, true) => connector.with_client(None, async |client| watch_live(client, args.interval).await),
+        (false, false) => connector.with_client(None, async |client| watch_once(client, args).await),
+    }
 }
 
 /// Polls the nodes twice, one interval apart, and prints the resulting rates.

@@ -255,7 +255,8 @@ fn native_routes_read_internal_tables_only_with_a_grant_on_all_and_never_write_t
         let batch = json!([{ "get": { "table": table, "key": "secret" } }]).to_string();
         assert_eq!(http.request("POST", "/v1/batch", &[], batch.as_bytes()).json()[0]["error"]["code"], "not_allowed");
     }
-    let listings = || [as_carol(&cluster, "table list").expect_code(0).text(), http.get("/v1/tables").to_string()];
+    let listings =
+        || [as_carol(&cluster, "table list --internal").expect_code(0).text(), http.get("/v1/tables").to_string()];
     assert!(listings().iter().all(|listing| !listing.contains("quorate.ddb")));
 
     access(&cluster, "grant carol write dynamodb:*");

@@ -1,23 +1,26 @@
 //! Tracks the phase of a connection, from which [`super::connection_limit`] decides which connection to evict.
 //!
 //! hyper does not expose the phases, so they are derived from the requests, bodies and responses that pass through.
+//! The bodies also give the record of a request its bytes, and the time for which it waited for the client.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody};
 use axum::http::HeaderValue;
 use axum::http::header::CONNECTION;
 use axum::response::Response;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use hyper::body::{Frame, SizeHint};
 use quorate_pki::Role;
 use tokio::sync::Notify;
 use tokio::time::sleep;
+
+use crate::request_record::{Outcome, RequestRecorder};
 
 /// The classes of connections that eviction distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,7 +189,12 @@ impl ConnectionActivity {
 
     /// Records that the response is ready, which makes the connection evictable again. Adds `Connection: close` if the
     /// connection is marked for closing, or if the request body was not read to its end.
-    pub(crate) fn on_response(self: &Arc<Self>, mut response: Response) -> Response {
+    pub(crate) fn on_response(
+        self: &Arc<Self>,
+        mut response: Response,
+        recorder: RequestRecorder,
+        is_head: bool,
+    ) -> Response {
         self.header_bytes.store(0, Ordering::Relaxed);
         // hyper gives up on an unread body only after it has sent the response, too late to announce the close.
         if !self.is_busy.load(Ordering::Relaxed) {
@@ -198,11 +206,16 @@ impl ConnectionActivity {
         self.touch();
         self.is_busy.store(false, Ordering::Relaxed);
         self.changed.notify_one();
-        if response.body().size_hint().exact().is_some_and(|bytes| bytes <= UNTRACKED_BYTES_MAX) {
+        if let Some(bytes @ ..=UNTRACKED_BYTES_MAX) = response.body().size_hint().exact() {
+            recorder.finish(if is_head { 0 } else { bytes }, Duration::ZERO);
             return response;
         }
         self.is_streaming.store(true, Ordering::Relaxed);
-        response.map(|body| Body::new(TrackedResponseBody { body, activity: self.clone() }))
+        let activity = self.clone();
+        let client_time = Duration::ZERO;
+        response.map(|body| {
+            Body::new(TrackedResponseBody { body, activity, recorder, bytes: 0, client_time, sent_at: None })
+        })
     }
 }
 
@@ -210,6 +223,11 @@ impl ConnectionActivity {
 struct TrackedResponseBody {
     body: Body,
     activity: Arc<ConnectionActivity>,
+    recorder: RequestRecorder,
+    bytes: u64,
+    client_time: Duration,
+    /// The time of the latest frame, until hyper has room for another.
+    sent_at: Option<Instant>,
 }
 
 impl HttpBody for TrackedResponseBody {
@@ -217,7 +235,18 @@ impl HttpBody for TrackedResponseBody {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
+        let Self { body, recorder, bytes, client_time, sent_at, .. } = &mut *self;
+        *client_time += sent_at.take().map(|at| at.elapsed()).unwrap_or_default();
+        let frame = ready!(recorder.sync_scope(|| Pin::new(body).poll_frame(cx)));
+        match &frame {
+            Some(Ok(frame)) => {
+                *bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
+                *sent_at = Some(Instant::now());
+            }
+            Some(Err(error)) => recorder.update(|it| it.set_error(Outcome::Failed, "aborted", &error.to_string())),
+            None => {}
+        }
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -232,6 +261,8 @@ impl HttpBody for TrackedResponseBody {
 impl Drop for TrackedResponseBody {
     fn drop(&mut self) {
         self.activity.is_streaming.store(false, Ordering::Relaxed);
+        let last_wait = self.sent_at.map(|at| at.elapsed()).unwrap_or_default();
+        self.recorder.finish(self.bytes, self.client_time + last_wait);
     }
 }
 
@@ -241,17 +272,41 @@ impl Drop for TrackedResponseBody {
 pub(crate) struct TrackedRequestBody<B> {
     body: B,
     activity: Arc<ConnectionActivity>,
+    /// The recorder of the request, unless the body is empty.
+    recorder: Option<RequestRecorder>,
+    waiting_since: Option<Instant>,
 }
 
 impl<B: HttpBody> TrackedRequestBody<B> {
-    pub(crate) fn new(body: B, activity: Arc<ConnectionActivity>) -> Self {
+    pub(crate) fn new(body: B, activity: Arc<ConnectionActivity>, recorder: &RequestRecorder) -> Self {
         activity.is_authenticated.store(false, Ordering::Relaxed);
         activity.has_request.store(true, Ordering::Relaxed);
         activity.header_bytes.store(HEADER_COMPLETE, Ordering::Relaxed);
         if body.is_end_stream() {
             activity.on_request_complete();
         }
-        Self { body, activity }
+        let recorder = (!body.is_end_stream()).then(|| recorder.clone());
+        Self { body, activity, recorder, waiting_since: None }
+    }
+}
+
+impl<B> TrackedRequestBody<B> {
+    fn record(&mut self, bytes: usize) {
+        let waited = self.waiting_since.take().map(|since| since.elapsed()).unwrap_or_default();
+        if let Some(recorder) = &self.recorder
+            && (bytes > 0 || !waited.is_zero())
+        {
+            recorder.update(|record| {
+                record.bytes_in += bytes as u64;
+                record.client_time += waited;
+            });
+        }
+    }
+}
+
+impl<B> Drop for TrackedRequestBody<B> {
+    fn drop(&mut self) {
+        self.record(0);
     }
 }
 
@@ -260,7 +315,12 @@ impl<B: HttpBody + Unpin> HttpBody for TrackedRequestBody<B> {
     type Error = B::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+            self.waiting_since.get_or_insert_with(Instant::now);
+            return Poll::Pending;
+        };
+        let bytes = frame.iter().flatten().find_map(Frame::data_ref).map_or(0, Buf::remaining);
+        self.record(bytes);
         if frame.is_none() || self.body.is_end_stream() {
             self.activity.on_request_complete();
         }

@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
+use axum::http::Method;
 use axum::http::header::{CONNECTION, HeaderValue};
 use axum::response::Response;
 use bytes::Bytes;
@@ -67,6 +68,7 @@ use super::workers::MovableStream;
 use super::write_timeout::WriteTimeoutStream;
 use super::{BoundSocket, ListenerOptions, Router, Service, SocketKind, TlsSource};
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
+use crate::request_record::RequestRecorder;
 use crate::{ClientCertificates, ClientIdentity, HttpPeer, HttpTimeouts, RateLimitedLog, Workers};
 
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would spin.
@@ -394,13 +396,17 @@ impl ListenerContext {
         let router = self.router.clone();
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             let activity = peer.activity.clone();
-            let request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone())));
+            let recorder = RequestRecorder::default();
+            let is_head = request.method() == Method::HEAD;
+            let request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone(), &recorder)));
             let is_draining = self.draining.load(Ordering::Relaxed);
-            router.clone().route(peer.clone(), request).map(move |mut response| {
+            let mut response = router.clone().route(peer.clone(), request);
+            let scope = recorder.clone();
+            poll_fn(move |cx| scope.sync_scope(|| response.poll_unpin(cx))).map(move |mut response| {
                 if is_draining {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(activity.on_response(response))
+                Ok::<_, Infallible>(activity.on_response(response, recorder, is_head))
             })
         });
         let io = TokioIo::new(stream);
@@ -448,11 +454,12 @@ impl Router for MonitoringRouter {
         if is_monitoring {
             return response;
         }
-        Box::pin(self.workers.least_loaded().run(response).map(move |response| {
-            response.unwrap_or_else(|| {
+        Box::pin(async move {
+            let response = Box::pin(RequestRecorder::scope_of(None, response));
+            self.workers.least_loaded().run(response).await.unwrap_or_else(|| {
                 self.encode_error(Failure::new(FailureCode::Stopping, "this node is shutting down")).map(Body::from)
             })
-        }))
+        })
     }
 
     fn is_monitoring_path(&self, path: &str) -> bool {

@@ -154,6 +154,7 @@ mod tests {
 
     use super::*;
     use crate::listener::activity::TrackedRequestBody;
+    use crate::request_record::RequestRecorder;
 
     const SOON: Duration = Duration::from_millis(10);
 
@@ -195,7 +196,7 @@ mod tests {
     async fn anonymous_request(limit: &ConnectionLimit) -> ConnectionPermit {
         let permit = timeout(SOON * 1000, limit.acquire()).await.expect("the connection was kept out");
         permit.activity.set_authenticated(&client("app"));
-        TrackedRequestBody::new(Body::empty(), permit.activity());
+        TrackedRequestBody::new(Body::empty(), permit.activity(), &RequestRecorder::default());
         permit
     }
 
@@ -205,7 +206,9 @@ mod tests {
         for number in 0..12 {
             let permit = limit.acquire().await;
             match number % 2 {
-                0 => drop(TrackedRequestBody::new(Body::from("upload"), permit.activity())),
+                0 => {
+                    drop(TrackedRequestBody::new(Body::from("upload"), permit.activity(), &RequestRecorder::default()));
+                }
                 _ => permit.activity.set_write_pending(true),
             }
             permit.activity.set_authenticated(&client("app"));
@@ -237,7 +240,8 @@ mod tests {
     async fn idle_flood_spares_an_anonymous_download_until_it_ends() {
         let (limit, mut flood) = (ConnectionLimit::new(16), Vec::new());
         let download = anonymous_request(&limit).await;
-        let response = download.activity.on_response(Response::new(vec![0; 1 << 20].into()));
+        let response =
+            download.activity.on_response(Response::new(vec![0; 1 << 20].into()), RequestRecorder::default(), false);
         for _ in 0..50 {
             flood.push(limit.acquire().await);
         }
@@ -256,7 +260,7 @@ mod tests {
             permit.activity.on_request_complete();
         }
         assert!(timeout(SOON, limit.acquire()).await.is_err());
-        drop(permits[1].activity.on_response(Response::default()));
+        drop(permits[1].activity.on_response(Response::default(), RequestRecorder::default(), false));
         let new_permit = limit.acquire().await;
         assert!(is_evicted(&permits[1]).await && !is_evicted(&permits[0]).await);
         // Dropping an evicted permit must not free capacity a second time.

@@ -11,6 +11,7 @@
 //! | `cluster`, `ring`, `node` | The pages that are as open as `/v1/cluster/status` |
 //! | `activity`, `chart`, `capacity` | The request charts and the disk usage on those pages |
 //! | `tables`, `item`, `buckets`, `dynamodb`, `policy`, `quotas` | The pages that need a principal |
+//! | `requests` | The traces and the hot keys, which need an administrator |
 //! | `page` | The elements of a page |
 //! | `query`, `text` | Links and their parameters, and the display of untrusted bytes |
 
@@ -26,6 +27,7 @@ mod page;
 mod policy;
 mod query;
 mod quotas;
+mod requests;
 mod ring;
 mod session;
 mod snapshot;
@@ -153,6 +155,8 @@ async fn dispatch(
         "dynamodb" => dynamodb::list(&request(&["after"])?).await,
         "dynamodb-table" => dynamodb::table(&request(&["table", "after"])?).await,
         "dynamodb-item" => dynamodb::item(&request(&["table", "key", "sort"])?).await,
+        "requests" => requests::traces(&request(&["id"])?).await,
+        "keys" => requests::hot_keys(&request(&[])?).await,
         "grants" => policy::grants(&request(&["skip"])?),
         "quotas" => quotas::list(&request(&["skip"])?),
         "audit" => policy::audit(&request(&["after"])?).await,

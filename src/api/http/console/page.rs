@@ -4,6 +4,7 @@ use askama::Template;
 use quorate_report::cell::{TableCell, TableColumn, TextStyle};
 use quorate_report::escape::escape_bytes;
 use quorate_report::findings::{Finding, groups};
+use quorate_report::requests::WaterfallRow;
 
 use super::PAGE_ROWS;
 use super::chart::Chart;
@@ -27,7 +28,7 @@ pub(super) struct Document {
 /// The heading and the rendered panels of a page.
 #[derive(Debug, Clone)]
 pub(super) struct Page {
-    /// The entry of the navigation bar that the page belongs to. The pages under `Cluster` refresh themselves.
+    /// The entry of the navigation bar that the page belongs to. `Cluster` and `Hot keys` refresh themselves.
     section: &'static str,
     title: String,
     subtitle: String,
@@ -60,9 +61,11 @@ impl Page {
         self
     }
 
-    fn navigation(&self) -> [(&'static str, &'static str, &'static str); 7] {
+    fn navigation(&self) -> [(&'static str, &'static str, &'static str); 9] {
         [
             ("Cluster", ""),
+            ("Requests", "/requests"),
+            ("Hot keys", "/keys"),
             ("Tables", "/tables"),
             ("Buckets", "/buckets"),
             ("DynamoDB", "/dynamodb"),
@@ -108,7 +111,10 @@ pub(super) enum Element {
     /// A progress bar: the finished and the total amount.
     Progress(usize, usize),
     Values(Vec<ValueCard>),
+    Waterfall(Vec<WaterfallRow>),
     NextPage(Link),
+    /// The form that opens the trace of a request.
+    RequestLookup,
     /// The form that opens an item, with its initial table.
     Lookup(String),
     Scan(ScanForm),

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use quorate_model::scan::{ScanPage, TableScan};
 use quorate_protocol::access::Resource;
 use quorate_protocol::replica::KeysCursor;
-use quorate_protocol::types::{TableOwner, plural};
+use quorate_protocol::types::plural;
 use quorate_protocol::wire::Failure;
 use quorate_report::cell::{TableColumn, TextStyle};
 use quorate_report::escape::escape_bytes;
-use quorate_report::tables::{COLUMNS, conflicts_label, listed_tables, order_label, table_row};
+use quorate_report::tables::{APPLICATION_TABLES, COLUMNS, conflicts_label, listed_tables, order_label, table_row};
 
 use super::item::{ITEM_ROWS, item_link, item_rows};
 use super::page::{Cell, Element, Page, Panel, ScanForm};
@@ -16,18 +16,12 @@ use super::query::Link;
 use super::text::scan_command;
 use super::{DataRequest, PAGE_ROWS, READ_TIMEOUT, SCAN_TIMEOUT, bad_input};
 use crate::error::ApiError;
-use crate::routes::tables::ClusterUsage;
 
 pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
-    let ClusterUsage { tables: usage, other, missing } =
-        ClusterUsage::fetch(&request.state, &request.client(), &request.view, READ_TIMEOUT, SCAN_TIMEOUT).await;
-    let unnamed = other.live_items;
-    let (backend, settings) = (&request.state.backend, request.view.tables());
-    let mut tables = listed_tables(settings, &usage);
-    tables.retain(|name, _| {
-        TableOwner::of(name.as_bytes()) == TableOwner::Application
-            && backend.may_read(&request.principal, Resource::Table(name.as_bytes()))
-    });
+    let listing = request.state.table_lister(&request.principal, READ_TIMEOUT, SCAN_TIMEOUT).native().await?;
+    let settings = request.view.tables();
+    let mut tables = listed_tables(settings, &listing, APPLICATION_TABLES);
+    tables.retain(|name, _| request.state.backend.may_read(&request.principal, Resource::Table(name.as_bytes())));
     let rows = tables.iter().map(|(name, usage)| {
         let mut row = Cell::row(table_row(settings, request.view.table_defaults, name, *usage));
         row[0] = Cell::data(name).with_link(Link::to("table").with("table", name));
@@ -35,14 +29,7 @@ pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
     });
     let mut elements = Element::paged_table(&COLUMNS, rows, &request.query, &Link::to("tables"))?;
     elements.push(Element::note("The figures come from one replica of each partition, and can lag behind."));
-    if missing > 0 {
-        let text = format!("The list lacks the items of {} that no owner reported.", plural(missing, "partition"));
-        elements.insert(0, Element::finding(TextStyle::Warn, &text));
-    }
-    if unnamed > 0 && backend.may_read(&request.principal, Resource::Everything) {
-        let text = format!("The list lacks {}, because there are too many tables.", plural(unnamed, "item"));
-        elements.insert(0, Element::finding(TextStyle::Warn, &text));
-    }
+    elements.splice(..0, listing.warnings.iter().map(|warning| Element::finding(TextStyle::Warn, warning)));
     let panels = [Panel::new("", elements), Panel::new("Open an item", vec![Element::Lookup(String::new())])];
     Ok(Page::new("Tables", "Tables", &format!("{} that you may read", plural(tables.len(), "table")), &panels))
 }

@@ -302,6 +302,9 @@ async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
     let runs: Vec<_> =
         numbered.map(|(operation, micros)| operation.execute(state, client, attempt, micros, timeout)).collect();
     let result = join_all(runs).await;
+    // A denial comes first, so that its table cannot get a label in the metrics.
+    let rank = |error: &&ApiError| (error.code == ErrorCode::Failed(FailureCode::NotAllowed), error.code.status());
+    result.iter().filter_map(|result| result.as_ref().err()).max_by_key(rank).inspect(|error| error.record());
     let view = state.backend.view();
     // Each reply was charged on arrival. The combined charge is held until the response has been written.
     let mut charge = state.reply_memory.charge(client, 0)?;

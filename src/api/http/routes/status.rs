@@ -9,6 +9,8 @@ use quorate_report::condition::NodeCondition;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::state::Monitor;
+
 /// The status of a node and its cluster. The cluster's fields are null until the node belongs to one.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Status")]
@@ -40,6 +42,8 @@ struct MemberJson {
     id: String,
     name: String,
     address: String,
+    /// The base URL of the member's TLS listener. Null if it has none, or the serving node has never reached it.
+    url: Option<String>,
     zone: String,
     weight: u32,
     /// The number of partitions that the member owns.
@@ -56,9 +60,11 @@ struct MemberJson {
 }
 
 impl StatusJson {
-    pub(crate) fn new(status: NodeStatus, view: Option<&View>) -> Self {
+    pub(crate) async fn fetch(monitor: &dyn Monitor, view: Option<&View>) -> Self {
         let members = view.map(|view| view.roster.members()).unwrap_or_default();
-        let nodes = members.iter().map(|member| member_json(member, &status, view)).collect();
+        let urls = monitor.member_urls(members).await;
+        let status = monitor.status();
+        let nodes = members.iter().zip(urls).map(|(member, url)| member_json(member, url, &status, view)).collect();
         Self {
             cluster: status.cluster.map(|id| id.to_string()),
             layout: status.layout.map(|id| id.to_string()),
@@ -72,7 +78,7 @@ impl StatusJson {
     }
 }
 
-fn member_json(member: &Member, status: &NodeStatus, view: Option<&View>) -> MemberJson {
+fn member_json(member: &Member, url: Option<String>, status: &NodeStatus, view: Option<&View>) -> MemberJson {
     let peer: Option<&PeerStatus> = status.peers.iter().find(|peer| peer.node == member.id);
     let layout = view.map(|view| &view.layout);
     let first = layout.map_or(0, |layout| {
@@ -82,6 +88,7 @@ fn member_json(member: &Member, status: &NodeStatus, view: Option<&View>) -> Mem
         id: member.id.to_string(),
         name: member.name.clone(),
         address: member.address.to_string(),
+        url,
         zone: member.zone.clone(),
         weight: member.weight,
         partitions: layout.map_or(0, |layout| layout.owned_by(member.id).count()),

@@ -8,8 +8,6 @@
 //!
 //! The steps that visit each item can take several requests; see [`super::bulk`].
 
-use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,18 +16,15 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use futures_util::future::join_all;
-use futures_util::{StreamExt as _, stream};
-use quorate_frontend::ClientIdentity;
 use quorate_frontend::audit::{Action, AuditOutcome};
 use quorate_model::tables::{ItemAction, SettingsChange, hides_siblings, require_droppable};
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{ConflictPolicy, NodeId, Strictness, TableName};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode, TableChange, UsageRequest};
-use quorate_report::tables::{SettingsJson, TableListJson, listed_tables};
+use quorate_protocol::wire::{Failure, FailureCode, TableChange};
+use quorate_report::tables::{ALL_TABLES, SettingsJson, TableListJson, listed_tables};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -42,8 +37,6 @@ use crate::parameter_names::{TABLE_READ, TABLE_UPDATE, TABLE_WRITE};
 use crate::state::{AppState, MemberQuery};
 use crate::{path, response};
 
-/// Maximum number of partitions whose usage is requested concurrently, as in `quorate table list`.
-const USAGE_CONCURRENCY: usize = 256;
 /// The maximum size of a body with settings, which need less than 100 bytes.
 const SETTINGS_BYTES_MAX: usize = 4_096;
 /// Time to wait for a settings change to reach all members. A member that takes longer is probably down.
@@ -98,43 +91,6 @@ pub(crate) struct TableProgressJson {
     next: Option<String>,
 }
 
-/// The approximate number and size of the items in the cluster, counting one replica of each.
-#[derive(Default)]
-pub(crate) struct ClusterUsage {
-    pub(crate) tables: BTreeMap<TableName, Usage>,
-    /// The items that are not attributed to a table.
-    pub(crate) other: Usage,
-    /// The number of partitions that no owner has reported.
-    pub(crate) missing: usize,
-}
-
-impl ClusterUsage {
-    /// Asks one owner of each partition, waiting `timeout` for each and `total_timeout` for all. The result includes
-    /// the tables that `client` may not read.
-    pub(crate) async fn fetch(
-        state: &AppState,
-        client: &ClientIdentity,
-        view: &View,
-        timeout: Duration,
-        total_timeout: Duration,
-    ) -> Self {
-        let requests: Vec<_> = view.layout.partitions().map(|partition| UsageRequest { partition }).collect();
-        let mut total = Self { missing: requests.len(), ..Self::default() };
-        let fetch = |request: UsageRequest| async move { state.shards.usage(client, &request, timeout).await.ok() };
-        let replies = stream::iter(requests).map(fetch).buffer_unordered(USAGE_CONCURRENCY);
-        let mut replies = pin!(replies.take_until(tokio::time::sleep(total_timeout)));
-        while let Some(reply) = replies.next().await {
-            let Some(partition) = reply else { continue };
-            total.missing -= 1;
-            total.other += partition.other();
-            for (name, table) in partition.tables() {
-                *total.tables.entry(name.clone()).or_default() += *table;
-            }
-        }
-        total
-    }
-}
-
 /// Handles HTTP requests to `/v1/tables`.
 pub(crate) async fn serve_list(state: Arc<AppState>, parts: Parts) -> Response {
     let result = match parts.method {
@@ -161,14 +117,10 @@ async fn list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let principal = principal(client)?;
     state.backend.admit_request(principal)?;
     let view = state.backend.view().ok_or_else(Failure::uninitialized)?;
-    let usage = ClusterUsage::fetch(state, client, &view, params.timeout, params.timeout).await;
-    let mut listed = listed_tables(view.tables(), &usage.tables);
+    let listing = state.table_lister(principal, params.timeout, params.timeout).native().await?;
+    let mut listed = listed_tables(view.tables(), &listing, ALL_TABLES);
     listed.retain(|name, _| state.backend.may_read(principal, Resource::Table(name.as_bytes())));
-    let other = if state.backend.may_read(principal, Resource::Everything) { usage.other } else { Usage::default() };
-    Ok(response::json(
-        StatusCode::OK,
-        &TableListJson::new(view.tables(), view.table_defaults, listed, other, usage.missing),
-    ))
+    Ok(response::json(StatusCode::OK, &TableListJson::new(view.tables(), view.table_defaults, listed, &listing)))
 }
 
 fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {

@@ -9,10 +9,12 @@ use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_frontend::NodeItemStore;
 use quorate_frontend::fake_node::node;
 use quorate_pki::Role;
-use quorate_protocol::ring::{ClusterMetadata, Tables};
+use quorate_protocol::ring::{ClusterMetadata, Member, Tables};
 use quorate_protocol::types::{BootGeneration, HostPort, NodeId};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, NodeStatus, PeerStatus, TableChange};
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, Gathered, HotKeys, NodeStatus, PeerStatus, RequestTrace, TableChange, TraceQuery,
+};
 
 use crate::{MemberQuery, Monitor};
 
@@ -64,6 +66,18 @@ impl Monitor for FakeMonitor {
     fn query_member(&self, _: NodeId, _: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
         self.member_queries.fetch_add(1, Ordering::Relaxed);
         Box::pin(async { Err("timed out".to_owned()) })
+    }
+
+    fn member_urls<'a>(&'a self, members: &'a [Member]) -> BoxFuture<'a, Vec<Option<String>>> {
+        Box::pin(async { vec![None; members.len()] })
+    }
+
+    fn traces(&self, _: TraceQuery) -> BoxFuture<'_, Result<Gathered<Vec<RequestTrace>>, Failure>> {
+        Box::pin(async { Ok(Gathered::default()) })
+    }
+
+    fn hot_keys(&self) -> BoxFuture<'_, Result<Gathered<HotKeys>, Failure>> {
+        Box::pin(async { Ok(Gathered::default()) })
     }
 
     fn change_table<'a>(&'a self, _: &'a Role, _: String, _: TableChange) -> BoxFuture<'a, Result<Tables, Failure>> {

@@ -534,6 +534,7 @@ fn log(document: &ConfigDocument, log: &raw::Log) -> Result<LogConfig, ConfigErr
         level: one_of(document, log.level.as_ref(), LogLevel::Info, &levels)?,
         format: one_of(document, log.format.as_ref(), LogFormat::Auto, &formats)?,
         slow_requests: slow_requests(document, log.slow_requests.as_ref())?,
+        access_file: log.access_file.as_ref().map(|text| path(document, text)).transpose()?,
     })
 }
 

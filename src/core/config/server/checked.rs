@@ -218,15 +218,17 @@ pub struct FeedLogConfig {
 }
 
 /// The `[log]` section, which configures logging to standard error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
     /// `level`: the minimum severity to log. Default `"info"`. `"debug"` costs CPU time on every request.
     pub level: LogLevel,
     /// `format`: the log output format. Default `"auto"`.
     pub format: LogFormat,
     /// `slow_requests`: client requests that take at least this long are logged with a timing breakdown, at a sustained
-    /// rate of up to one line per second per shard. `"1ms"` to `"60s"`, or `None` for `"off"`. Default `"500ms"`.
+    /// rate of up to one line per second per principal. `"1ms"` to `"60s"`, or `None` for `"off"`. Default `"500ms"`.
     pub slow_requests: Option<Duration>,
+    /// `access_file`: the file of the access log. By default there is none.
+    pub access_file: Option<PathBuf>,
 }
 
 /// The severity of a log event.

@@ -72,6 +72,7 @@ impl ServerConfig {
             ("log.level", Some(text(&self.log.level.as_str()))),
             ("log.format", Some(text(&self.log.format.as_str()))),
             ("log.slow_requests", Some(self.log.slow_requests.map_or_else(|| text(&"off"), time))),
+            ("log.access_file", self.log.access_file.as_deref().map(path)),
         ];
         fields.into_iter().filter_map(|(field, value)| Some((field, value?))).collect()
     }

@@ -321,9 +321,12 @@ section! {
         /// on a terminal, journal if standard error is the systemd journal, and json otherwise.
         format: Text = Default "\"auto\"",
 
-        /// Client requests that take at least this long are logged with a timing breakdown: "1ms" to "60s", or "off".
-        /// Each shard logs a burst of ten requests, then at most one per second. Reloaded on SIGHUP.
+        /// Requests that take at least this long are logged with what they waited for: "1ms" to "60s", or "off". Each
+        /// principal has a burst of ten lines, then at most one per second. Reloaded on SIGHUP.
         slow_requests: Text = Default "\"500ms\"",
+
+        /// File that gets one line of JSON per request, without keys or values. It can be rotated at any time.
+        access_file: Text = Example "\"/var/log/quorate/access.log\"",
     }
 }
 

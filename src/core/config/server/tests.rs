@@ -90,6 +90,7 @@ bytes_max = 0
 level = "debug"
 format = "json"
 slow_requests = "2s"
+access_file = "/var/log/access.log"
 "#;
 
 const PATH: &str = "/etc/quorate/server.toml";
@@ -160,6 +161,7 @@ fn minimal_file_uses_all_defaults() {
             level: LogLevel::Info,
             format: LogFormat::Auto,
             slow_requests: Some(Duration::from_millis(500)),
+            access_file: None,
         },
     };
     assert_eq!(config, expected);
@@ -222,7 +224,12 @@ fn full_file_sets_every_field() {
             hint_bytes_max: ByteSize::new(2 << 30),
         },
         feed: FeedLogConfig { retention: Duration::from_hours(2), bytes_max: ByteSize::new(0) },
-        log: LogConfig { level: LogLevel::Debug, format: LogFormat::Json, slow_requests: Some(Duration::from_secs(2)) },
+        log: LogConfig {
+            level: LogLevel::Debug,
+            format: LogFormat::Json,
+            slow_requests: Some(Duration::from_secs(2)),
+            access_file: Some("/var/log/access.log".into()),
+        },
     };
     assert_eq!(config, expected);
 }
@@ -281,7 +288,7 @@ fn unknown_field_error_suggests_a_similar_name() {
     );
     assert_rejected(
         &with_section("[log]\nzookeeper = 1"),
-        "11: unknown field \"zookeeper\" in [log]; expected one of level, format, slow_requests",
+        "11: unknown field \"zookeeper\" in [log]; expected one of level, format, slow_requests, access_file",
     );
     assert_rejected(
         &with_section("[storag]\nread_threads = 1"),

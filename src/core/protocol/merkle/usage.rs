@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
+use serde::{Deserialize, Serialize};
 
 use super::delta::UsageDelta;
 use crate::types::{TableName, counted_name};
@@ -23,7 +24,7 @@ use crate::types::{TableName, counted_name};
 pub const USAGE_TABLES_MAX: usize = 1_024;
 
 /// The number and size of a set of stored items.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
     /// The number of item records, including those of deleted items that have not been purged.
     pub items: u64,

@@ -36,6 +36,12 @@ impl KeyHash {
         Self(hash.digest())
     }
 
+    /// Returns the number of the stripe that has this hash, in a table with this many `stripes`.
+    #[must_use]
+    pub fn stripe(self, stripes: u16) -> u64 {
+        self.0.rotate_left(stripes.ilog2()) & u64::from(stripes - 1)
+    }
+
     /// Creates a key hash from its raw value.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {

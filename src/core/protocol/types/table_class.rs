@@ -27,7 +27,7 @@ pub const BACKUPS_TABLE: &str = "quorate.backups";
 pub const DYNAMODB_CATALOG_TABLE: &str = "quorate.ddb-catalog.cas";
 /// The table of the records that decide the transactions of the DynamoDB API.
 pub const DYNAMODB_TRANSACTIONS_TABLE: &str = "quorate.ddb-transactions.cas";
-/// The name under which metrics and usage count all tables of the DynamoDB API. It has no items of its own.
+/// The name under which usage counts all tables of the DynamoDB API. It has no items of its own.
 pub const DYNAMODB_TOTAL_TABLE: &str = "quorate.ddb.cas";
 
 /// Upper bound on the size of a GC record, which contains an object name of up to 1 KiB.
@@ -62,7 +62,7 @@ pub(super) fn dynamodb_digits(name: &[u8]) -> Option<&[u8]> {
     (digits.len() == 32 && digits.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))).then_some(digits)
 }
 
-/// Returns the name under which metrics and usage count a table. They track few names, which the tables of the DynamoDB
+/// Returns the name under which usage counts a table. It tracks few names, which the tables of the DynamoDB
 /// API would otherwise use up.
 #[must_use]
 pub fn counted_name(name: &[u8]) -> &[u8] {

@@ -31,6 +31,19 @@ pub enum ClientInterface {
     DynamoDb,
 }
 
+impl ClientInterface {
+    /// Returns the name in logs, traces and metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Quic => "quic",
+            Self::Http => "http",
+            Self::S3 => "s3",
+            Self::DynamoDb => "dynamodb",
+        }
+    }
+}
+
 /// The result of a client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestOutcome {

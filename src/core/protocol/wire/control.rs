@@ -458,6 +458,7 @@ pub struct NodeStatus {
 
 /// The facts in a node's status that are mainly for findings.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent condition")]
 pub struct NodeHealth {
     /// The time until the node's certificate expires, by the node's clock.
     pub certificate_expires_in: Option<Duration>,
@@ -499,6 +500,21 @@ pub struct NodeHealth {
     /// The faults that the health check has found. They follow `replicas`.
     #[serde(skip)]
     pub faults: Vec<NodeFault>,
+    /// The node's recent speed. Like `replicas`, it is appended to the status.
+    #[serde(skip)]
+    pub performance: NodePerformance,
+    /// Whether the node has seeds, but none of them is another member. It is also appended.
+    #[serde(skip)]
+    pub has_stale_seeds: bool,
+}
+
+/// The speed of a node's disk and links during the last ten seconds.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NodePerformance {
+    /// The mean duration of an fsync of the write-ahead log, if there was any.
+    pub fsync_time: Option<Duration>,
+    /// The percentage of its packets that the node has lost, for each member to which it has lost several.
+    pub packet_loss: Vec<(NodeId, u8)>,
 }
 
 impl NodeHealth {
@@ -590,7 +606,8 @@ impl NodeStatus {
         if level < FormatLevel::V3 {
             return encode_control(&self);
         }
-        encode_control(&(&self, &self.health.replicas, &self.health.faults, self.table_defaults()))
+        let NodeHealth { replicas, faults, performance, has_stale_seeds, .. } = &self.health;
+        encode_control(&(&self, replicas, faults, self.table_defaults(), performance, has_stale_seeds))
     }
 
     /// Returns the node's cluster settings for tables.
@@ -604,7 +621,9 @@ impl NodeStatus {
         let (mut status, appended) = decode_with_layout::<Self>(body, "status")?;
         if !appended.is_empty() {
             let tables;
-            (status.health.replicas, status.health.faults, tables) = decode_control(appended, "status")?;
+            let health = &mut status.health;
+            (health.replicas, health.faults, tables, health.performance, health.has_stale_seeds) =
+                decode_control(appended, "status")?;
             if let Some(effective) = status.settings.as_mut().and_then(|it| it.effective.as_mut()) {
                 effective.tables = tables;
             }

@@ -245,6 +245,20 @@ kinds! {
     LostItems = 118,
     /// A list of up to [`super::LOST_ITEMS_PAGE_MAX`] item keys in order. A shorter one is the last.
     LostItemsReply = 119,
+    /// Requests the records of recent requests: the node's for a member, and the cluster's for an administrator.
+    Traces = 120,
+    /// The reply to `Traces`.
+    TracesReply = 121,
+    /// Requests the busiest keys, with the same scope as `Traces`, and keeps the nodes sampling for a minute.
+    HotKeys = 122,
+    /// The reply to `HotKeys`.
+    HotKeysReply = 123,
+    /// Requests the tables of all APIs that the sender may read, with their sizes.
+    TableList = 124,
+    /// The reply to `TableList`.
+    TableListReply = 125,
+    /// The steps of a forwarded request, which precede its reply if it took long. Only nodes of release 0.4 get it.
+    Timings = 126,
 }
 
 impl Kind {
@@ -279,7 +293,7 @@ impl Kind {
             Self::Hello | Self::Ping | Self::View | Self::Status | Self::Stats | Self::Moves => {
                 AccessRule::Authenticated
             }
-            Self::Tables | Self::Usage => AccessRule::Filtered,
+            Self::Tables | Self::TableList | Self::Usage => AccessRule::Filtered,
             Self::Get | Self::Range | Self::Inspect | Self::Changes => AccessRule::Table(TableOperation::Read),
             Self::Put => AccessRule::Table(TableOperation::Put),
             Self::Update => AccessRule::Table(TableOperation::Update),
@@ -299,7 +313,9 @@ impl Kind {
             | Self::ChangeQuotas
             | Self::ChangeSettings
             | Self::Compact => AccessRule::Roles(&[SenderRole::Admin]),
-            Self::Metadata | Self::QuotaUsage => AccessRule::Roles(&[SenderRole::Node, SenderRole::Admin]),
+            Self::Metadata | Self::QuotaUsage | Self::Traces | Self::HotKeys => {
+                AccessRule::Roles(&[SenderRole::Node, SenderRole::Admin])
+            }
             Self::Read
             | Self::PreRead
             | Self::RangeDigest
@@ -346,6 +362,10 @@ impl Kind {
             | Self::ScanReply
             | Self::ChangesReply
             | Self::LostItemsReply
+            | Self::TracesReply
+            | Self::HotKeysReply
+            | Self::TableListReply
+            | Self::Timings
             | Self::UsageReply
             | Self::QuotaUsageReply
             | Self::InspectReply

@@ -30,6 +30,7 @@ mod replica_health;
 mod replication;
 mod request;
 mod stats;
+mod trace;
 mod update;
 mod usage;
 mod vote;
@@ -48,9 +49,9 @@ pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
     AbsentMember, ChunkUsage, ClientCertificate, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest,
     DiskEpoch, EpochCheck, EpochCheckReply, ExpiringCredentials, FeedUsage, Hello, InodeUsage, NodeDetails,
-    NodeFormats, NodeHealth, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary,
-    ReachRequest, ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply,
-    decode_control, decode_with_layout, encode_control, encode_with_layout,
+    NodeFormats, NodeHealth, NodeMoves, NodePerformance, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId,
+    PurgeSummary, ReachRequest, ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord,
+    ViewReply, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,
@@ -74,8 +75,12 @@ pub use request::{
     StoredCopy, WriteMode,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
+pub use trace::{
+    Gathered, HotKeys, KeyLoad, Load, PartitionLoad, RemoteSpan, RequestId, RequestTrace, Step, TRACES_MAX,
+    TraceFilter, TraceQuery, TraceSpan,
+};
 pub use update::{Decision, ITEM_WAIT_MAX, UpdateReply, UpdateRequest, WaitRequest, WritePurpose};
-pub use usage::{UsageRequest, decode_usage_reply};
+pub use usage::{ListedTable, TABLE_LIST_TIMEOUT, TableListing, UsageRequest, decode_usage_reply};
 pub use vote::{PeekRequest, PrepareRequest, Vote};
 
 #[cfg(test)]
@@ -140,6 +145,8 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<crate::access::Quotas>(body, "quotas").is_ok(),
         decode_control::<Vec<crate::access::QuotaStatus>>(body, "quota usage").is_ok(),
         decode_control::<crate::purge::PurgeGossip>(body, "purge gossip").is_ok(),
+        decode_control::<Vec<RemoteSpan>>(body, "timings").is_ok(),
+        decode_control::<TraceQuery>(body, "trace query").is_ok(),
         decode_control::<Failure>(body, "error").is_ok(),
     ]
     .into_iter()

@@ -1,11 +1,15 @@
 //! The messages with which a client asks an owner for the number and size of a partition's items.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::body::{Body, Sink};
 use super::codec::{Reader, WireError};
-use crate::merkle::PartitionUsage;
+use crate::merkle::{PartitionUsage, Usage};
 use crate::types::PartitionId;
+
+/// The time after which a node returns a [`TableListing`] with whatever it has.
+pub const TABLE_LIST_TIMEOUT: core::time::Duration = core::time::Duration::from_secs(10);
 
 /// A request for the usage of one node's copy of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +31,31 @@ impl UsageRequest {
         let partition = PartitionId::new(reader.u16("partition")?);
         reader.finish().map(|()| Self { partition })
     }
+}
+
+/// The tables that have items and that a principal may read, in a
+/// [`Kind::TableListReply`](super::Kind::TableListReply).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TableListing {
+    /// The native and the internal tables, in the order of their names.
+    pub tables: Vec<ListedTable>,
+    /// The tables of the DynamoDB API, with the figures of `DescribeTable`.
+    pub dynamodb: Vec<ListedTable>,
+    /// The items that are not attributed to a table.
+    pub other: Usage,
+    /// The number of partitions that no owner has reported.
+    pub missing_partitions: u32,
+    /// A sentence for each gap in the list.
+    pub warnings: Vec<String>,
+}
+
+/// A table in a [`TableListing`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedTable {
+    /// The name.
+    pub name: String,
+    /// The size, counting one replica. It is `None` until a DynamoDB table has been counted.
+    pub usage: Option<Usage>,
 }
 
 /// Decodes the body of a [`Kind::UsageReply`](super::Kind::UsageReply).

@@ -12,9 +12,11 @@ mod injected_bugs;
 mod output;
 mod owners;
 mod peers;
+mod request_stats;
 mod table_rules;
 mod throttle;
 mod tickets;
+mod timelines;
 mod transfer_rate;
 mod window;
 
@@ -28,6 +30,7 @@ pub use injected_bugs::InjectedBug;
 pub(super) use output::TurnSize;
 pub use output::{Now, Output, Source, SourceId};
 pub(super) use owners::Owners;
+pub use request_stats::{PEERS_MAX, RequestStats, Verb, VerbStats};
 pub(super) use throttle::Throttle;
 pub(super) use tickets::{Ticket, TicketTable};
 pub(super) use window::Window;
@@ -46,7 +49,7 @@ use quorate_protocol::types::{
 };
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, Header, Kind, ReplicaConfigReply, SenderRole, WireError, encode_control,
+    Body, Failure, FailureCode, Frame, Header, Kind, ReplicaConfigReply, SenderRole, Step, WireError, encode_control,
 };
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -57,8 +60,11 @@ use self::contention::Contention;
 use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
+use self::request_stats::SentRequests;
+use self::timelines::Timelines;
 use crate::anti_entropy::ExchangePair;
 use crate::local::FeedConfig;
+use crate::quorum::{Slot, SlotSet};
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -122,6 +128,9 @@ pub(crate) struct ShardEnv {
     pub(crate) outbox: Vec<Output>,
     pub(crate) bulk: BulkQueues,
     pub(crate) counters: Counters,
+    pub(crate) stats: RequestStats,
+    pub(crate) sent: SentRequests,
+    pub(crate) timelines: Timelines,
     pub(crate) throttle: Throttle,
     pub(crate) bulk_repairs: BulkRepairs,
     pub(crate) contention: Contention,
@@ -164,6 +173,9 @@ impl ShardEnv {
             partition_table,
             outbox: Vec::new(),
             counters: Counters::default(),
+            stats: RequestStats::default(),
+            sent: SentRequests::default(),
+            timelines: Timelines::default(),
             throttle: Throttle::default(),
             bulk_repairs: BulkRepairs::default(),
             contention: Contention::default(),
@@ -401,6 +413,9 @@ impl ShardEnv {
     pub(crate) fn route(&mut self, source: Source, address: &Address, frame: Frame) -> Result<Destination, Failure> {
         let hash = self.key_hash(address);
         let partition = partition_of(hash, self.view.layout.partition_bits());
+        if let Some(timeline) = self.timelines.get(source) {
+            timeline.key = Some(hash);
+        }
         // This also applies to partitions that the node does not own, because hints belong to their partition's shard.
         if let Some(shard) = self.other_shard(partition) {
             self.counters.forwarded_to_shard += 1;
@@ -484,6 +499,15 @@ impl ShardEnv {
             return Ok(None);
         }
         self.route_partition(source, partition, frame)
+    }
+
+    /// Records that the request from `source` waits for exactly the owners in `slots`. This node is at the step
+    /// `local`.
+    pub(crate) fn record_waits(&mut self, source: Source, owners: &Owners, slots: SlotSet, local: Step, now: Instant) {
+        let me = self.view.my_index();
+        let peers = (0..owners.count()).map(Slot::new).filter(|slot| slots.contains(*slot)).map(|it| owners.peer(it));
+        let components = peers.map(|peer| if peer == me { (local, None) } else { (Step::Replica, Some(peer)) });
+        self.timelines.wait_for(source, components, now);
     }
 
     pub(crate) fn reply(&mut self, source: Source, bytes: bytes::Bytes) {

@@ -47,7 +47,7 @@ use self::stats::RegisterResult;
 pub use self::stats::RegisterStats;
 use crate::env::{Destination, InjectedBug, RETRY_AFTER, Source, decode_failure};
 use crate::local::{LocalCopy, ShardContext, ShardEvent};
-use crate::requests::{RequestMonitor, forward_after};
+use crate::requests::forward_after;
 
 /// Maximum number of requests for linearizable items per shard: eight full batches.
 const REQUESTS_MAX: usize = 8_192;
@@ -92,7 +92,6 @@ impl RegisterCoordinator {
     pub(crate) fn handle_update(
         &mut self,
         cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
@@ -100,14 +99,13 @@ impl RegisterCoordinator {
         update.receipt_key = frame.header.receipt_key();
         validate_linearizable(&update.address)?;
         cx.env().admit_update(&update)?;
-        self.handle_request(cx, monitor, (source, frame), update.address.clone(), Some(update))
+        self.handle_request(cx, (source, frame), update.address.clone(), Some(update))
     }
 
     /// Coordinates or forwards a write, or a read if `update` is `None`.
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
         (source, frame): (Source, Frame),
         address: Address,
         update: Option<UpdateRequest>,
@@ -143,10 +141,9 @@ impl RegisterCoordinator {
         }
         let counters = &mut cx.env_mut().counters;
         *(if update.is_some() { &mut counters.puts } else { &mut counters.gets }) += 1;
-        let request = RegisterRequest::new(cx.now().instant, source, frame, partition, update);
-        monitor.stats.record_start(request.verb(), address.table());
+        let request = RegisterRequest::new(source, frame, partition, update);
         let proposer = self.take_or_create(partition, key, address);
-        self.run(cx, monitor, proposer, |proposer, cx| proposer.enqueue(cx, request));
+        self.run(cx, proposer, |proposer, cx| proposer.enqueue(cx, request));
         Ok(())
     }
 
@@ -155,7 +152,6 @@ impl RegisterCoordinator {
     pub(crate) fn handle_expired(
         &mut self,
         cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
         partition: PartitionId,
         key: ItemKey,
         overdue: Duration,
@@ -170,61 +166,44 @@ impl RegisterCoordinator {
         let Some((_, address)) = key.parts() else { return };
         let (proposer, deadline) =
             (self.take_or_create(partition, key, address), cx.now().instant.after(EXPIRY_TIMEOUT));
-        self.run(cx, monitor, proposer, |proposer, _| proposer.schedule_expiry(deadline));
+        self.run(cx, proposer, |proposer, _| proposer.schedule_expiry(deadline));
     }
 
     /// Handles an owner's response to a request for its vote. `frame` is `None` if the request could not be sent.
     pub(crate) fn handle_response(
         &mut self,
         cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
         (peer, step_id): (PeerIndex, u64),
         frame: Option<Frame>,
     ) {
         // The peer has a different replica configuration. The round restarts once the two nodes agree.
         if frame.as_ref().and_then(Frame::kind) != Some(Kind::ReplicaConfigReply) {
-            self.resume(cx, monitor, step_id, |proposer, cx| {
+            self.resume(cx, step_id, |proposer, cx| {
                 let frame = frame.filter(|frame| frame.kind() == Some(Kind::Vote));
                 proposer.handle_vote(cx, peer, frame.and_then(|frame| Vote::decode(frame.body).ok()));
             });
         }
     }
 
-    pub(crate) fn handle_local_read(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
-        step_id: u64,
-        copy: LocalCopy,
-    ) {
-        self.resume(cx, monitor, step_id, |proposer, cx| proposer.handle_local_read(cx, copy));
+    pub(crate) fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, step_id: u64, copy: LocalCopy) {
+        self.resume(cx, step_id, |proposer, cx| proposer.handle_local_read(cx, copy));
     }
 
-    pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, step_id: u64) {
-        self.resume(cx, monitor, step_id, Proposer::handle_durable);
+    pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, step_id: u64) {
+        self.resume(cx, step_id, Proposer::handle_durable);
     }
 
-    pub(crate) fn handle_peer_down(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
-        peer: PeerIndex,
-    ) {
+    pub(crate) fn handle_peer_down(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         for step_id in self.proposers.keys().copied().collect::<Vec<_>>() {
-            self.handle_response(cx, monitor, (peer, step_id), None);
+            self.handle_response(cx, (peer, step_id), None);
         }
     }
 
     /// Restarts the rounds in the selected partitions. No round outlives its replica configuration or its purge epoch.
-    pub(crate) fn restart(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
-        is_selected: impl Fn(PartitionId) -> bool,
-    ) {
+    pub(crate) fn restart(&mut self, cx: &mut ShardContext<'_>, is_selected: impl Fn(PartitionId) -> bool) {
         let selected = self.proposers.values().filter(|proposer| is_selected(proposer.partition));
         for step_id in selected.map(|proposer| proposer.step_id).collect::<Vec<_>>() {
-            self.resume(cx, monitor, step_id, |proposer, _| proposer.restart());
+            self.resume(cx, step_id, |proposer, _| proposer.restart());
         }
     }
 
@@ -232,9 +211,9 @@ impl RegisterCoordinator {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor) {
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(&(_, step_id)) = self.timers.first().filter(|(at, _)| *at <= cx.now().instant) {
-            self.resume(cx, monitor, step_id, Proposer::handle_timer);
+            self.resume(cx, step_id, Proposer::handle_timer);
         }
     }
 
@@ -242,12 +221,11 @@ impl RegisterCoordinator {
     fn resume(
         &mut self,
         cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
         step_id: u64,
         input: impl FnOnce(&mut Proposer, &mut RoundContext<'_, '_>),
     ) {
         if let Some(proposer) = self.take(step_id) {
-            self.run(cx, monitor, proposer, input);
+            self.run(cx, proposer, input);
         }
     }
 
@@ -268,11 +246,10 @@ impl RegisterCoordinator {
     fn run(
         &mut self,
         shard: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
         mut proposer: Box<Proposer>,
         input: impl FnOnce(&mut Proposer, &mut RoundContext<'_, '_>),
     ) {
-        let (cx, previous_step) = (&mut RoundContext { shard, monitor, shared: &mut self.shared }, proposer.step_id);
+        let (cx, previous_step) = (&mut RoundContext { shard, shared: &mut self.shared }, proposer.step_id);
         input(&mut proposer, cx);
         proposer.advance(cx);
         let Some(wake_at) = proposer.wake_at() else {

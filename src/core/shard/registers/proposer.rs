@@ -21,7 +21,7 @@ use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableC
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote,
+    self, Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote,
 };
 use rand_core::Rng;
 
@@ -30,10 +30,10 @@ use super::ballot_reuse::{allows_successor, next_kind};
 use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
 use crate::anti_entropy::ExchangePair;
-use crate::env::{Correlation, InjectedBug, Now, Ticket, remaining_ms};
+use crate::env::{Correlation, InjectedBug, Now, Ticket, Verb, remaining_ms};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoreCause, StoredItem, latch_full_error};
-use crate::quorum::QuorumStatus;
-use crate::requests::{RequestMonitor, Verb, clock_skew_error};
+use crate::quorum::{QuorumStatus, SlotSet};
+use crate::requests::clock_skew_error;
 
 /// Maximum number of requests in one round. The receipts of a whole batch must fit into the record.
 const BATCH_MAX: usize = CALLERS_MAX;
@@ -68,7 +68,6 @@ impl ProposerShared {
 /// Everything outside of a [`Proposer`] that it needs to handle one input.
 pub(super) struct RoundContext<'a, 'b> {
     pub(super) shard: &'a mut ShardContext<'b>,
-    pub(super) monitor: &'a mut RequestMonitor,
     pub(super) shared: &'a mut ProposerShared,
 }
 
@@ -121,6 +120,8 @@ pub(super) struct Proposer {
     refusals: u32,
     /// Whether the proposer has paused for another coordinator's promise since it last sent a message.
     has_yielded: bool,
+    /// The step and the owners that the timelines of the batch show.
+    recorded_waits: (u64, Option<SlotSet>),
 }
 
 impl Proposer {
@@ -138,6 +139,7 @@ impl Proposer {
             highest_seen: Ballot::NONE,
             refusals: 0,
             has_yielded: false,
+            recorded_waits: (0, None),
         }
     }
 
@@ -155,6 +157,10 @@ impl Proposer {
         cx.shared.requests += 1;
         cx.shared.request_bytes += request.frame.body.len();
         self.next_deadline = self.next_deadline.min(request.deadline);
+        if !matches!(self.step, Step::Idle) {
+            let now = cx.shard.now().instant;
+            cx.shard.env_mut().timelines.begin(request.source, (wire::Step::ItemQueue, None), now);
+        }
         if cx.shard.env().has_bug(InjectedBug::JoinRunningRound)
             && self.batch.last().is_some_and(|earlier| request.copy_read(earlier))
         {
@@ -188,10 +194,34 @@ impl Proposer {
                     if cx.shared.is_own_vote_late && votes.lacks_own_vote(cx.shard.env()) {
                         votes.ask_all(cx.shard);
                     }
-                    return votes.ask_enough(cx.shard);
+                    votes.ask_enough(cx.shard);
+                    return self.record_waits(cx.shard);
                 }
-                Step::Voting(..) => self.finish_vote(cx),
-                Step::Idle | Step::Reading(_) | Step::Pausing(_) => return,
+                Step::Voting(..) => {
+                    self.record_waits(cx.shard);
+                    self.finish_vote(cx);
+                }
+                Step::Idle => return,
+                Step::Reading(_) | Step::Pausing(_) => return self.record_waits(cx.shard),
+            }
+        }
+    }
+
+    /// Records the current step in the timelines of the batch.
+    fn record_waits(&mut self, cx: &mut ShardContext<'_>) {
+        let pending = if let Step::Voting(_, votes) = &self.step { Some(votes.pending()) } else { None };
+        if std::mem::replace(&mut self.recorded_waits, (self.step_id, pending)) == (self.step_id, pending) {
+            return;
+        }
+        let now = cx.now().instant;
+        let env = cx.env_mut();
+        let step = if matches!(self.step, Step::Reading(_)) { wire::Step::DiskRead } else { wire::Step::ItemQueue };
+        for request in &self.batch {
+            match &self.step {
+                Step::Voting(_, votes) => {
+                    env.record_waits(request.source, &votes.owners, votes.pending(), wire::Step::DiskWrite, now);
+                }
+                _ => env.timelines.wait_for(request.source, std::iter::once((step, None)), now),
             }
         }
     }
@@ -255,7 +285,7 @@ impl Proposer {
         let rejected: Vec<_> =
             self.batch.extract_if(.., is_rejected).chain(queue.extract_if(.., is_rejected)).collect();
         for request in rejected {
-            cx.shared.release(request).fail(cx.shard, cx.monitor, failure.clone());
+            cx.shared.release(request).fail(cx.shard, failure.clone());
         }
         self.queue = queue.into();
     }
@@ -285,19 +315,19 @@ impl Proposer {
         if !state.is_changed() && self.batch.is_empty() {
             self.reply(cx, known, &votes);
         } else if !state.is_changed() && self.refusals == 0 && self.plan_peek(cx.shard, item, &mut votes) {
-            cx.monitor.stats.registers.peek_rounds += 1;
+            cx.shard.env_mut().stats.registers.peek_rounds += 1;
             let request = PeekRequest { address: self.address.clone(), known };
             let frame = Frame::encode(self.header(cx.shard, Kind::Peek), &request);
             self.start_vote(cx.shard, Phase::Peek(known), votes, frame);
         } else if may_reuse_ballot {
-            cx.monitor.stats.registers.accept_rounds += 1;
+            cx.shard.env_mut().stats.registers.accept_rounds += 1;
             self.propose(cx.shard, stored, votes, known.ballot, item, state);
         } else if !item.is_at_rest() && !is_own_ballot && !std::mem::replace(&mut self.has_yielded, true) {
             // Another coordinator is between its two phases. Outbidding it every time would starve it.
             let vote_time = cx.shared.vote_time.max(VOTE_TIME.0);
             self.pause(cx.shard, vote_time * 2, vote_time);
         } else {
-            cx.monitor.stats.registers.prepare_rounds += 1;
+            cx.shard.env_mut().stats.registers.prepare_rounds += 1;
             cx.shard.env_mut().counters.cas_unfinished_items += u64::from(!item.is_at_rest());
             self.prepare(cx.shard, stored, votes, item.clone());
         }
@@ -481,13 +511,15 @@ impl Proposer {
         if let Err(failure) = check_may_vote(cx.shard, self.partition) {
             return self.hand_over(cx, &failure);
         }
+        let latency = cx.shard.now().instant.since(votes.started_at);
+        let verb = self.batch.iter().map(RegisterRequest::verb).max().unwrap_or(Verb::Put);
+        cx.shard.env_mut().stats.record_quorum(verb, latency);
         // An `Accept` goes to all owners, so even a healthy disk is often the last.
         if !matches!(phase, Phase::Accept(_)) {
             cx.shared.is_own_vote_late |= votes.lacks_own_vote(cx.shard.env());
         }
         if !matches!(phase, Phase::Peek(_)) {
-            let elapsed = cx.shard.now().instant.since(votes.started_at).min(VOTE_TIME.1);
-            cx.shared.vote_time = (cx.shared.vote_time * 3 + elapsed) / 4;
+            cx.shared.vote_time = (cx.shared.vote_time * 3 + latency.min(VOTE_TIME.1)) / 4;
         }
         match phase {
             Phase::Peek(id) => self.reply(cx, id, &votes),
@@ -513,15 +545,15 @@ impl Proposer {
                 && env.contention.is_contended(env.key_hash(&self.address), cx.shard.now().instant),
         };
         (self.refusals, self.expiry_deadline) = (0, None);
-        cx.monitor.stats.registers.batch_size.record(self.batch.len() as u64);
-        self.batch.drain(..).for_each(|request| cx.shared.release(request).reply(cx.shard, cx.monitor, &summary));
+        cx.shard.env_mut().stats.registers.batch_size.record(self.batch.len() as u64);
+        self.batch.drain(..).for_each(|request| cx.shared.release(request).reply(cx.shard, &summary));
     }
 
     fn fail_batch(&mut self, cx: &mut RoundContext<'_, '_>, votes: &VoteCollector) {
         let reason = votes.describe_missing(cx.shard.env());
         self.expiry_deadline = None;
         for request in self.batch.drain(..) {
-            cx.shared.release(request).fail_undecided(cx.shard, cx.monitor, &reason);
+            cx.shared.release(request).fail_undecided(cx.shard, &reason);
         }
     }
 
@@ -531,12 +563,12 @@ impl Proposer {
         for request in self.batch.drain(..).chain(self.queue.drain(..)) {
             let request = cx.shared.release(request);
             if request.is_proposed {
-                request.fail_undecided(cx.shard, cx.monitor, &failure.message);
+                request.fail_undecided(cx.shard, &failure.message);
             } else if failure.code == FailureCode::Stale {
                 let RegisterRequest { source, frame, .. } = request;
                 cx.shard.notify(ShardEvent::ForwardToOwner { source, frame, partition: self.partition });
             } else {
-                request.fail(cx.shard, cx.monitor, failure.clone());
+                request.fail(cx.shard, failure.clone());
             }
         }
     }
@@ -584,7 +616,7 @@ impl Proposer {
         let is_overdue = |request: &mut RegisterRequest| request.deadline <= now;
         let mut queue = Vec::from(std::mem::take(&mut self.queue));
         for request in self.batch.extract_if(.., is_overdue).chain(queue.extract_if(.., is_overdue)) {
-            cx.shared.release(request).fail_undecided(cx.shard, cx.monitor, &reason);
+            cx.shared.release(request).fail_undecided(cx.shard, &reason);
         }
         self.queue = queue.into();
         self.expiry_deadline.take_if(|deadline| *deadline <= now);

@@ -9,9 +9,9 @@ use quorate_protocol::wire::{
 
 use super::RegisterResult;
 use super::level2_rewrites::{enlarges_manifest, is_object_store_rewrite};
-use crate::env::{InjectedBug, ShardEnv, Source, deadline_of};
+use crate::env::{InjectedBug, ShardEnv, Source, Verb, deadline_of};
 use crate::local::ShardContext;
-use crate::requests::{RequestMonitor, Verb, checksum_mismatch, forward_after, validate_times, validate_value_size};
+use crate::requests::{checksum_mismatch, forward_after, validate_times, validate_value_size};
 
 /// A read or a write that is waiting for a round or is part of one.
 #[derive(Debug)]
@@ -20,7 +20,6 @@ pub(super) struct RegisterRequest {
     /// The original frame, kept so that the request can be forwarded.
     pub(super) frame: Frame,
     partition: PartitionId,
-    started_at: Instant,
     pub(super) deadline: Instant,
     /// The decoded write, or `None` for a read.
     update: Option<UpdateRequest>,
@@ -41,25 +40,9 @@ pub(super) struct RoundSummary {
 }
 
 impl RegisterRequest {
-    pub(super) fn new(
-        started_at: Instant,
-        source: Source,
-        frame: Frame,
-        partition: PartitionId,
-        update: Option<UpdateRequest>,
-    ) -> Self {
+    pub(super) fn new(source: Source, frame: Frame, partition: PartitionId, update: Option<UpdateRequest>) -> Self {
         let deadline = deadline_of(source, &frame.header);
-        Self {
-            source,
-            frame,
-            partition,
-            started_at,
-            deadline,
-            update,
-            is_proposed: false,
-            evaluation: None,
-            read: None,
-        }
+        Self { source, frame, partition, deadline, update, is_proposed: false, evaluation: None, read: None }
     }
 
     pub(super) const fn verb(&self) -> Verb {
@@ -141,7 +124,7 @@ impl RegisterRequest {
     }
 
     /// Sends the result of the last evaluation, which a quorum has confirmed.
-    pub(super) fn reply(mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, round: &RoundSummary) {
+    pub(super) fn reply(mut self, cx: &mut ShardContext<'_>, round: &RoundSummary) {
         // A forwarded request is not forwarded again, so the flag tells its sender to use the first owner next time.
         let redirects = round.prefers_first_owner && self.frame.header.forwarded();
         let header = |kind| {
@@ -151,7 +134,8 @@ impl RegisterRequest {
         let Some(evaluation) = self.evaluation else {
             let read = self.read.as_ref().expect("a round replies only to the requests that it has evaluated");
             let bytes = Frame::encode(header(Kind::GetReply), read);
-            return self.succeed(cx, monitor, RegisterResult::Read, bytes);
+            cx.env_mut().stats.record_versions(read.versions.len());
+            return self.succeed(cx, RegisterResult::Read, bytes);
         };
         let header = header(Kind::UpdateReply);
         let (result, reply) = match evaluation {
@@ -178,41 +162,34 @@ impl RegisterRequest {
                      table must start with the current time, as a UUIDv7 does; read the item to see its state",
                     cx.env().config.receipt_window.as_secs()
                 );
-                return self.fail(cx, monitor, Failure::new(FailureCode::OutcomeUnknown, message));
+                return self.fail(cx, Failure::new(FailureCode::OutcomeUnknown, message));
             }
             Evaluation::Deferred => {
                 let reason = "the write ID is ahead of this node's clock, and the item has too many recent writes with \
                               such IDs; correct the client's clock, or retry later";
-                return self.fail_undecided(cx, monitor, reason);
+                return self.fail_undecided(cx, reason);
             }
             Evaluation::Conflict => {
                 let message = "the write ID was already used for a different request; use a new ID for each write";
-                return self.fail(cx, monitor, Failure::new(FailureCode::Conflict, message));
+                return self.fail(cx, Failure::new(FailureCode::Conflict, message));
             }
         };
         let header = if self.frame.header.is_repeat() { header.as_repeat() } else { header };
-        self.succeed(cx, monitor, result, Frame::encode(header, &reply));
+        self.succeed(cx, result, Frame::encode(header, &reply));
     }
 
-    fn succeed(
-        &self,
-        cx: &mut ShardContext<'_>,
-        monitor: &mut RequestMonitor,
-        result: RegisterResult,
-        reply: bytes::Bytes,
-    ) {
+    fn succeed(&self, cx: &mut ShardContext<'_>, result: RegisterResult, reply: bytes::Bytes) {
         let latency = cx.now().instant.since(self.source.arrived);
-        monitor.stats.record_success(self.verb(), latency);
-        monitor.stats.registers.latency.record_time(latency);
-        monitor.stats.registers.record_result(result);
-        monitor.slow_log.record_frame(cx, self.source, &self.frame, self.started_at, None);
+        cx.env_mut().stats.record_success(self.verb(), latency);
+        cx.env_mut().stats.registers.latency.record_time(latency);
+        cx.env_mut().stats.registers.record_result(result);
         cx.env_mut().reply(self.source, reply);
     }
 
     /// Fails a request that no quorum has confirmed, and says whether it may still be applied.
-    pub(super) fn fail_undecided(self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, reason: &str) {
+    pub(super) fn fail_undecided(self, cx: &mut ShardContext<'_>, reason: &str) {
         if cx.env().has_bug(InjectedBug::ReportUnknownAsNotApplied) && self.update.is_some() {
-            return self.fail(cx, monitor, Failure::new(FailureCode::NotApplied, reason));
+            return self.fail(cx, Failure::new(FailureCode::NotApplied, reason));
         }
         let failure = if self.update.is_none() {
             Failure::new(FailureCode::QuorumNotMet, reason)
@@ -221,19 +198,18 @@ impl RegisterRequest {
         } else {
             Failure::new(FailureCode::NotApplied, reason)
         };
-        self.fail(cx, monitor, failure);
+        self.fail(cx, failure);
     }
 
     /// Sends `failure`, unless this node has to try the other owners first.
-    pub(super) fn fail(self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, failure: Failure) {
+    pub(super) fn fail(self, cx: &mut ShardContext<'_>, failure: Failure) {
         let Err(failure) = forward_after(cx, self.source, &self.frame, self.partition, failure) else { return };
-        monitor.stats.record_failure(self.verb(), failure.code);
-        monitor.stats.registers.record_result(match self.update {
+        cx.env_mut().stats.record_failure(self.verb(), failure.code);
+        cx.env_mut().stats.registers.record_result(match self.update {
             None => RegisterResult::ReadFailed,
             Some(_) if failure.code.may_have_applied() => RegisterResult::OutcomeUnknown,
             Some(_) => RegisterResult::NotApplied,
         });
-        monitor.slow_log.record_frame(cx, self.source, &self.frame, self.started_at, Some(failure.code));
         cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
     }
 }

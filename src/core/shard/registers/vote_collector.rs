@@ -23,7 +23,7 @@ pub(super) struct VoteCollector {
     partition: PartitionId,
     correlation: u64,
     frame: Bytes,
-    owners: Owners,
+    pub(super) owners: Owners,
     quorum: JointQuorum,
     contacted: SlotSet,
     granted: SlotSet,
@@ -116,6 +116,7 @@ impl VoteCollector {
         let (now, env, peer) = (cx.now().instant, cx.env_mut(), self.owners.peer(slot));
         env.peers.latency.record_transfer(peer, self.frame.len(), now);
         let Self { partition, correlation, .. } = *self;
+        env.sent.insert(correlation, peer, now);
         env.outbox.push(Output::Send { peer, partition, correlation, bytes: self.frame.clone() });
     }
 
@@ -124,7 +125,7 @@ impl VoteCollector {
         let now = cx.now().instant;
         let latency = &cx.env().peers.latency;
         // The wait begins when the reply of the farthest owner that was asked could have arrived.
-        let pending = self.contacted.difference(self.granted.union(self.refused).union(self.unavailable));
+        let pending = self.pending();
         let due = self.started_at.after(latency.round_trip(pending.iter().map(|slot| self.owners.peer(slot))));
         let late_at = due.after(latency.hedge_check_delay(Duration::ZERO));
         if now < late_at {
@@ -158,6 +159,11 @@ impl VoteCollector {
         }
         self.ask_all(cx);
         self.timeout_at = now.after(cx.env().peers.latency.hedge_check_delay(waited));
+    }
+
+    /// Returns the owners that were asked and have not replied.
+    pub(super) fn pending(&self) -> SlotSet {
+        self.contacted.difference(self.granted.union(self.refused).union(self.unavailable))
     }
 
     /// Records the first reply of `peer`: whether it granted its vote, or `None` if it cannot vote.

@@ -36,7 +36,9 @@ use quorate_protocol::replica::{self, ItemKey, RANGE_ROWS_MAX, ReadError, ReadId
 use quorate_protocol::types::{ActorId, Hlc, Instant, PartitionId, TableName};
 use quorate_protocol::version::Tombstone;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, ScannedItem, ShortScanReply};
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, ScannedItem, ShortScanReply, Step,
+};
 
 use crate::env::{
     Correlation, InjectedBug, Output, Owners, RETRY_AFTER, ShardEnv, Source, deadline_of, decode_failure, remaining_ms,
@@ -86,6 +88,7 @@ struct CoordinatedScan {
     request: ScanRequest,
     owners: Owners,
     quorums: JointQuorum,
+    started_at: Instant,
     counted: SlotSet,
     failed: SlotSet,
     pages: Vec<ScanReply>,
@@ -233,6 +236,7 @@ impl Scans {
             quorums: owners.quorums(scan_quorum(cx.env(), &request)),
             request: ScanRequest { use_quorum: false, ..request },
             owners,
+            started_at: cx.now().instant,
             counted: SlotSet::default(),
             failed: SlotSet::default(),
             pages: Vec::new(),
@@ -360,6 +364,9 @@ impl Scans {
                 scan.request_page(cx, scan_id, slot, false);
             }
         }
+        let now = cx.now().instant;
+        let pending = scan.owners.slots().filter(|slot| scan.is_pending(*slot)).collect();
+        cx.env_mut().record_waits(scan.source, &scan.owners, pending, Step::DiskRead, now);
         let status = scan.quorums.status(scan.counted, scan.failed);
         let must_wait = match status {
             QuorumStatus::Failed => return scan.fail(cx),
@@ -368,7 +375,6 @@ impl Scans {
             QuorumStatus::Met => may_wait && scan.awaits_proposer(cx),
         };
         if must_wait && scan.wait_until.is_none() {
-            let now = cx.now().instant;
             scan.wait_until = Some(now.after(TOMBSTONE_WAIT.min(scan.deadline().since(now) / 2)));
         }
         if must_wait || status == QuorumStatus::Pending {
@@ -376,6 +382,7 @@ impl Scans {
         } else if scan.local.cached.is_some() && scan.local.proposals.iter().any(|it| scan.lacks_proposer(cx, *it)) {
             self.start_again(cx, scan);
         } else {
+            cx.env_mut().stats.page_quorum_latency.record_time(now.since(scan.started_at));
             let page = scan.take_page(cx);
             let header = cx.env().response_header(Kind::ScanReply, scan.frame.header.correlation);
             cx.env_mut().reply(scan.source, Frame::encode(header, &page));
@@ -436,7 +443,10 @@ impl CoordinatedScan {
             request.limit = u16::MAX;
         }
         let bytes = Frame::encode(header, &request);
-        cx.env_mut().outbox.push(Output::Send { peer: self.owners.peer(slot), partition, correlation, bytes });
+        let peer = self.owners.peer(slot);
+        let now = cx.now().instant;
+        cx.env_mut().sent.insert(correlation, peer, now);
+        cx.env_mut().outbox.push(Output::Send { peer, partition, correlation, bytes });
     }
 
     fn is_pending(&self, slot: Slot) -> bool {

@@ -34,7 +34,7 @@ use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Consistency, PartitionId, Strictness, TableClass};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply,
+    Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply, Step,
     UpdateRequest, decode_control, encode_control,
 };
 
@@ -179,7 +179,7 @@ impl Forwarder {
     pub(super) fn forward_failed(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>) {
         while let Some((mut forward, failure)) = replicator.failed.pop() {
             if replicator.in_flight.check_capacity().is_err() {
-                replicator.send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
+                Replicator::send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
                 continue;
             }
             if failure.code.may_have_applied() {
@@ -197,6 +197,7 @@ impl Forwarder {
         let now = cx.now().instant;
         let partition = forward.partition;
         forward.started_at = now;
+        cx.env_mut().timelines.wait_for(forward.source, std::iter::empty(), now);
         let id = replicator.in_flight.insert_forward(forward);
         self.try_next_owner(replicator, cx, id);
         cx.env_mut().track_request(partition, now);
@@ -249,6 +250,7 @@ impl Forwarder {
             forward.unanswered.push(peer);
             let bytes = Frame::new(header, forward.body.clone()).to_bytes();
             let partition = forward.partition;
+            cx.env_mut().timelines.begin(forward.source, (Step::Coordinator, Some(peer)), now.instant);
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
             let shares = u32::try_from(forward.candidates.len()).unwrap_or(u32::MAX).saturating_add(2);
             let share = forward.deadline.since(now.instant) / shares;
@@ -294,8 +296,7 @@ impl Forwarder {
         let (verb, source, correlation) = (forward.verb(), forward.source, forward.correlation);
         let failure =
             forward.final_failure(forward.last_failure.clone().unwrap_or_else(|| owners_unavailable(&forward)));
-        replicator.monitor.slow_log.record_forward(cx, &forward, Some(failure.code));
-        replicator.send_failure(cx, verb, source, correlation, &failure);
+        Replicator::send_failure(cx, verb, source, correlation, &failure);
     }
 
     /// Relays an owner's reply to the client, or tries the next owner if this one could not serve the request.
@@ -356,7 +357,6 @@ impl Forwarder {
         }
         forward.peer = peer;
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
-        replicator.monitor.slow_log.record_forward(cx, &forward, code);
         if frame.kind() == Some(Kind::PutReply)
             && is_large(&forward.body)
             && PutRequest::decode(forward.body.clone()).is_ok_and(|put| is_chunk_write(cx, &put))
@@ -467,8 +467,7 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
         _ => format!("{name} did not reply in time"),
     };
     let failure = forward.record_failure(Failure::new(FailureCode::TimedOut, message)).clone();
-    replicator.monitor.slow_log.record_forward(cx, &forward, Some(failure.code));
-    replicator.send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
+    Replicator::send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
 }
 
 /// Prepares the forwarding of a request frame.

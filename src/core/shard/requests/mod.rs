@@ -116,9 +116,6 @@
 //! | `touch`       | Changing only the expiry of an item; `level2_touch` does so at format level 2  |
 //! | `fanout`      | Choosing the replicas to read from, and hedging                                |
 //! | `range`       | Range reads, which have their own state machine (`RangeCoordinator`)           |
-//! | `stats`       | Request counters and latency histograms                                        |
-//! | `timings`     | The time at which a request reached each step                                  |
-//! | `slow_log`    | The slow-request log                                                           |
 //!
 //! Calls go from this file into the submodules, which report back through values: `read` returns `NextStep::Write` when
 //! a put can continue, and `forward` leaves a request in `Forwarder::undelivered` when no owner answers. Only `restart`
@@ -138,10 +135,7 @@ mod read;
 mod replicate;
 mod reply;
 mod restart;
-mod slow_log;
-mod stats;
 mod timers;
-mod timings;
 mod touch;
 mod validate;
 mod write;
@@ -153,17 +147,17 @@ pub(crate) use in_flight::{InFlightRequests, OPERATIONS_MAX};
 pub(super) use lww::clock_skew_error;
 pub(super) use range::RangeCoordinator;
 pub(super) use restart::RequestRestarter;
-pub use slow_log::{PeerTiming, SlowRequest};
-pub(super) use stats::RequestMonitor;
-pub use stats::{PEERS_MAX, RequestStats, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};
 
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
+use quorate_protocol::timeline::Span;
 use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId, TableClass};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, decode_control};
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RemoteSpan, Step, decode_control,
+};
 
 use self::forward::{Forwarder, forward_of_frame, on_forward_deadline};
 use self::idempotency::try_handle_retry;
@@ -389,7 +383,8 @@ impl RequestCoordinator {
         if operation.deadline <= cx.now().instant {
             return replicator.fail(cx, id);
         }
-        operation.timings.record_local_read(cx.now());
+        operation.end_wait(cx, (Step::DiskRead, None));
+        operation.end_wait(cx, (Step::DiskWrite, None));
         let mut item = merge_remote_item(cx, operation, existing.as_ref());
         if keeps_unread_value(cx, operation, &item) {
             let put = operation.request.put_mut();
@@ -504,13 +499,19 @@ impl RequestCoordinator {
         };
         match result {
             Ok(()) => cx.env_mut().counters.fallback_coordinations += 1,
-            Err(failure) => self.replicator.send_failure(cx, forward.verb(), source, forward.correlation, &failure),
+            Err(failure) => Replicator::send_failure(cx, forward.verb(), source, forward.correlation, &failure),
         }
     }
 
     /// Handles a peer's reply to a coordinated or forwarded request.
     pub(crate) fn handle_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let replicator = &mut self.replicator;
+        let is_late_read = matches!(frame.kind(), Some(Kind::ReadReply | Kind::PreReadReply))
+            && !is_forward_id(frame.header.correlation)
+            && replicator.operation(frame.header.correlation).is_some_and(|operation| operation.write.is_some());
+        if !is_late_read {
+            replicator.end_wait(cx, frame.header.correlation, peer);
+        }
         if is_forward_id(frame.header.correlation) {
             return self.forwarder.handle_reply(replicator, cx, peer, frame);
         }
@@ -540,10 +541,28 @@ impl RequestCoordinator {
         self.advance(cx, next);
     }
 
+    /// Adds the steps that `peer` reports for a forwarded request to its timeline.
+    pub(crate) fn handle_timings(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: &Frame) {
+        let Some(forward) = self.replicator.in_flight.forward_mut(frame.header.correlation) else { return };
+        let Ok(spans) = decode_control::<Vec<RemoteSpan>>(&frame.body, "timings") else { return };
+        let now = cx.now().instant;
+        let env = cx.env_mut();
+        let Some(timeline) = env.timelines.get(forward.source) else { return };
+        let arrived = forward.source.arrived;
+        let to_span = |remote: RemoteSpan| {
+            let node = remote.node.map_or(Some(peer), |node| env.view.peer_of(node))?;
+            let start = arrived.after(now.since(arrived).saturating_sub(remote.before_reply));
+            let end = remote.duration.map_or(now, |duration| start.after(duration.min(now.since(start))));
+            Some(Span { is_unfinished: remote.duration.is_none(), ..Span::new((remote.step, Some(node)), start, end) })
+        };
+        timeline.add_children((Step::Coordinator, Some(peer)), spans.into_iter().filter_map(to_span));
+    }
+
     /// Handles a request to `peer` that could not be sent or will not be answered.
     ///
     /// A coordinated request records the peer's result as unknown. A forwarded request moves on to the next owner.
     pub(crate) fn handle_peer_failure(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64) {
+        self.replicator.end_wait(cx, id, peer);
         if is_forward_id(id) {
             return self.forwarder.on_owner_lost(&mut self.replicator, cx, peer, id);
         }

@@ -15,14 +15,14 @@ use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
+use quorate_protocol::timeline::Component;
 use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Address, ConflictPolicy, Consistency, Hlc, Instant, PartitionId, Strictness, WallTime};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, WriteMode};
+use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, Step, WriteMode};
 
-use super::stats::Verb;
-use super::timings::RequestTimings;
+use crate::env::Verb;
 use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
 use crate::local::{ItemRef, ReadNeed, ShardContext, StoredItem};
 use crate::quorum::{ReadQuorum, Slot, SlotSet, WriteQuorum};
@@ -78,7 +78,6 @@ pub(crate) struct Operation {
     pub(crate) stage: OperationStage,
     /// The bytes that this operation has charged to the shard's memory budget.
     pub(super) charged_bytes: usize,
-    pub(super) timings: RequestTimings,
 }
 
 impl Operation {
@@ -121,7 +120,6 @@ impl Operation {
             disk_full: None,
             stage: OperationStage::Pending,
             charged_bytes: 0,
-            timings: RequestTimings::default(),
         }
     }
 
@@ -186,7 +184,6 @@ impl Operation {
         if let Some(at) = self.slot_sent_at.get_mut(slot.as_index()) {
             *at = now;
         }
-        self.timings.record_sent(slot);
     }
 
     /// Returns the time since a request was last sent to the replica at position `slot` in the partition's owner list.
@@ -209,6 +206,19 @@ impl Operation {
         cx.env_mut().peers.record_request(peer, now);
         cx.env_mut().peers.latency.record_transfer(peer, bytes.len(), now);
         cx.env_mut().outbox.push(Output::Send { peer, partition: self.partition, correlation: self.id, bytes });
+        self.begin_wait(cx, (Step::Replica, Some(peer)));
+    }
+
+    /// Starts a span in the request's timeline.
+    pub(super) fn begin_wait(&self, cx: &mut ShardContext<'_>, component: Component) {
+        let now = cx.now().instant;
+        cx.env_mut().timelines.begin(self.source, component, now);
+    }
+
+    /// Ends a span in the request's timeline.
+    pub(super) fn end_wait(&self, cx: &mut ShardContext<'_>, component: Component) {
+        let now = cx.now().instant;
+        cx.env_mut().timelines.end(self.source, component, now);
     }
 }
 

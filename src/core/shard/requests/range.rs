@@ -62,7 +62,7 @@ use quorate_protocol::version::{Siblings, SingleValue, TokenSigner, Tombstone};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, Header, KeysReply, Kind, PageStatus,
-    RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest,
+    RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest, Step,
 };
 
 use super::fanout::FSYNC_WAIT;
@@ -269,6 +269,7 @@ impl RangeCoordinator {
             read_time: Duration::ZERO,
         };
         cx.env_mut().track_request(partition, query.started_at);
+        cx.env_mut().record_waits(source, &owners, query.contacted, Step::DiskRead, query.started_at);
         self.queries.insert(query_id, query);
         if is_cached {
             self.compare_page(cx, query_id, false);
@@ -395,6 +396,7 @@ impl RangeCoordinator {
             query.timeout_at = now.instant.after(peers.fallback_delay(peer, 1, now.instant).max(timeout_min));
             query.hedge_at = now.instant.after(peers.latency.hedge_check_delay(Duration::ZERO));
             cx.env_mut().peers.record_request(peer, now.instant);
+            cx.env_mut().sent.insert(Correlation::range(query_id), peer, now.instant);
             cx.env_mut().outbox.push(Output::Send {
                 peer,
                 partition,
@@ -403,11 +405,13 @@ impl RangeCoordinator {
             });
             cx.env_mut().ping(peer, partition, now.instant);
         }
+        let pending = query.contacted.difference(query.replied);
+        cx.env_mut().record_waits(query.source, &owners, pending, Step::DiskRead, now.instant);
         if quorums.missing(query.counted).0 == 0 && query.awaited_proposers().count() == 0 {
             if query.missing_proposers.is_empty() || !self.abandon_run(cx, query_id) {
                 self.finish_range(cx, query_id);
             }
-        } else if query.contacted.difference(query.replied).count() == 0 {
+        } else if pending.count() == 0 {
             self.fail_range(cx, query_id);
         }
     }
@@ -549,6 +553,8 @@ impl RangeCoordinator {
     fn finish_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let Some(query) = self.queries.remove(&query_id) else { return };
         let ClientPage { items, point_reads, last_sort_key, is_last } = Self::encode_page(cx, &query);
+        let latency = cx.now().instant.since(query.started_at);
+        cx.env_mut().stats.page_quorum_latency.record_time(latency);
         let counters = &mut cx.env_mut().counters;
         counters.range_items += items.len() as u64;
         counters.range_point_reads += point_reads as u64;

@@ -40,7 +40,9 @@ use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::Consistency;
 use quorate_protocol::version::{ItemHeader, Siblings};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
+use quorate_protocol::wire::{
+    Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult, Step,
+};
 
 use super::fanout::{
     fill_read_quorum, is_receiving_values, schedule_hedge, send_next_read, should_end_fetch, try_hedge_read,
@@ -48,8 +50,8 @@ use super::fanout::{
 use super::operation::{ClientRequest, CoordinatorRole, LocalReadPurpose, Operation, PreRead, ReadPurpose, ReadState};
 use super::overwrite::{can_skip_read_quorum, complete_item, has_enough_answers, set_pre_read_deadline};
 use super::replicate::Replicator;
-use super::stats::Verb;
 use super::timers::TimerKind;
+use crate::env::Verb;
 use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
 use crate::local::{
     HintRead, HintReads, IncomingValues, ItemRef, LocalCopy, LocalRead, ReadNeed, ShardContext, StoreCause, StoredItem,
@@ -154,9 +156,11 @@ impl ReadCoordinator {
         };
         let staged =
             incoming.and_then(|values| cx.stage(operation.item_ref(), address, ticket, values, Some(*deadline)));
+        let step = if staged.is_some() { Step::DiskWrite } else { Step::DiskRead };
         let result = staged.unwrap_or_else(|| cx.read_part(operation.item_ref(), address, ticket, need));
         if matches!(result, LocalRead::Pending) {
             self.local_reads.insert(purpose);
+            operation.begin_wait(cx, (step, None));
         }
         result
     }
@@ -172,7 +176,7 @@ impl ReadCoordinator {
         local: LocalCopy,
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        operation.timings.record_local_read(cx.now());
+        operation.end_wait(cx, (Step::DiskRead, None));
         let unverified = cx.is_unverified(operation.partition);
         let reply = match local {
             Err(_) => ReplicaRead::Unknown,
@@ -262,9 +266,8 @@ impl ReadCoordinator {
             && operation.write.is_none()
         {
             let latency = operation.elapsed_since_sent(slot, now.instant);
-            replicator.monitor.stats.record_round_trip(peer, latency);
+            cx.env_mut().stats.record_round_trip(peer, latency);
             cx.env_mut().peers.record_round_trip(peer, latency);
-            operation.timings.record_reply(slot, now);
             if let Some(read) = &mut operation.read {
                 read.owners_answered.insert(slot);
             }
@@ -608,7 +611,8 @@ impl ReadCoordinator {
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
         let (ClientRequest::Get { write_back }, Some(read)) = (&operation.request, &operation.read) else { return };
-        replicator.monitor.stats.record_quorum(Verb::Get, cx.now().instant.since(operation.sent_at));
+        let latency = cx.now().instant.since(operation.sent_at);
+        cx.env_mut().stats.record_quorum(Verb::Get, latency);
         let up_to_date = match read.quorum.response() {
             GetResponse::Reply => return replicator.finish_get(cx, id),
             GetResponse::Fail { .. } => return replicator.fail(cx, id),

@@ -29,15 +29,15 @@ use quorate_protocol::latency::{Congestion, POSTPONEMENT};
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, MergeRequest};
+use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, MergeRequest, Step};
 
 use super::fallback::{hint_failed_owners, send_hint};
 use super::forward::{forward_of_operation, is_chunk_write, may_forward_after};
 use super::in_flight::InFlightRequests;
 use super::operation::{ClientRequest, CoordinatorRole, ForwardedRequest, Operation, OperationStage};
 use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
-use super::stats::{RequestMonitor, Verb};
 use super::timers::TimerKind;
+use crate::env::Verb;
 use crate::env::{BUDGET_MS_DEFAULT, InjectedBug, Source, Ticket};
 use crate::local::{LocalCopy, ShardContext, StoreCause, StoredItem};
 use crate::quorum::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
@@ -53,7 +53,6 @@ const BUSY_LINK_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Replicator {
     pub(crate) in_flight: InFlightRequests,
-    pub(crate) monitor: RequestMonitor,
     /// Requests that this node has failed to coordinate, which the `Forwarder` has yet to send to the other owners.
     pub(super) failed: Vec<(ForwardedRequest, Failure)>,
 }
@@ -62,24 +61,32 @@ impl Replicator {
     /// Creates the replicator of a shard whose requests in flight may hold `bytes_max` bytes.
     pub(super) fn new(bytes_max: usize) -> Self {
         let in_flight = InFlightRequests::new(bytes_max);
-        Self { in_flight, monitor: RequestMonitor::default(), failed: Vec::new() }
+        Self { in_flight, failed: Vec::new() }
     }
 
     /// Admits an operation and returns its ID.
     ///
     /// Fails as overloaded if the shard is at its request or memory limit, or if overlapping layout changes have given
     /// the partition more owners than an operation can track.
-    pub(super) fn register(&mut self, cx: &ShardContext<'_>, mut operation: Operation) -> Result<u64, Failure> {
+    pub(super) fn register(&mut self, cx: &ShardContext<'_>, operation: Operation) -> Result<u64, Failure> {
         self.in_flight.check_capacity()?;
         cx.env().check_owner_limit(operation.partition)?;
-        operation.timings.record_start(cx.now());
-        self.monitor.stats.record_start(operation.request.verb(), operation.address.table());
         Ok(self.in_flight.insert(operation))
     }
 
     /// Returns the operation with this ID, or `None` if it has finished or has been given a new ID.
     pub(super) fn operation(&mut self, id: u64) -> Option<&mut Operation> {
         self.in_flight.get_mut(id)
+    }
+
+    /// Ends the span of `peer` in the timeline of the operation or the forwarded request with this ID.
+    pub(super) fn end_wait(&mut self, cx: &mut ShardContext<'_>, id: u64, peer: PeerIndex) {
+        let now = cx.now().instant;
+        if let Some(forward) = self.in_flight.forward_mut(id) {
+            cx.env_mut().timelines.end(forward.source, (Step::Coordinator, Some(peer)), now);
+        } else if let Some(operation) = self.in_flight.get_mut(id) {
+            operation.end_wait(cx, (Step::Replica, Some(peer)));
+        }
     }
 
     /// Charges the size of a replica's read reply to the shard's memory budget.
@@ -113,6 +120,11 @@ impl Replicator {
         let operation = self.operation(id).expect("the caller checked that the operation is in flight");
         let mut write = operation.write.take().expect("the caller set the write quorum");
         operation.sent_at = cx.now().instant;
+        // The replies that the read still lacks are no longer waited for.
+        cx.env_mut().timelines.wait_for(operation.source, std::iter::empty(), operation.sent_at);
+        if !up_to_date.contains(&operation.local_slot) {
+            operation.begin_wait(cx, (Step::DiskWrite, None));
+        }
         for slot in up_to_date {
             // A read reply does not say whether the copy is fsynced. With `sync` durability it must be, because a peer
             // then returns only fsynced data.
@@ -153,6 +165,7 @@ impl Replicator {
     /// is unreadable or there is no space, the local write counts as failed.
     pub(super) fn merge_into_local_copy(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let Some(operation) = self.operation(id) else { return };
+        operation.end_wait(cx, (Step::DiskRead, None));
         let merged = match &operation.read {
             Some(read) => read.quorum.merged().clone(),
             // A restarted put has no read state, but it has kept the record that it sent.
@@ -183,7 +196,7 @@ impl Replicator {
     pub(crate) fn on_local_write_stored(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let fsynced = cx.local().durability().is_sync();
         let Some(operation) = self.operation(id) else { return };
-        operation.timings.record_local_write(cx.now());
+        operation.end_wait(cx, (Step::DiskWrite, None));
         let (local_slot, role) = (operation.local_slot, operation.role);
         let local_peer = cx.env().view.my_index().as_u16();
         match (&mut operation.write, role) {
@@ -216,10 +229,10 @@ impl Replicator {
             cx.env_mut().counters.responses_ignored += 1;
             return;
         };
-        self.monitor.stats.record_round_trip(peer, latency);
+        cx.env_mut().stats.record_round_trip(peer, latency);
         cx.env_mut().peers.record_round_trip(peer, latency);
-        operation.timings.record_reply(slot, cx.now());
         write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });
+        operation.end_wait(cx, (Step::Replica, Some(peer)));
         record_chunk_quorum(cx, operation, latency);
         self.poll_write(cx, id);
     }
@@ -358,11 +371,10 @@ impl Replicator {
     pub(super) fn finish_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let now = cx.now();
         let Some(operation) = self.in_flight.remove(id) else { return };
-        self.monitor.slow_log.record(now, &operation, None);
         cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         if let Some(live_versions) = send_get_reply(cx, &operation) {
-            self.monitor.stats.record_versions(live_versions);
-            self.monitor.stats.record_success(Verb::Get, now.instant.since(operation.arrived_at));
+            cx.env_mut().stats.record_versions(live_versions);
+            cx.env_mut().stats.record_success(Verb::Get, now.instant.since(operation.arrived_at));
         }
     }
 
@@ -370,9 +382,8 @@ impl Replicator {
     fn finish_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let now = cx.now();
         let Some(operation) = self.in_flight.get_mut(id) else { return };
-        self.monitor.stats.record_quorum(Verb::Put, now.instant.since(operation.sent_at));
-        self.monitor.stats.record_success(Verb::Put, now.instant.since(operation.arrived_at));
-        self.monitor.slow_log.record(now, operation, None);
+        cx.env_mut().stats.record_quorum(Verb::Put, now.instant.since(operation.sent_at));
+        cx.env_mut().stats.record_success(Verb::Put, now.instant.since(operation.arrived_at));
         cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         send_put_reply(cx, operation);
         let all_replied = operation.write.as_ref().is_none_or(WriteQuorum::all_replied);
@@ -397,7 +408,6 @@ impl Replicator {
         cx.env_mut().throttle.observe(now.instant, operation.arrived_at);
         repair_missed_owners(cx, &operation);
         let failure = quorum_failure(cx, &operation);
-        self.monitor.slow_log.record(now, &operation, Some(failure.code));
         self.fail_or_forward(cx, operation, &failure);
     }
 
@@ -414,20 +424,19 @@ impl Replicator {
         if may_forward_after(cx, operation.source, &operation.header, operation.partition, failure.code) {
             self.failed.push((forward_of_operation(cx, operation), failure.clone()));
         } else {
-            self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, failure);
+            Self::send_failure(cx, operation.request.verb(), operation.source, operation.correlation, failure);
         }
     }
 
     /// Sends `failure` to the client and counts it in the request stats.
     pub(super) fn send_failure(
-        &mut self,
         cx: &mut ShardContext<'_>,
         verb: Verb,
         source: Source,
         correlation: u64,
         failure: &Failure,
     ) {
-        self.monitor.stats.record_failure(verb, failure.code);
+        cx.env_mut().stats.record_failure(verb, failure.code);
         cx.env_mut().reply_failure(source, correlation, failure);
     }
 }

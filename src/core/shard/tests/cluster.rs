@@ -577,13 +577,6 @@ impl TestCluster {
         id
     }
 
-    /// Sends a strict get as if it had been queued in the node's inbox since `arrived`.
-    pub(super) fn send_late_get(&mut self, at: usize, arrived: Instant, address: &Address) -> u64 {
-        let mut body = Vec::new();
-        GetRequest { address: address.clone(), consistency: Consistency::strict(2) }.encode(&mut body);
-        self.send_late_request(at, arrived, Kind::Get, body)
-    }
-
     pub(super) fn send_put(&mut self, at: usize, put: &PutRequest) -> u64 {
         let mut body = Vec::new();
         put.encode(&mut body);

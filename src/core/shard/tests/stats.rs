@@ -5,10 +5,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Durability, Histogram, Scale, TableName};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Durability, Histogram, Scale, WriteId};
+use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
 
 use super::cluster::{TestCluster, address, put_request, table_address};
-use crate::{RequestStats, TableRequestStats, VerbStats};
+use crate::{RequestStats, VerbStats};
 
 fn three_nodes() -> TestCluster {
     TestCluster::new(3, 3, Durability::Os)
@@ -77,13 +79,17 @@ fn failed_request_is_counted_by_code_without_latency() {
 }
 
 #[test]
-fn requests_are_counted_by_table() {
+fn votes_record_their_quorums_and_the_round_trips_of_late_owners() {
     let mut cluster = three_nodes();
-    for (id, table) in [(1, "carts"), (2, "carts"), (3, "orders")] {
-        cluster.put(0, &put_request(&table_address(table, "k"), id, "v", &Bytes::new())).unwrap_put();
-    }
-    cluster.get(0, &table_address("orders", "k"), 2).unwrap_get();
-    let table = |name: &'static str| request_stats(&cluster).tables[&TableName::new(name.into()).unwrap()];
-    assert_eq!(table("carts"), TableRequestStats { gets: 0, puts: 2 });
-    assert_eq!(table("orders"), TableRequestStats { gets: 1, puts: 1 });
+    let k = table_address("t.cas", "k");
+    let write_id = WriteId::generate(cluster.now.wall_time, 1);
+    let update = UpdateRequest::new(k.clone(), write_id, Condition::None, Change::add(1));
+    let id = cluster.send_request(0, Kind::Update, update.to_body().into());
+    cluster.deliver_all();
+    cluster.wait_response(id);
+    cluster.get(0, &k, 2).unwrap_get();
+    let stats = request_stats(&cluster);
+    assert_eq!([stats.puts.quorum_latency.count(), stats.gets.quorum_latency.count()], [2, 1]);
+    assert_eq!([count_up_to(&stats.versions, 0.0), stats.versions.count()], [0, 1]);
+    assert!(stats.round_trips.len() == 3 && stats.round_trips[1..].iter().all(|peer| peer.count() > 0));
 }

@@ -69,7 +69,7 @@ impl<S: Store> LeasedTable<S> {
         let table = self.definition();
         let envelope = stored.value.as_ref().map(Envelope::decode).transpose().map_err(|error| {
             let key = table.key_schema.decode(address).and_then(|key| serde_json::to_string(&key).ok());
-            let key = key.unwrap_or_else(|| format!("that is stored as {}", address.key().escape_ascii()));
+            let key = key.unwrap_or_else(|| format!("that is stored as \"{}\"", address.key().escape_ascii()));
             let remedy = format!("to remove it, send an unconditional DeleteItem to {} with the key {key}", table.name);
             Error::new(error.kind, format!("{error}; {remedy}"))
         })?;

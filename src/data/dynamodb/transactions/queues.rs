@@ -48,9 +48,14 @@ impl TransactionQueues {
         deadline: Instant,
     ) -> Result<QueueEntry<'_>, Error> {
         let (entry, woken) = self.join(addresses);
-        if let Some(woken) = woken
-            && let Either::Right(_) = select(woken, pin!(store.sleep_until(deadline))).await
-        {
+        let Some(woken) = woken else { return Ok(entry) };
+        let since = store.instant();
+        let longest = entry.longest_queue();
+        let is_late = matches!(select(woken, pin!(store.sleep_until(deadline))).await, Either::Right(_));
+        if let Some((length, address)) = longest {
+            store.report_queue_wait(address, length - 1, since);
+        }
+        if is_late {
             return Err(Error::new(ErrorKind::Throttling, "too many transactions are waiting for the items; retry"));
         }
         Ok(entry)
@@ -73,6 +78,13 @@ impl TransactionQueues {
             woken = Some(receiver);
         }
         (QueueEntry { queues: self, number, addresses, has_waited: blocked > 0 }, woken)
+    }
+}
+
+impl QueueEntry<'_> {
+    fn longest_queue(&self) -> Option<(usize, &Address)> {
+        let queues = self.queues.lock();
+        self.addresses.iter().filter_map(|address| Some((queues.items.get(address)?.len(), address))).max()
     }
 }
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
-use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, Instant, WriteId};
 use quorate_protocol::wire::{
     Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
 };
@@ -101,6 +101,9 @@ pub trait SpawningStore: RegisterStore + TimedItemStore {
 
     /// Identifies the executor of the calling task.
     fn executor_id(&self) -> u64;
+
+    /// Reports that the caller has waited since `since` behind `ahead` other writers of an item in this process.
+    fn report_queue_wait(&self, _address: &Address, _ahead: usize, _since: Instant) {}
 }
 
 /// The state that all writers of linearizable items in one client or node share.

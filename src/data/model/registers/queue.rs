@@ -150,8 +150,14 @@ pub async fn run_queued<S: SpawningStore, U: QueuedUpdate<S>>(
 ) -> Result<U::Output, WriteError<S::Error>> {
     check_table::<S>(&address)?;
     let (reply, result) = oneshot::channel();
-    enqueue(store, address, Box::new(Call { update, store: store.clone(), deadlines, tentative: None, reply }));
-    let result = match result.await {
+    let since = store.instant();
+    let call = Box::new(Call { update, store: store.clone(), deadlines, tentative: None, reply });
+    let queued = enqueue(store, address, call);
+    let result = result.await;
+    if let Some((address, ahead)) = queued {
+        store.report_queue_wait(&address, ahead, since);
+    }
+    let result = match result {
         Ok(Ok(result)) => result,
         Ok(Err(panic)) => resume_unwind(panic),
         // The executor is shutting down. No node can resolve this ID, which is the truth about the write.
@@ -164,12 +170,19 @@ pub async fn run_queued<S: SpawningStore, U: QueuedUpdate<S>>(
     result.map_err(|error| error.map(S::local_error))
 }
 
-fn enqueue<S: SpawningStore, U: QueuedUpdate<S>>(store: &S, address: Address, call: Box<Call<S, U>>) {
+/// Returns the address and the number of calls ahead, unless the call starts a queue. The running batch counts as one.
+fn enqueue<S: SpawningStore, U: QueuedUpdate<S>>(
+    store: &S,
+    address: Address,
+    call: Box<Call<S, U>>,
+) -> Option<(Address, usize)> {
+    let mut position = None;
     let key = (store.executor_id(), TypeId::of::<mpsc::Sender<Box<Call<S, U>>>>(), address);
     let mut queues = store.session().updates.lock();
     let sender = queues.get(&key).and_then(|sender| sender.downcast_ref::<mpsc::Sender<Box<Call<S, U>>>>());
     let sent = if let Some(sender) = sender.filter(|sender| !sender.is_closed()) {
         let sent = sender.try_send(call);
+        position = Some((key.2, QUEUE_MAX - sender.capacity()));
         drop(queues);
         sent
     } else {
@@ -184,6 +197,7 @@ fn enqueue<S: SpawningStore, U: QueuedUpdate<S>>(store: &S, address: Address, ca
         let message = format!("{QUEUE_MAX} updates are already waiting for the item; retry later");
         refused.into_inner().fail(WriteError::NotApplied(Failure::new(FailureCode::Overloaded, message)));
     }
+    position
 }
 
 /// Commits one batch after the other, and removes the queue once it is empty.

@@ -137,6 +137,15 @@ kinds! {
     LinkDown = "link_down", Warning,
         "requests that the node coordinates have fewer replicas to choose from, and can be slow or fail",
         ["unless a node has just started, check the addresses of both and that their UDP ports can be reached"];
+    LossyLink = "lossy_link", Warning,
+        "requests that need those links wait for retransmissions, and repairs and moves are slow",
+        ["check the network of the node that the lines have in common, with `ip -s link` and `netstat -su`"];
+    SlowDisk = "slow_disk", Warning,
+        "writes that need the node are slow, and all are if another owner also becomes slow or fails",
+        ["check the disk with `iostat -xz 5 3` and `dmesg`, and the limits of a cloud volume"];
+    PartitionSkew = "partition_skew", Warning,
+        "its owners fill up first and take longer to rebuild; a key with all its sort keys cannot be split",
+        ["find the busy keys with `quorate top --keys`, and spread their items over more keys, stripes or buckets"];
     MetadataMismatch = "metadata_mismatch", Warning,
         "the nodes may route requests or enforce access differently",
         ["wait, since a change spreads within seconds", "read `journalctl -u quorate -p warning` on both nodes"];
@@ -192,9 +201,12 @@ kinds! {
     ShardCountNotSet = "shard_count_not_set", Info,
         "if those ports are closed when the node loses its disk, it rejoins but cannot serve",
         ["set `shards` to the present count in the node's configuration, or open those ports"];
+    StaleSeeds = "stale_seeds", Info,
+        "if the node loses its disk, it cannot rejoin by itself",
+        ["repeat `quorate config init` with all nodes, and install the node's quorate.env; it needs no restart now"];
     StaleProfile = "stale_profile", Info,
-        "clients with this profile may connect more slowly",
-        ["remove the address from the profile"];
+        "clients with this profile may connect more slowly, or not at all while the listed nodes are down",
+        ["list the current members in the profile; `quorate config init` with all nodes rewrites those that it wrote"];
 }
 
 impl From<FindingKind> for &'static str {

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::ring::{Layout, Roster};
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{NodeStatus, ViewReply};
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,7 @@ mod kinds;
 mod maintenance;
 mod nodes;
 mod partitions;
+mod performance;
 mod settings;
 mod stops;
 
@@ -159,6 +160,8 @@ pub struct Observation<'a> {
     pub own_certificate_expires_in: Option<Duration>,
     /// The names of the [`expiring_credentials`], if the observer is an administrator.
     pub credential_names: &'a [String],
+    /// The addresses in the observer's profile, if it is `quorate status`.
+    pub profile: &'a [HostPort],
 }
 
 impl<'a> Observation<'a> {
@@ -173,6 +176,7 @@ impl<'a> Observation<'a> {
             observer: None,
             own_certificate_expires_in: None,
             credential_names: &[],
+            profile: &[],
         }
     }
 
@@ -216,6 +220,7 @@ pub fn findings(observation: &Observation<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     partitions::check(observation, &mut found);
     nodes::check(observation, &mut found);
+    performance::check(observation, &mut found);
     maintenance::check(observation, &mut found);
     settings::check(observation, &mut found);
     found.sort_by_cached_key(|finding| (Reverse(finding.severity), finding.kind, finding.node.clone()));

@@ -32,8 +32,9 @@ const COMPARE_MEMBERS: &str = "keep all data directories, and run `quorate statu
 const FORGED_SEED_REMEDIES: &[&str] =
     &["delete that seed from `seeds` on all nodes; then start only the rejoined node again, with its data directory \
      moved aside; keep the data of all others"];
-const SHARD_PORT_REMEDIES: &[&str] =
-    &["unless a node has just started, open both UDP ports; `quorate status` lists all that must be reachable"];
+const SHARD_PORT_REMEDIES: &[&str] = &[
+    "unless a node has just started, open both UDP ports; `quorate status --verbose` lists all that must be reachable",
+];
 
 /// Returns the last resort for a member that has been down for a long time. Until then, there is none.
 pub(crate) fn removal_advice(name: &str, down_for: Option<Duration>) -> Option<String> {
@@ -73,6 +74,17 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
             (Err(reason), None) => vec![not_responding(observation, member, reason, &alive)],
         };
         found.extend(about_member.into_iter().map(|finding| finding.about(member)));
+    }
+    if let Some((roster, _)) = observation.cluster {
+        let listed: Vec<_> = roster.members().iter().filter(|it| observation.profile.contains(&it.address)).collect();
+        // Another address may be a name for several members, or lead to one through a tunnel.
+        if let [only] = listed[..]
+            && observation.profile.len() == 1
+            && roster.members().len() > 1
+        {
+            let summary = format!("the profile lists only {} of {} members", only.name, roster.members().len());
+            found.push(Finding::new(FindingKind::StaleProfile, summary));
+        }
     }
 }
 
@@ -246,6 +258,9 @@ pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     let is_new = status.health.member_for.is_some_and(|time| time < CONNECT_GRACE);
     if !is_new && status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
         add(FindingKind::NodeNotAdmitted, format!("{name} has an empty or restored data directory"));
+    }
+    if status.health.has_stale_seeds {
+        add(FindingKind::StaleSeeds, format!("no seed of {name} is the address of another member"));
     }
     if status.s3_plain_http {
         add(FindingKind::S3WithoutTls, format!("{name} serves the S3 API to other hosts without TLS"));

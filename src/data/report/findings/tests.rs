@@ -433,3 +433,33 @@ fn kind_travels_by_its_name() {
     }
     assert!(decode_control::<FindingKind>(&encode_control(&"later"), "kind").is_err());
 }
+
+#[test]
+fn partition_is_skewed_only_if_it_is_large_and_far_above_the_median() {
+    for (others, largest, expected) in [(1, 900, 0), (1_000, 3_000, 0), (100, 2_000, 1)] {
+        let mut sample = Sample::new("---", 3);
+        sample.copies(1).iter_mut().for_each(|copy| copy.bytes = others << 20);
+        sample.copies(2)[7].bytes = largest << 20;
+        let summaries = sample.summaries(FindingKind::PartitionSkew);
+        assert_eq!(summaries.len(), expected, "{summaries:?}");
+        assert!(summaries.iter().all(|summary| summary.starts_with("partition p0007 ")), "{summaries:?}");
+    }
+}
+
+#[test]
+fn disk_is_slow_relative_to_the_others_unless_all_are_very_slow() {
+    for (millis, expected) in [([1, 1, 20], 0), ([30, 30, 60], 0), ([2, 2, 40], 1), ([300, 300, 300], 3)] {
+        let mut sample = Sample::new("---", 3);
+        for (node, millis) in (1..).zip(millis) {
+            sample.status(node).health.performance.fsync_time = Some(Duration::from_millis(millis));
+        }
+        assert_eq!(sample.findings(FindingKind::SlowDisk).len(), expected, "{millis:?}");
+    }
+}
+
+#[test]
+fn stale_seeds_name_their_node() {
+    let mut sample = Sample::new("---", 3);
+    sample.status(2).health.has_stale_seeds = true;
+    assert_eq!(sample.summaries(FindingKind::StaleSeeds), ["no seed of n2 is the address of another member"]);
+}

@@ -5,7 +5,7 @@ use quorate_frontend::Backend as _;
 use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
 use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::types::{
-    BootGeneration, ClusterId, DiskId, Histogram, Instant as Stopwatch, NodeId, PartitionId, TableName, WallTime,
+    BootGeneration, ClusterId, DiskId, Histogram, Instant as Stopwatch, NodeId, PartitionId, WallTime,
 };
 use quorate_protocol::wire::ClusterSpec;
 use quorate_shard::{Counters, RequestStats};
@@ -59,13 +59,9 @@ fn view() -> View {
     View::from_spec(NodeId::new(1), &spec, 2, 2).unwrap()
 }
 
-/// Returns the largest realistic shard report: the maximum number of tables, all peers and the shard's partitions.
+/// Returns the largest realistic shard report: all peers and the shard's partitions.
 fn report(shard: u16, shards: u16) -> ShardReport {
     let mut request_stats = RequestStats::default();
-    for table in 0..quorate_shard::TABLES_MAX {
-        let name = TableName::new(format!("table-{table}").into()).unwrap();
-        request_stats.tables.insert(name, quorate_shard::TableRequestStats { gets: 1, puts: 2 });
-    }
     let mut round_trips = Histogram::default();
     round_trips.record_time(Duration::from_micros(300));
     request_stats.round_trips = vec![round_trips; usize::from(NODES)];

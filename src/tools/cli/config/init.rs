@@ -23,14 +23,17 @@ use crate::exit_code::UsageError;
 
 /// The TCP port of each node's HTTPS listener.
 const HTTPS_PORT: u16 = 7443;
+/// The variable and the TCP port of the S3 API, and those of the DynamoDB API.
+const AWS_APIS: [(&str, u16); 2] = [("QUORATE_S3_LISTEN", 7490), ("QUORATE_DYNAMODB_LISTEN", 7491)];
 
 /// Write the certificates and settings for the servers and applications of a cluster.
 ///
 /// The directory hosts/NAME receives the files for one server's /etc/quorate, or an application's certificate and
 /// profile. Each server serves the HTTP API over TLS on port 7443. The CA and the administrator's profile are in certs.
 ///
-/// To add a server or an application, repeat the command with all nodes. It keeps existing certificates, and replaces
-/// the other files. It contacts no node. Delete hosts/NAME after you have removed a node from the cluster.
+/// To add a server or an application, repeat the command with all nodes. It keeps existing certificates and enabled
+/// APIs, and replaces the other files, including the profiles of earlier applications. It contacts no node. Delete
+/// hosts/NAME after you have removed a node from the cluster.
 #[derive(Debug, Args)]
 pub(super) struct InitArgs {
     /// Name and control address of each node, as for `quorate cluster create`. A node with a host name listens on all
@@ -43,6 +46,12 @@ pub(super) struct InitArgs {
     /// Name of an application. May be repeated.
     #[arg(long = "client", value_name = "NAME")]
     clients: Vec<String>,
+    /// Also serve the S3 API, over TLS on port 7490.
+    #[arg(long)]
+    s3: bool,
+    /// Also serve the DynamoDB API, over TLS on port 7491.
+    #[arg(long)]
+    dynamodb: bool,
 }
 
 impl InitArgs {
@@ -54,10 +63,16 @@ impl InitArgs {
         self.require_known_nodes(&base.join("hosts"))?;
         let mut report = create_missing(&certs, wanted, now)?;
         self.nodes.iter().try_for_each(|node| require_host(&certs, node))?;
+        let hosts = entries(&base.join("hosts"))?;
+        let earlier: String =
+            hosts.iter().filter_map(|host| fs::read_to_string(host.join("quorate.env")).ok()).collect();
+        let apis = AWS_APIS.into_iter().zip([self.s3, self.dynamodb]);
+        let apis: Vec<_> =
+            apis.filter(|((name, _), is_set)| *is_set || earlier.contains(name)).map(|it| it.0).collect();
         for NameValue { name, value: address } in &self.nodes {
             let target = base.join("hosts").join(name);
             copy(&certs, name, &target, "node", now)?;
-            pem::replace(&target.join("quorate.env"), &self.environment(name, address))?;
+            pem::replace(&target.join("quorate.env"), &self.environment(name, address, &apis))?;
             writeln!(report, "wrote {}, for /etc/quorate on {}", target.display(), address.host())?;
         }
         for name in &self.clients {
@@ -65,6 +80,14 @@ impl InitArgs {
             copy(&certs, name, &target, name, now)?;
             self.profile(&target, name).write(&target.join("client.toml"))?;
             writeln!(report, "wrote {}, for the application; it has no access until you grant it", target.display())?;
+        }
+        for path in hosts.iter().map(|host| host.join("client.toml")).filter(|path| path.exists()) {
+            let earlier = Profile::load(&path)?;
+            let Profile { nodes, http, .. } = self.profile(&certs, &admin);
+            if earlier.nodes != nodes {
+                Profile { nodes, http, ..earlier }.write(&path)?;
+                writeln!(report, "updated the nodes in {}; copy it to the application", path.display())?;
+            }
         }
         let profile = certs.join(format!("{admin}.toml"));
         self.profile(&certs, &admin).write(&profile)?;
@@ -116,7 +139,7 @@ impl InitArgs {
     }
 
     /// Returns the variables with which a node overrides the packaged configuration file.
-    fn environment(&self, name: &str, address: &HostPort) -> String {
+    fn environment(&self, name: &str, address: &HostPort, apis: &[(&str, u16)]) -> String {
         // On its own machine, a host name often resolves to a loopback address.
         let ip = address.ip().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let seeds: Vec<_> = self.seeds().map(HostPort::to_string).collect();
@@ -126,6 +149,7 @@ impl InitArgs {
             format!("QUORATE_SEEDS={}", seeds.join(",")),
             format!("QUORATE_HTTP_DATA_LISTEN={}", SocketAddr::new(ip, HTTPS_PORT)),
         ];
+        lines.extend(apis.iter().map(|(variable, port)| format!("{variable}={}", SocketAddr::new(ip, *port))));
         if address.ip().is_none() {
             lines.extend([format!("QUORATE_ADVERTISE={address}"), format!("QUORATE_HTTP_HOSTS={}", address.host())]);
         }
@@ -194,7 +218,8 @@ mod tests {
 
     fn init(base: &Path, nodes: &str) -> anyhow::Result<String> {
         let nodes = nodes.split(' ').map(|node| node.parse().unwrap()).collect();
-        InitArgs { nodes, admin: Some("alice".to_owned()), clients: vec!["app".to_owned()] }.run(base, CertTime::now())
+        InitArgs { nodes, admin: Some("alice".to_owned()), clients: vec!["app".to_owned()], s3: true, dynamodb: false }
+            .run(base, CertTime::now())
     }
 
     #[test]
@@ -205,8 +230,7 @@ mod tests {
         for (name, listen) in [("n1", "10.0.0.1:7400"), ("n2", "[2001:db8::2]:7400"), ("n3", "0.0.0.0:7500")] {
             let host = dir.path().join("hosts").join(name);
             let text = fs::read_to_string(host.join("quorate.env")).unwrap();
-            let variables = text.lines().map(|line| line.split_once('=').unwrap());
-            let loaded = ServerConfig::load(Some(packaged), variables.map(|(name, value)| (name.into(), value.into())));
+            let loaded = ServerConfig::load(Some(packaged), crate::config::parse_env_file(&text).unwrap());
             assert_eq!(loaded.unwrap().config.listen.to_string(), listen);
             Credentials::load_at(&CredentialFiles::named(&host, "node"), CertTime::now()).unwrap();
             assert_eq!(fs::read_dir(host).unwrap().count(), 4);
@@ -230,9 +254,13 @@ mod tests {
         init(dir.path(), "n1=a:1 n2=b:1").unwrap();
         assert_eq!(key(), before);
         assert!(init(dir.path(), "n3=c:1").unwrap_err().to_string().contains("also has n1, n2"));
-        let nodes = ["n1=a:1", "n2=b:1"].map(|node| node.parse().unwrap()).to_vec();
-        let report = InitArgs { nodes, admin: None, clients: Vec::new() }.run(dir.path(), CertTime::now()).unwrap();
+        let nodes = ["n2=b:1", "n1=a:1"].map(|node| node.parse().unwrap()).to_vec();
+        let args = InitArgs { nodes, admin: None, clients: Vec::new(), s3: false, dynamodb: true };
+        let report = args.run(dir.path(), CertTime::now()).unwrap();
         assert!(report.contains("alice.toml") && !report.contains("created"), "{report}");
+        assert_eq!(Profile::load(&dir.path().join("hosts/app/client.toml")).unwrap().http[0], "https://b:7443");
+        let variables = fs::read_to_string(dir.path().join("hosts/n1/quorate.env")).unwrap();
+        assert!(AWS_APIS.iter().all(|(name, port)| variables.contains(&format!("{name}=0.0.0.0:{port}"))));
         assert!(init(dir.path(), "n1=c:1 n2=b:1").unwrap_err().to_string().contains("cert node n1 --force --host c"));
     }
 }

@@ -15,23 +15,20 @@
 //! All times come from the `now` that is passed to the shard, so the shard never reads a clock. The values belong to
 //! the shard's thread and need no synchronization. The driver copies them out through `Shard::request_stats`.
 //!
-//! Recording allocates only the first time that a table, peer or failure code is seen. The numbers of tables and peers
-//! that are tracked separately are bounded, because each one becomes a metric label that the monitoring system has to
-//! store.
+//! Recording allocates only the first time that a peer or failure code is seen. The number of peers that are tracked
+//! separately is bounded, because each one becomes a metric label that the monitoring system has to store.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use quorate_protocol::types::{Histogram, Seconds, SiblingCounts, TableName, counted_name};
+use quorate_protocol::types::{Histogram, Instant, Seconds, SiblingCounts};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{FailureCode, Kind};
 
-/// Maximum number of tables for which a shard keeps separate request counts. The first tables to receive a request get
-/// their own counts, and the rest share [`RequestStats::other_tables`].
-pub const TABLES_MAX: usize = 32;
 /// Maximum number of round-trip histograms. Peers whose index is beyond the limit share the last histogram.
 pub const PEERS_MAX: usize = 64;
+/// Maximum number of unanswered requests that [`SentRequests`] remembers. Beyond it, the oldest ones give no sample.
+const SENT_MAX: usize = 4_096;
 
 /// The type of a single-item client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +64,7 @@ impl Verb {
 pub struct VerbStats {
     /// Time from the arrival of a request to its reply, for successful requests only.
     pub latency: Histogram<Seconds>,
-    /// Time from contacting the replicas until the quorum was met.
+    /// Time from contacting the replicas until the quorum was met. Each vote of a Paxos round counts.
     pub quorum_latency: Histogram<Seconds>,
     /// Number of successful requests.
     pub succeeded: u64,
@@ -75,29 +72,23 @@ pub struct VerbStats {
     pub failed: BTreeMap<&'static str, u64>,
 }
 
-/// Request counts for one table.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TableRequestStats {
-    /// Number of gets that this shard coordinated.
-    pub gets: u64,
-    /// Number of puts that this shard coordinated.
-    pub puts: u64,
-}
-
-impl TableRequestStats {
-    fn record(&mut self, verb: Verb) {
-        match verb {
-            Verb::Get => self.gets += 1,
-            Verb::Put => self.puts += 1,
-        }
-    }
-}
-
-/// The statistics and the slow-request log, to which coordinators report their client requests.
+/// The send times of the votes, digests and pages that peers owe, by correlation ID.
+///
+/// A round or a range read ends with its quorum, so it would never measure the replies of the slowest owner.
 #[derive(Debug, Default)]
-pub(crate) struct RequestMonitor {
-    pub(crate) stats: RequestStats,
-    pub(crate) slow_log: super::slow_log::SlowLog,
+pub(crate) struct SentRequests(BTreeMap<(u64, PeerIndex), Instant>);
+
+impl SentRequests {
+    pub(crate) fn insert(&mut self, correlation: u64, peer: PeerIndex, now: Instant) {
+        if self.0.len() >= SENT_MAX {
+            self.0.pop_first();
+        }
+        self.0.entry((correlation, peer)).or_insert(now);
+    }
+
+    pub(crate) fn remove(&mut self, correlation: u64, peer: PeerIndex) -> Option<Instant> {
+        self.0.remove(&(correlation, peer))
+    }
 }
 
 /// Request statistics of one shard, accumulated since the process started.
@@ -111,10 +102,8 @@ pub struct RequestStats {
     pub versions: Histogram<SiblingCounts>,
     /// Time from sending a request to a replica until its reply, indexed by peer (see [`PEERS_MAX`]).
     pub round_trips: Vec<Histogram<Seconds>>,
-    /// Request counts for the first [`TABLES_MAX`] tables.
-    pub tables: BTreeMap<TableName, TableRequestStats>,
-    /// Combined request counts for the tables that exceed the limit on individually counted tables.
-    pub other_tables: TableRequestStats,
+    /// Time from the start of a range read or a scan until a quorum of the owners agreed on its page.
+    pub page_quorum_latency: Histogram<Seconds>,
     /// Statistics for linearizable items. Their requests also count as gets and puts.
     pub registers: crate::RegisterStats,
 }
@@ -136,24 +125,8 @@ impl RequestStats {
         }
     }
 
-    /// Counts a request that this shard has started to coordinate.
-    pub(crate) fn record_start(&mut self, verb: Verb, table: &TableName) {
-        let table = counted_name(table.as_bytes());
-        if let Some(counts) = self.tables.get_mut(table) {
-            return counts.record(verb);
-        }
-        if self.tables.len() >= TABLES_MAX {
-            return self.other_tables.record(verb);
-        }
-        // Copy the name. It is a slice of the request's frame, so a clone would keep the whole frame in memory.
-        let name = Bytes::copy_from_slice(table);
-        if let Ok(name) = TableName::new(name) {
-            self.tables.entry(name).or_default().record(verb);
-        }
-    }
-
     /// Records that a quorum was met, `latency` after the replicas were contacted.
-    pub(super) fn record_quorum(&mut self, verb: Verb, latency: Duration) {
+    pub(crate) fn record_quorum(&mut self, verb: Verb, latency: Duration) {
         self.verb_mut(verb).quorum_latency.record_time(latency);
     }
 
@@ -189,32 +162,6 @@ impl RequestStats {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn table(index: usize) -> TableName {
-        TableName::new(format!("t{index}").into()).unwrap()
-    }
-
-    #[test]
-    fn tables_beyond_the_limit_are_counted_in_other_tables() {
-        let mut stats = RequestStats::default();
-        for round in 0..3 {
-            for index in 0..TABLES_MAX + 10 {
-                stats.record_start(if round == 0 { Verb::Get } else { Verb::Put }, &table(index));
-            }
-        }
-        assert_eq!(stats.tables.len(), TABLES_MAX);
-        assert_eq!(stats.tables[&table(0)], TableRequestStats { gets: 1, puts: 2 });
-        assert_eq!(stats.other_tables, TableRequestStats { gets: 10, puts: 20 });
-    }
-
-    #[test]
-    fn dynamodb_tables_are_counted_under_one_name() {
-        let mut stats = RequestStats::default();
-        (0..10_000).for_each(|id| stats.record_start(Verb::Get, &TableName::of_dynamodb(id)));
-        stats.record_start(Verb::Get, &table(0));
-        let gets: Vec<_> = stats.tables.iter().map(|(name, counts)| (name.as_str(), counts.gets)).collect();
-        assert_eq!(gets, [("quorate.ddb.cas", 10_000), ("t0", 1)]);
-    }
 
     #[test]
     fn peers_beyond_the_limit_share_the_last_histogram() {

@@ -1,0 +1,167 @@
+//! The uses of [`RequestRecord`]s, which all front ends and the shards' drivers hand to [`NodeShared::record_request`].
+//!
+//! ```text
+//!   record --+--> table_counts   the metrics of the busiest tables and buckets
+//!            +--> access_log     one line per request, if enabled
+//!            +--> retained       `quorate trace`; also limits the log of slow, failed and refused requests
+//! ```
+//!
+//! `trace` replaces the IDs in a record with names, `hot_keys` samples the keys of requests, and `queries` combines the
+//! replies of all members.
+//!
+//! [`NodeShared::record_request`]: quorate_frontend::Backend::record_request
+
+mod access_log;
+pub(crate) mod hot_keys;
+pub(crate) mod queries;
+mod retained;
+mod table_counts;
+mod trace;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_config::ServerConfig;
+use quorate_frontend::ClientIdentity;
+use quorate_frontend::request_record::{Outcome, RequestRecord, plain_name};
+use quorate_protocol::wire::{ClientInterface, RequestTrace, TraceQuery};
+
+use self::access_log::AccessLog;
+use self::hot_keys::KeySampler;
+use self::retained::{RecordClass, RetainedRecords};
+use self::table_counts::{Admission, TableCounts};
+pub use self::table_counts::{OperationTotals, TABLES_MAX, TableTotals};
+use crate::state::NodeShared;
+
+/// The latency from which a request is kept as a slow one, even if `log.slow_requests` is higher.
+const SLOW_TRACE: Duration = Duration::from_millis(100);
+/// The time that each byte of a request or a response may take before it counts as slow. That makes 50 MB/s.
+const NANOS_PER_BYTE: u64 = 20;
+
+/// The node's records of its users' requests.
+#[derive(Debug)]
+pub(crate) struct RequestLog {
+    /// The value of `log.slow_requests` in nanoseconds, or `u64::MAX` if it is off.
+    slow_nanos: AtomicU64,
+    state: Mutex<State>,
+    access_log: Option<AccessLog>,
+    pub(crate) keys: KeySampler,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    tables: TableCounts,
+    retained: RetainedRecords,
+}
+
+/// A QUIC request that was served quickly, which needs no record. A shard passes on those of a turn together.
+#[derive(Debug)]
+pub(crate) struct ServedRequest {
+    pub(crate) table: Bytes,
+    pub(crate) is_write: bool,
+    pub(crate) bytes: u64,
+    pub(crate) elapsed: Duration,
+}
+
+impl RequestLog {
+    pub(crate) fn new(config: &ServerConfig) -> Self {
+        let log = Self {
+            slow_nanos: AtomicU64::default(),
+            state: Mutex::default(),
+            access_log: config.log.access_file.clone().map(|path| AccessLog::start(path, &config.name)),
+            keys: KeySampler::default(),
+        };
+        log.set_slow_threshold(config.log.slow_requests);
+        log
+    }
+
+    /// Sets the latency from which a request is logged. `None` logs none.
+    pub(crate) fn set_slow_threshold(&self, threshold: Option<Duration>) {
+        let nanos = threshold.and_then(|threshold| u64::try_from(threshold.as_nanos()).ok());
+        self.slow_nanos.store(nanos.unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    fn slow_threshold(&self) -> Duration {
+        Duration::from_nanos(self.slow_nanos.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether a QUIC request that was served after `elapsed` needs a record.
+    pub(crate) fn needs_record(&self, elapsed: Duration) -> bool {
+        self.access_log.is_some() || elapsed >= self.slow_threshold().min(SLOW_TRACE)
+    }
+
+    pub(crate) fn count_served(&self, requests: &mut Vec<ServedRequest>) {
+        if requests.is_empty() {
+            return;
+        }
+        let tables = &mut self.lock().tables;
+        for ServedRequest { table, is_write, bytes, elapsed } in requests.drain(..) {
+            let totals = OperationTotals { requests: 1, errors: 0, bytes, time: elapsed };
+            if let Some(name) = plain_name(&table).filter(|name| !name.is_empty()) {
+                tables.add(ClientInterface::Quic, name, Admission::Allowed, is_write, totals);
+            }
+        }
+    }
+
+    pub(crate) fn table_totals(&self) -> Vec<TableTotals> {
+        self.lock().tables.totals()
+    }
+
+    /// Waits until the access log is written, but at most a few seconds.
+    pub(crate) fn flush(&self) {
+        self.access_log.iter().for_each(AccessLog::flush);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts, logs and keeps the record of a finished request.
+pub(crate) fn record(node: &NodeShared, record: RequestRecord) {
+    let log = &node.requests;
+    if let Some(access_log) = &log.access_log {
+        access_log.write(&record, node.clock.now().wall_time);
+    }
+    let bytes = record.bytes_in.saturating_add(record.bytes_out);
+    let transfer_time = record.client_time + Duration::from_nanos(bytes.saturating_mul(NANOS_PER_BYTE));
+    let latency = if record.is_long_poll { Duration::ZERO } else { record.elapsed.saturating_sub(transfer_time) };
+    let threshold = log.slow_threshold();
+    let is_error = record.outcome != Outcome::Served;
+    let class = match record.outcome {
+        _ if latency >= threshold => RecordClass::Slow,
+        _ if latency >= SLOW_TRACE && !is_error => RecordClass::Slow,
+        Outcome::Served => RecordClass::Ordinary,
+        Outcome::Invalid | Outcome::Denied => RecordClass::Refused,
+        Outcome::Failed => RecordClass::Failed,
+    };
+    // Otherwise, anybody could take the labels of real tables by requesting names without having a grant.
+    let is_authorized = matches!(record.client, ClientIdentity::Principal(_))
+        && matches!(record.outcome, Outcome::Served | Outcome::Failed);
+    let admission = if record.error.is_empty() || is_authorized { Admission::Allowed } else { Admission::Refused };
+    let mut totals = OperationTotals { requests: 1, errors: is_error.into(), bytes, time: record.elapsed };
+
+    let mut state = log.lock();
+    for name in record.resources().split_terminator(',') {
+        state.tables.add(record.interface, name, admission, record.is_write, totals);
+        totals.bytes = 0;
+    }
+    let history = state.retained.history(&record.client, class);
+    let is_logged = is_error || latency >= threshold;
+    let line = if is_logged { history.admit_line(record.started.after(record.elapsed)) } else { None };
+    let line = line.map(|suppressed| (record.clone(), suppressed));
+    let evicted = state.retained.insert(class, record);
+    drop(state);
+    drop(evicted);
+    if let Some((record, suppressed)) = line {
+        trace::log(&trace::describe(node, &record), class, suppressed);
+    }
+}
+
+/// Returns this node's records that match `query`.
+pub(crate) fn traces(node: &NodeShared, query: TraceQuery) -> Vec<RequestTrace> {
+    let records = node.requests.lock().retained.find(query);
+    records.iter().map(|record| trace::describe(node, record)).collect()
+}

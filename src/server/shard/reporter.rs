@@ -1,0 +1,212 @@
+//! The part of a shard's driver that reports on the requests of users: their records, their steps and their keys.
+//!
+//! | Sender of the request | Its steps go to |
+//! |---|---|
+//! | A QUIC client | Its record, which the driver makes here |
+//! | A front end | The reply, and from there to the front end's record |
+//! | A node that has forwarded it | A `Timings` frame before the reply, and from there to that node's timeline |
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_frontend::request_record::{RequestRecord, kind_name};
+use quorate_frontend::{Backend as _, ClientIdentity};
+use quorate_protocol::access::Resource;
+use quorate_protocol::timeline::{Span, Timeline};
+use quorate_protocol::types::Instant;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{
+    AccessRule, ClientInterface, Failure, Frame, HEADER_BYTES, Header, Kind, RemoteSpan, RequestCounts, RequestId,
+    RequestOutcome, Step, decode_control, encode_control,
+};
+use quorate_shard::{Shard, Source};
+
+use super::driver::KIND_OFFSET;
+use crate::api::backend::address_of;
+use crate::requests::ServedRequest;
+use crate::requests::hot_keys::Target;
+use crate::state::NodeShared;
+
+/// The latency from which a reply to a front end has steps. It keeps an allocation off the path of cached reads.
+const STEPS_MIN: Duration = Duration::from_millis(1);
+/// The latency from which a forwarded request is worth a `Timings` frame, and from which a shard counts as stalled.
+const DELAY_MIN: Duration = Duration::from_millis(20);
+const STALLS_MAX: usize = 8;
+/// The size of a request above which its table's name is copied, so that the name does not keep the value in memory.
+const SHARED_BODY_BYTES_MAX: usize = 4_096;
+
+/// The sender of a request, as far as reports depend on it.
+#[derive(Debug, Clone)]
+pub(crate) enum Origin {
+    /// A QUIC client that requests items.
+    Client(Arc<QuicClient>),
+    /// A front end or a background job of this node.
+    FrontEnd,
+    /// A node that has forwarded a client's request, and accepts `Timings`.
+    Forwarder,
+    /// Any other sender, on whose requests nothing is reported.
+    Other,
+}
+
+#[derive(Debug)]
+pub(crate) struct QuicClient {
+    pub(crate) identity: ClientIdentity,
+    pub(crate) address: IpAddr,
+}
+
+/// The facts about a request that the report on it needs once it has its reply.
+#[derive(Debug)]
+pub(crate) struct RequestSummary {
+    pub(super) origin: Origin,
+    header: Header,
+    /// The table, if the request is from a QUIC client.
+    table: Bytes,
+    bytes: usize,
+    /// The items, if the request is sampled for hot keys.
+    sample: Option<Box<Target>>,
+}
+
+impl RequestSummary {
+    pub(crate) fn new(origin: Origin, frame: &Frame) -> Self {
+        let mut table = Bytes::new();
+        if let Origin::Client(_) = origin
+            && let Some(AccessRule::Table(operation)) = frame.kind().map(Kind::access_rule)
+            && let Some((Resource::Table(name), _)) = operation.required_access(&frame.body)
+        {
+            let is_large = frame.body.len() > SHARED_BODY_BYTES_MAX;
+            table = if is_large { Bytes::copy_from_slice(name) } else { frame.body.slice_ref(name) };
+        }
+        Self { origin, header: frame.header, table, bytes: frame.body.len(), sample: None }
+    }
+
+    /// Returns the record of a request of `client`, without its steps and the size of its reply.
+    pub(crate) fn to_record(&self, client: &QuicClient, arrived: Instant, failure: Option<&Failure>) -> RequestRecord {
+        let id = RequestId::new(self.header.correlation);
+        let mut record = RequestRecord::new(id, ClientInterface::Quic, client.identity.clone(), arrived);
+        let kind = Kind::from_u8(self.header.kind);
+        record.source = Some(client.address);
+        record.operation = kind.map_or(record.operation, kind_name);
+        record.is_write = kind.is_some_and(Kind::is_write);
+        record.bytes_in = self.bytes as u64;
+        record.add_resource(&self.table);
+        if let Some(Failure { code, message, .. }) = failure {
+            record.set_error((*code).into(), code.as_str(), message);
+        }
+        record
+    }
+}
+
+/// The steps of a request, for its sender.
+pub(super) enum Steps {
+    None,
+    ForFrontEnd(Timeline),
+    /// An encoded `Timings` frame.
+    ForForwarder(Bytes),
+}
+
+pub(super) struct Reporter {
+    node: Arc<NodeShared>,
+    pub(super) client_requests: RequestCounts,
+    served: Vec<ServedRequest>,
+    /// The latest intervals in which the shard did not run, oldest first.
+    stalls: VecDeque<Span>,
+}
+
+impl Reporter {
+    pub(super) fn new(node: Arc<NodeShared>) -> Self {
+        Self { node, client_requests: RequestCounts::default(), served: Vec::new(), stalls: VecDeque::new() }
+    }
+
+    /// Begins to follow a request that the shard has yet to handle.
+    pub(super) fn open(&self, shard: &mut Shard, source: Source, origin: Origin, frame: &Frame) -> RequestSummary {
+        let mut summary = RequestSummary::new(origin, frame);
+        if !matches!(summary.origin, Origin::Other) {
+            shard.open_timeline(source);
+        }
+        if matches!(summary.origin, Origin::Client(_) | Origin::FrontEnd)
+            && self.node.requests.keys.selects(source.arrived)
+            && let Some(kind) = frame.kind().filter(|kind| kind.is_item_request())
+        {
+            let target = if kind == Kind::Range { Target::Range } else { Target::Item };
+            summary.sample = address_of(kind, &frame.body).map(target).map(Box::new);
+        }
+        summary
+    }
+
+    /// Records that the shard was at `step`, and could do nothing else, from `start` to `end`.
+    pub(super) fn record_stall(&mut self, step: Step, start: Instant, end: Instant) {
+        if end.since(start) >= DELAY_MIN {
+            self.stalls.drain(..self.stalls.len().saturating_sub(STALLS_MAX - 1));
+            self.stalls.push_back(Span::new((step, None), start, end));
+        }
+    }
+
+    /// Reports on a request that has this encoded reply.
+    pub(super) fn close(
+        &mut self,
+        shard: &mut Shard,
+        source: Source,
+        summary: RequestSummary,
+        reply: &[u8],
+        now: Instant,
+    ) -> Steps {
+        let elapsed = now.since(source.arrived);
+        let body = reply.get(HEADER_BYTES..).unwrap_or_default();
+        if let Some(target) = &summary.sample {
+            self.node.requests.keys.record(target, summary.bytes + body.len(), &shard.view().layout, now);
+        }
+        match &summary.origin {
+            Origin::Client(client) => {
+                let is_error = reply.get(KIND_OFFSET) == Some(&Kind::Error.as_u8());
+                if !is_error && !self.node.requests.needs_record(elapsed) {
+                    self.client_requests.record(ClientInterface::Quic, RequestOutcome::Served(elapsed));
+                    let is_write = Kind::from_u8(summary.header.kind).is_some_and(Kind::is_write);
+                    let bytes = (summary.bytes + body.len()) as u64;
+                    self.served.push(ServedRequest { table: summary.table, is_write, bytes, elapsed });
+                    return Steps::None;
+                }
+                let failure = if is_error { decode_control(body, "error").ok() } else { None };
+                let mut record = summary.to_record(client, source.arrived, failure.as_ref());
+                record.elapsed = elapsed;
+                record.bytes_out = body.len() as u64;
+                record.timeline = self.timeline(shard, source, now);
+                self.client_requests.record(ClientInterface::Quic, record.outcome.counted(elapsed));
+                self.node.record_request(record);
+                Steps::None
+            }
+            Origin::FrontEnd if elapsed >= STEPS_MIN => Steps::ForFrontEnd(self.timeline(shard, source, now)),
+            Origin::Forwarder if elapsed >= DELAY_MIN => {
+                let timeline = self.timeline(shard, source, now);
+                Steps::ForForwarder(timings_frame(&timeline, &summary.header, shard.view(), now))
+            }
+            Origin::FrontEnd | Origin::Forwarder | Origin::Other => Steps::None,
+        }
+    }
+
+    /// Counts the requests of a turn that have no record.
+    pub(super) fn flush(&mut self) {
+        self.node.requests.count_served(&mut self.served);
+    }
+
+    fn timeline(&self, shard: &mut Shard, source: Source, now: Instant) -> Timeline {
+        let mut timeline = shard.timeline(source).cloned().unwrap_or_default();
+        timeline.finish(now);
+        let stalls = self.stalls.iter().filter(|stall| stall.end > source.arrived);
+        timeline.spans.extend(stalls.map(|stall| Span { start: stall.start.max(source.arrived), ..*stall }));
+        timeline
+    }
+}
+
+fn timings_frame(timeline: &Timeline, request: &Header, view: &View, now: Instant) -> Bytes {
+    let to_remote = |span: &Span| RemoteSpan {
+        step: span.component.0,
+        node: span.component.1.and_then(|peer| view.node_of(peer)),
+        before_reply: now.since(span.start),
+        duration: (!span.is_unfinished).then(|| span.duration()),
+    };
+    let spans: Vec<_> = timeline.spans.iter().map(to_remote).collect();
+    Frame::new(Header::new(Kind::Timings, request.correlation, 0, view.layout.id()), encode_control(&spans)).to_bytes()
+}
