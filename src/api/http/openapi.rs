@@ -23,7 +23,7 @@ use crate::error::{ErrorBody, ErrorCode};
 use crate::parameter_names;
 use crate::parameter_names::{ParamSpec, ParamType, QuerySpec};
 use crate::reply::{EXPIRES, OCTET_STREAM, VERSIONS, VersionsJson, WriteResultJson};
-use crate::response::{CONTEXT, ETAG, JSON, WRITE_ID};
+use crate::response::{CONTEXT, ETAG, JSON, REQUEST_ID, WRITE_ID};
 use crate::routes::Route;
 use crate::routes::batch::{BatchResultJson, Operation as BatchOperation};
 use crate::routes::bulk::DeleteProgressJson;
@@ -633,11 +633,12 @@ fn text_content() -> Vec<(&'static str, Json)> {
 fn responses(successes: &[ResponseSpec], errors: &[ErrorCode], omit_body: bool) -> BTreeMap<String, Json> {
     let mut all = BTreeMap::new();
     for response in successes {
-        // Only values with a TTL have an expiry, and only linearizable items have an entity tag.
+        // Only values with a TTL have an expiry, and only linearizable items have an entity tag. Only
+        // requests for data have an ID.
         let header = |name: &&'static str| {
-            (*name, json!({"required": ![EXPIRES, ETAG].contains(name), "schema": header_schema(name)}))
+            (*name, json!({"required": ![EXPIRES, ETAG, REQUEST_ID].contains(name), "schema": header_schema(name)}))
         };
-        let headers = response.headers.iter().map(header);
+        let headers = response.headers.iter().chain(&[REQUEST_ID]).map(header);
         let content = response.content.iter().map(|(kind, schema)| (*kind, json!({"schema": schema})));
         let mut json = json!({"description": response.description, "headers": headers.collect::<BTreeMap<_, _>>()});
         if !omit_body && !response.content.is_empty() {
@@ -664,6 +665,7 @@ fn header_schema(name: &str) -> Json {
         VERSIONS => json!({"type": "integer", "minimum": 1}),
         EXPIRES => json!({"type": "string", "format": "date-time"}),
         ETAG => json!({"type": "string", "pattern": "^\"[0-9]+\"$"}),
+        REQUEST_ID => json!({"type": "string"}),
         WRITE_ID => param_schema(ParamType::WriteId),
         _ => param_schema(ParamType::Token),
     }

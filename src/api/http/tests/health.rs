@@ -68,7 +68,7 @@ fn node_without_cluster_reports_waiting_and_rejects_data() {
 #[test]
 fn unknown_path_returns_404_with_valid_paths() {
     let server = TestServer::open();
-    for path in ["/", "/v2/kv/t/k", "/v1", "/v1/cluster", "/v1/cluster/create", "/healthz/", "/%2e%2e/etc"] {
+    for path in ["/v2/kv/t/k", "/v1", "/v1/cluster", "/v1/cluster/create", "/healthz/", "/%2e%2e/etc"] {
         for method in ["GET", "POST"] {
             let reply = server.send(&call(method, path));
             reply.assert_error(404, "no_such_path", &["/v1/kv/{table}/{key}", "/v1/cluster/status", "/metrics"]);
@@ -77,10 +77,17 @@ fn unknown_path_returns_404_with_valid_paths() {
 }
 
 #[test]
+fn root_redirects_to_the_console() {
+    let server = TestServer::open();
+    let reply = get("/").send_to(server.address);
+    assert!((300..400).contains(&reply.status) && reply.headers.iter().any(|(_, value)| value.ends_with("console")));
+}
+
+#[test]
 fn arbitrary_paths_map_to_a_fixed_set_of_routes() {
     let server = TestServer::open();
     server.backend.fail(FailureCode::QuorumNotMet, "no quorum", Vec::new());
-    for path in ["/v1/kv/t/k", "/v1/kv/t/k/s", "/v1/kv", "/v1/range/t/k", "/metrics", "/x", "/v1/kvx", "/"] {
+    for path in ["/v1/kv/t/k", "/v1/kv/t/k/s", "/v1/kv", "/v1/range/t/k", "/metrics", "/x", "/v1/kvx"] {
         get(path).send_to(server.address);
     }
     let stats = server.backend.counters().stats().0;

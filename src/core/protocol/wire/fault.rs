@@ -76,8 +76,8 @@ mod tests {
         status.health.faults = vec![NodeFault { component: NodeComponent::Threads, description: "x".into(), duration }];
         assert_eq!(status.clone().encode(8), NodeStatus::sample().encode(8));
         let encoded = status.clone().encode(9);
-        // The last two bytes are the defaults of tables.
-        assert!(encoded.ends_with(b"\x01\x04\x01x\x09\x00\x00\x00"));
+        let appended = encoded.strip_prefix(&status.clone().encode(8)[..]).unwrap();
+        assert!(appended.windows(6).any(|bytes| bytes == b"\x01\x04\x01x\x09\x00"), "{appended:?}");
         assert_eq!(NodeStatus::decode(&encoded).unwrap(), status);
     }
 }

@@ -398,7 +398,7 @@ fn frame_kinds_are_restricted_by_sender_role() {
             !(matches!(kind, Kind::Create | Kind::State | Kind::Rekey | Kind::Compact)
                 && kind.is_allowed_from(SenderRole::Node))
         );
-        let has_other_name = matches!(kind, Kind::Error | Kind::Pong | Kind::Created | Kind::Vote);
+        let has_other_name = matches!(kind, Kind::Error | Kind::Pong | Kind::Created | Kind::Vote | Kind::Timings);
         assert_eq!(kind.is_reply(), has_other_name || format!("{kind:?}").ends_with("Reply"), "{kind:?}");
         assert!(!(kind.is_reply() && kind.is_allowed_from(SenderRole::Node)));
     }

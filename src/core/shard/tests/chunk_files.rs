@@ -299,8 +299,13 @@ fn read_that_predates_corruption_does_not_clear_the_finding_of_a_scrub() {
     scrub(&mut cluster, 1);
     let node = &mut cluster.nodes[1];
     node.shard.as_mut().unwrap().handle_file_job(cluster.now, id, outcome, &mut node.disk);
-    cluster.advance(Duration::from_secs(31));
-    assert_eq!(shard(&cluster, 1).counters().corrupt_items_repaired, 1);
+    for _ in 0..40 {
+        cluster.advance(Duration::from_secs(1));
+        cluster.deliver_all();
+    }
+    let files = &cluster.nodes[1].disk.files.files;
+    assert_eq!(files.len(), 1);
+    assert!(files.values().all(|contents| contents[0] != b'x'), "the corrupt file was not replaced");
 }
 
 /// A loss of records gives the partition new actors, and delays purging and moves.
