@@ -1,8 +1,8 @@
 //! The busiest keys and partitions of the last ten seconds, from a sample of the requests that enter at this node.
 //!
-//! Sampling runs only for a minute after an administrator has asked. Each second has 64 Space-Saving counters (Metwally,
-//! Agrawal and El Abbadi, 2005), which find every key that has more than 1/64 of the samples. A key is reported with
-//! the samples since it took over its counter, so no figure is inflated by other keys.
+//! Sampling runs only for a minute after an administrator has asked. Each second has 64 Space-Saving counters
+//! (Metwally, Agrawal and El Abbadi, 2005), which find every key that has more than 1/64 of the samples. A key is
+//! reported with the samples since it took over its counter, so no figure is inflated by other keys.
 //!
 //! A sample counts for its item, and for the unit of placement: all sort keys of the key, or the stripe.
 
@@ -204,7 +204,7 @@ mod tests {
         let layout = Layout::initial(&Roster::new(vec![member]).unwrap(), parameters).unwrap();
         let sampler = KeySampler::default();
         let at = |micros| Instant::from_nanos(1).after(Duration::from_micros(micros));
-        assert!((0..1_000).all(|micros| !sampler.selects(at(micros))), "nobody has asked");
+        assert!((0..1_000).all(|micros| !sampler.selects(at(micros))), "there was no query");
         sampler.report(at(0));
         for number in (0..100_000).filter(|number| sampler.selects(at(number * 50))) {
             let key = if number % 20 == 0 { "h".repeat(500) } else { number.to_string() };

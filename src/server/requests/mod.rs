@@ -137,7 +137,7 @@ pub(crate) fn record(node: &NodeShared, record: RequestRecord) {
         Outcome::Invalid | Outcome::Denied => RecordClass::Refused,
         Outcome::Failed => RecordClass::Failed,
     };
-    // Otherwise, anybody could take the labels of real tables by requesting names without having a grant.
+    // Otherwise, a client without a grant could take the labels of real tables.
     let is_authorized = matches!(record.client, ClientIdentity::Principal(_))
         && matches!(record.outcome, Outcome::Served | Outcome::Failed);
     let admission = if record.error.is_empty() || is_authorized { Admission::Allowed } else { Admission::Refused };

@@ -6,7 +6,7 @@
 //! | Operation | `native`, `http` | `dynamodb` | `s3` |
 //! |---|---|---|---|
 //! | get | a quorum read | `GetItem` with `ConsistentRead` | `GetObject` |
-//! | put, delete | a write with the context of the last access | `PutItem`, `DeleteItem` | `PutObject`, `DeleteObject` |
+//! | put, delete | a write with a context | `PutItem`, `DeleteItem` | `PutObject`, `DeleteObject` |
 //! | range | a range read | `Query` with `ConsistentRead` | `ListObjectsV2`, and `GetObject` for each entry |
 //! | scan | a listing of keys | `Scan` of the keys | `ListObjectsV2` |
 //! | add | an addition in a `.cas` table | `UpdateItem` with `ADD` | not supported |

@@ -38,7 +38,8 @@ pub(crate) struct TraceArgs {
     #[arg(long)]
     failed: bool,
     /// Number of requests to list, at most 100.
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=TRACES_MAX.into()))]
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=TRACES_MAX.into()))]
     limit: u16,
     /// Print JSON.
     #[arg(long)]
