@@ -249,7 +249,8 @@ impl RegisterCoordinator {
         mut proposer: Box<Proposer>,
         input: impl FnOnce(&mut Proposer, &mut RoundContext<'_, '_>),
     ) {
-        let (cx, previous_step) = (&mut RoundContext { shard, shared: &mut self.shared }, proposer.step_id);
+        let cx = &mut RoundContext { shard, shared: &mut self.shared };
+        let previous_step = proposer.step_id;
         input(&mut proposer, cx);
         proposer.advance(cx);
         let Some(wake_at) = proposer.wake_at() else {
