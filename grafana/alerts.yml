@@ -428,12 +428,17 @@ groups:
   - name: quorate-backups
     rules:
       - alert: QuorateBackupTooOld
-        expr: time() - max by (cluster, repository) (quorate_backup_last_success_timestamp_seconds) > 26 * 3600
+        # The rule of the finding `backup_stale`. Nodes of release 0.3 export no interval, and are backed up daily.
+        expr: >-
+          time() - max by (cluster, repository) (quorate_backup_last_success_timestamp_seconds)
+          > on (cluster) group_left () (
+          max by (cluster) (quorate_backup_interval_seconds + clamp_max(quorate_backup_interval_seconds + 1800, 7200))
+          or 0 * max by (cluster) (quorate_backup_last_success_timestamp_seconds) + 26 * 3600)
         for: 5m
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.cluster }}: the last verified backup in {{ $labels.repository }} is {{ $value | humanizeDuration }} old"
-          description: "The daily backup has failed, has not run, or is still running. A restore would lose all later writes."
+          description: "The scheduled backup has failed, has not run, or is still running. A restore would lose all later writes."
           runbook: "Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the CronJob. See deploy/README.md#missing-backups."
       - alert: QuorateNeverBackedUp
         expr: max by (cluster) (quorate_backup_repositories) == 0
@@ -442,4 +447,4 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: no verified backup has been recorded"
           description: "Replication does not protect against a mistaken delete or the loss of a site."
-          runbook: "Schedule `quorate backup create`, or find out why it fails. See deploy/README.md#missing-backups."
+          runbook: "Schedule `quorate backup run`, or find out why it fails. See deploy/README.md#missing-backups."

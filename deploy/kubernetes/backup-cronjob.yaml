@@ -1,4 +1,4 @@
-# Backs up the cluster every day, and removes old backups.
+# Backs up the cluster as often as its setting backup_interval says, and removes old backups once a day.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -6,12 +6,14 @@ metadata:
 spec:
   # Change this to false after you have created the repository and the Secrets; see deploy/backup.md.
   suspend: true
-  schedule: "0 2 * * *"
-  timeZone: Etc/UTC
+  schedule: "* * * * *"
+  # Without a deadline, Kubernetes counts all the starts that a long backup has prevented, and allows only 100.
+  startingDeadlineSeconds: 60
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 2
+      # The next run is the retry.
+      backoffLimit: 0
       # 23 hours. A run that hangs must not prevent the next one, which reuses what was uploaded.
       activeDeadlineSeconds: 82800
       template:
@@ -24,12 +26,11 @@ spec:
             runAsGroup: 65532
             fsGroup: 65532
             seccompProfile: { type: RuntimeDefault }
-          # Neither waits for the other: a full repository needs `prune`, and its failure must not stop a backup.
           containers:
-            - name: create
+            - name: backup
               image: quorate
               imagePullPolicy: IfNotPresent
-              args: [backup, create]
+              args: [backup, run, --keep-within=24h, --keep-daily=7, --keep-weekly=4]
               envFrom:
                 - secretRef: { name: quorate-backup }
               env:
@@ -45,23 +46,6 @@ spec:
               volumeMounts:
                 - { name: key, mountPath: /etc/quorate-backup, readOnly: true }
                 - { name: certs, mountPath: /etc/quorate/certs, readOnly: true }
-            - name: prune
-              image: quorate
-              imagePullPolicy: IfNotPresent
-              args: [backup, prune, --keep-daily=7, --keep-weekly=4]
-              envFrom:
-                - secretRef: { name: quorate-backup }
-              env:
-                - { name: QUORATE_BACKUP_KEY_FILE, value: /etc/quorate-backup/repository.key }
-              resources:
-                requests: { cpu: 250m, memory: 512Mi }
-                limits: { memory: 512Mi }
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities: { drop: [ALL] }
-              volumeMounts:
-                - { name: key, mountPath: /etc/quorate-backup, readOnly: true }
           volumes:
             - name: key
               secret: { secretName: quorate-backup-key, defaultMode: 0440 }

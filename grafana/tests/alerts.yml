@@ -1295,7 +1295,35 @@ tests:
         severity: page
       exp_annotations:
         summary: 'c: the last verified backup in /late is 1d 2h 10m 0s old'
-        description: The daily backup has failed, has not run, or is still running. A restore would lose
+        description: The scheduled backup has failed, has not run, or is still running. A restore would lose
+          all later writes.
+        runbook: Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the
+          CronJob. See deploy/README.md#missing-backups.
+- name: the age at which a backup is too old follows the interval of its cluster
+  interval: 2m
+  input_series:
+  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n1", repository="/r"}
+    values: '0x40'
+  - series: quorate_backup_interval_seconds{cluster="c", node="n1"}
+    values: '900x40'
+  - series: quorate_backup_last_success_timestamp_seconds{cluster="daily", node="n1", repository="/r"}
+    values: '-86400+0x40'
+  - series: quorate_backup_interval_seconds{cluster="daily", node="n1"}
+    values: '86400x40'
+  alert_rule_test:
+  - eval_time: 60m
+    alertname: QuorateBackupTooOld
+    exp_alerts: []
+  - eval_time: 70m
+    alertname: QuorateBackupTooOld
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        repository: /r
+        severity: page
+      exp_annotations:
+        summary: 'c: the last verified backup in /r is 1h 10m 0s old'
+        description: The scheduled backup has failed, has not run, or is still running. A restore would lose
           all later writes.
         runbook: Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the
           CronJob. See deploy/README.md#missing-backups.
@@ -1321,7 +1349,7 @@ tests:
       exp_annotations:
         summary: 'c: no verified backup has been recorded'
         description: Replication does not protect against a mistaken delete or the loss of a site.
-        runbook: Schedule `quorate backup create`, or find out why it fails. See deploy/README.md#missing-backups.
+        runbook: Schedule `quorate backup run`, or find out why it fails. See deploy/README.md#missing-backups.
 - name: a nearly full storage quota and a lasting excess of a rate quota fire
   interval: 1m
   input_series:

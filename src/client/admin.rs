@@ -504,6 +504,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::Put => "the put request",
         Kind::Scan => "the scan request",
         Kind::Changes => "the poll of a feed log",
+        Kind::Snapshot => "the snapshot request",
         Kind::Usage => "the usage request",
         Kind::View => "the cluster view request",
         Kind::Status => "the status request",

@@ -12,7 +12,7 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::{Listing, ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, AddressError, HostPort, NodeId, PartitionId, TableName, WriteId};
 use quorate_protocol::wire::{
-    Decision, FailureCode, NodeStatus, RecordBackupRequest, UpdateRequest, ViewReply, WriteMode,
+    BackupStatus, Decision, FailureCode, NodeStatus, RecordBackupRequest, UpdateRequest, ViewReply, WriteMode,
 };
 
 use crate::admin::AdminClient;
@@ -175,13 +175,13 @@ impl Client {
     /// Returns a cursor over the item addresses of `table`, or of all tables if it is `None`.
     #[must_use]
     pub fn scan(&self, table: Option<&TableName>) -> Scan {
-        Scan::new(self.0.clone(), Listing::new(self.0.map().ring(), table))
+        Scan::new(&self.0, Listing::new(self.0.map().ring(), table))
     }
 
     /// Returns a cursor like [`Client::scan`] that covers only one partition.
     #[must_use]
     pub fn scan_partition(&self, partition: PartitionId, table: Option<&TableName>) -> Scan {
-        Scan::new(self.0.clone(), Listing::of_partition(self.0.map().ring(), partition, table))
+        Scan::new(&self.0, Listing::of_partition(self.0.map().ring(), partition, table))
     }
 
     /// Returns the order in which scans list the items of this cluster. It never changes.
@@ -260,15 +260,29 @@ impl Client {
     /// Withdraws the record of each verified backup for whose ID `is_corrupt` holds, so that `quorate status` and the
     /// metrics ask for a new one. Requires the same access as [`Self::record_backup`], and fails like it.
     pub async fn record_corrupt_backups(&self, is_corrupt: impl Fn(&str) -> bool) -> Result<(), ClientError> {
+        let (backups, _) = self.last_backups().await?;
+        for backup in backups.iter().filter(|backup| !backup.is_corrupt() && is_corrupt(backup.backup_id())) {
+            self.record_backup(&backup.repository, &backup.id_if_corrupt(), Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the last verified backup in `repository`, and the time between two scheduled backups.
+    pub async fn backup_schedule(&self, repository: &str) -> Result<(Option<BackupStatus>, Duration), ClientError> {
+        let name = RecordBackupRequest::new(repository, "", Duration::ZERO).repository;
+        let (backups, interval) = self.last_backups().await?;
+        Ok((backups.into_iter().find(|backup| backup.repository == name), interval.ok_or(ClientError::NoNodes)?))
+    }
+
+    /// Returns the last verified backup of each repository, and the shortest backup interval that a member reports.
+    async fn last_backups(&self) -> Result<(Vec<BackupStatus>, Option<Duration>), ClientError> {
         let readings = self.read_member_clocks().await?;
+        let interval = readings.iter().filter_map(|it| it.status.backup_interval()).min();
         let mut backups: Vec<_> = readings.into_iter().filter_map(|it| it.status.backups).flatten().collect();
         // A member can be a minute behind.
         backups.sort_by(|a, b| a.repository.cmp(&b.repository).then(b.started.cmp(&a.started)));
         backups.dedup_by(|a, b| a.repository == b.repository);
-        for backup in backups.iter().filter(|backup| is_corrupt(&backup.id)) {
-            self.record_backup(&backup.repository, &backup.id_if_corrupt(), Duration::ZERO).await?;
-        }
-        Ok(())
+        Ok((backups, interval))
     }
 
     /// Opens a connection for administrative requests to a member, sharing this client's UDP socket.

@@ -5,17 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use quorate_model::feed::{FeedCluster, FeedStore, POLL_WAIT};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore, drop_corrupt_items};
 use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_model::snapshot::{PinStore, SnapshotReader};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::Change;
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
 use quorate_protocol::wire::{
-    CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply,
-    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WritePurpose,
+    CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PinAction,
+    PinAddress, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, SnapshotRequest, UpdateReply,
+    UpdateRequest, WritePurpose,
 };
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -25,6 +28,7 @@ use crate::error::ClientError;
 use crate::request::{check_size, verify_checksums, write};
 use crate::retry::{RequestSpec, RetryingRequest, retry_delay};
 use crate::shared::ClientInner;
+use crate::snapshot;
 use crate::watch::poll_log;
 
 /// Timeout for each request of an object operation, including retries.
@@ -43,12 +47,21 @@ pub struct ClientItemStore {
     /// Overall deadline for all requests.
     deadline: Option<Instant>,
     purpose: WritePurpose,
+    /// The snapshot that all reads see.
+    snapshot: Option<Arc<SnapshotReader>>,
 }
 
 impl ClientItemStore {
     /// Creates a handle for reading and writing items through the client, with a separate timeout for each request.
     pub(crate) fn new(shared: &Arc<ClientInner>, request_timeout: Duration) -> Self {
-        Self { shared: shared.clone(), by_model: false, request_timeout, deadline: None, purpose: WritePurpose::Store }
+        Self {
+            shared: shared.clone(),
+            by_model: false,
+            request_timeout,
+            deadline: None,
+            purpose: WritePurpose::Store,
+            snapshot: None,
+        }
     }
 
     /// Creates a handle for reading and writing items. All of its requests must finish within `timeout` from now.
@@ -66,18 +79,29 @@ impl ClientItemStore {
         Self { by_model, ..self }
     }
 
+    /// Returns a store that reads a snapshot, and refuses writes.
+    pub(crate) fn at(self, snapshot: Arc<SnapshotReader>) -> Self {
+        Self { snapshot: Some(snapshot), ..self }
+    }
+
     /// Reads a page of a scan that also lists the deleted items.
     pub(crate) async fn scan_with_tombstones(&self, request: ScanRequest) -> Result<ScanReply, ClientError> {
         self.send_scan(request, RequestKind { needs_tombstones: true, ..Kind::Scan.into() }).await
     }
 
     async fn send_scan(&self, request: ScanRequest, kind: RequestKind) -> Result<ScanReply, ClientError> {
+        if let Some(snapshot) = &self.snapshot {
+            return snapshot.scan(self, request).boxed().await;
+        }
         let mut retrying = RetryingRequest::for_partition(&self.shared, request.partition, kind, self.next_timeout());
         let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
         retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await
     }
 
     fn require_writable(&self, address: &Address) -> Result<(), ClientError> {
+        if self.snapshot.is_some() {
+            return Err(ClientError::Local(Failure::new(FailureCode::BadInput, "cannot write to a snapshot")));
+        }
         if self.by_model { Ok(()) } else { Ok(address.table().require_directly_writable()?) }
     }
 
@@ -91,6 +115,9 @@ impl ItemStore for ClientItemStore {
     type Error = ClientError;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, ClientError> {
+        if let Some(snapshot) = &self.snapshot {
+            return snapshot.get(self, request).boxed().await;
+        }
         let mut retrying = RetryingRequest::new(&self.shared, &request.address, Kind::Get, None, self.next_timeout());
         let spec = RequestSpec {
             body: &request,
@@ -105,6 +132,9 @@ impl ItemStore for ClientItemStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ClientError> {
+        if let Some(snapshot) = &self.snapshot {
+            return snapshot.range(self, request).boxed().await;
+        }
         let mut retrying = RetryingRequest::new(&self.shared, &request.first, Kind::Range, None, self.next_timeout());
         let spec = RequestSpec {
             body: &request,
@@ -149,6 +179,12 @@ impl ScanStore for ClientItemStore {
     }
 }
 
+impl PinStore for ClientItemStore {
+    async fn use_pin(&self, pin: PinAddress, action: PinAction) -> Result<Bytes, ClientError> {
+        snapshot::call(&self.shared, pin.node, pin.partition, &SnapshotRequest::Pin { pin, action }).await
+    }
+}
+
 impl FeedStore for ClientItemStore {
     fn feed_cluster(&self) -> Result<FeedCluster, ClientError> {
         let view = &self.shared.map().view;
@@ -183,7 +219,10 @@ impl RegisterStore for ClientItemStore {
     ) -> Result<UpdateReply, WriteError<ClientError>> {
         check_size(request).map_err(WriteError::NotApplied)?;
         // An unknown item belongs to no object, and fails backups until it is deleted.
-        if !matches!(request.change, Change::Delete) || require_known(&request.address).is_ok() {
+        if self.snapshot.is_some()
+            || !matches!(request.change, Change::Delete)
+            || require_known(&request.address).is_ok()
+        {
             self.require_writable(&request.address).map_err(WriteError::NotApplied)?;
         }
         let kind = RequestKind { attempt, receipt_key: request.receipt_key, ..Kind::Update.into() };
@@ -257,7 +296,7 @@ impl TimedItemStore for ClientItemStore {
 impl SpawningStore for ClientItemStore {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed tasks share one instance of Tokio's task harness.
-        tokio::spawn(futures_util::FutureExt::boxed(task));
+        tokio::spawn(task.boxed());
     }
 
     fn executor_id(&self) -> u64 {

@@ -157,6 +157,7 @@ mod scan;
 mod seeds;
 mod set;
 mod shared;
+mod snapshot;
 mod tables;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
@@ -198,6 +199,7 @@ pub use restore::{RegisterOutcome, RestoreRun};
 pub use row::{CellPut, Cells, CellsPage, Row};
 pub use scan::Scan;
 pub use set::{SetEntry, ValueSet};
+pub use snapshot::Snapshot;
 pub use tables::{ClusterUsage, TableAdmin, TableChangeResult};
 pub use touch::Touch;
 pub use versions::{Context, Value, Versions, WriteResult};

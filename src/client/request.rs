@@ -105,7 +105,7 @@ pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
 }
 
 impl From<GetReply> for Versions {
-    /// Converts the item of an [`ItemChange`](crate::ItemChange), whose checksums the client has verified.
+    /// Converts the item of an [`ItemChange`](crate::ItemChange) or a store, whose checksums the client has verified.
     fn from(reply: GetReply) -> Self {
         to_versions_unchecked(reply)
     }

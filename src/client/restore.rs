@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_model::registers::{RecentDeletes, is_held_lock};
+use quorate_protocol::register::Revision;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Address, Hlc, WallTime, WriteId};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -58,7 +59,8 @@ impl Client {
     /// Returns whether the purge horizon of any member has reached `revision`, which the caller has just read.
     ///
     /// Concurrent callers share one reading.
-    async fn is_purged(&self, revision: Hlc) -> Result<bool, ClientError> {
+    pub async fn is_purged(&self, revision: Revision) -> Result<bool, ClientError> {
+        let revision = Hlc::from_bits(revision.as_u64());
         let called = Instant::now();
         let mut latest = self.0.purge_horizon.lock().await;
         if let Some((read_at, horizon)) = *latest {
@@ -157,7 +159,7 @@ async fn write_unless<'a>(
             // the run, that can look like a recent delete.
             let deleted = current.revision().filter(|_| matches!(outcome, RegisterOutcome::Deleted));
             match deleted {
-                Some(revision) if client.is_purged(Hlc::from_bits(revision.as_u64())).await? => {}
+                Some(revision) if client.is_purged(revision).await? => {}
                 _ => return Ok(outcome),
             }
         }

@@ -23,13 +23,17 @@ use crate::shared::ClientInner;
 /// A cursor over the addresses (table, key and sort key) of stored items. Call [`next`](Scan::next) until it returns
 /// `None`.
 pub struct Scan {
-    shared: Arc<ClientInner>,
+    store: ClientItemStore,
     listing: Listing,
 }
 
 impl Scan {
-    pub(crate) const fn new(shared: Arc<ClientInner>, listing: Listing) -> Self {
-        Self { shared, listing }
+    pub(crate) fn new(shared: &Arc<ClientInner>, listing: Listing) -> Self {
+        Self::of_store(ClientItemStore::new(shared, shared.timeouts.request), listing)
+    }
+
+    pub(crate) const fn of_store(store: ClientItemStore, listing: Listing) -> Self {
+        Self { store, listing }
     }
 
     /// Returns the number of partitions that have not been fully listed, for progress reporting.
@@ -64,7 +68,7 @@ impl Scan {
                 ListingStep::End => return Ok(None),
                 ListingStep::Fetch(request) => request,
             };
-            let store = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
+            let store = &self.store;
             let pages =
                 fetch_pages(self.listing.with_read_ahead(request), |request| store.scan_with_tombstones(request))
                     .await?;

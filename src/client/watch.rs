@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::feed::{Watch, WatchCursor, WatchError, WatchStart};
-use quorate_protocol::types::{PartitionId, TableName};
+use quorate_protocol::types::{NodeId, PartitionId, TableName};
 use quorate_protocol::wire::{ChangesReply, ChangesRequest, Kind, WireError};
 use quorate_transport::CallError;
 use tokio::time::{Instant, timeout_at};
@@ -109,20 +109,11 @@ pub(crate) async fn poll_log(
     request: &ChangesRequest,
     timeout: Duration,
 ) -> Result<ChangesReply, ClientError> {
-    let no_response = |attempts, timeout, last| {
-        let what = request_name(Kind::Changes);
-        ClientError::NoResponse { what, timeout, attempts, last, write_id: None }
-    };
-    let route = wait_for_route(shared, request, Instant::now() + timeout).await;
-    let Candidate { node, connection, .. } = route.map_err(|reason| no_response(0, timeout, reason))?;
-    let node = || node.name.clone();
+    // Shard `s` has partition `s`, so this selects its port.
+    let route = wait_for_route(shared, Kind::Changes, request.node, PartitionId::new(request.shard), timeout).await?;
     let timeout = request.wait() + timeout;
-    let frame = match connection.long_poll(shared.map().layout_id(), request, timeout).await {
-        Ok(frame) => frame,
-        Err(CallError::Rejected(failure)) => return Err(ClientError::Rejected { node: node(), failure }),
-        Err(CallError::Malformed(source)) => return Err(ClientError::Malformed { node: node(), source }),
-        Err(error) => return Err(no_response(1, timeout, format!("{}: {error}", node()))),
-    };
+    let frame = route.connection.long_poll(shared.map().layout_id(), request, timeout).await;
+    let frame = frame.map_err(|error| call_error(Kind::Changes, &route, timeout, error))?;
     if shared.map().is_stale(&frame.header) {
         shared.spawn_refresh();
     }
@@ -130,22 +121,36 @@ pub(crate) async fn poll_log(
         Some(Kind::ChangesReply) => ChangesReply::decode(frame.body),
         _ => Err(WireError::Field { what: "reply kind", found: frame.header.kind.into() }),
     };
-    reply.map_err(|source| ClientError::Malformed { node: node(), source })
+    reply.map_err(|source| ClientError::Malformed { node: route.node.name.clone(), source })
 }
 
-/// Returns a connection for a poll, or the reason why there was none until `deadline`.
-async fn wait_for_route(
+/// Converts the error of a request that was sent once.
+pub(crate) fn call_error(kind: Kind, route: &Candidate, timeout: Duration, error: CallError) -> ClientError {
+    let node = route.node.name.clone();
+    match error {
+        CallError::Rejected(failure) => ClientError::Rejected { node, failure },
+        CallError::Malformed(source) => ClientError::Malformed { node, source },
+        error => {
+            let last = format!("{node}: {error}");
+            ClientError::NoResponse { what: request_name(kind), timeout, attempts: 1, last, write_id: None }
+        }
+    }
+}
+
+/// Returns a connection to the shard of `target` that has `partition`, or else to a member that can forward to it.
+pub(crate) async fn wait_for_route(
     shared: &Arc<ClientInner>,
-    request: &ChangesRequest,
-    deadline: Instant,
-) -> Result<Candidate, String> {
-    // Shard `s` has partition `s`, so this selects its port.
-    let partition = PartitionId::new(request.shard);
+    kind: Kind,
+    target: NodeId,
+    partition: PartitionId,
+    timeout: Duration,
+) -> Result<Candidate, ClientError> {
+    let deadline = Instant::now() + timeout;
     loop {
         let mut changed = pin!(shared.changed.notified());
         changed.as_mut().enable();
         let map = shared.map();
-        let member = map.node(request.node);
+        let member = map.node(target);
         if member.is_none() {
             shared.spawn_refresh();
         }
@@ -160,8 +165,15 @@ async fn wait_for_route(
             },
         };
         if Instant::now() >= deadline {
-            let unknown = || format!("no member is reachable that could forward to node {}", request.node);
-            return Err(member.map_or_else(unknown, |node| node.down_reason(partition)));
+            let unknown = || format!("no member is reachable that could forward to node {target}");
+            let last = member.map_or_else(unknown, |node| node.down_reason(partition));
+            return Err(ClientError::NoResponse {
+                what: request_name(kind),
+                timeout,
+                attempts: 0,
+                last,
+                write_id: None,
+            });
         }
         timeout_at(deadline.min(Instant::now() + interval), changed).await.unwrap_or_default();
     }

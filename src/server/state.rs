@@ -348,9 +348,10 @@ impl NodeShared {
     }
 
     fn poll_space(&self, monitor: &DiskSpaceMonitor, input: fn(DiskLevel, DiskSpace) -> ShardInput) -> DiskSpace {
-        let before = monitor.last().level;
+        let before = monitor.last();
         let DiskMeasurement { level, space, .. } = monitor.measure();
-        if self.view().is_some() && level.max(before) > DiskLevel::Normal {
+        let is_plentiful = level.max(before.level) == DiskLevel::Normal && space.is_ample() && before.space.is_ample();
+        if self.view().is_some() && !is_plentiful {
             self.inboxes.iter().for_each(|inbox| inbox.push(input(level, space)));
         }
         space
@@ -670,7 +671,10 @@ impl NodeShared {
                 PartitionCopy {
                     partition,
                     bytes: sizes.get(&partition).copied().unwrap_or_default(),
-                    role: role_name(moving.map_or(ReplicaRole::Owner, |movement| movement.role)).to_owned(),
+                    role: match moving {
+                        Some(movement) if movement.is_pinned => "pinned".to_owned(),
+                        _ => role_name(moving.map_or(ReplicaRole::Owner, |movement| movement.role)).to_owned(),
+                    },
                     unverified: report.unverified_partitions.contains(&partition)
                         || report.replicas.majority_losses.contains(&partition),
                     is_moving: moving.is_some(),

@@ -199,7 +199,7 @@ pub enum Anomaly {
 }
 
 /// The consistency checker's record of one write: the request, when it was acknowledged and which write replaced it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Entry {
     write: Write,
     /// The time at which the write was acknowledged, or `NEVER`.
@@ -231,7 +231,7 @@ impl Entry {
 }
 
 /// A consistency checker for one item, which records the writes that clients sent and validates reads against them.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ItemHistory {
     policy: Policy,
     entries: Vec<Entry>,

@@ -21,7 +21,7 @@ pub enum TouchOutcome {
     Absent,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Touch {
     began: u64,
     expires_at: u64,

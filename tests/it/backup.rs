@@ -44,7 +44,7 @@ fn second_backup_transfers_only_changes() {
     assert_same(&source.contents(), &before);
 }
 
-fn list_chunks(site: &Site) -> Vec<Address> {
+pub(crate) fn list_chunks(site: &Site) -> Vec<Address> {
     let (runtime, options) = (runtime(), ClientOptions::new(site.cluster.addresses(), site.cluster.credentials("ops")));
     let admin = runtime.block_on(Client::connect(options)).expect("failed to connect");
     let mut scan = admin.scan(Some(&TableName::new("quorate.object-chunks".into()).expect("the name is valid")));
@@ -52,11 +52,11 @@ fn list_chunks(site: &Site) -> Vec<Address> {
 }
 
 /// Deletes chunks with handcrafted frames, because the client refuses to write to their table.
-async fn delete_chunks(site: &Site, chunks: Vec<Address>) {
+pub(crate) async fn delete_chunks(site: &Site, chunks: Vec<Address>) {
     let (credentials, control) = (site.cluster.credentials("ops"), site.cluster.address(0));
     let shard = (control.ip(), control.port() + 1).into();
     let mut connection = RawConnection::connect(&credentials, shard).await.expect("failed to connect");
-    let quorum = QuorumOptions { r: 1, w: 1, strictness: Strictness::Strict };
+    let quorum = QuorumOptions { r: 0, w: 0, strictness: Strictness::Strict };
     for write in chunks.into_iter().zip((1..).map(WriteId::new)) {
         let request = quorum.put(write, WriteMode::DeleteCurrent, ("".into(), Expiry::NEVER), "".into());
         connection.send(&frame(Kind::Put, 1, request.to_body())).await;
@@ -67,7 +67,7 @@ async fn delete_chunks(site: &Site, chunks: Vec<Address>) {
 /// The old chunks are deleted at once, as the garbage collector would delete them during a long backup.
 #[test]
 #[ignore = "system"]
-fn object_overwritten_during_backup_is_whole() {
+fn objects_overwritten_during_a_backup_are_saved_as_they_were() {
     const OBJECTS: u64 = 12;
     let (source, store) = (Site::small(), Site::small());
     let repository = store.host_repository("r");
@@ -94,7 +94,7 @@ fn object_overwritten_during_backup_is_whole() {
         let found = source.s3.request("GET", &format!("/restored/{object}"), None, &[]).expect(200).body;
         (0..2).find(|generation| found == content(object, *generation))
     });
-    assert_eq!(generations.collect::<BTreeSet<_>>(), [Some(0), Some(1)].into());
+    assert_eq!(generations.collect::<BTreeSet<_>>(), [Some(0)].into());
 }
 
 #[test]

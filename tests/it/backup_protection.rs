@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime};
 use serde_json::json;
 
 use crate::backup_repository::{flip_bit, write_and_back_up};
+use crate::backup_schedule::advance_to_day;
+use crate::backup_status::record;
 use crate::clock_skew::clock_shim;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
 use crate::support::command::shell;
@@ -112,8 +114,8 @@ fn restore_with_read_only_credentials_warns_and_succeeds() {
 
 #[test]
 #[ignore = "system"]
-fn seven_backups_read_every_file_again_and_each_about_a_seventh() {
-    let source = Site::start(1, 8);
+fn seven_daily_backups_read_every_file_again_and_each_a_part() {
+    let mut source = Site::start(1, 8);
     let store = Site::small();
     let repository = store.host_repository("r");
     source.fill("t", 0..1000, 0);
@@ -123,7 +125,8 @@ fn seven_backups_read_every_file_again_and_each_about_a_seventh() {
     let paths = store.hosted_files("r/data/").into_iter().map(|file| format!("/store/{file}"));
     let sizes: BTreeMap<_, _> = paths.map(|path| (path.clone(), size(&path))).collect();
     let mut unread: BTreeSet<_> = sizes.keys().cloned().collect();
-    let percentages = [(); 7].map(|()| {
+    let percentages = [1, 2, 3, 4, 5, 6, 7].map(|day| {
+        advance_to_day(&mut source, day);
         let mut bytes = 0;
         for line in ["create", "prune --keep-last 1"] {
             repository.proxied(source.backup(&repository, line)).run_until(0, |request| {
@@ -137,13 +140,14 @@ fn seven_backups_read_every_file_again_and_each_about_a_seventh() {
     });
     println!("percent of the repository that each run read: {percentages:?}");
     assert_eq!(unread, BTreeSet::new());
-    assert!(percentages.iter().sum::<usize>() < 110 && percentages.iter().all(|it| *it < 30), "{percentages:?}");
+    assert!(percentages.iter().sum::<usize>() < 110 && percentages.iter().all(|it| *it < 50), "{percentages:?}");
 }
 
 #[test]
 #[ignore = "system"]
-fn corrupt_file_is_replaced_within_seven_backups_or_at_once_if_known() {
-    let source = Site::small();
+fn corrupt_file_is_replaced_within_a_week_or_at_once_if_known() {
+    let mut source = Site::small();
+    let mut day = 0;
     source.fill("t", 0..20, 0);
     source.put_object("photos/large", &random_bytes(0, LARGE_OBJECT_BYTES));
     for (kind, is_known) in [(".data", false), (".blob", false), (".data", true), (".blob", true)] {
@@ -154,6 +158,10 @@ fn corrupt_file_is_replaced_within_seven_backups_or_at_once_if_known() {
             repository.command("verify --read-data").run().expect_code(1);
         }
         for _ in 0..if is_known { 1 } else { 7 } {
+            if !is_known {
+                day += 1;
+                advance_to_day(&mut source, day);
+            }
             source.create(&repository);
         }
         repository.run("verify latest --read-data");
@@ -237,16 +245,16 @@ fn prune_keeps_the_older_files_that_a_corrupt_manifest_may_need() {
     repository.run(&format!("verify {incremental} --read-data"));
 }
 
-/// Runs the commands of the packaged service against a server that holds `capacity` files. Returns their success.
+/// Runs the command of the packaged service, a day after the last backup, against a server that holds `capacity` files.
+/// Returns whether it has succeeded.
 fn run_service(source: &Site, store: &Site, repository: &Repository, capacity: usize, prune_options: &str) -> bool {
     let unit = fs::read_to_string("deploy/systemd/quorate-backup.service").expect("failed to read the unit");
-    unit.lines().filter_map(|line| line.strip_prefix("ExecStart=")?.split_once("/usr/bin/quorate backup ")).all(
-        |(prefix, line)| {
-            let line = line.replace(" $CREATE_OPTIONS", "").replace("$PRUNE_OPTIONS", prune_options);
-            let is_refused = |request: &S3Request| request.uploads("/") && store.hosted_files("r/").len() >= capacity;
-            repository.proxied(source.backup(repository, &line)).deny(is_refused).0 == Some(0) || prefix == "-"
-        },
-    )
+    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/quorate backup "));
+    let line = line.expect("the unit has a command").replace("$CREATE_OPTIONS", "--failure-delay 0s");
+    record(&source.cluster, "ops", "s3://store/r", "old", 24).expect("failed to record a backup");
+    let is_refused = |request: &S3Request| request.uploads("/") && store.hosted_files("r/").len() >= capacity;
+    let command = source.backup(repository, &line.replace("$PRUNE_OPTIONS", prune_options));
+    repository.proxied(command).deny(is_refused).0 == Some(0)
 }
 
 #[test]
@@ -273,6 +281,7 @@ fn full_repository_recovers_under_the_packaged_service() {
         run("--keep-last 9")
     });
     assert_eq!(successes.count(), 2);
+    assert!(!run("--keep-last 1"));
     assert!(run("--keep-last 1"));
     repository.assert_restores(&source);
 }
@@ -314,13 +323,48 @@ fn backup_of_another_repository_with_the_same_key_does_not_count() {
     run(&format!("cp -r other/backups '{release}/repository/backups' '{release}/repository/data' repository"));
     repository.assert_restores(&source);
     assert_eq!(repository.command("list --json").run().expect_code(1).json().as_array().unwrap().len(), 1);
-    repository.command("prune --keep-last 1").run().expect_code(1).expect_stderr(&["another repository"]);
-    repository.command("init --recover").run().expect_code(1).expect_stderr(&["several repositories"]);
+    for line in ["list", "prune --keep-last 1"] {
+        let refused = repository.command(line).run().expect_code(1).expect_stderr(&["another repository"]);
+        assert!(!refused.stderr.contains("--recover"), "{refused}");
+    }
+    let refuse =
+        |reasons: &[&str]| drop(repository.command("init --recover").run().expect_code(1).expect_stderr(reasons));
+    run(&format!("mv repository/backups/{own} ."));
+    refuse(&["is intact"]);
+    run(&format!("mv {own} repository/backups; rm repository/config.json"));
+    refuse(&["several repositories", &own]);
 
-    run("for file in other/backups/*; do rm repository/${file#other/}; done; rm repository/config.json");
+    // The backups of 0.2 are from another cluster. They can be recovered only by themselves.
+    run("for file in other/backups/*; do rm repository/${file#other/}; done");
+    refuse(&["several repositories", &own]);
+    run(&format!("mv repository/backups/{own} ."));
     repository.run("init --recover");
-    assert_eq!(repository.ids().len(), 3);
+    assert_eq!(repository.ids().len(), 2);
     repository.run("verify --read-data");
+}
+
+#[test]
+#[ignore = "system"]
+fn recovery_neither_changes_the_key_nor_turns_encryption_off() {
+    let source = Site::small();
+    let repository = Repository::local();
+    let own = write_and_back_up(&source, &repository, 0);
+    let location = repository.path("").display().to_string();
+    for (options, key) in [("--no-encryption", ""), ("--key-file other.key", " --key-file other.key")] {
+        let other = Repository::at("repository");
+        other.run(&format!("init {options}"));
+        let created = id(&source.backup(&other, &format!("create --json{key}")).run().expect_code(0).json());
+        let planted = format!("backups/{created}");
+        fs::copy(other.path(&planted), repository.path(&planted)).unwrap();
+        let recover = || other.command(&format!("init {location} --recover {options}")).run().expect_code(1);
+        recover();
+        fs::remove_file(repository.path("config.json")).unwrap();
+        recover().expect_stderr(&[&own]);
+
+        fs::remove_file(repository.path(&planted)).unwrap();
+        assert!(repository.run("init --recover").text().contains(&own));
+    }
+    repository.assert_restores(&source);
 }
 
 #[test]

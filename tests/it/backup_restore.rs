@@ -1,15 +1,19 @@
 //! `quorate backup restore`, into empty and into live clusters.
 
 use quorate_backup::{
-    BackupKey, Cluster, Defects, ExistingPolicy, Location, Progress, RestoreOptions, RestorePlan, RestoreStats,
+    BackupKey, Cluster, Collection, Defects, ExistingPolicy, Location, Progress, RestoreOptions, RestorePlan,
+    RestoreStats, Selection,
 };
 use quorate_client::{Address, Client, ClientOptions, wall_clock_now};
 use quorate_model::objects::{
-    BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule, PublicReadPolicy,
+    BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule, ObjectLabels, ObjectName,
+    PublicReadPolicy,
 };
+use quorate_protocol::types::TableName;
+use serde_json::json;
 
 use crate::clock_skew::{clock_shim, set_clock};
-use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
+use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::CliCommand;
 use crate::support::process::Signal;
@@ -424,21 +428,81 @@ fn restore_is_refused_if_a_table_gets_data_or_settings_after_the_plan() {
 
 #[test]
 #[ignore = "system"]
-fn skipping_restore_keeps_the_delete_of_an_object_but_ignores_a_failed_write() {
+fn skipping_restore_keeps_the_deletes_of_objects_but_ignores_failed_writes() {
     let site = Site::small();
     let repository = Repository::local();
-    site.put_object("photos/deleted", b"saved");
-    site.put_object("photos/lost", b"saved");
+    let deleted = ["photos/existing", "photos/rewritten", "photos/absent", "gone/a"];
+    for path in deleted.into_iter().chain(["photos/lost"]) {
+        site.put_object(path, &random_bytes(0, 50_000));
+    }
+    let runtime = runtime();
+    let objects = site.cluster.client(&runtime).objects();
+    let bucket = BucketName::new("photos").unwrap();
+    let set_cors = |rules| {
+        let edit = |config: &mut BucketConfig| config.cors = vec![CorsRule::default(); rules];
+        runtime.block_on(objects.configure_bucket(&bucket, edit)).unwrap();
+    };
+    set_cors(1);
     site.create(&repository);
-    site.run("object rm photos/lost");
+    set_cors(0);
+    for path in ["photos/rewritten", "photos/absent", "photos/lost", "gone/a"] {
+        site.run(&format!("object rm {path}"));
+    }
     let stats = restore_with_interference(&site, &repository, || {
-        site.run("object rm photos/deleted");
+        site.put_object("photos/rewritten", b"new");
+        for path in deleted.into_iter().chain(["gone"]) {
+            site.s3.request("DELETE", &format!("/{path}"), None, b"").expect(204);
+        }
+        set_cors(2);
+        set_cors(0);
         site.s3.request_with("PUT", "/photos/lost", Some(("if-match", "\"other\"")), b"new").expect(404);
+        let name = ObjectName::new("lost").unwrap();
+        let upload = runtime.block_on(objects.create_upload((&bucket, &name), ObjectLabels::default(), "")).unwrap();
+        runtime.block_on(objects.abort(&bucket, &name, upload)).unwrap();
     });
     let stats = stats.unwrap();
-    assert_eq!((stats.restored, stats.concurrent), (1, 1));
-    site.s3.request("GET", "/photos/deleted", None, b"").expect(404);
-    assert_eq!(site.run("object get photos/lost").stdout, b"saved");
+    assert_eq!((stats.restored, stats.concurrent), (1, 4));
+    for path in deleted.into_iter().chain(["gone"]) {
+        site.s3.request("GET", &format!("/{path}"), None, b"").expect(404);
+    }
+    assert!(site.run("object get photos/lost").stdout == random_bytes(0, 50_000));
+    assert!(runtime.block_on(objects.bucket_config(&bucket)).unwrap().1.is_default());
+    assert_counts(&site.restore(&repository, "latest --existing skip"), &[("restored", 4), ("concurrent", 0)]);
+}
+
+#[test]
+#[ignore = "system"]
+fn plan_names_missing_items_and_refuses_to_delete_them() {
+    let site = Site::small();
+    let repository = Repository::local();
+    site.run("put k v --table unreadable");
+    site.run("put k v --table intact");
+    let first = id(&site.create(&repository));
+    let runtime = runtime();
+    let client = site.cluster.client(&runtime);
+    let progress = Progress::default();
+    let cluster = Cluster::new(&client, &progress, None, DEADLINE);
+    let key = BackupKey::load(&repository.dir.path().join("backup.key")).unwrap();
+    let opened = quorate_backup::Repository::open(Location::Directory(repository.path("")), Some(key));
+    let opened = runtime.block_on(opened).unwrap();
+    for (table, count, is_refused) in [("unreadable", 1, true), ("intact", 1, false), ("intact", 2, true)] {
+        let mut backup = runtime.block_on(opened.latest(&mut Defects::default())).unwrap().unwrap();
+        let item = json!({ "collection": "table unreadable", "name": "other", "reason": "", "last_backup": backup.id });
+        backup.missing = serde_json::from_value(json!({ "count": count, "listed": [item], "kept": [] })).unwrap();
+        let source = Collection::Table(TableName::new(table.into()).unwrap());
+        let options = RestoreOptions {
+            selection: Some(Selection { target: source.clone(), source, key: None }),
+            existing: ExistingPolicy::Replace,
+            delete_others: true,
+            partial: false,
+            exact_bucket_config: false,
+        };
+        let error = runtime.block_on(RestorePlan::new(&cluster, &opened, backup, options)).err();
+        assert_eq!(error.map(|it| it.to_string().contains("--delete-others")), is_refused.then_some(true));
+        assert_eq!(progress.take_warnings().iter().any(|it| it.contains(&first)), table == "unreadable");
+    }
+    let plan = site.backup(&repository, "restore latest --existing skip --dry-run").run().expect_code(0).text();
+    assert!(plan.contains("is a snapshot of"), "{plan}");
 }
 
 #[test]

@@ -31,6 +31,7 @@ const NEGLECT: &[FindingKind] = &[
     CredentialsExpiring,
     BackupStale,
     BackupCorrupt,
+    BackupDegraded,
     RebalancePaused,
     S3WithoutTls,
     DynamoDbWithoutTls,
@@ -234,10 +235,10 @@ fn expiring_certificates_and_other_neglect_are_reported() {
     }
     cluster.launch();
     record(&cluster, "ops", "/stale", "first", 30).unwrap();
+    record(&cluster, "ops", "/degraded", "third (snapshot) (incomplete)", 0).unwrap();
     record(&cluster, "ops", "/broken", "second (corrupt)", 0).unwrap();
-    for line in
-        ["access token add billing --expires 1d", "cluster pause", "cluster set read_quorum=1 --allow-stale-reads"]
-    {
+    let settings = "cluster set read_quorum=1 backup_interval=1d --allow-stale-reads";
+    for line in ["access token add billing --expires 1d", "cluster pause", settings] {
         admin(&cluster, line).run().expect_code(0);
     }
     cluster.nodes[1].set_env("QUORATE_STORAGE_DISK_RESERVE", "1024 GiB");

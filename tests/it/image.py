@@ -115,7 +115,7 @@ def probe_by_pod_address(engine):
 
 
 def check_backup_cron_job(kubelet, dev):
-    """Runs the containers of the CronJob, with the development cluster `dev` as the S3 server."""
+    """Runs the container of the CronJob, with the development cluster `dev` as the S3 server."""
     roots = "/etc/ssl/certs/ca-certificates.crt"
     assert ssl.create_default_context(cafile=kubelet.engine.root + roots).get_ca_certs()
     # The first object creates the bucket.

@@ -269,8 +269,7 @@ class Kubelet:
 
     def run_cron_job(self):
         spec = self.all("CronJob")[0]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-        for container in spec["containers"]:
-            self.start_pod("backup", spec | {"containers": [container]}).finish()
+        self.start_pod("backup", spec).finish()
 
     def start_cli(self, line):
         profile = "/etc/quorate/certs/admin.toml"

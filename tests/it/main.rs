@@ -71,6 +71,7 @@
 //! | `http_fairness` | Isolation from idle connections and stalled uploads over HTTP |
 //! | `startup_errors`, `bad_peers`, `bad_requests` | Invalid files, misbehaving peers and invalid HTTP requests |
 //! | `audit` | The audit log and `quorate audit` |
+//! | `backup_schedule` | `backup run`, retention by age, and undoing a mistake with `restore --before` |
 //! | `backup_status` | The age of the last verified backup in status reports and metrics |
 //! | `cert_rotation` | Expired, renewed, revoked and invalid certificates |
 //! | `file_permissions` | Ownership and modes of files, and escaping of terminal output |
@@ -104,6 +105,7 @@ mod backup_protection;
 mod backup_real_data;
 mod backup_repository;
 mod backup_restore;
+mod backup_schedule;
 mod backup_status;
 mod backup_unknown;
 mod bad_peers;
@@ -179,6 +181,7 @@ mod settings;
 mod sim_command;
 mod sites;
 mod slow_peer;
+mod snapshots;
 mod startup_errors;
 mod status_output;
 mod systemd_units;

@@ -184,7 +184,7 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     let mut cluster = start_with_all_apis();
     let dynamodb = cluster.dynamodb_clients("reports", "read dynamodb:*");
     let s3 = crate::access_web::s3_client(&cluster, "app");
-    crate::backup_status::record(&cluster, "ops", "/backups", "first", 1).unwrap();
+    crate::backup_status::record(&cluster, "ops", "/backups", "first (snapshot)", 0).unwrap();
     crate::formats::admin(&cluster, "quota set table:carts 1GiB").run().expect_code(0);
     let http_clients = cluster.http_clients();
     let prometheus = Prometheus::start(&cluster);

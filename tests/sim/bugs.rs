@@ -137,11 +137,18 @@ pub enum SimBug {
     IgnoreDistance,
     /// Violates I36 (congestion is not failure): links send all small frames in order, and report no backlog of them.
     QueueLateFrames,
+    /// Violates I43 (a snapshot is one instant): a backup reads one holder of each partition instead of a quorum.
+    ReadOneHolder,
+    /// Violates I43 (a snapshot is one instant): a backup drops the intents of committed transactions too.
+    DropAllIntents,
+    /// Violates I43 (a snapshot is one instant): a backup reuses an item by its hash although a committed transaction
+    /// lists it.
+    ReuseListedItems,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 51] = [
+    const HARNESS_BUGS: [Self; 54] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -193,6 +200,9 @@ impl SimBug {
         Self::CommitBeforeFileFsync,
         Self::IgnoreDistance,
         Self::QueueLateFrames,
+        Self::ReadOneHolder,
+        Self::DropAllIntents,
+        Self::ReuseListedItems,
     ];
 
     /// Returns all bugs that can be injected.

@@ -83,7 +83,7 @@ pub(crate) struct SimFiles {
     /// The key hashes whose items a scrub has split between two pages, so that it has spared their files.
     pub(crate) split_hashes: BTreeSet<u64>,
     /// The first row that was found without its file, although no fault explains that.
-    violation: Option<String>,
+    violation: Option<(Checker, String)>,
 }
 
 impl SimFiles {
@@ -111,8 +111,21 @@ impl SimFiles {
         let files = row.files().filter_map(|file| original((partition, file.name))).collect();
         match row.read(&mut MemoryChunkDir { files, is_failing: false }, partition) {
             Ok(record) => drop(self.records.insert(stored.clone(), record)),
-            Err(error) => drop(self.violation.get_or_insert(format!("committed a row whose {error}"))),
+            Err(error) => _ = self.violation.get_or_insert((Checker::Files, format!("committed a row whose {error}"))),
         }
+    }
+
+    /// Checks that a row which a shard reads from a pin has its files: I44 (pins keep their data).
+    pub(crate) fn check_pinned(&mut self, partition: PartitionId, key: &[u8], stored: &Bytes) {
+        if let Some(name) = names(key, stored).find(|name| self.is_missing(&(partition, *name))) {
+            self.violation
+                .get_or_insert((Checker::Pins, format!("has unlinked the pinned file {name} in {partition}")));
+        }
+    }
+
+    /// Returns whether a file is neither present nor known to be corrupt.
+    fn is_missing(&self, at: &(PartitionId, FileName)) -> bool {
+        !self.dir.files.contains_key(at) && !self.corrupt.contains_key(at)
     }
 
     /// Returns the record that was committed as `stored`.
@@ -169,14 +182,14 @@ impl SimDisk {
     /// Returns the files that a durable or committed row names, but that are neither present nor known to be corrupt.
     fn missing_files(&self, partition: PartitionId) -> Vec<(PartitionId, FileName)> {
         let named = self.recoverable_items(partition).flat_map(|(key, stored)| names(key, stored));
-        let is_missing = |at: &_| !self.files.dir.files.contains_key(at) && !self.files.corrupt.contains_key(at);
-        named.map(|name| (partition, name)).filter(is_missing).collect()
+        named.map(|name| (partition, name)).filter(|at| self.files.is_missing(at)).collect()
     }
 
     /// Checks that no row of `partition` that a crash could leave lacks a file.
     pub(crate) fn check_files(&mut self, partition: PartitionId) {
         if let Some((_, name)) = self.missing_files(partition).first() {
-            self.files.violation.get_or_insert(format!("has a row in {partition} without its file {name}"));
+            let message = format!("has a row in {partition} without its file {name}");
+            self.files.violation.get_or_insert((Checker::Files, message));
         }
     }
 
@@ -193,8 +206,8 @@ fn names(key: &[u8], stored: &[u8]) -> impl Iterator<Item = FileName> + use<> {
 
 /// Reports a row that a node's disk has found without its file.
 pub(crate) fn report_missing_file(sim: &mut SimCluster, node_idx: u16) {
-    if let Some(violation) = sim.nodes[usize::from(node_idx)].disk.files.violation.take() {
-        sim.report_violation(Checker::Files, format!("n{} {violation}", node_idx + 1));
+    if let Some((checker, violation)) = sim.nodes[usize::from(node_idx)].disk.files.violation.take() {
+        sim.report_violation(checker, format!("n{} {violation}", node_idx + 1));
     }
 }
 

@@ -24,6 +24,7 @@ use crate::checkers::feed::FeedHistory;
 use crate::checkers::history::{ClockRange, ItemHistory};
 use crate::checkers::oracle::Oracle;
 use crate::checkers::registers::ProposalOracle;
+use crate::checkers::snapshots::RegisterWrites;
 use crate::checkers::violation::{Checker, Violation};
 use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
@@ -83,6 +84,7 @@ pub(crate) struct SimCluster {
     pub(crate) proposals: ProposalOracle,
     pub(crate) violation: Option<Violation>,
     pub(crate) client_history: ClientHistory,
+    pub(crate) register_writes: RegisterWrites,
     pub(crate) stats: SimStats,
     pub(crate) phase: RunPhase,
     pub(crate) recent_events: VecDeque<(u64, String)>,
@@ -162,6 +164,7 @@ impl SimCluster {
             proposals: ProposalOracle::default(),
             violation: None,
             client_history: ClientHistory::default(),
+            register_writes: RegisterWrites::default(),
             stats: SimStats::default(),
             phase: RunPhase::Load,
             recent_events: VecDeque::new(),

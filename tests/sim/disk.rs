@@ -13,6 +13,8 @@
 //!
 //! Odd-numbered partitions delete trimmed recent-writes log entries in groups, as the real store does, so a restarted
 //! process finds some of those entries again.
+//!
+//! A pin is a copy of the committed data. It shares the faults of the live records, and ends with its process.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::ops::{Bound, RangeBounds};
@@ -22,8 +24,8 @@ use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
     Batch, Damage, DigestCodec, DigestRange, DueIndex, FeedRange, FeedRowId, FeedSeek, FileJob, FileRow, FileTask,
     HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, MapCursor, Mutation, PartitionImage,
-    RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow,
-    hint_prefix, is_in_hints_family, log_entry_sequence, replica_config_key, verified_header,
+    PinId, PinnedRead, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage,
+    StoredFeedRow, hint_prefix, is_in_hints_family, log_entry_sequence, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
@@ -74,6 +76,8 @@ pub(crate) struct SimDisk {
     durable: PartitionData,
     pub(crate) files: SimFiles,
     pub(crate) bad_blocks: BadBlocks,
+    /// The pins of each shard, without the partitions whose storage has been replaced since.
+    pins: BTreeMap<(u16, PinId), PartitionData>,
     /// The number of hints of both kinds that the storage has given up, and that the running process may still count.
     pub(crate) discarded_hints: u64,
     /// The shards that have learned of the latest of those losses.
@@ -130,15 +134,16 @@ const HEADER_CACHED_CHANCE: u32 = 400_000;
 
 /// An asynchronous disk read that has not completed yet.
 #[derive(Debug)]
-pub(crate) struct PendingRead {
-    request: DiskRead,
-    /// The result, if the read was executed as soon as it was requested.
-    early_result: Option<ShardInput>,
+pub(crate) enum PendingRead {
+    /// A read that is executed when it completes.
+    Queued(DiskRead),
+    /// A read that was executed as soon as it was requested.
+    Done(ShardInput),
 }
 
 /// A read request from a shard to the simulated disk.
 #[derive(Debug)]
-enum DiskRead {
+pub(crate) enum DiskRead {
     /// A point lookup of one stored item.
     Read(ReadId, PartitionId, ItemKey),
     /// A request for one page of a partition's item keys.
@@ -161,12 +166,15 @@ enum DiskRead {
 
 impl PendingRead {
     pub(crate) const fn is_file_job(&self) -> bool {
-        matches!(self.request, DiskRead::File(..))
+        matches!(self, Self::Queued(DiskRead::File(..)) | Self::Done(ShardInput::File { .. }))
     }
 
     /// Completes the read and returns its result as an input for the shard.
     pub(crate) fn complete(self, disk: &mut SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
-        self.early_result.unwrap_or_else(|| self.request.execute(disk, rng, bug))
+        match self {
+            Self::Queued(request) => request.execute(disk, rng, bug),
+            Self::Done(result) => result,
+        }
     }
 }
 
@@ -306,6 +314,7 @@ impl SimDisk {
     pub(crate) fn open(&mut self) -> BootGeneration {
         self.boot_generation += 1;
         self.discarded_hints = 0;
+        self.pins.clear();
         self.undo_log.clear();
         self.cached.clear();
         self.make_durable(self.sequence);
@@ -383,6 +392,11 @@ impl SimDisk {
         self.bad_blocks.remove_partition(partition);
         self.cached.clear();
         self.retain(partition, |key| is_in_hints_family(key));
+        self.remove_from_pins(partition);
+    }
+
+    fn remove_from_pins(&mut self, partition: PartitionId) {
+        self.pins.values_mut().for_each(|pin| drop(pin.remove(&partition)));
     }
 
     /// Permanently removes the rows of a partition that `keep` rejects. Neither an fsync nor a power loss restores
@@ -445,10 +459,7 @@ impl SimDisk {
 
     /// Reads one page of a partition's item keys from the simulated disk.
     pub(crate) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
-        let Some(map) = self.committed.get(&partition) else { return ScanPage::default() };
-        let mut page = range.read(&mut MapCursor::new(map));
-        range.add_tombstones(&mut page, || MapCursor::new(map));
-        page
+        self.committed.get(&partition).map(|map| scan_rows(map, range)).unwrap_or_default()
     }
 
     /// Lists a page of the digest index for a shard.
@@ -739,6 +750,8 @@ impl SimDisk {
             self.altered_partitions.insert(partition);
         }
         if let Some(before) = self.row(partition, key).cloned() {
+            let pinned = self.pins.values_mut().filter_map(|pin| pin.get_mut(&partition)?.get_mut(key));
+            pinned.filter(|value| **value == before).for_each(|value| *value = record.clone());
             self.cache_record(key.clone(), before);
         }
         for image in [&mut self.committed, &mut self.durable] {
@@ -774,6 +787,12 @@ fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Sim
     Siblings::from_parts(item.vector().clone(), versions).map(|item| item.to_record())
 }
 
+fn scan_rows(map: &BTreeMap<Bytes, Bytes>, range: &ScanRange) -> ScanPage {
+    let mut page = range.read(&mut MapCursor::new(map));
+    range.add_tombstones(&mut page, || MapCursor::new(map));
+    page
+}
+
 /// Returns the rows of a partition whose keys are of the given kind.
 fn rows_of_kind(map: &BTreeMap<Bytes, Bytes>, kind: KeyKind) -> btree_map::Range<'_, Bytes, Bytes> {
     map.range::<[u8], _>((Bound::Included(&[kind as u8][..]), Bound::Excluded(&[kind as u8 + 1][..])))
@@ -803,8 +822,10 @@ pub(crate) struct ShardDisk<'a> {
 
 impl ShardDisk<'_> {
     fn queue_read(&mut self, request: DiskRead) {
-        let early_result = self.rng.chance(EARLY_READ_CHANCE).then(|| request.execute(self.disk, self.rng, self.bug));
-        self.reads.push(PendingRead { request, early_result });
+        self.reads.push(match self.rng.chance(EARLY_READ_CHANCE) {
+            true => PendingRead::Done(request.execute(self.disk, self.rng, self.bug)),
+            false => PendingRead::Queued(request),
+        });
     }
 
     /// Returns an encoded Merkle tree as a shard reads it from the simulated disk. If the bug `SimBug::UseStaleTree` is
@@ -848,6 +869,7 @@ impl Storage for ShardDisk<'_> {
             lost.extend(items.iter().cloned().map(index_row));
             lost.extend(items);
             lost.insert(Bytes::from_static(&[KeyKind::Tree as u8]));
+            self.disk.remove_from_pins(partition);
         }
         lost.extend(rows.iter().map(|row| row.key.clone()));
         self.disk.retain(partition, |key| !lost.contains(key));
@@ -866,6 +888,40 @@ impl Storage for ShardDisk<'_> {
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
         self.queue_read(DiskRead::Scan(id, partition, range));
+    }
+
+    fn pin(&mut self, pin: PinId) {
+        let copy = |at: &PartitionId| (*at, self.disk.committed.get(at).cloned().unwrap_or_default());
+        let partitions = self.disk.created_partitions.iter().map(copy).collect();
+        self.disk.pins.insert((self.shard, pin), partitions);
+    }
+
+    fn unpin(&mut self, pin: PinId) {
+        self.disk.pins.remove(&(self.shard, pin));
+    }
+
+    fn read_pinned(&mut self, id: ReadId, pin: PinId, partition: PartitionId, read: PinnedRead) {
+        let SimDisk { pins, bad_blocks, files, read_errors, .. } = &mut *self.disk;
+        let map = pins[&(self.shard, pin)].get(&partition);
+        let map = map.ok_or_else(|| ReadError(format!("partition {partition} has been replaced")));
+        let result = match read {
+            PinnedRead::Scan(range) => {
+                let map = bad_blocks.check(partition, |_| false).and(map);
+                ShardInput::Scan { id, page: map.map(|map| scan_rows(map, &range)) }
+            }
+            PinnedRead::Records(keys) => {
+                let lookup = |key: &ItemKey| {
+                    if self.rng.chance(*read_errors) {
+                        return Err(ReadError("simulated read error".to_owned()));
+                    }
+                    let key = key.as_bytes();
+                    let stored = map.clone()?.get(key).inspect(|stored| files.check_pinned(partition, key, stored));
+                    Ok(stored.map(|stored| bad_blocks.lookup(key, stored)))
+                };
+                ShardInput::Items { id, page: PinnedRead::page_of(&keys, lookup) }
+            }
+        };
+        self.reads.push(PendingRead::Done(result));
     }
 
     fn start_file_job(&mut self, id: ReadId, job: FileJob) {

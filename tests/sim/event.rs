@@ -56,6 +56,8 @@ pub(crate) enum SimEvent {
     FeedScriptStep,
     /// The client that scans ordered tables continues.
     OrderedScanStep,
+    /// The backup clients continue.
+    BackupStep,
     /// A client's request arrives.
     Request { node: u16, operation: u64, attempt: u32, bytes: Bytes },
     /// A response arrives at a client.
@@ -125,6 +127,7 @@ impl SimEvent {
             Self::WatcherStep { watcher } => (27, *watcher as u64, 0, &[]),
             Self::FeedScriptStep => (28, 0, 0, &[]),
             Self::OrderedScanStep => (29, 0, 0, &[]),
+            Self::BackupStep => (30, 0, 0, &[]),
             Self::BurstSent { pipe } => (40, *pipe as u64, 0, &[]),
             Self::InjectFault => (13, 0, 0, &[]),
             Self::RevertFault(_) => (14, 0, 0, &[]),

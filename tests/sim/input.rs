@@ -26,6 +26,8 @@ pub(crate) enum Requester {
     Client { operation: u64, attempt: u32 },
     /// A shard of another node. `epoch` distinguishes successive connections from that node.
     Peer { node: u16, shard: u16, epoch: u32 },
+    /// A shard of the same node, which coordinates a snapshot.
+    Shard(u16),
 }
 
 /// An entry in a simulated shard's inbox: a frame, a disk completion or a state change.

@@ -98,9 +98,10 @@ pub use chunk_files::FileOptions;
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
-pub use report::{DynamoDbStats, FeedStats, RunReport, SimStats};
+pub use report::{BackupStats, DynamoDbStats, FeedStats, RunReport, SimStats};
 pub use sites::options::{SiteOptions, SiteScenario};
 pub use sites::script::SiteStats;
+pub use workload::backups::options::BackupOptions;
 pub use workload::coverage::RequestCoverage;
 pub use workload::dynamodb::changes::options::{ChangeOptions, Lifetime};
 pub use workload::dynamodb::options::{DynamoDbOptions, DynamoDbScenario};

@@ -22,6 +22,7 @@ use crate::network::{CLIENT_LATENCY_NS_MAX, Delivery, InFlightFrame, LinkId, Lin
 use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
 use crate::sites::wan;
+use crate::workload::backups;
 use crate::{addresses, recheck_script, trace, upgrades};
 
 /// The number of old replication requests that are redelivered each time the simulator injects a replay fault.
@@ -54,6 +55,15 @@ pub(crate) fn send(
     bytes: Bytes,
 ) -> bool {
     let to = u16::try_from(peer.as_index()).expect("at most 50 nodes");
+    let shards = sim.nodes[usize::from(to)].shards.len();
+    let to_shard = u16::try_from(partition.as_index() % shards).expect("at most 4 shards");
+    if to == sim.identity(shard_id.node) {
+        let requester = Requester::Shard(shard_id.shard);
+        let request =
+            ShardInput::Request { requester, frame: parse_frame(&bytes), arrived: Instant::from_nanos(sim.now) };
+        sim.push_input(SimShardId { shard: to_shard, ..shard_id }, request);
+        return true;
+    }
     disk_state::record_forward(sim, shard_id.node, to, parse_frame(&bytes));
     if sim.network.is_stream_full() {
         return false;
@@ -71,8 +81,6 @@ pub(crate) fn send(
         sim.proposals.reads.record_sent(shard_id.node, partition, &frame);
         registers::check_sent(sim, shard_id.node, frame);
     }
-    let shards = sim.nodes[usize::from(to)].shards.len();
-    let to_shard = u16::try_from(partition.as_index() % shards).expect("at most 4 shards");
     let epoch = sim.network.link(LinkId::data(shard_id.node, to)).epoch;
     let mut in_flight = InFlightFrame {
         from: shard_id.node,
@@ -119,6 +127,10 @@ pub(crate) fn replay(sim: &mut SimCluster, to: u16) {
 pub(crate) fn respond(sim: &mut SimCluster, shard_id: SimShardId, requester: Requester, bytes: Bytes) {
     match requester {
         Requester::Client { operation, attempt } => respond_to_client(sim, operation, attempt, bytes),
+        Requester::Shard(shard) => {
+            let response = ShardInput::Response { peer: sim.identity(shard_id.node), frame: parse_frame(&bytes) };
+            sim.push_input(SimShardId { shard, ..shard_id }, response);
+        }
         Requester::Peer { node, shard, epoch } => send_reply(
             sim,
             InFlightFrame {
@@ -179,7 +191,10 @@ fn propagate(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     let garbage = sim.network.garbage_frame(&in_flight.bytes);
     match sim.network.frame_delivery(sim.now, in_flight) {
         Delivery::Lost => {}
-        Delivery::Arrives(at) => sim.events.push(at, SimEvent::Deliver(in_flight.clone())),
+        Delivery::Arrives(at) => {
+            let delay = backups::hold_delay(sim, in_flight);
+            sim.events.push(at + delay, SimEvent::Deliver(in_flight.clone()));
+        }
         Delivery::ArrivesTwice(at, again) => {
             sim.events.push(at, SimEvent::Deliver(in_flight.clone()));
             sim.events.push(again, SimEvent::Deliver(in_flight.clone()));

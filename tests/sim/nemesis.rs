@@ -278,10 +278,11 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
 }
 
 pub(crate) fn set_disk_level(sim: &mut SimCluster, node_idx: u16, level: DiskLevel) {
+    let space = DiskSpace { free: 0, reserve: u64::from(level != DiskLevel::Normal) };
     let sim_shards = &mut sim.nodes[usize::from(node_idx)].shards;
     for shard in sim_shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()) {
-        shard.set_disk_level(level, DiskSpace { free: 0, reserve: 1 });
-        shard.set_chunk_dir_level(level, DiskSpace { free: 0, reserve: 1 });
+        shard.set_disk_level(level, space);
+        shard.set_chunk_dir_level(level, space);
     }
 }
 

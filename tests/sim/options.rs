@@ -17,6 +17,7 @@ use crate::chunk_files::{self, FileOptions};
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
 use crate::sites::options::{SiteOptions, SiteScenario};
+use crate::workload::backups::{self, options::BackupOptions};
 use crate::workload::dynamodb::{self, options::DynamoDbOptions, options::DynamoDbScenario};
 use crate::workload::feed::{self, options::FeedOptions};
 use crate::workload::http::HttpOptions;
@@ -53,6 +54,8 @@ pub struct Overrides {
     pub chunk_files: bool,
     /// Whether the ordinary clients include some that touch and restore items.
     pub touches: bool,
+    /// Whether the run has clients that take and read snapshots.
+    pub snapshots: bool,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
@@ -196,6 +199,8 @@ pub struct LoadOptions {
     pub models: ModelOptions,
     /// The clients of the DynamoDB API.
     pub dynamodb: DynamoDbOptions,
+    /// The clients that take and read snapshots.
+    pub backups: BackupOptions,
 }
 
 /// The latency and fault rates of the simulated network. Probabilities are in parts per million.
@@ -506,21 +511,26 @@ impl SimOptions {
     /// Derives the options of a run from `seed`, and applies `overrides`.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
-        // Some workloads are added only to runs without overrides, and `touches` must not exclude them.
-        let mut options = Self::without_touches(seed, &Overrides { touches: false, ..*overrides });
-        crate::workload::touches::adjust_options(&mut options, overrides);
+        // Some workloads are added only to runs without overrides, and these two must not exclude them.
+        let others = Overrides { touches: false, snapshots: false, ..*overrides };
+        let mut options = Self::without_touches(seed, &others, backups::options::is_enabled(seed, overrides));
+        crate::workload::touches::adjust_options(&mut options, &Overrides { snapshots: false, ..*overrides });
         options
     }
 
-    fn without_touches(seed: u64, overrides: &Overrides) -> Self {
+    fn without_touches(seed: u64, overrides: &Overrides, has_backups: bool) -> Self {
         let mut rng = SimRng::new(seed, "options");
         // Small clusters find most bugs. Large ones check that nothing relies on the cluster being small.
-        let span = rng.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]);
+        let span = match has_backups {
+            // If most nodes have all partitions, even pins without a hold are nearly always consistent.
+            true => rng.pick(&[(3, 5), (6, 7), (6, 7), (6, 7), (8, 12)]),
+            false => rng.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]),
+        };
         let random_nodes = u16::try_from(rng.between(span.0, span.1)).expect("at most 50 nodes");
         let limit = if overrides.bug.is_some() { BUG_NODES_MAX } else { u16::MAX };
         let nodes = overrides.nodes.unwrap_or(random_nodes.min(limit)).max(1);
         let (n, r, w) = random_quorum(&mut rng, nodes);
-        let shards_max = rng.pick(&[1, 1, 2, 4]);
+        let shards_max = rng.pick(if has_backups { &[1, 2, 2, 4] } else { &[1, 1, 2, 4] });
         let shards = (0..nodes).map(|_| u16::try_from(rng.between(1, shards_max)).expect("at most 4 shards")).collect();
         let durability = rng.pick(&[Durability::Sync, Durability::Sync, Durability::Interval, Durability::Os]);
         let mut options = Self {
@@ -554,6 +564,9 @@ impl SimOptions {
             bug: overrides.bug,
             no_excuses: overrides.no_excuses,
         };
+        if has_backups {
+            backups::options::add_clients(&mut options);
+        }
         // Injected bugs are detected without these faults, unless their scenario adds them.
         if overrides.bug.is_some() {
             options
@@ -724,6 +737,7 @@ impl SimOptions {
         self.feed.script = None;
         self.load.response_loss = 0;
         self.load.dynamodb.disable_faults();
+        self.load.backups.late_holds = 0;
         let network = &mut self.network;
         (network.loss, network.duplicate, network.reorder) = (0, 0, 0);
         (network.stream_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);
@@ -800,6 +814,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         registers: RegisterOptions::default(),
         models: ModelOptions::default(),
         dynamodb: DynamoDbOptions::default(),
+        backups: BackupOptions::default(),
     }
 }
 

@@ -11,7 +11,7 @@ use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{Durability, Instant};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind};
-use quorate_shard::{FeedConfig, Now, Output, Shard, ShardConfig, Source, SourceId};
+use quorate_shard::{FeedConfig, HOLD_MAX, Now, Output, Shard, ShardConfig, Source, SourceId};
 
 use crate::bugs::SimBug;
 use crate::checkers::violation::{Checker, Violation};
@@ -30,6 +30,8 @@ use crate::{chunk_files, epoch, gossip, links, purge, trace};
 /// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
 /// same limit.
 const INPUTS_PER_TURN: usize = 512;
+/// The lease of a pin. It is short, so that pins expire within a run.
+pub(crate) const PIN_LEASE: Duration = Duration::from_secs(2);
 
 /// Completes an asynchronous disk read and queues the result for the shard.
 pub(crate) fn handle_read_done(sim: &mut SimCluster, shard_id: SimShardId, read: PendingRead) {
@@ -92,6 +94,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
             receipt_window: sim.options.receipt_window(),
+            pin_lease: PIN_LEASE,
             chunk_files: chunk_files::shard_config(&sim.options),
             feed: FeedConfig {
                 retention: Duration::from_millis(sim.options.feed.retention_ms),
@@ -495,6 +498,7 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     chunk_files::report_missing_file(sim, shard_id.node);
     let node = &mut sim.nodes[usize::from(shard_id.node)];
     let (corrupt, slowdown) = (node.corrupt, node.slowdown);
+    let resumed_at = node.paused_until;
     let Some(sim_shard) = node.shards.get_mut(usize::from(shard_id.shard)) else { return };
     let Some(shard) = &mut sim_shard.shard else { return };
     sim.stats.record_maximums(shard.counters());
@@ -506,7 +510,12 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
         );
         sim.violation.get_or_insert(Violation::new(Checker::Convergence, message));
     }
-    let overdue = sim_shard.deadlines.first().filter(|(at, _)| *at <= sim.now);
+    // A hold keeps back the replies that are due, including those that a pause of the process has delayed.
+    let due_at = |deadline: u64| match shard.is_holding() {
+        true => Instant::from_nanos(deadline.max(resumed_at)).after(HOLD_MAX).as_nanos(),
+        false => deadline,
+    };
+    let overdue = sim_shard.deadlines.first().filter(|(at, _)| due_at(*at) <= sim.now);
     if let Some((at, source)) = overdue {
         let message = format!(
             "n{} did not reply to request {source} ({:?}) on shard {} by its deadline at {} ms",

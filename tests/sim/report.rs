@@ -67,6 +67,8 @@ pub struct SimStats {
     pub dynamodb: DynamoDbStats,
     /// The events of the watchers, and the audits of their mirrors.
     pub feed: FeedStats,
+    /// The snapshots that were taken and checked.
+    pub backups: BackupStats,
     /// The traffic between sites, and the results of a scripted scenario.
     pub sites: SiteStats,
     /// The number of results that a checker accepted only because of a documented limit, for each of [`Excuse::ALL`].
@@ -258,6 +260,37 @@ impl FeedStats {
     }
 }
 
+/// The counters of the backup clients.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BackupStats {
+    /// The number of snapshots that were taken.
+    pub snapshots: u64,
+    /// The number of requests for a snapshot that failed.
+    pub failed_attempts: u64,
+    /// The number of snapshots that were read to their end and checked.
+    pub checked: u64,
+    /// The number of items in those.
+    pub items: u64,
+    /// The number of those items that were reused from the previous backup.
+    pub reused_items: u64,
+    /// The number of objects whose bytes were read.
+    pub objects: u64,
+    /// The number of times that the total of accounts was checked.
+    pub totals: u64,
+}
+
+impl BackupStats {
+    const fn add(&mut self, run: &Self) {
+        self.snapshots += run.snapshots;
+        self.failed_attempts += run.failed_attempts;
+        self.checked += run.checked;
+        self.items += run.items;
+        self.reused_items += run.reused_items;
+        self.objects += run.objects;
+        self.totals += run.totals;
+    }
+}
+
 impl SimStats {
     pub(crate) fn record_maximums(&mut self, counters: &quorate_shard::Counters) {
         self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(counters.concurrent_overwrites);
@@ -299,6 +332,7 @@ impl SimStats {
         self.excuses.iter_mut().zip(run.excuses).for_each(|(total, count)| *total += count);
         self.dynamodb.add(&run.dynamodb);
         self.feed.add(&run.feed);
+        self.backups.add(&run.backups);
         self.sites.add(&run.sites);
         self.http_retries += run.http_retries;
         self.model_client_crashes += run.model_client_crashes;
@@ -388,6 +422,7 @@ impl RunReport {
             sites,
             chunk_files,
             touches,
+            snapshots,
             no_excuses,
             bug,
             control,
@@ -408,6 +443,7 @@ impl RunReport {
             (retries, " --retries"),
             (chunk_files, " --chunk-files"),
             (touches, " --touches"),
+            (snapshots, " --snapshots"),
             (no_excuses, " --no-excuses"),
             (control, " --control"),
             (no_faults, " --no-faults"),

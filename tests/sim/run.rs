@@ -21,6 +21,7 @@ use crate::options::SimOptions;
 use crate::report::SimStats;
 use crate::sites::client::FIRST_ID as FIRST_SITE_ID;
 use crate::sites::script::SiteScript;
+use crate::workload::backups::BackupWorkload;
 use crate::workload::dynamodb::DynamoDbWorkload;
 use crate::workload::feed::requests::FIRST_ID as FIRST_FEED_ID;
 use crate::workload::feed::{AUDIT_INTERVAL_NS, FeedWorkload};
@@ -59,6 +60,7 @@ pub(crate) struct Simulation {
     dynamodb_workload: DynamoDbWorkload,
     feed_workload: FeedWorkload,
     ordered_scanner: OrderedScanner,
+    backup_workload: BackupWorkload,
     site_script: SiteScript,
     probes: LivenessProbes,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
@@ -79,6 +81,7 @@ impl Simulation {
             dynamodb_workload: DynamoDbWorkload::new(options.seed, &options.load.dynamodb),
             feed_workload: FeedWorkload::default(),
             ordered_scanner: OrderedScanner::new(options.seed),
+            backup_workload: BackupWorkload::default(),
             site_script: SiteScript::default(),
             probes: LivenessProbes::default(),
             hash: options.seed,
@@ -102,6 +105,7 @@ impl Simulation {
         self.model_workload.start(&mut self.sim);
         self.dynamodb_workload.start(&mut self.sim);
         self.feed_workload.start(&mut self.sim);
+        self.backup_workload.start(&mut self.sim);
         self.site_script.start(&mut self.sim);
         if self.sim.options.load.ordered_tables {
             self.sim.events.push(50 * MS, SimEvent::OrderedScanStep);
@@ -191,6 +195,7 @@ impl Simulation {
             SimEvent::WatcherStep { watcher } => self.feed_workload.step_watcher(sim, watcher),
             SimEvent::FeedScriptStep => self.feed_workload.step_script(sim, &mut self.admins),
             SimEvent::OrderedScanStep => self.ordered_scanner.step(sim),
+            SimEvent::BackupStep => self.backup_workload.step(sim),
             SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
             SimEvent::Response { operation, attempt, bytes } => self.finish_attempt(operation, attempt, Some(&bytes)),
             SimEvent::Timeout { operation, attempt } => self.finish_attempt(operation, attempt, None),
@@ -282,6 +287,11 @@ impl Simulation {
                     DRAIN_NS + budget * MS
                 }
             }
+            // The pins of a stalled backup keep files and partitions.
+            RunPhase::Heal if self.backup_workload.is_running() => {
+                self.heal_deadline += 100 * MS;
+                100 * MS
+            }
             RunPhase::Heal if self.heal_deadline > sim.now && is_converging(sim) => {
                 let waited = sim.now + CONVERGENCE_NS_MAX - self.heal_deadline;
                 gossip::check_detectors(sim, waited);
@@ -324,8 +334,10 @@ impl Simulation {
                 self.register_workload.start_audit(sim);
                 self.model_workload.start_audit(sim);
                 self.dynamodb_workload.start_audit(sim);
+                self.backup_workload.start_audit(sim);
                 50 * MS
             }
+            RunPhase::Check if self.backup_workload.is_running() => 50 * MS,
             RunPhase::Check if is_audited(sim) && !self.object_workload.is_auditing() && !is_busy => {
                 sim.phase = RunPhase::Probe;
                 disk_state::check_acked_writes(sim);

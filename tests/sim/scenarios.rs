@@ -20,7 +20,7 @@ use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, ModelOptions, add_clients};
-use crate::workload::{dynamodb, registers};
+use crate::workload::{backups, dynamodb, registers};
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
 pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
@@ -119,6 +119,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         | SimBug::Shard(
             InjectedBug::UnlinkBeforeFsync | InjectedBug::MergeBeforeStaging | InjectedBug::NoChecksAfterStaging,
         ) => file_scenario(options, bug),
+        _ if backups::options::BUGS.contains(&bug) => backups::options::expose(options, bug),
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
     }
@@ -738,7 +739,7 @@ fn with_stragglers(options: &mut SimOptions, kinds: &[Fault], chance: u32) {
 }
 
 /// Enables only the given faults, and sets N = 3 and R = W = 2 if there are enough nodes.
-fn with_faults(options: &mut SimOptions, kinds: &[Fault], durability: Durability) {
+pub(crate) fn with_faults(options: &mut SimOptions, kinds: &[Fault], durability: Durability) {
     if options.nodes >= 3 {
         (options.n, options.r, options.w) = (3, 2, 2);
         options.initial_nodes = options.initial_nodes.max(3);

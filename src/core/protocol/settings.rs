@@ -27,7 +27,11 @@ const PURGE_AFTER_DEFAULT_MS: u64 = 3_600_000;
 /// cannot be any shorter. The maximum is three times Cassandra's `gc_grace_seconds`; more is probably a wrong unit.
 const PURGE_AFTER_MS: RangeInclusive<u64> = 1_000..=30 * 86_400_000;
 
-/// The name of a cluster setting. A higher value is never less safe.
+const BACKUP_INTERVAL_DEFAULT_MS: u64 = 15 * 60_000;
+/// The range of `backup_interval`. The schedule is checked once a minute, and a repository is retired after two weeks.
+const BACKUP_INTERVAL_MS: RangeInclusive<u64> = 60_000..=7 * 86_400_000;
+
+/// The name of a cluster setting. A higher value is never less safe for the data in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Setting {
@@ -43,6 +47,8 @@ pub enum Setting {
     TableQuorum,
     /// Whether a table without settings accepts values: 0 for on, and 1 for off.
     ImplicitTables,
+    /// The time between two scheduled backups, in milliseconds.
+    BackupInterval,
 }
 
 /// The values of some settings, each in the unit of its [`Setting`].
@@ -86,13 +92,14 @@ pub struct UnstoredSetting {
 
 impl Setting {
     /// All settings.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::ReadQuorum,
         Self::WriteQuorum,
         Self::ValueBytesMax,
         Self::PurgeAfter,
         Self::TableQuorum,
         Self::ImplicitTables,
+        Self::BackupInterval,
     ];
 
     /// Returns the name in commands and configuration files.
@@ -105,6 +112,7 @@ impl Setting {
             Self::PurgeAfter => "purge_after",
             Self::TableQuorum => "table_quorum",
             Self::ImplicitTables => "implicit_tables",
+            Self::BackupInterval => "backup_interval",
         }
     }
 
@@ -113,7 +121,7 @@ impl Setting {
     pub const fn level(self) -> FormatLevel {
         match self {
             Self::ReadQuorum | Self::WriteQuorum | Self::ValueBytesMax | Self::PurgeAfter => FormatLevel::V2,
-            Self::TableQuorum | Self::ImplicitTables => FormatLevel::V3,
+            Self::TableQuorum | Self::ImplicitTables | Self::BackupInterval => FormatLevel::V3,
         }
     }
 
@@ -130,7 +138,7 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum | Self::TableQuorum => Some(Consequence::StaleReads),
             Self::ValueBytesMax => Some(Consequence::OversizedValues),
             Self::PurgeAfter => Some(Consequence::RepeatedWrites),
-            Self::ImplicitTables => None,
+            Self::ImplicitTables | Self::BackupInterval => None,
         }
     }
 
@@ -145,7 +153,9 @@ impl Setting {
         let units: &[(u64, &str)] = match self {
             Self::ReadQuorum | Self::WriteQuorum => &[],
             Self::ValueBytesMax => &[(1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")],
-            Self::PurgeAfter => &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")],
+            Self::PurgeAfter | Self::BackupInterval => {
+                &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")]
+            }
             Self::TableQuorum => return if value == 0 { "sloppy" } else { "strict" }.to_owned(),
             Self::ImplicitTables => return if value == 0 { "on" } else { "off" }.to_owned(),
         };
@@ -160,6 +170,7 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum => u64::from(replicas / 2 + 1),
             Self::ValueBytesMax => VALUE_BYTES_MAX_DEFAULT as u64,
             Self::PurgeAfter => PURGE_AFTER_DEFAULT_MS,
+            Self::BackupInterval => BACKUP_INTERVAL_DEFAULT_MS,
             Self::TableQuorum | Self::ImplicitTables => 0,
         }
     }
@@ -173,6 +184,7 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum => 1..=REPLICAS_MAX as u64,
             Self::ValueBytesMax => 1..=VALUE_BYTES_MAX as u64,
             Self::PurgeAfter => PURGE_AFTER_MS,
+            Self::BackupInterval => BACKUP_INTERVAL_MS,
             Self::TableQuorum | Self::ImplicitTables => 0..=1,
         }
     }
@@ -282,7 +294,8 @@ impl ClusterSettings {
     /// Returns the value of every setting in a cluster with this replication factor.
     #[must_use]
     pub fn effective(&self, replicas: u8) -> EffectiveSettings {
-        let mut effective = EffectiveSettings { replicas, values: [0; _], tables: TableDefaults::default() };
+        let mut effective =
+            EffectiveSettings { replicas, values: [0; _], tables: TableDefaults::default(), backup_interval: None };
         for setting in Setting::ALL {
             let stored = self.0.get(&setting).map(|entry| setting.capped(entry.value, replicas));
             effective.set(setting, stored.unwrap_or_else(|| setting.default_value(replicas)));
@@ -339,15 +352,19 @@ pub struct EffectiveSettings {
     /// The settings of format level 3, which a status report appends.
     #[serde(skip)]
     pub tables: TableDefaults,
+    /// `None` in the report of a node of release 0.3.
+    #[serde(skip)]
+    pub(crate) backup_interval: Option<u64>,
 }
 
 impl EffectiveSettings {
     /// Returns the value of a setting.
     #[must_use]
-    pub const fn get(&self, setting: Setting) -> u64 {
+    pub fn get(&self, setting: Setting) -> u64 {
         match setting {
-            Setting::TableQuorum => self.tables.is_strict as u64,
-            Setting::ImplicitTables => self.tables.requires_create as u64,
+            Setting::TableQuorum => self.tables.is_strict.into(),
+            Setting::ImplicitTables => self.tables.requires_create.into(),
+            Setting::BackupInterval => self.backup_interval.unwrap_or(BACKUP_INTERVAL_DEFAULT_MS),
             _ => self.values[setting as usize],
         }
     }
@@ -356,6 +373,7 @@ impl EffectiveSettings {
         match setting {
             Setting::TableQuorum => self.tables.is_strict = value != 0,
             Setting::ImplicitTables => self.tables.requires_create = value != 0,
+            Setting::BackupInterval => self.backup_interval = Some(value),
             _ => self.values[setting as usize] = value,
         }
     }
@@ -380,8 +398,14 @@ impl EffectiveSettings {
 
     /// Returns the minimum time for which tombstones are kept.
     #[must_use]
-    pub const fn purge_after(&self) -> Duration {
+    pub fn purge_after(&self) -> Duration {
         Duration::from_millis(self.get(Setting::PurgeAfter))
+    }
+
+    /// Returns the time between two scheduled backups.
+    #[must_use]
+    pub fn backup_interval(&self) -> Duration {
+        Duration::from_millis(self.get(Setting::BackupInterval))
     }
 
     /// Checks that every read quorum overlaps every write quorum.
@@ -436,7 +460,7 @@ impl EffectiveSettings {
                 self.get(setting),
                 "reads of the tables without a quorum of their own can return old or deleted values",
             ),
-            Setting::ImplicitTables => return None,
+            Setting::ImplicitTables | Setting::BackupInterval => return None,
         };
         let consequence = setting.consequence()?;
         let reason = || format!("{setting} {} is below {}: {effect}", setting.format(value), setting.format(least));
@@ -492,7 +516,10 @@ mod tests {
     #[test]
     fn stored_value_overrides_the_default() {
         let settings = stored(&[(ReadQuorum, 4), (WriteQuorum, 7)], 1).effective(5);
-        assert_eq!(Setting::ALL.map(|setting| settings.get(setting)), [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS, 0, 0]);
+        assert_eq!(
+            Setting::ALL.map(|setting| settings.get(setting)),
+            [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS, 0, 0, 900_000]
+        );
     }
 
     #[test]

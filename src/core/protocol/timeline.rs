@@ -140,7 +140,7 @@ impl OwnTimes {
             let siblings = spans[at + 1..].iter().take_while(|other| other.depth >= span.depth);
             let stalls = siblings.filter(|it| it.depth == span.depth && is_stall(it) && !is_stall(span));
             let ComponentTime { intervals, rest, .. } = self.entry(span.component);
-            intervals.extend(gaps(span, children.chain(stalls)));
+            intervals.extend(gaps(span, children.chain(stalls).chain(winners(spans, at))));
             intervals.sort_unstable();
             intervals.dedup_by(|next, kept| {
                 let overlaps = next.0 <= kept.1;
@@ -178,6 +178,20 @@ impl OwnTimes {
         });
         &mut self.0[index]
     }
+}
+
+/// Returns the other coordinators of a hedged request that have reported steps, if the span `at` is one that has not
+/// replied. It has probably waited for the same replicas.
+fn winners(spans: &[Span], at: usize) -> impl Iterator<Item = &Span> {
+    let Span { component: (step, _), depth, is_unfinished, .. } = spans[at];
+    let first = match step {
+        Step::Coordinator if is_unfinished => {
+            spans[..at].iter().rposition(|it| it.depth < depth).map_or(0, |it| it + 1)
+        }
+        _ => spans.len(),
+    };
+    let pairs = spans[first..].windows(2).take_while(move |pair| pair[0].depth >= depth);
+    pairs.filter(move |pair| pair[0].component.0 == step && pair[1].depth > pair[0].depth).map(|pair| &pair[0])
 }
 
 const fn is_stall(span: &Span) -> bool {
@@ -252,6 +266,20 @@ mod tests {
         let mut spans = vec![Span::new(N2, at(0), at(10)); 99];
         spans.push(Span::new(N3, at(0), at(400)));
         assert_eq!(causes(&Timeline { key: None, spans }), [(N3, 400)]);
+    }
+
+    #[test]
+    fn coordinator_that_lost_a_hedge_is_blamed_only_for_its_head_start() {
+        let [first, second] = [N2, N3].map(|(_, node)| (Step::Coordinator, node));
+        for (hedged_at, cause) in [(100, (DISK, 500)), (550, (first, 550))] {
+            let mut timeline = Timeline::default();
+            timeline.begin(first, at(0));
+            timeline.begin(second, at(hedged_at));
+            timeline.add_children(second, [Span::new(DISK, at(hedged_at), at(600))].into_iter());
+            timeline.end(second, at(600));
+            timeline.finish(at(600));
+            assert_eq!(causes(&timeline), [cause]);
+        }
     }
 
     #[test]

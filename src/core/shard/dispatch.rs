@@ -13,10 +13,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::{PurgeState, QUIET_EPOCHS};
-use quorate_protocol::replica::{FileOutcome, HintPage, ItemPage, ReadError, ReadId};
+use quorate_protocol::replica::{FileOutcome, HintPage, ItemPage, ReadError, ReadId, ScanPage};
 use quorate_protocol::types::{Consistency, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind, Step};
+use quorate_protocol::wire::{
+    BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind, SnapshotRequest, Step, decode_control,
+};
 
 use crate::anti_entropy::{AntiEntropy, ExchangePair};
 use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, Verb, decode_failure};
@@ -31,6 +33,7 @@ use crate::recheck::Recheck;
 use crate::registers::{Acceptor, RegisterCoordinator};
 use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans, accept_usage};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter};
+use crate::snapshots::{Pins, SnapshotCoordinator};
 use crate::transfer::PartitionTransfer;
 
 /// The length of `ShardEnv::recent_cuts`. The horizon is the cut of [`QUIET_EPOCHS`] epochs ago. Another member can be
@@ -59,6 +62,8 @@ pub(crate) struct Dispatcher {
     pub(crate) key_hints: KeyHints,
     orphan_hints: OrphanHintRecovery,
     pub(crate) rebalancer: Rebalancer,
+    snapshots: SnapshotCoordinator,
+    pub(crate) pins: Pins,
 }
 
 impl Dispatcher {
@@ -82,6 +87,8 @@ impl Dispatcher {
             key_hints: KeyHints::default(),
             orphan_hints: OrphanHintRecovery::default(),
             rebalancer: Rebalancer::default(),
+            snapshots: SnapshotCoordinator::default(),
+            pins: Pins::default(),
         }
     }
 
@@ -227,6 +234,8 @@ impl Dispatcher {
             Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
             Some(Kind::Scan) => self.scans.accept(cx, source, frame),
             Some(Kind::Changes) => self.feed_polls.handle_request(cx, source, frame),
+            Some(Kind::Snapshot) => self.accept_snapshot(cx, source, frame),
+            Some(Kind::Hold) => self.pins.handle_hold(cx, source, &frame),
             Some(Kind::Usage) => accept_usage(cx, source, frame),
             Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, frame),
             Some(Kind::Read) => self.replica_reads.accept_read(cx, source, frame),
@@ -245,12 +254,35 @@ impl Dispatcher {
         }
     }
 
+    /// Starts a snapshot, or routes the use of a pin to the shard that has it.
+    fn accept_snapshot(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
+        let correlation = frame.header.correlation;
+        let (pin, action) = match decode_control(&frame.body, "snapshot").map_err(|error| decode_failure(&error))? {
+            SnapshotRequest::Take(class) => return self.snapshots.start(cx, source, correlation, class),
+            SnapshotRequest::Pin { pin, action } => (pin, action),
+        };
+        let Some(frame) = cx.env_mut().route_to_shard(source, pin.partition, frame)? else { return Ok(()) };
+        let env = cx.env();
+        if pin.node == env.view.me {
+            return self.pins.handle_request(cx, source, correlation, pin, action);
+        }
+        match env.view.peer_of(pin.node) {
+            Some(peer) if env.peers.is_up(peer) && !frame.header.forwarded() => {
+                self.feed_polls.relay(cx, source, peer, pin.partition, frame)
+            }
+            _ => Err(Failure::new(FailureCode::Unreadable, format!("cannot reach node {}; retry later", pin.node))),
+        }
+    }
+
     /// Routes a peer's response to the state machine that sent the request.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let correlation = Correlation::decode(frame.header.correlation);
         // A long poll says nothing about the peer's latency, and its reply holds no item.
         if let Correlation::Feed(id) = correlation {
             return self.feed_polls.handle_response(cx.env_mut(), peer, id, Some(frame));
+        }
+        if let Correlation::Snapshot(call) = correlation {
+            return self.snapshots.handle_response(cx, call, Some(&frame));
         }
         if frame.kind() == Some(Kind::Timings) {
             return self.requests.handle_timings(cx, peer, &frame);
@@ -276,7 +308,7 @@ impl Dispatcher {
             self.rebalancer.handle_config_reply(cx, peer, &frame);
         }
         match correlation {
-            Correlation::Feed(_) => unreachable!("handled above"),
+            Correlation::Feed(_) | Correlation::Snapshot(_) => unreachable!("handled above"),
             Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
             Correlation::Scan(id) => self.scans.handle_response(cx, peer, id, Some(&frame)),
@@ -299,6 +331,7 @@ impl Dispatcher {
             }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, rpc_id, None),
             Correlation::Feed(id) => self.feed_polls.handle_response(cx.env_mut(), peer, id, None),
+            Correlation::Snapshot(call) => self.snapshots.handle_response(cx, call, None),
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
     }
@@ -350,6 +383,7 @@ impl Dispatcher {
         let requests =
             requests.chain(self.feed_polls.next_wake()).chain(local.feed().next_trim_at(env, local.disk_level()));
         let requests = requests.chain(local.item_waits.next_wake());
+        let requests = requests.chain(self.snapshots.next_wake()).chain(self.pins.next_wake(env.config.pin_lease));
         if !env.admitted {
             return requests.min();
         }
@@ -373,6 +407,8 @@ impl Dispatcher {
         self.registers.handle_tick(cx);
         self.scans.handle_tick(cx);
         self.feed_polls.handle_tick(cx);
+        self.snapshots.handle_tick(cx);
+        self.pins.handle_tick(cx);
         cx.end_waits();
         cx.trim_feed();
         if !cx.env().admitted {
@@ -423,10 +459,14 @@ impl Dispatcher {
                 }
                 self.poll_stagings(cx);
             }
+            FileOutcome::Read(result) if self.pins.awaits(id) => {
+                self.pins.handle_file(cx, id, result.map(|(_, record)| record).unwrap_or_default());
+            }
             FileOutcome::Read(result) => {
                 let completed = cx.finish_file_read(id, result);
                 self.resume_waiters(cx, completed);
             }
+            FileOutcome::Page(page) if self.pins.awaits(id) => self.pins.handle_records(cx, id, page),
             FileOutcome::Page(page) => self.anti_entropy_server.handle_page(cx, id, page),
             FileOutcome::Checked(findings) => cx.finish_file_check(id, findings),
             FileOutcome::Removed => {}
@@ -486,7 +526,7 @@ impl Dispatcher {
                 Waiter::FeedRows(sequence) => self.feed_polls.handle_stored(cx, sequence),
                 // The other tickets are only used for reads.
                 Waiter::Ticket(_) | Waiter::Fsync => {}
-                Waiter::Unlink(partition, names) => cx.unlink(partition, names),
+                Waiter::Unlink(partition, names) => self.pins.unlink(cx, partition, names),
                 Waiter::Frame(output) => cx.env_mut().outbox.push(output),
                 Waiter::Exchange(exchange) => self.recheck.handle_exchange(cx, exchange),
             }
@@ -506,9 +546,20 @@ impl Dispatcher {
         }
     }
 
+    /// Routes a page of keys that was read from disk to the state machine that requested it.
+    pub(crate) fn handle_scan(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ScanPage, ReadError>) {
+        if self.pins.awaits(id) {
+            self.pins.handle_keys(cx, id, page);
+        } else {
+            self.scans.handle_page(cx, id, page);
+        }
+    }
+
     /// Routes a batch of items that was listed from disk to the state machine that requested it.
     pub(crate) fn handle_items(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
-        if self.purger.awaits_page(id) {
+        if self.pins.awaits(id) {
+            self.pins.handle_rows(cx, id, page);
+        } else if self.purger.awaits_page(id) {
             self.purger.handle_page(cx, page);
         } else if self.anti_entropy_server.awaits_page(id) {
             self.anti_entropy_server.handle_page(cx, id, page);

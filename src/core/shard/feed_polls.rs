@@ -513,7 +513,8 @@ impl FeedPolls {
         self.relay(cx, source, peer, PartitionId::new(request.shard), frame)
     }
 
-    /// Sends a `Changes` or `Wait` frame to the shard of `peer` that handles `partition`, and later returns its reply.
+    /// Sends a `Changes`, `Wait` or `Snapshot` frame to the shard of `peer` that handles `partition`, and later returns
+    /// its reply.
     pub(crate) fn relay(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -551,13 +552,16 @@ impl FeedPolls {
         }
         let Some(poll) = self.remove_forwarded(id) else { return };
         let reason = match frame.map(|frame| (frame.kind(), frame)) {
-            Some((Some(kind @ (Kind::ChangesReply | Kind::Pong)), frame)) => {
+            Some((Some(kind @ (Kind::ChangesReply | Kind::Pong | Kind::SnapshotReply | Kind::ScanReply)), frame)) => {
                 let header = env.response_header(kind, poll.requester.correlation);
                 return env.reply(poll.requester.source, Frame::new(header, frame.body).to_bytes());
             }
-            Some((_, frame)) => {
-                decode_control::<Failure>(&frame.body, "error").map_or_else(|it| it.to_string(), |it| it.message)
-            }
+            Some((_, frame)) => match decode_control::<Failure>(&frame.body, "error") {
+                // A pin that has ended never returns.
+                Ok(failure) if failure.code == FailureCode::Conflict => return poll.requester.fail(env, &failure),
+                Ok(failure) => failure.message,
+                Err(error) => error.to_string(),
+            },
             None => "the connection is down or busy".to_owned(),
         };
         // This node has found the request valid, so any failure is that of the other node, and may pass.

@@ -19,7 +19,7 @@
 //!   version that is not yet fsynced.
 //! - A failed commit releases nothing, and the node stops.
 //! - At most one disk read per item is in progress. Other operations on the item queue behind it in order.
-//! - Every request gets exactly one response, no later than its deadline.
+//! - Every request gets exactly one response, no later than its deadline, or the end of a hold.
 //! - Every queue has a named limit.
 //!
 //! # Limitations
@@ -44,6 +44,7 @@
 //! | `rebalance` | Changes of partition ownership |
 //! | `recheck` | Recheck of exchange partners before a move or a verification relies on them |
 //! | `transfer` | Bulk copy of a partition to a node that has none of its data |
+//! | `snapshots` | Snapshots of the whole cluster, for backups |
 //! | `local` | Local state: items and their repair, chunk files, indexes, Merkle trees, hints and the feed log |
 //! | `env` | The environment: ownership, peer state, outbox, bulk queues, throttling, counters and injected bugs |
 
@@ -62,6 +63,7 @@ mod recheck;
 mod registers;
 mod replica;
 mod requests;
+mod snapshots;
 mod transfer;
 
 pub use env::{
@@ -71,11 +73,12 @@ pub use env::{
 pub use feed_polls::{FeedStats, POLLS_MAX as FEED_POLLS_MAX};
 pub use local::{ChunkFileConfig, DiskLevel, DiskSpace, FeedConfig, FileTables, OrphanHint, OrphanReason, VoteState};
 pub use quorate_protocol::types::limits::ABSENT_AFTER;
-pub use rebalance::MoveStatus;
+pub use rebalance::{MoveStatus, PINNED_LEASES_MAX};
 pub use registers::RegisterStats;
+pub use snapshots::{HOLD_MAX, PinStats};
 
 use core::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -92,12 +95,16 @@ use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Frame, ReplicaHealth};
+use quorate_protocol::wire::{Frame, Kind, ReplicaHealth};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::dispatch::Dispatcher;
 use self::env::{ShardEnv, TurnSize};
 use self::local::{FeedLog, LocalState, ShardContext, Waiter};
+
+/// The size of the outputs that a hold keeps back, from which the shard defers further requests. Giving up the hold
+/// instead would let large reads prevent every snapshot.
+const HELD_BYTES_MAX: usize = 16 << 20;
 
 /// The replication state machine for a fixed subset of a node's partitions.
 #[derive(Debug)]
@@ -109,6 +116,10 @@ pub struct Shard {
     /// committed.
     ready: Vec<Output>,
     turn_size: TurnSize,
+    /// The size of `ready` during a hold.
+    held_size: TurnSize,
+    /// The requests that wait for the end of a hold. The caller's admission control bounds them.
+    deferred: VecDeque<(Source, Frame)>,
 }
 
 impl Shard {
@@ -140,7 +151,15 @@ impl Shard {
             local.load_hint(&env, row, bytes);
             dispatcher.key_hints.load(&env, row);
         })?;
-        Ok(Self { env, local, dispatcher, ready: Vec::new(), turn_size: TurnSize::default() })
+        Ok(Self {
+            env,
+            local,
+            dispatcher,
+            ready: Vec::new(),
+            turn_size: TurnSize::default(),
+            held_size: TurnSize::default(),
+            deferred: VecDeque::new(),
+        })
     }
 
     /// Calls `f` with the dispatcher and a `ShardContext`, then processes the shard events that the call raised.
@@ -400,6 +419,10 @@ impl Shard {
 
     /// Handles a request frame from a client or a peer.
     pub fn handle_request(&mut self, now: Now, source: Source, frame: Frame, storage: &mut dyn Storage) {
+        let is_full = self.is_holding() && self.held_size.update(&[], &self.ready) > HELD_BYTES_MAX;
+        if is_full && frame.kind() != Some(Kind::Hold) {
+            return self.deferred.push_back((source, frame));
+        }
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_request(cx, source, frame));
     }
 
@@ -466,6 +489,9 @@ impl Shard {
     /// Returns the time at which the caller must next call [`Shard::handle_tick`].
     #[must_use]
     pub fn next_deadline(&mut self) -> Option<Instant> {
+        if !self.deferred.is_empty() && !self.is_holding() {
+            return Some(Instant::default());
+        }
         self.dispatcher.next_wake(&self.env, &self.local).into_iter().chain(self.env.bulk.next_wake()).min()
     }
 
@@ -473,6 +499,10 @@ impl Shard {
     pub fn handle_tick(&mut self, now: Now, storage: &mut dyn Storage) {
         self.env.poll_bulk_queues(now, &mut self.ready);
         self.with_context(now, storage, Dispatcher::handle_tick);
+        while !self.deferred.is_empty() && !self.is_holding() && self.turn_bytes() <= HELD_BYTES_MAX {
+            let (source, frame) = self.deferred.pop_front().expect("the queue is not empty");
+            self.handle_request(now, source, frame, storage);
+        }
     }
 
     /// Handles the result of a disk read that returned `Pending`, and resumes the waiting operations in order.
@@ -498,7 +528,7 @@ impl Shard {
 
     /// Handles a page of keys that the storage has read for a partition scan.
     pub fn handle_scan(&mut self, now: Now, id: ReadId, page: Result<ScanPage, ReadError>, storage: &mut dyn Storage) {
-        self.with_context(now, storage, |dispatcher, cx| dispatcher.scans.handle_page(cx, id, page));
+        self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_scan(cx, id, page));
     }
 
     /// Handles the result of a `Storage::list_items` or `Storage::list_digests` call.
@@ -602,8 +632,27 @@ impl Shard {
     }
 
     /// Removes and returns the released outputs, which the caller must execute in order.
-    pub fn drain(&mut self) -> std::vec::Drain<'_, Output> {
-        self.ready.drain(..)
+    ///
+    /// During a hold, those are only the messages that take the snapshot: I43 (a snapshot is one instant).
+    pub fn drain(&mut self) -> impl Iterator<Item = Output> {
+        let mut released = 0;
+        if !self.is_holding() {
+            released = self.ready.len();
+            self.held_size = TurnSize::default();
+        }
+        self.env.hold_outbox.drain(..).chain(self.ready.drain(..released))
+    }
+
+    /// Returns whether the shard keeps its outputs back for a snapshot, which it does for at most [`HOLD_MAX`].
+    #[must_use]
+    pub fn is_holding(&self) -> bool {
+        self.dispatcher.pins.is_holding()
+    }
+
+    /// Returns the state of the pins that the shard keeps for backups.
+    #[must_use]
+    pub fn pin_stats(&self, now: Now) -> PinStats {
+        self.dispatcher.pins.stats(now.instant)
     }
 
     /// Returns the number and size of the shard's items. It is too low while a Merkle tree is being built.

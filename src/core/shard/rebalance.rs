@@ -33,6 +33,9 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of times that a replica configuration is sent to a stale peer. A peer that cannot adopt it by then
 /// requests it later.
 const RESENDS_MAX: u8 = 10;
+/// The time for which pins keep a partition that has moved away, as a multiple of their lease: ten minutes. The move
+/// stays unfinished until then, which stops the purging of tombstones everywhere.
+pub const PINNED_LEASES_MAX: u32 = 10;
 
 /// Tracks a peer that has an outdated list of a partition's owners, so that the current list can be resent if the peer
 /// does not adopt it.
@@ -68,6 +71,8 @@ struct MoveState {
     queries_sent: usize,
     /// The peers that have reported their replica configuration since this node adopted its current one.
     responded: BTreeSet<PeerIndex>,
+    /// The time since which only pins have kept the local copy from being dropped.
+    pinned_since: Option<Instant>,
 }
 
 /// A new list of a partition's current and pending owners, which this node adopts once it is fsynced.
@@ -91,6 +96,8 @@ pub struct MoveStatus {
     pub waits_for: Vec<NodeId>,
     /// The number of owners in the current replica set, which the move replaces.
     pub owners: usize,
+    /// Whether this node keeps its copy only for a backup.
+    pub is_pinned: bool,
 }
 
 /// The state machine that moves a shard's partitions to their new owners after a layout change.
@@ -139,7 +146,9 @@ impl Rebalancer {
                 false => awaited.into_iter().filter_map(|peer| view.node_of(peer)).collect(),
             };
             let owners = state.ownership.config().current().owners().len();
-            MoveStatus { partition: *partition, role: state.ownership.role(), waits_for, owners }
+            let role = state.ownership.role();
+            let is_pinned = state.pinned_since.is_some() && role == ReplicaRole::Leaving;
+            MoveStatus { partition: *partition, role, waits_for, owners, is_pinned }
         };
         self.moves.iter().map(status).collect()
     }
@@ -218,6 +227,7 @@ impl Rebalancer {
                 creating: false,
                 queries_sent: 0,
                 responded,
+                pinned_since: None,
             }
         })
     }
@@ -585,15 +595,33 @@ impl Rebalancer {
     fn drop_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         // A pending read or staging may still lead to a write, or this node may be about to own the partition again.
         let is_wanted = self.moves.get(&partition).is_some_and(|state| state.next_config.is_some());
+        if is_wanted && let Some(state) = self.moves.get_mut(&partition) {
+            state.pinned_since = None;
+        }
         if is_wanted || cx.local().items().has_pending_reads(partition) || cx.local().files().is_staging(partition) {
+            return;
+        }
+        if self.postpone_drop(cx, partition) {
             return;
         }
         cx.local_mut().drop_partition(partition);
         cx.env_mut().outbox.push(crate::Output::Drop(partition));
         cx.notify(ShardEvent::OwnershipChanged(partition));
         if let Some(state) = self.moves.get_mut(&partition) {
+            state.pinned_since = None;
             state.ownership.handle_dropped();
         }
+    }
+
+    /// Returns whether the drop of `partition` must wait for a pin: I44 (pins keep their data).
+    fn postpone_drop(&mut self, cx: &ShardContext<'_>, partition: PartitionId) -> bool {
+        let Some(state) = self.moves.get_mut(&partition) else { return false };
+        if cx.env().has_bug(InjectedBug::DropPinnedPartition) {
+            return false;
+        }
+        let now = cx.now().instant;
+        cx.env().pinned.contains(&partition)
+            && now.since(*state.pinned_since.get_or_insert(now)) < cx.env().config.pin_lease * PINNED_LEASES_MAX
     }
 
     /// Sends the replica configuration of `partition` to the peers that are waiting for it. Does nothing while a new

@@ -40,7 +40,8 @@ use crate::database::{Database, DiskFailure};
 use crate::flusher::{flush, oldest_unflushed};
 use crate::sampling::{disk_stats, wal_sizes};
 use crate::space::{
-    BlobUsage, REPLACED_BYTES_MIN, SpaceUsage, blob_usage, live_table_bytes, scale, write_with_replaced,
+    BlobUsage, PinnedBytes, REPLACED_BYTES_MIN, SpaceUsage, blob_usage, live_table_bytes, oldest_pin, scale,
+    write_with_replaced,
 };
 use crate::tuning::COMPACTION_BYTES_MAX;
 
@@ -289,10 +290,11 @@ impl<F: Fn() -> u64> Compactor<F> {
     /// Compacts the column families that have enough obsolete bytes.
     pub(crate) fn automatic_pass(&mut self) {
         let was_full = self.disk_trigger() == Some(Trigger::DiskFull);
-        for (family, usage) in self.candidates() {
+        for (family, mut usage) in self.candidates() {
             if self.is_stopping() || self.control.manual().requested {
                 return;
             }
+            usage.replaced = usage.replaced.saturating_sub(family.space().pinned().kept_by(oldest_pin(&self.database)));
             let is_idle = self.last_replaced.insert(family.name(), usage.replaced) == Some(usage.replaced);
             let trigger = self.disk_trigger().unwrap_or(if is_idle { Trigger::Prompt } else { Trigger::Busy });
             let failure = self.failures.get(&family.name()).copied();
@@ -395,6 +397,8 @@ impl<F: Fn() -> u64> Compactor<F> {
         // RocksDB's C API discards the result of a compaction, but a failure counts as a background error.
         let errors = || database.db().property_int_value(BACKGROUND_ERRORS).ok().flatten();
         let errors_before = errors();
+        let before = database.db().latest_sequence_number();
+        let pin = oldest_pin(database);
         database.db().compact_range_cf_opt(&handle, None::<&[u8]>, None::<&[u8]>, &options);
         if self.is_stopping() {
             return Err(CompactError::Stopping);
@@ -402,8 +406,13 @@ impl<F: Fn() -> u64> Compactor<F> {
         if errors() != errors_before {
             return Err(CompactError::Incomplete);
         }
-        if usage.replaced > 0 {
-            let change = (family, 0_i64.saturating_sub_unsigned(usage.replaced));
+        // Under a pin, only the bytes from before it are surely freed. The others stay counted until it has ended.
+        let earlier = family.space().pinned();
+        let freed =
+            if pin.is_none() { usage.replaced } else { usage.replaced.min(earlier.bytes - earlier.kept_by(pin)) };
+        family.space().set_pinned(PinnedBytes { bytes: usage.replaced - freed, before });
+        if freed > 0 {
+            let change = (family, 0_i64.saturating_sub_unsigned(freed));
             let _gate = database.swap_gate().begin_write(|name| name == CfName::Hints);
             write_with_replaced(database, WriteBatch::default(), &WriteOptions::default(), &[change])
                 .map_err(|DiskFailure(message)| CompactError::Storage(message))?;

@@ -18,7 +18,7 @@ use quorate_protocol::replica::{
     DigestKey, DigestRange, ItemPage, KeyKind, ReadError, RowCursor, ScanPage, ScanRange, ScrubPage, ScrubRange,
 };
 use quorate_protocol::types::PartitionId;
-use rocksdb::{DBRawIterator, ReadOptions};
+use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 
 use crate::column_family::CfName;
 use crate::database::Database;
@@ -114,15 +114,19 @@ fn read_options(mut prefix: Vec<u8>) -> ReadOptions {
     options
 }
 
-/// Reads a page of item keys. May block on the disk.
+/// Reads a page of item keys, from `snapshot` if there is one. May block on the disk.
 pub(crate) fn read_scan_page(
     database: &Database,
     partition: PartitionId,
     range: &ScanRange,
+    snapshot: Option<&Snapshot<'_>>,
 ) -> Result<ScanPage, ReadError> {
     let name = CfName::Partition(partition);
     let (family, handle) = database.resolve(name).ok_or_else(|| missing_partition(partition))?;
-    let options = read_options(range.prefix());
+    let mut options = read_options(range.prefix());
+    if let Some(snapshot) = snapshot {
+        options.set_snapshot(snapshot);
+    }
     let mut cursor = match family.written_buckets().of_table(&range.prefix()).filter(|_| !range.table.is_empty()) {
         // Index rows have no prefix filters, so this iterator sees all of them that are in table files.
         Some(buckets) => Cursor { iter: database.db().raw_iterator_cf_opt(&handle, options), buckets },

@@ -75,6 +75,7 @@
 //! | `job_pool`, `read_pool` | Threads for work that may block on the disk, and the reads that they run |
 //! | `chunks` | The chunk directory and its files |
 //! | `range`, `scan` | Reads of the items of one key, and incremental listing of item keys |
+//! | `pin` | The snapshots that backups read |
 //! | `syncer`, `sync_queue` | The fsync thread, and its queue of sync requests and failure reports |
 //! | `live_files` | Detection of files that vanish while in use, and the rescue of their data |
 //! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
@@ -110,6 +111,7 @@ mod meta;
 mod meta_backup;
 mod open;
 mod options;
+mod pin;
 mod range;
 mod read_pool;
 mod rebuild;

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
-    DigestCodec, DigestKey, DigestRange, FeedRange, HintRange, ItemKey, ItemRange, KeyRange, Placeholder, ReadError,
-    ReadId, ScanRange, ScrubRange,
+    DigestCodec, DigestKey, DigestRange, FeedRange, HintRange, ItemKey, ItemRange, KeyRange, PinnedRead, Placeholder,
+    ReadError, ReadId, ScanRange, ScrubRange,
 };
 use quorate_protocol::types::PartitionId;
+use rocksdb::ReadOptions;
 
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::column_family::{CfName, family_of};
@@ -17,6 +18,7 @@ use crate::digest_index::{read_digest_page, read_scan_page, read_scrub_page};
 use crate::feed::read_feed_page;
 use crate::hints::read_hint_page;
 use crate::job_pool::{Job, PoolLimits};
+use crate::pin::Pin;
 use crate::range::read_range_page;
 use crate::scan::{missing_partition, read_item_page};
 
@@ -39,6 +41,7 @@ pub(crate) enum ReadTask {
     Items(ItemRange),
     Range(KeyRange),
     Feed(FeedRange),
+    Pinned(Arc<Pin>, PartitionId, PinnedRead),
 }
 
 impl ReadTask {
@@ -47,6 +50,7 @@ impl ReadTask {
         match self {
             Self::Read { partition, key } => family_of(*partition, key.as_bytes()),
             Self::Scan(partition, _)
+            | Self::Pinned(_, partition, _)
             | Self::Digests(DigestRange { partition, .. })
             | Self::Scrub(ScrubRange { partition, .. })
             | Self::Items(ItemRange { partition, .. })
@@ -90,8 +94,14 @@ impl Job for ReadJob {
                 (callbacks.completed)(ReadCompletion::Feed { id, result });
             }
             ReadTask::Scan(partition, range) => {
-                let result = read_scan_page(database, partition, &range);
+                let result = read_scan_page(database, partition, &range, None);
                 (callbacks.completed)(ReadCompletion::Scan { id, result });
+            }
+            ReadTask::Pinned(pin, partition, PinnedRead::Scan(range)) => {
+                (callbacks.completed)(ReadCompletion::Scan { id, result: pin.scan(partition, &range) });
+            }
+            ReadTask::Pinned(pin, partition, PinnedRead::Records(keys)) => {
+                (callbacks.completed)(ReadCompletion::Items { id, result: pin.read(partition, &keys) });
             }
             ReadTask::Digests(range) => {
                 let result = read_digest_page(database, &range);
@@ -109,9 +119,13 @@ impl Job for ReadJob {
         let completion = match self.task {
             ReadTask::Read { .. } => ReadCompletion::Read { id, result: Err(error) },
             ReadTask::Scrub(_) => ReadCompletion::Scrub { id, result: Err(error) },
-            ReadTask::Scan(..) => ReadCompletion::Scan { id, result: Err(error) },
+            ReadTask::Scan(..) | ReadTask::Pinned(.., PinnedRead::Scan(_)) => {
+                ReadCompletion::Scan { id, result: Err(error) }
+            }
             ReadTask::Hints(_) => ReadCompletion::Hints { id, result: Err(error) },
-            ReadTask::Items(_) | ReadTask::Digests(_) => ReadCompletion::Items { id, result: Err(error) },
+            ReadTask::Items(_) | ReadTask::Digests(_) | ReadTask::Pinned(.., PinnedRead::Records(_)) => {
+                ReadCompletion::Items { id, result: Err(error) }
+            }
             ReadTask::Feed(_) => ReadCompletion::Feed { id, result: Err(error) },
             ReadTask::Range(_) => ReadCompletion::Range { id, result: Err(error) },
         };
@@ -121,16 +135,26 @@ impl Job for ReadJob {
 
 /// Reads the record of an item or hint. A corrupt item reads as a [`Placeholder`]. May block on the disk.
 pub(crate) fn lookup(database: &Database, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
+    lookup_with(database, partition, key, &ReadOptions::default())
+}
+
+/// Like [`lookup`], with options such as a snapshot.
+pub(crate) fn lookup_with(
+    database: &Database,
+    partition: PartitionId,
+    key: &ItemKey,
+    options: &ReadOptions,
+) -> Result<Option<Bytes>, ReadError> {
     let name = family_of(partition, key.as_bytes());
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(partition))?;
-    match database.db().get_pinned_cf(&handle, key.as_bytes()) {
+    match database.db().get_pinned_cf_opt(&handle, key.as_bytes(), options) {
         Ok(found) => return Ok(found.map(|value| Bytes::copy_from_slice(&value))),
         Err(error) if database.detect_damage(name, &error) && key.parts().is_some() => {}
         Err(error) => return Err(ReadError(error.into_string())),
     }
     let mut codec = DigestCodec::default();
     let row_key = codec.encode(partition, &ListedItem::absent(key.as_bytes().clone())).key;
-    let hash = match database.db().get_pinned_cf(&handle, &row_key) {
+    let hash = match database.db().get_pinned_cf_opt(&handle, &row_key, options) {
         // The index has a row for every record (I14).
         Ok(None) => return Ok(None),
         Ok(Some(row)) => DigestKey::parse(&row_key).map(|row_key| codec.decode(row_key, &row).hash),

@@ -19,7 +19,7 @@
 //! Each turn builds a new `WriteBatch`, because the `rocksdb` crate consumes it. Its buffer is allocated once, with the
 //! size of the turn's mutations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -27,8 +27,8 @@ use std::sync::mpsc::Sender;
 use bytes::Bytes;
 use quorate_protocol::replica::{
     Batch, Damage, DigestRange, FeedRange, FeedSeek, FileJob, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup,
-    Mutation, PartitionImage, ReadError, ReadId, RecordDigest, ScanRange, ScrubRange, Storage, StoredFeedRow,
-    is_in_hints_family, log_entry_sequence,
+    Mutation, PartitionImage, PinId, PinnedRead, ReadError, ReadId, RecordDigest, ScanRange, ScrubRange, Storage,
+    StoredFeedRow, is_in_hints_family, log_entry_sequence,
 };
 use quorate_protocol::types::PartitionId;
 use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
@@ -44,6 +44,7 @@ use crate::flusher::FlusherTask;
 use crate::hints::visit_hints;
 use crate::item_cache::ItemCache;
 use crate::job_pool::JobQueue;
+use crate::pin::Pin;
 use crate::read_pool::{ReadJob, ReadTask};
 use crate::rebuild::RebuildError;
 use crate::salvage::bad_sectors::read_at_startup;
@@ -92,7 +93,7 @@ pub struct ShardHandle {
 
 /// One shard's interface to RocksDB. Commits and cached reads run on the shard's own thread.
 pub struct ShardStorage<'db> {
-    database: &'db Database,
+    database: &'db Arc<Database>,
     queues: &'db ThreadQueues,
     callbacks: &'db Arc<ShardCallbacks>,
     /// The column family writers, indexed by partition. An entry is `None` until the partition's column family handle
@@ -112,6 +113,7 @@ pub struct ShardStorage<'db> {
     /// Read options that use only memtables and the block cache, and fail instead of reading the disk.
     cache_only: ReadOptions,
     write_options: WriteOptions,
+    pins: BTreeMap<PinId, Arc<Pin>>,
 }
 
 impl ShardHandle {
@@ -145,6 +147,7 @@ impl ShardHandle {
             item_cache: ItemCache::new(self.item_cache_bytes),
             cache_only,
             write_options: WriteOptions::default(),
+            pins: BTreeMap::new(),
         };
         storage.hints = CfWriter::resolve(&self.database, CfName::Hints);
         storage
@@ -419,6 +422,19 @@ impl Storage for ShardStorage<'_> {
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
         self.start_read(id, ReadTask::Scan(partition, range));
+    }
+
+    fn pin(&mut self, pin: PinId) {
+        self.pins.insert(pin, Arc::new(Pin::new(self.database)));
+    }
+
+    fn unpin(&mut self, pin: PinId) {
+        self.pins.remove(&pin);
+    }
+
+    fn read_pinned(&mut self, id: ReadId, pin: PinId, partition: PartitionId, read: PinnedRead) {
+        let pin = self.pins.get(&pin).expect("a shard reads only the pins that it has");
+        self.start_read(id, ReadTask::Pinned(Arc::clone(pin), partition, read));
     }
 
     fn list_items(&mut self, id: ReadId, range: ItemRange) {

@@ -40,6 +40,8 @@ pub(crate) struct SpaceTracker(Mutex<TrackerState>);
 #[derive(Debug, Clone, Copy, Default)]
 struct TrackerState {
     replaced: u64,
+    /// The replaced bytes that pins may have kept from the last merge.
+    pinned: PinnedBytes,
     /// The size of the table files when their compression was last measured.
     measured_tables: u64,
     /// The uncompressed size of the table files at that time.
@@ -50,6 +52,34 @@ impl SpaceTracker {
     fn lock(&self) -> MutexGuard<'_, TrackerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    pub(crate) fn pinned(&self) -> PinnedBytes {
+        self.lock().pinned
+    }
+
+    pub(crate) fn set_pinned(&self, pinned: PinnedBytes) {
+        self.lock().pinned = pinned;
+    }
+}
+
+/// Bytes that were replaced before a RocksDB sequence number. Only an older pin can still see them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PinnedBytes {
+    pub(crate) bytes: u64,
+    pub(crate) before: u64,
+}
+
+impl PinnedBytes {
+    /// Returns the bytes that a merge might not free, given the sequence number of the oldest pin.
+    pub(crate) fn kept_by(self, oldest: Option<u64>) -> u64 {
+        if oldest.is_some_and(|pin| pin < self.before) { self.bytes } else { 0 }
+    }
+}
+
+/// Returns RocksDB's sequence number of the oldest pin, if there is any.
+pub(crate) fn oldest_pin(database: &Database) -> Option<u64> {
+    let sequence = database.db().property_int_value("rocksdb.oldest-snapshot-sequence").ok().flatten();
+    sequence.filter(|sequence| *sequence > 0)
 }
 
 fn replaced_key(family: &ColumnFamily) -> Vec<u8> {

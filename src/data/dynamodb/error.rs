@@ -197,7 +197,12 @@ impl Error {
 
     /// Refuses a parameter or an operation that AWS has and Quorate lacks.
     pub(crate) fn not_supported(name: &str) -> Self {
-        Self::validation(format!("{name} is not supported by Quorate"))
+        let remedy = match name {
+            "RestoreTableToPointInTime" | "PointInTimeRecoveryEnabled" => "; use `quorate backup restore --before`",
+            "ExportTableToPointInTime" => "; use `quorate backup restore --before` and `quorate dynamodb export`",
+            _ => "",
+        };
+        Self::validation(format!("{name} is not supported by Quorate{remedy}"))
     }
 
     /// Creates the error for an item that a pending transaction holds.

@@ -54,4 +54,4 @@ pub use operations::{Call, DecodedRequest, Operation};
 pub use receipts::{Invocation, Receipts};
 pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, Store};
 pub use stats::{Counter, Stats};
-pub use transactions::CancellationReason;
+pub use transactions::{CancellationReason, CommittedTransactions};

@@ -16,6 +16,7 @@
 //! | [`expiry`] | Setting, keeping and changing the expiry of an item |
 //! | [`feed`] | The change feed of a table |
 //! | [`scan`] | Pages of the keys, items or rows of a table, sorted if the table is ordered |
+//! | [`snapshot`] | Reads of a snapshot of the whole cluster |
 //! | [`tables`] | Changes of table settings, and operations on all items of a key |
 //! | [`jobs`] | The runner of background jobs |
 //! | [`item_store`] | The trait through which the models read and write items |
@@ -35,6 +36,7 @@ pub mod registers;
 pub mod row;
 pub mod scan;
 pub mod set;
+pub mod snapshot;
 pub mod tables;
 mod timestamp;
 

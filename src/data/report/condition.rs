@@ -173,17 +173,39 @@ pub struct LastBackup {
     pub repository: String,
     /// The backup's ID.
     pub id: String,
-    /// The milliseconds since the backup began, or since it was found to be corrupt.
+    /// The milliseconds since the snapshot, or else since the backup began or was found to be corrupt.
     pub age_ms: u64,
     /// Whether a later check has found that the backup cannot be restored.
     pub corrupt: bool,
+    /// Whether the backup shows one instant.
+    pub snapshot: bool,
+    /// Whether the backup lacks items that the cluster could not read.
+    pub incomplete: bool,
+}
+
+impl LastBackup {
+    /// Describes how the backup differs from a complete snapshot, if it does.
+    #[must_use]
+    pub const fn flaws(&self) -> Option<&'static str> {
+        match (self.snapshot, self.incomplete) {
+            (true, false) => None,
+            (true, true) => Some("incomplete"),
+            (false, false) => Some("not a snapshot"),
+            (false, true) => Some("incomplete and not a snapshot"),
+        }
+    }
 }
 
 impl From<BackupStatus> for LastBackup {
     fn from(status: BackupStatus) -> Self {
-        let corrupt_id = status.corrupt_id().map(str::to_owned);
-        let BackupStatus { repository, id, age_ms, .. } = status;
-        Self { repository, corrupt: corrupt_id.is_some(), id: corrupt_id.unwrap_or(id), age_ms }
+        Self {
+            id: status.backup_id().to_owned(),
+            age_ms: status.age_ms,
+            corrupt: status.is_corrupt(),
+            snapshot: status.quality().is_snapshot,
+            incomplete: status.quality().is_incomplete,
+            repository: status.repository,
+        }
     }
 }
 

@@ -72,6 +72,8 @@ pub struct ChangeProgress {
     awaiting_loss_approval: usize,
     /// The number of partition replicas that remain on nodes to which the partition is no longer assigned.
     draining: usize,
+    /// The number of those that are kept only for a backup.
+    pinned: usize,
     leaving: Vec<LeavingMember>,
     /// The members that the latest membership change removes and that have finished handing off their data.
     left: Vec<NodeId>,
@@ -197,6 +199,7 @@ impl ChangeProgress {
             self.pending.push(PendingTransfer { partition, to, started: copy.is_some(), waits_for, unverified });
         }
         self.draining += replicas.keys().filter(|node| !metadata.layout().is_owner(partition, **node)).count();
+        self.pinned += replicas.values().filter(|copy| copy.role == "pinned").count();
     }
 
     /// Returns whether a partition's move is blocked until an administrator accepts that writes stored on dead members
@@ -263,6 +266,7 @@ impl ChangeProgress {
             "unsettled": self.unsettled,
             "awaiting_loss_approval": self.awaiting_loss_approval,
             "draining": self.draining,
+            "kept_for_backup": self.pinned,
             "leaving": names(&mut self.leaving.iter().map(|leaving| leaving.node)),
             "unresponsive": names(&mut self.unresponsive.iter().copied()),
             "non_members": names(&mut self.non_members.iter().map(|(node, _)| *node)),

@@ -11,7 +11,7 @@ use quorate_protocol::wire::ViewReply;
 
 use crate::cell::TextStyle;
 use crate::condition::{LastBackup, PurgeCondition};
-use crate::findings::BACKUP_LATE_AGE;
+use crate::findings::backup_finding;
 use crate::member_status::MemberStatus;
 use crate::units;
 
@@ -138,13 +138,15 @@ pub fn last_backups(members: &[MemberStatus]) -> Option<Vec<LastBackup>> {
 #[must_use]
 pub fn backup_lines(members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
     let line = |style, text: &str| (style, format!("last verified backup: {text}"));
-    let describe = |LastBackup { repository, id, age_ms, corrupt }: &LastBackup| {
+    let describe = |backup: &LastBackup| {
+        let LastBackup { repository, id, age_ms, corrupt, .. } = backup;
         if *corrupt {
             return line(TextStyle::Warn, &format!("none; {id} in {repository} is corrupt; create a new backup"));
         }
         let age = Duration::from_millis(*age_ms);
-        let style = if age > BACKUP_LATE_AGE { TextStyle::Warn } else { TextStyle::Dim };
-        line(style, &format!("{} old ({id} in {repository})", units::age(age)))
+        let style = if backup_finding(backup, members).is_some() { TextStyle::Warn } else { TextStyle::Dim };
+        let flaws = backup.flaws().map(|flaws| format!(", {flaws}")).unwrap_or_default();
+        line(style, &format!("{} old ({id} in {repository}){flaws}", units::age(age)))
     };
     match last_backups(members).as_deref() {
         None => vec![line(TextStyle::Dim, "unknown")],
@@ -173,8 +175,9 @@ pub fn ports_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
 #[cfg(test)]
 mod tests {
     use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
+    use quorate_protocol::settings::{ClusterSettings, NodeSettings};
     use quorate_protocol::types::{NodeId, WallTime};
-    use quorate_protocol::wire::{BackupStatus, FeedUsage, NodeHealth, NodeStatus, PurgeSummary};
+    use quorate_protocol::wire::{BackupStatus, FeedUsage, NodeFormats, NodeHealth, NodeStatus, PurgeSummary};
 
     use super::*;
     use crate::test_util::{member, peer, status};
@@ -221,13 +224,31 @@ mod tests {
             age_ms: hours * 3_600_000,
         };
         let reports = [None, Some(vec![]), Some(vec![backup("/x", 25), backup("/y", 72)]), Some(vec![backup("/x", 2)])];
-        let members = reports.map(|backups| member(1, Ok(NodeStatus { backups, ..status() })));
+        let effective = Some(ClusterSettings::default().effective(3));
+        let settings = Some(NodeSettings { effective, configured: [].into(), compared: Vec::new(), control_port: 1 });
+        let node = |level, backups| {
+            let formats = NodeFormats { supported: level, cluster: ClusterFormats::at(level) };
+            member(1, Ok(NodeStatus { backups, formats, settings: settings.clone(), ..status() }))
+        };
+        let members = reports.map(|backups| node(FormatLevel::V2, backups));
         assert!(backup_lines(&members[..1])[0].1.ends_with("unknown"));
         assert!(backup_lines(&members[..2])[0].1.contains("none"));
         let expected = [(TextStyle::Dim, "2h old (b in /x)"), (TextStyle::Warn, "3d old (b in /y)")];
         assert_eq!(
             backup_lines(&members),
-            expected.map(|(style, end)| (style, format!("last verified backup: {end}")))
+            expected.map(|(style, end)| (style, format!("last verified backup: {end}, not a snapshot")))
         );
+
+        // From level 3, the default interval applies, and a backup should be a snapshot.
+        for (id, hours, style, end) in [
+            ("b (snapshot)", 1, TextStyle::Dim, "(b in /x)"),
+            ("b (snapshot)", 2, TextStyle::Warn, "(b in /x)"),
+            ("b (snapshot) (incomplete)", 1, TextStyle::Warn, "(b in /x), incomplete"),
+            ("b", 1, TextStyle::Warn, "(b in /x), not a snapshot"),
+        ] {
+            let backups = vec![BackupStatus { id: id.to_owned(), ..backup("/x", hours) }];
+            let line = backup_lines(&[node(FormatLevel::V3, Some(backups))]).remove(0);
+            assert!(line.0 == style && line.1.ends_with(end), "{line:?}");
+        }
     }
 }

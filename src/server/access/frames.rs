@@ -8,11 +8,12 @@ use quorate_model::objects::require_known;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource, TableOperation};
 use quorate_protocol::register::Change;
-use quorate_protocol::replica::ItemKey;
+use quorate_protocol::replica::{ITEM_KEY_BYTES_MAX, ItemKey};
 use quorate_protocol::ring::Tables;
 use quorate_protocol::types::TableOwner;
 use quorate_protocol::wire::{
-    AccessRule, Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, UpdateRequest, WireError, decode_usage_reply,
+    AccessRule, Failure, FailureCode, Frame, Kind, PIN_READ_KEYS_MAX, PinAction, ScanReply, ScanRequest, SnapshotClass,
+    SnapshotRequest, UpdateRequest, WireError, decode_control, decode_usage_reply,
 };
 use quorate_transport::{FrameSender, Peer, failure_frame};
 use tokio::sync::oneshot;
@@ -67,9 +68,39 @@ impl AccessControl {
                     _ => Ok(()),
                 }
             }
+            _ if frame.kind() == Some(Kind::Snapshot) => self.authorize_snapshot(role, &frame.body),
             Some(AccessRule::ReadEverything) => self.authorize(role, Resource::Everything, AccessLevel::Read),
             // The transport has already rejected unknown kinds, and kinds that the sender's role does not permit.
             Some(AccessRule::Authenticated | AccessRule::Filtered | AccessRule::Roles(_)) | None => Ok(()),
+        }
+    }
+
+    /// Checks that `role` may make a full backup, and may read the tables that the request names.
+    fn authorize_snapshot(&self, role: &Role, body: &[u8]) -> Result<(), Failure> {
+        self.authorize(role, Resource::Everything, AccessLevel::Read)?;
+        // Decoded, a list of empty keys takes 32 times its size.
+        if body.len() > (PIN_READ_KEYS_MAX + 1) * (ITEM_KEY_BYTES_MAX + 4) {
+            let message = format!("the read of a snapshot is too large; use at most {PIN_READ_KEYS_MAX} keys");
+            return Err(Failure::new(FailureCode::TooLarge, message));
+        }
+        let authorize = |table: &[u8]| self.authorize(role, Resource::Table(table), AccessLevel::Read);
+        match decode_control(body, "snapshot") {
+            Ok(SnapshotRequest::Take(SnapshotClass::Admin)) if !matches!(role, Role::Admin(_)) => {
+                Err(self.deny(format!("{role} may not take a snapshot as an administrator")))
+            }
+            // The denials of `scan_guard` would reveal keys to a binary search.
+            Ok(SnapshotRequest::Pin { action: PinAction::Scan { table, after, .. }, .. }) if table.is_empty() => {
+                match is_dynamodb_key(&after) {
+                    true => self.authorize(role, Resource::ALL_DYNAMODB, AccessLevel::Read),
+                    false => Ok(()),
+                }
+            }
+            Ok(SnapshotRequest::Pin { action: PinAction::Scan { table, .. }, .. }) => authorize(&table),
+            Ok(SnapshotRequest::Pin { action: PinAction::Read(keys), .. }) => {
+                keys.iter().try_for_each(|key| authorize(ItemKey::table_of(key)))
+            }
+            // The shard rejects a malformed request.
+            _ => Ok(()),
         }
     }
 
@@ -82,7 +113,8 @@ impl AccessControl {
 
     /// Returns whether `frame` is a scan that may reach items of the DynamoDB API, which `role` may not read.
     pub(crate) fn needs_scan_guard(&self, role: &Role, frame: &Frame) -> bool {
-        matches!(TableOperation::Scan.required_access(&frame.body), Some((Resource::Everything, _)))
+        let scans_all = || matches!(TableOperation::Scan.required_access(&frame.body), Some((Resource::Everything, _)));
+        (frame.kind() == Some(Kind::Snapshot) || scans_all())
             && !self.allows(role, Resource::ALL_DYNAMODB, AccessLevel::Read)
     }
 

@@ -127,6 +127,10 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::TableList
         | Kind::TableListReply
         | Kind::Timings
+        | Kind::Snapshot
+        | Kind::SnapshotReply
+        | Kind::Hold
+        | Kind::HoldReply
         | Kind::QuotaUsage
         | Kind::QuotaUsageReply
         | Kind::Update

@@ -128,6 +128,9 @@ enum Charge {
 pub(crate) struct RequesterId(usize);
 
 impl RequesterId {
+    /// The shards of this node, which need no permit. No permit has this address.
+    pub(crate) const THIS_NODE: Self = Self(0);
+
     pub(crate) const fn as_usize(self) -> usize {
         self.0
     }

@@ -301,6 +301,24 @@ const METRICS: &[Metric] = &[
     gauge("quorate_scrub_oldest_seconds", "Longest time for which a local partition has not been scrubbed.", |n| {
         n.shards.iter().map(|shard| shard.oldest_scrub).max().unwrap_or_default().as_secs_f64()
     }),
+    family(
+        "quorate_snapshot_hold_seconds",
+        Distribution,
+        &[],
+        "Time for which a shard paused for a snapshot.",
+        |n, out| {
+            out.push_histogram(&[], &merge_histograms(n.request_stats().map(|it| &it.hold_times)));
+        },
+    ),
+    gauge("quorate_snapshot_pins", "Number of pins that the shards keep for backups.", |n| {
+        n.sum(|s| s.pins.pins) as f64
+    }),
+    gauge("quorate_snapshot_pin_oldest_seconds", "Age of the oldest pin.", |n| {
+        n.shards.iter().map(|shard| shard.pins.oldest_age).max().unwrap_or_default().as_secs_f64()
+    }),
+    gauge("quorate_snapshot_postponed_files", "Number of chunk files that are kept only for pins.", |n| {
+        n.sum(|s| s.pins.postponed_files) as f64
+    }),
     gauge("quorate_hints_oldest_seconds", "Age of the oldest pending hint, at most the process uptime.", |n| {
         n.shards.iter().map(|shard| shard.oldest_hint).max().unwrap_or_default().as_secs_f64()
     }),
@@ -975,6 +993,21 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
+    optional_gauge("quorate_backup_interval_seconds", "Time between two scheduled backups.", |n| {
+        Some(n.status.backup_interval()?.as_secs_f64())
+    }),
+    family(
+        "quorate_backup_last_complete_snapshot",
+        Gauge,
+        &["repository"],
+        "Whether the last verified backup is a snapshot that lacks no items.",
+        |n, out| {
+            for backup in n.status.backups.iter().flatten() {
+                let quality = backup.quality();
+                out.push(&[&backup.repository], f64::from(quality.is_snapshot && !quality.is_incomplete));
+            }
+        },
+    ),
     optional_gauge("quorate_backup_repositories", "Number of repositories with a verified backup.", |n| {
         n.status.backups.as_ref().map(|backups| backups.len() as f64)
     }),
@@ -982,10 +1015,10 @@ const METRICS: &[Metric] = &[
         "quorate_backup_last_success_timestamp_seconds",
         Gauge,
         &["repository"],
-        "Time at which the last verified backup began, as a Unix timestamp. 0 if it was found to be corrupt.",
+        "Instant or else start of the last verified backup, as a Unix timestamp. 0 if it was found to be corrupt.",
         |n, out| {
             for backup in n.status.backups.iter().flatten() {
-                let started = if backup.corrupt_id().is_some() { 0 } else { backup.started.as_millis() / 1_000 };
+                let started = if backup.is_corrupt() { 0 } else { backup.started.as_millis() / 1_000 };
                 out.push(&[&backup.repository], started as f64);
             }
         },

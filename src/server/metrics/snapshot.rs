@@ -143,6 +143,7 @@ pub struct ShardStats {
     pub oldest_hint: Duration,
     /// The longest time for which a partition has not been scrubbed.
     pub oldest_scrub: Duration,
+    pub pins: quorate_shard::PinStats,
     /// The time since each partition last matched all its other replicas, or `None` if unknown.
     pub in_sync_ages: Vec<(PartitionId, Option<Duration>)>,
 }

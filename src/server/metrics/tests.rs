@@ -245,7 +245,7 @@ fn unknown_values_are_omitted_instead_of_zero() {
     let text = render(&unknown);
     assert!(!text.contains("\nquorate_repair_age_seconds "), "{text}");
     assert!(text.contains("\nquorate_partitions_unrepaired 1\n"), "{text}");
-    assert!(!text.contains("quorate_backup_"), "{text}");
+    assert!(!text.contains("quorate_backup_last_") && !text.contains("quorate_backup_repositories"), "{text}");
     assert!(!text.contains("quorate_disk_free_bytes"), "{text}");
 }
 

@@ -416,6 +416,7 @@ impl ControlPlane {
                     unclean_start: self.unclean_start,
                     skew_max: HLC_AHEAD_MAX,
                     receipt_window: HLC_AHEAD_MAX,
+                    pin_lease: quorate_protocol::wire::PIN_LEASE,
                     feed,
                     chunk_files: quorate_shard::ChunkFileConfig::default(),
                 },

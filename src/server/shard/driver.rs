@@ -33,7 +33,7 @@ use super::ack_batch::AckBatch;
 use super::fair_queue::{FairQueue, PoolSlot, QueuedRequest, RequestMemory, expiry_failure};
 use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::ShardLinks;
-use super::reporter::{Reporter, RequestSummary, Steps};
+use super::reporter::{Origin, Reporter, RequestSummary, Steps};
 use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
 use crate::limits::admission::{Admission, AdmissionPermit};
@@ -67,6 +67,7 @@ pub(crate) enum ShardExit {
 pub(crate) struct ShardDriver<'db> {
     shard: Shard,
     storage: ShardStorage<'db>,
+    number: usize,
     inbox: Arc<Inbox>,
     /// The inboxes of all shards of this node, for forwarding misrouted requests.
     inboxes: Vec<Arc<Inbox>>,
@@ -134,6 +135,7 @@ impl<'db> ShardDriver<'db> {
             shard_replies: node.shard_replies.clone(),
             shard,
             storage,
+            number,
             inbox,
             inboxes,
             links,
@@ -304,6 +306,7 @@ impl<'db> ShardDriver<'db> {
             key_hints: self.shard.key_hint_count(),
             oldest_hint: self.shard.oldest_hint_age(now),
             oldest_scrub: self.shard.oldest_scrub_age(now),
+            pins: self.shard.pin_stats(now),
             moves,
             has_left: self.shard.has_left(),
             feed: self.shard.feed_stats(now),
@@ -486,6 +489,12 @@ impl<'db> ShardDriver<'db> {
         outputs.extend(self.shard.drain());
         for output in outputs.drain(..) {
             match output {
+                Output::Send { peer, partition, bytes, .. } if peer == self.shard.view().my_index() => {
+                    let reply_to = ReplyTo::Shard(self.number);
+                    let frame = Frame::from_trusted(bytes);
+                    let request = ShardInput::Request { reply_to, frame, arrived: now, origin: Origin::Other };
+                    self.inboxes[partition.as_index() % self.inboxes.len()].push(request);
+                }
                 Output::Send { peer, partition, correlation, bytes } => {
                     let class = StreamClass::for_size(bytes.len());
                     if let Err(error) = self.links.send(peer, partition, class, bytes) {
@@ -540,6 +549,10 @@ impl<'db> ShardDriver<'db> {
                 drop(reply_tx.send(reply));
             }
             ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
+            ReplyTo::Shard(number) => {
+                let peer = self.shard.view().my_index();
+                self.inboxes[number].push(ShardInput::Reply { peer, frame: Frame::from_trusted(bytes) });
+            }
         }
     }
 }

@@ -87,7 +87,7 @@ impl Pool {
             Kind::Range => (RequestClass::Range, stage),
             Kind::RangeDigest => (RequestClass::Range, Stage::Replica),
             Kind::Scan if stage == Stage::Forwarded && is_local_scan() => (RequestClass::Scan, Stage::Replica),
-            Kind::Scan => (RequestClass::Scan, stage),
+            Kind::Scan | Kind::Snapshot => (RequestClass::Scan, stage),
             _ => return None,
         };
         Some(Self { class, stage })

@@ -38,12 +38,16 @@ pub(crate) enum ReplyTo {
     FrontEnd(oneshot::Sender<ShardReply>, AdmissionPermit),
     /// A task that inspects the reply to a QUIC request.
     Local(oneshot::Sender<Frame>, AdmissionPermit),
+    /// The shard of this node with this index, which coordinates a snapshot.
+    Shard(usize),
 }
 
 impl ReplyTo {
     pub(super) fn requester(&self) -> RequesterId {
-        let (Self::Stream(_, permit) | Self::FrontEnd(_, permit) | Self::Local(_, permit)) = self;
-        permit.requester()
+        match self {
+            Self::Stream(_, permit) | Self::FrontEnd(_, permit) | Self::Local(_, permit) => permit.requester(),
+            Self::Shard(_) => RequesterId::THIS_NODE,
+        }
     }
 }
 

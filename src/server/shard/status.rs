@@ -12,7 +12,7 @@ use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{OperationCounts, ReplicaHealth, RequestCounts, ShardStatsReply, buckets_of};
-use quorate_shard::{Counters, FeedStats, MoveStatus, RequestStats, VerbStats};
+use quorate_shard::{Counters, FeedStats, MoveStatus, PinStats, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
 
 use crate::metrics::{PeerLinkStats, ShardStats, TurnStats};
@@ -68,6 +68,8 @@ pub(crate) struct ShardReport {
     pub(crate) oldest_hint: Duration,
     /// The longest time for which a partition has not been scrubbed.
     pub(crate) oldest_scrub: Duration,
+    /// The pins when the report was created.
+    pub(crate) pins: PinStats,
     /// The partitions that are being rebalanced.
     pub(crate) moves: Vec<MoveStatus>,
     /// Whether the node is leaving the cluster and this shard has handed over all its data.
@@ -102,6 +104,7 @@ impl ShardReport {
             partitions_without_vote: self.partitions_without_vote as u64,
             oldest_hint: self.oldest_hint + elapsed,
             oldest_scrub: self.oldest_scrub,
+            pins: self.pins,
             in_sync_ages: self.in_sync.iter().map(age).collect(),
         }
     }

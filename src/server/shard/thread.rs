@@ -261,7 +261,9 @@ impl SessionHandler for ShardSessionHandler {
                     }
                     let reply_to = match frame.kind() {
                         Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),
-                        Some(Kind::Scan) if shared.access.needs_scan_guard(&peer.identity().role, &frame) => {
+                        Some(Kind::Scan | Kind::Snapshot)
+                            if shared.access.needs_scan_guard(&peer.identity().role, &frame) =>
+                        {
                             ReplyTo::Local(shared.access.scan_guard(peer, sender), permit)
                         }
                         Some(Kind::Inspect) if peer.hello().supported_level() < FormatLevel::V3 => {

@@ -13,9 +13,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{BackupError, Result};
+use crate::manifest::BackupManifest;
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
-use crate::repository::{BackupId, Repository};
+use crate::repository::Repository;
 
 /// The number of concurrent item requests per partition or segment.
 pub(crate) const REQUEST_CONCURRENCY: usize = 32;
@@ -37,7 +38,7 @@ pub struct Cluster<'a> {
     pub(crate) client: &'a Client,
     pub(crate) progress: &'a Progress,
     pub(crate) read_quorum: u8,
-    retry_for: Duration,
+    pub(crate) retry_for: Duration,
     next_warning: Cell<Instant>,
     bytes_per_second: Option<NonZeroU64>,
     /// The time at which the rate limit admits the next request.
@@ -71,15 +72,14 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Reports a verified backup that began at `started`, so that the cluster's status and metrics show its age.
-    pub async fn record_backup(
-        &self,
-        repository: &Repository,
-        id: BackupId,
-        started: std::time::Instant,
-    ) -> Result<()> {
-        let (location, id) = (repository.location().to_string(), id.to_string());
-        self.retry(async || Ok(self.client.record_backup(&location, &id, started.elapsed()).await?)).await
+    /// Reports a verified backup, so that the cluster's status and metrics show its age.
+    pub async fn record_backup(&self, repository: &Repository, backup: &BackupManifest) -> Result<()> {
+        let location = repository.location().to_string();
+        let id = backup.quality().label(&backup.id.to_string());
+        // The backup has every write from before this time.
+        let time = backup.snapshot.as_ref().map_or(backup.started, |snapshot| snapshot.instant);
+        let age = || Duration::from_millis(self.client.now().as_millis().saturating_sub(time.as_millis()));
+        self.retry(async || Ok(self.client.record_backup(&location, &id, age()).await?)).await
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
@@ -128,8 +128,13 @@ impl<'a> Cluster<'a> {
         self.objects.acquire().await.expect("the semaphore is never closed")
     }
 
-    pub(crate) async fn next_entry(&self, scan: &mut Scan) -> Result<Option<ScanEntry>> {
+    /// Waits until the rate limit admits the listing of a key.
+    pub(crate) async fn throttle_listing(&self) {
         self.charge(SCAN_ENTRY_COST).await;
+    }
+
+    pub(crate) async fn next_entry(&self, scan: &mut Scan) -> Result<Option<ScanEntry>> {
+        self.throttle_listing().await;
         self.retry(async || Ok(scan.next_entry().await?)).await
     }
 
@@ -155,7 +160,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn is_transient(error: &BackupError) -> bool {
+/// Returns whether waiting can help.
+pub(crate) fn is_transient(error: &BackupError) -> bool {
     match error {
         BackupError::Client(error) => match &**error {
             ClientError::NoResponse { .. }

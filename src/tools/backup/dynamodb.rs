@@ -1,18 +1,13 @@
 //! The tables of the DynamoDB API in a manifest.
 //!
-//! Their items are ordinary entries, under the name of the internal table that stores them. The definitions are read
-//! from the catalog before and after the items are copied. Only a table that has the same ID both times is complete,
-//! because the purge of a deleted table may have run during the copy.
+//! Their items are ordinary entries, under the name of the internal table that stores them. Only the images are saved:
+//! a restore rebuilds the indexes, and streams are left out. A backup of live data reads the catalog before and after
+//! the items. Only a table that has the same ID both times is complete, because a purge may have run in between.
 //!
 //! Clients can make the definitions far larger than a manifest may be, so each backup writes them to files of its own.
-//!
-//! Items are read at different times, so index entries, intents and stream logs would not match them, and are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use quorate_dynamodb::Receipts;
-use quorate_dynamodb::envelope::Envelope;
 use quorate_dynamodb::tables::{TableDefinition, TableName};
 use serde::{Deserialize, Serialize};
 
@@ -24,19 +19,6 @@ use crate::segment::append;
 /// The size from which a file of definitions is full.
 const FILE_BYTES: usize = 256 << 10;
 
-/// Reduces a stored item to its image, and returns whether it has one.
-///
-/// The change in an intent is lost even if its transaction has committed, because that is not acknowledged before the
-/// intent is gone. An envelope that cannot be decoded stays as it is, so that a restore reports it.
-pub(crate) fn keep_image(stored: &mut Bytes) -> bool {
-    let Ok(envelope) = Envelope::decode(stored) else { return true };
-    if envelope.pending.is_none() && envelope.content.entries.is_empty() && envelope.receipts == Receipts::default() {
-        return !envelope.is_empty();
-    }
-    let version = envelope.definition_version;
-    envelope.into_image().map(|image| *stored = Envelope::of_image(version, image).encode()).is_some()
-}
-
 /// The DynamoDB tables of a backup, by the names of their internal tables.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -44,7 +26,7 @@ pub(crate) struct DynamoDbTables(pub(crate) BTreeMap<String, DynamoDbSummary>);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DynamoDbSummary {
-    /// `None` if the table was deleted during the backup. Its entries are then verified, but never restored.
+    /// `None` if the table was deleted during a backup of live data. Its entries are then verified, but never restored.
     definition: Option<SavedDefinition>,
     pub(crate) counts: ItemCounts,
 }
@@ -151,50 +133,5 @@ impl DynamoDbTables {
         }
         self.0.retain(|_, table| table.definition.is_some() || table.counts != ItemCounts::default());
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use quorate_dynamodb::envelope::{Attempt, Cause, Content, EntryName, Event, Intent, Pending};
-    use quorate_dynamodb::value::{Item, Value};
-    use quorate_protocol::types::WallTime;
-
-    use super::*;
-
-    #[test]
-    fn only_the_image_of_an_envelope_is_saved() {
-        let item = |text: &str| Item::from([("id".to_owned(), Value::String(text.to_owned()))]);
-        let entries = vec![EntryName { index: 1, nonce: 2 }];
-        let indexed = |text| Content { image: Some(Arc::new(item(text))), entries: entries.clone() };
-        let attempt = Attempt { record: "r".into(), id: 3 };
-        let intent = Pending::Intent(Intent { attempt, change: Some(indexed("later")) });
-        let old_image = Some(Arc::new(item("earlier")));
-        let event = Event {
-            id: 4,
-            stream: 5,
-            slot: 6,
-            time: WallTime::from_millis(7),
-            cause: Cause::User,
-            old_image,
-            steps: Vec::new(),
-        };
-        for pending in [None, Some(intent), Some(Pending::Event(event))] {
-            let saved = |content| {
-                let mut stored =
-                    Envelope { definition_version: 8, content, pending: pending.clone(), ..Envelope::default() }
-                        .encode();
-                keep_image(&mut stored).then_some(stored)
-            };
-            assert_eq!(saved(indexed("now")), Some(Envelope::of_image(8, item("now")).encode()));
-            assert_eq!(saved(Content::default()), None);
-        }
-        let receipts = b"\x07\x01receipt!\x01\x00\x00";
-        let plain = Envelope::of_image(8, item("now")).encode();
-        let mut stored = Bytes::from([&[1, 8, 33][..], &plain[3..], &receipts[..]].concat());
-        assert!(keep_image(&mut stored) && stored == plain);
-        assert!(!keep_image(&mut Bytes::from([&[1, 8, 32][..], &receipts[..]].concat())));
     }
 }

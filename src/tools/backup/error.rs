@@ -43,6 +43,12 @@ pub enum BackupError {
     /// The cluster did not serve a request in any attempt.
     #[error("the cluster was unavailable for {}: {source}", humantime::format_duration(*waited))]
     Unavailable { waited: Duration, source: Box<Self> },
+    /// The snapshot that a backup was reading has lost too many holders. The backup takes another.
+    #[error("{0}")]
+    SnapshotLost(Box<Self>),
+    /// An item cannot be read although the cluster is available. The backup leaves it out.
+    #[error("{0}")]
+    Unreadable(Box<Self>),
     /// A request to the cluster failed.
     #[error("{0}")]
     Client(#[source] Box<ClientError>),
@@ -82,7 +88,7 @@ impl BackupError {
     /// Names the item that was being copied. An unusable file is reported by its own name instead.
     pub(crate) fn for_item(self, address: &quorate_client::Address) -> Self {
         let name = match quorate_model::objects::object_at(address) {
-            _ if matches!(self, Self::File(_)) => return self,
+            _ if matches!(self, Self::File(_) | Self::SnapshotLost(_) | Self::Unreadable(_)) => return self,
             Some((bucket, name)) => format!("object {name:?} of bucket {bucket}"),
             None => format!("item {address:?}"),
         };

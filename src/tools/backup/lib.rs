@@ -1,8 +1,9 @@
 //! Logical, incremental and encrypted backups of a cluster, in a directory or on an S3 server.
 //!
-//! A backup is made by a client. It lists each partition from a quorum, compares the record hashes with those of the
-//! previous backup, and reads only the items that differ. A restore consists of ordinary writes, so it works for any
-//! cluster layout. `src/docs/backup-internals.md` describes the design, and `deploy/backup.md` is the operator's guide.
+//! A backup is made by a client. It takes a snapshot of the cluster, lists each partition of that from a quorum,
+//! compares the record hashes with those of the previous backup, and reads only the items that differ. A restore
+//! consists of ordinary writes, so it works for any cluster layout. `src/docs/backup-internals.md` describes the
+//! design, and `deploy/backup.md` is the operator's guide.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -33,7 +34,7 @@ mod verify;
 pub use cluster::Cluster;
 pub use create::create;
 pub use error::{BackupError, Defect, Defects, FileDefect};
-pub use manifest::{BackupManifest, ItemCounts};
+pub use manifest::{BackupManifest, ItemCounts, MissingItem, MissingItems, SnapshotSummary};
 pub use progress::Progress;
 pub use prune::{PrunePlan, Retention, SweepStats};
 #[doc(hidden)]

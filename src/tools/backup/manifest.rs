@@ -1,6 +1,6 @@
 //! The manifest of a backup, which is stored as JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Sum;
 use std::ops::AddAssign;
 
@@ -8,6 +8,7 @@ use quorate_model::objects::{BucketConfig, BucketName, object_at};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{Strictness, TableOwner, WallTime};
+use quorate_protocol::wire::BackupQuality;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSnapshot;
@@ -20,7 +21,8 @@ use crate::verify::invalid_manifest;
 
 /// The format of a manifest with DynamoDB or ordered tables.
 const TABLE_KINDS_FORMAT: u64 = 2;
-/// The format of a manifest with settings of format level 3, which is the highest that this version reads.
+/// The format of a snapshot, of a backup that lacks items, and of one with settings of format level 3. It is the
+/// highest that this version reads.
 pub(crate) const MANIFEST_FORMAT_MAX: u64 = 3;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
@@ -46,6 +48,12 @@ pub struct BackupManifest {
     pub started: WallTime,
     /// The time at which the backup was committed.
     pub finished: WallTime,
+    /// `None` if the backup was read from live data, so that its items are from different times.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<SnapshotSummary>,
+    /// The items and objects that the cluster could not read.
+    #[serde(default, skip_serializing_if = "MissingItems::is_empty")]
+    pub missing: MissingItems,
     /// The number of writes that fallback nodes held as hints at the start. The backup may lack them.
     pub pending_hints: u64,
     /// The number of items and objects that were new or changed since the previous backup.
@@ -67,6 +75,52 @@ pub struct BackupManifest {
     pub(crate) source: u64,
     /// The manifest of each partition, or `None` if the partition is empty.
     pub(crate) partitions: Vec<Option<FileRef>>,
+}
+
+/// The snapshot from which a backup was read.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SnapshotSummary {
+    /// A time shortly after the instant of the snapshot, by the cluster's clock.
+    pub instant: WallTime,
+    /// The longest time for which a shard was silent, in microseconds.
+    pub pause_us: u64,
+    /// The names of the members that took no part.
+    pub absent: Vec<String>,
+}
+
+/// The items and objects that a backup lacks, because no replica had an intact copy.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct MissingItems {
+    /// Their number.
+    pub count: u64,
+    /// The first [`MissingItems::LISTED_MAX`] of them.
+    pub listed: Vec<MissingItem>,
+    /// The last backups that have them, which `prune` keeps.
+    pub kept: BTreeSet<BackupId>,
+}
+
+impl MissingItems {
+    /// The maximum number of items that a manifest names.
+    pub const LISTED_MAX: usize = 1_000;
+
+    /// Returns whether the backup lacks nothing.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+/// An item, an object or a DynamoDB table that a backup lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingItem {
+    /// Its table or bucket, such as `bucket photos`.
+    pub collection: String,
+    /// Its key, escaped for printing.
+    pub name: String,
+    /// The cause of the failure.
+    pub reason: String,
+    /// The last backup that has it, if any does.
+    pub last_backup: Option<BackupId>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -125,12 +179,26 @@ impl Sum for ItemCounts {
 }
 
 impl BackupManifest {
+    /// Returns a time from which on no write is in the backup: the instant of a snapshot, or else the backup's end.
+    #[must_use]
+    pub fn recovery_point(&self) -> WallTime {
+        self.snapshot.as_ref().map_or(self.finished, |snapshot| snapshot.instant)
+    }
+
+    /// Returns the properties that the cluster's status shows.
+    #[must_use]
+    pub const fn quality(&self) -> BackupQuality {
+        BackupQuality { is_snapshot: self.snapshot.is_some(), is_incomplete: !self.missing.is_empty() }
+    }
+
     /// Sets the lowest format that the tables need. Any table that is not listed may be ordered.
     pub(crate) fn set_format(&mut self) {
         let has_ordered = self.tables.len() >= LISTED_TABLES_MAX || self.tables.keys().any(|name| name.contains('~'));
         self.format = (has_ordered || !self.dynamodb_tables.is_empty()).then_some(TABLE_KINDS_FORMAT);
         let mut stored = self.access.iter().flat_map(|access| &access.settings).flat_map(|(_, values)| values.keys());
-        if stored.any(|it| it.level() >= FormatLevel::V3) || self.tables.values().any(|it| it.quorum.is_some()) {
+        let has_new_settings =
+            stored.any(|it| it.level() >= FormatLevel::V3) || self.tables.values().any(|it| it.quorum.is_some());
+        if has_new_settings || self.snapshot.is_some() || !self.missing.is_empty() {
             self.format = Some(MANIFEST_FORMAT_MAX);
         }
     }

@@ -20,6 +20,7 @@
 //! those backups, so the one that stays is intact if they were.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::wall_clock_now;
@@ -47,6 +48,8 @@ const DELETE_CONCURRENCY: usize = 8;
 pub struct Retention {
     /// The number of most recent backups.
     pub last: usize,
+    /// The age up to which all backups are kept. It counts back from the newest one, or from now if that is earlier.
+    pub within: Option<Duration>,
     /// The number of days whose last backup is kept.
     pub daily: usize,
     /// The number of weeks whose last backup is kept.
@@ -57,7 +60,7 @@ pub struct Retention {
 
 impl Retention {
     /// Returns the backups to keep, given those of one cluster with their start times, newest first.
-    fn select(self, backups: &[(BackupId, WallTime)]) -> BTreeSet<BackupId> {
+    fn select(self, backups: &[(BackupId, WallTime)], now: WallTime) -> BTreeSet<BackupId> {
         fn newest_of_each<P: Ord>(
             backups: &[(BackupId, WallTime)],
             period: impl Fn(WallTime) -> P,
@@ -68,7 +71,11 @@ impl Retention {
         let day = |time: WallTime| time.as_millis() / DAY_MS;
         let month = |time| format_time(time).chars().take("YYYY-MM".len()).collect::<String>();
         let last = if self == Self::default() { usize::MAX } else { self.last };
-        (backups.iter().map(|(id, _)| *id).take(last))
+        // Neither a stopped schedule nor one wrong clock may make all other backups look old.
+        let end = backups.first().map_or(now, |(_, newest)| now.min(*newest));
+        let age = |time: WallTime| Duration::from_millis(end.as_millis().saturating_sub(time.as_millis()));
+        let recent = backups.iter().filter(|(_, started)| self.within.is_some_and(|within| age(*started) <= within));
+        (backups.iter().take(last).chain(recent).map(|(id, _)| *id))
             .chain(newest_of_each(backups, day).take(self.daily))
             // The Unix epoch was a Thursday.
             .chain(newest_of_each(backups, |time| (day(time) + 3) / 7).take(self.weekly))
@@ -205,7 +212,7 @@ impl<'a> PrunePlan<'a> {
         if unusable.files().any(|(_, defect, _)| defect == Defect::Foreign) {
             return Err(BackupError::Refused(format!(
                 "cannot tell which files are needed, so nothing was deleted:\n{unusable}remove these backups with \
-                 --remove or, if they do belong here, run `quorate backup init --recover`"
+                 --remove, or move them to the repository that they belong to"
             )));
         }
         snapshot.retain_markers(|it| it.kind != MarkerKind::Backup || kept.iter().all(|done| done.id != it.id));
@@ -228,7 +235,7 @@ impl<'a> PrunePlan<'a> {
         });
     }
 
-    /// Returns the backups that `retention` selects among all backups, or among the intact ones.
+    /// Returns the backups that `retention` selects among all backups or among the intact ones, and the protected ones.
     async fn select_intact(
         &self,
         retention: Retention,
@@ -238,15 +245,24 @@ impl<'a> PrunePlan<'a> {
         // The backups of a new, empty cluster must not displace those of the cluster that it replaces.
         let mut clusters = BTreeMap::<_, Vec<_>>::new();
         for manifest in self.kept.iter().rev() {
-            clusters.entry(manifest.source).or_default().push((manifest.id, manifest.started));
+            clusters.entry(manifest.source).or_default().push(manifest);
         }
         let mut incomplete = BTreeSet::new();
         loop {
             let mut keep = BTreeSet::new();
             // The oldest intact backup that each kept one displaces.
             let mut displaced = BTreeMap::new();
-            for backups in clusters.values() {
-                let selected = select_in_cluster(retention, backups, remove, &incomplete)?;
+            let mut reasons = BTreeMap::new();
+            for manifests in clusters.values() {
+                let backups: Vec<_> = manifests.iter().map(|manifest| (manifest.id, manifest.started)).collect();
+                let mut selected = select_in_cluster(retention, &backups, remove, &incomplete)?;
+                let remaining: Vec<_> = manifests.iter().copied().filter(|it| !remove.contains(&it.id)).collect();
+                let intact: Vec<_> = remaining.iter().copied().filter(|it| !incomplete.contains(&it.id)).collect();
+                for (id, reason) in [protected(&remaining, &selected), protected(&intact, &selected)].concat() {
+                    if selected.insert(id) {
+                        reasons.insert(id, reason);
+                    }
+                }
                 let mut successor = None;
                 for (id, _) in backups.iter().filter(|(id, _)| !incomplete.contains(id)) {
                     if selected.contains(id) {
@@ -257,12 +273,15 @@ impl<'a> PrunePlan<'a> {
                 }
                 keep.extend(selected);
             }
-            if keep.len() == self.kept.len() && incomplete.is_empty() {
-                return Ok(keep);
-            }
             let reads = |id, file: &FileRef| displaced.get(&id).is_some_and(|oldest| file.backup > *oldest);
-            let defects = verify_manifests(self.repository, &self.kept, VerifyDepth::Files, &reads, progress).await?;
+            let defects = match keep.len() == self.kept.len() && incomplete.is_empty() {
+                true => Defects::default(),
+                false => verify_manifests(self.repository, &self.kept, VerifyDepth::Files, &reads, progress).await?,
+            };
             if defects.backups().is_subset(&incomplete) {
+                for (id, reason) in reasons {
+                    progress.warn(format!("backup {id} is kept, because {reason}"));
+                }
                 return Ok(keep);
             }
             incomplete.extend(defects.backups());
@@ -379,6 +398,18 @@ impl<'a> PrunePlan<'a> {
     }
 }
 
+/// Returns the backups that stay in addition to `selected` and the reasons, given those of one cluster, newest first.
+fn protected(backups: &[&BackupManifest], selected: &BTreeSet<BackupId>) -> Vec<(BackupId, &'static str)> {
+    let snapshot = backups.iter().find(|backup| backup.snapshot.is_some());
+    // Once a loss has been accepted, the newest backup lacks nothing, although the item may not be restored yet.
+    let needed: BTreeSet<_> =
+        backups.iter().filter(|it| selected.contains(&it.id)).flat_map(|it| &it.missing.kept).collect();
+    let last_copies = backups.iter().filter(|backup| needed.contains(&backup.id));
+    (snapshot.map(|backup| (backup.id, "it is the newest snapshot")).into_iter())
+        .chain(last_copies.map(|backup| (backup.id, "it is the last one with an item that later backups lack")))
+        .collect()
+}
+
 /// Returns the backups to keep, given those of one cluster with their start times, newest first.
 fn select_in_cluster(
     retention: Retention,
@@ -388,15 +419,16 @@ fn select_in_cluster(
 ) -> Result<BTreeSet<BackupId>> {
     let remaining: Vec<_> = backups.iter().copied().filter(|(id, _)| !remove.contains(id)).collect();
     let intact: Vec<_> = remaining.iter().copied().filter(|(id, _)| !incomplete.contains(id)).collect();
+    let now = wall_clock_now();
     if !intact.is_empty() || remaining.is_empty() {
-        return Ok(&retention.select(&remaining) | &retention.select(&intact));
+        return Ok(&retention.select(&remaining, now) | &retention.select(&intact, now));
     }
     match backups.iter().find(|(id, _)| !incomplete.contains(id)) {
         Some((id, _)) => Err(BackupError::Refused(format!(
             "cannot remove backup {id}: the other backups of its cluster are incomplete; create a new backup first"
         ))),
         // Each of them may have data that the others have lost.
-        None => Ok(Retention::default().select(&remaining)),
+        None => Ok(Retention::default().select(&remaining, now)),
     }
 }
 
@@ -409,14 +441,20 @@ mod tests {
         // Backups at midnight and noon from Thursday, January 1, to Tuesday, February 3, and one on February 10.
         let times = (0..68).chain([80]).rev().map(|half_days| WallTime::from_millis(half_days * DAY_MS / 2));
         let backups: Vec<_> = times.map(|time| (BackupId::generate(time, None), time)).collect();
-        let kept = |retention: Retention| -> Vec<String> {
-            retention.select(&backups).iter().map(|id| id.to_string()[4..11].to_owned()).collect()
+        let kept_on = |day: u64, retention: Retention| -> Vec<String> {
+            let selected = retention.select(&backups, WallTime::from_millis(day * DAY_MS));
+            selected.iter().map(|id| id.to_string()[4..11].to_owned()).collect()
         };
+        let kept = |retention| kept_on(1_000, retention);
         let none = Retention::default();
         assert_eq!(kept(none).len(), backups.len());
         assert_eq!(kept(Retention { last: 3, ..none }), ["0203T00", "0203T12", "0210T00"]);
         assert_eq!(kept(Retention { daily: 3, ..none }), ["0202T12", "0203T12", "0210T00"]);
         assert_eq!(kept(Retention { weekly: 4, ..none }), ["0125T12", "0201T12", "0203T12", "0210T00"]);
         assert_eq!(kept(Retention { last: 2, monthly: 9, ..none }), ["0131T12", "0203T12", "0210T00"]);
+        let within = |days: u64| Retention { within: Some(Duration::from_hours(24 * days)), ..none };
+        assert_eq!(kept(within(7)), ["0203T00", "0203T12", "0210T00"]);
+        // On February 4, the newest backup is dated in the future.
+        assert_eq!(kept_on(34, within(1)), ["0203T00", "0203T12", "0210T00"]);
     }
 }

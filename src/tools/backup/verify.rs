@@ -24,7 +24,7 @@ pub enum VerifyDepth {
 /// Selects the files of a backup that a check reads, in addition to suspect files and those that refer to others.
 pub(crate) type ReadFilter<'a> = &'a dyn Fn(BackupId, &FileRef) -> bool;
 
-/// Verifies one backup or all of them, and returns their IDs and the unusable files. Shared data is read once.
+/// Verifies one backup or all of them, and returns their manifests and the unusable files. Shared data is read once.
 ///
 /// # Errors
 /// Fails if the repository cannot be accessed, or if a backup has data that this version cannot restore.
@@ -33,7 +33,7 @@ pub async fn verify(
     backup: Option<BackupId>,
     depth: VerifyDepth,
     progress: &Progress,
-) -> Result<(BTreeSet<BackupId>, Defects)> {
+) -> Result<(Vec<BackupManifest>, Defects)> {
     let names = match backup {
         Some(id) => vec![id],
         None => repository.manifest_names().await?,
@@ -47,7 +47,7 @@ pub async fn verify(
         };
         let reads = |_, _: &FileRef| depth == VerifyDepth::Data;
         defects.merge(&verify_manifests(repository, &manifests, depth, &reads, progress).await?);
-        Ok((manifests.iter().map(|manifest| manifest.id).chain(defects.backups()).collect(), defects))
+        Ok((manifests, defects))
     };
     let result = check.await;
     marker.release().await;

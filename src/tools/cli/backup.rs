@@ -6,13 +6,13 @@ use std::num::{NonZeroU64, NonZeroUsize};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use quorate_backup::{
-    BackupId, BackupKey, BackupManifest, Cluster, Defects, ItemCounts, Location, Progress, PrunePlan, Repository,
-    Retention, VerifyDepth,
+    BackupId, BackupKey, BackupManifest, Cluster, Defects, ItemCounts, Location, MissingItem, MissingItems, Progress,
+    PrunePlan, Repository, Retention, VerifyDepth,
 };
 use quorate_client::Client;
 use quorate_config::ByteSize;
@@ -26,7 +26,9 @@ use super::progress_bar::ProgressReporter;
 use super::text_table::{TableCell, TableColumn, TextTable};
 use super::units;
 
+mod before;
 mod restore;
+mod schedule;
 
 /// The time limit of one attempt of a request. Requests queue behind each other, so it exceeds the default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,16 +65,19 @@ enum BackupCommand {
         /// Store the data unencrypted. Backups then leave out tokens and access keys.
         #[arg(long)]
         no_encryption: bool,
-        /// Rebuild config.json of an existing repository, so that all backups in it that the key can read count.
+        /// Replace a lost or corrupt config.json. All backups must be from one repository, and readable with the key.
         #[arg(long)]
         recover: bool,
     },
     /// Back up all tables, buckets, DynamoDB tables, settings, grants, credentials and quotas.
     ///
-    /// The backup holds every write that a write quorum of owners had when it began, or a later state of that item. It
-    /// is not a snapshot across items. Only changes are transferred, and an interrupted backup continues where it
+    /// The backup is a snapshot: it shows all data at one instant, for which the nodes pause for a few milliseconds. If
+    /// no snapshot can be taken within --retry-for, or if an item is unreadable, the rest is committed, and the command
+    /// exits with 1.
+    ///
+    /// Only changes are transferred, and an interrupted backup continues where it
     /// stopped. Before the backup is committed and shown in `quorate status`, its new files are read back, and so is
-    /// a seventh of the files that it reuses. Corrupt files are replaced.
+    /// a share of the files that it reuses, which covers all of them in a week. Corrupt files are replaced.
     ///
     /// Use an administrator's profile. Read access to all tables, buckets and DynamoDB tables is enough for a backup
     /// without grants and credentials.
@@ -83,6 +88,8 @@ enum BackupCommand {
         depth: DepthArgs,
     },
     /// List the backups, oldest first.
+    ///
+    /// A backup has no write that began after its recovery point: the instant of a snapshot, or else its end.
     List,
     /// Check that all files of backups exist and have the right size.
     ///
@@ -95,15 +102,34 @@ enum BackupCommand {
     },
     Prune(PruneArgs),
     Restore(restore::RestoreArgs),
+    Run(schedule::RunArgs),
 }
 
 /// Remove old backups, and delete the files that no backup needs.
 ///
 /// A backup stays if any --keep option selects it, or if none is given. Only days, weeks and months (in UTC) that have
 /// a backup count, and the backups of each cluster are counted separately. Incomplete backups do not count, and
-/// those that another command is reading stay. No cluster is needed.
+/// those that another command is reading stay. So do the newest snapshot, and the last backup with an item that later
+/// ones lack because it is corrupt. No cluster is needed.
 #[derive(Debug, Args)]
 struct PruneArgs {
+    #[command(flatten)]
+    retention: RetentionArgs,
+    /// Remove this backup, which must not be the newest. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    remove: Vec<BackupId>,
+    /// Show what would be removed, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+#[expect(clippy::struct_field_names, reason = "they are the names of the options")]
+struct RetentionArgs {
+    /// Keep all backups up to this age, such as 24h. It counts back from the newest one, or from now if that is
+    /// earlier.
+    #[arg(long, value_name = "TIME", value_parser = parse_age)]
+    keep_within: Option<Duration>,
     /// Keep the N newest backups.
     #[arg(long, value_name = "N")]
     keep_last: Option<NonZeroUsize>,
@@ -116,12 +142,6 @@ struct PruneArgs {
     /// Keep the last backup of each of N months.
     #[arg(long, value_name = "N")]
     keep_monthly: Option<NonZeroUsize>,
-    /// Remove this backup, which must not be the newest. Can be repeated.
-    #[arg(long, value_name = "ID")]
-    remove: Vec<BackupId>,
-    /// Show what would be removed, and change nothing.
-    #[arg(long)]
-    dry_run: bool,
 }
 
 #[derive(Debug, Args)]
@@ -171,6 +191,18 @@ fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
     rate.ok_or_else(|| "the rate is in bytes per second and must be at least 1KiB".to_owned())
 }
 
+fn parse_age(text: &str) -> anyhow::Result<Duration> {
+    Some(humantime::parse_duration(text)?).filter(|age| !age.is_zero()).context("the age must be above zero")
+}
+
+impl RetentionArgs {
+    fn get(self) -> Retention {
+        let [last, daily, weekly, monthly] =
+            [self.keep_last, self.keep_daily, self.keep_weekly, self.keep_monthly].map(|it| it.map_or(0, usize::from));
+        Retention { last, within: self.keep_within, daily, weekly, monthly }
+    }
+}
+
 impl LimitArgs {
     fn apply<'a>(&self, client: &'a Client, progress: &'a Progress) -> Cluster<'a> {
         Cluster::new(client, progress, self.rate, self.retry_for)
@@ -213,6 +245,10 @@ pub(crate) fn run(args: &BackupArgs, connector: &Connector) -> anyhow::Result<Co
         BackupCommand::Create { limits, depth } => {
             args.location()?;
             connector.with_client(timeout, async |client| Box::pin(args.create(client, limits, depth.get())).await)
+        }
+        BackupCommand::Run(run) => {
+            args.location()?;
+            connector.with_client(timeout, async |client| Box::pin(run.run(args, client)).await)
         }
         BackupCommand::List => block_on(args.list()),
         BackupCommand::Verify { backup, depth } => block_on(args.verify(*backup, depth.get())),
@@ -269,17 +305,23 @@ impl BackupArgs {
 
     async fn recover(&self, location: Location) -> anyhow::Result<()> {
         let key = self.key_file.as_deref().map(BackupKey::load).transpose()?;
-        let name = Repository::recover(location, key).await?.location().to_string();
-        let json = json!({ "repository": name, "encrypted": self.key_file.is_some() });
-        self.print(&json, &format!("recovered repository {name}"))
+        let name = location.to_string();
+        let backups = Repository::recover(location, key).await?;
+        let mut lines = vec![format!("recovered repository {name}; check that these backups are its own:")];
+        lines.extend(backups.iter().map(|(id, cluster)| format!("backup {id} of cluster {cluster:.8}")));
+        let backups = backups.iter().map(|(id, cluster)| json!({ "id": id.to_string(), "cluster": cluster }));
+        let backups: Json = backups.collect();
+        let json = json!({ "repository": name, "encrypted": self.key_file.is_some(), "backups": backups });
+        self.print(&json, &lines.join("\n"))
     }
 
     async fn create(&self, client: &Client, limits: &LimitArgs, depth: VerifyDepth) -> anyhow::Result<()> {
-        let (repository, progress, started) = (self.open().await?, Progress::default(), Instant::now());
+        let repository = self.open().await?;
+        let progress = Progress::default();
         let cluster = limits.apply(client, &progress);
         let backup =
             show_progress("backing up", &progress, quorate_backup::create(&cluster, &repository, depth)).await?;
-        let recorded = cluster.record_backup(&repository, backup.id, started).await;
+        let recorded = cluster.record_backup(&repository, &backup).await;
         let dynamodb = match backup.dynamodb_tables().count() {
             0 => String::new(),
             tables => {
@@ -288,7 +330,7 @@ impl BackupArgs {
             }
         };
         let text = format!(
-            "backup {}: {}, {}, {}, {}{dynamodb}; {} changed, {} deleted; {} uploaded",
+            "backup {}: {}, {}, {}, {}{dynamodb}; {} changed, {} deleted; {} uploaded\n{}",
             backup.id,
             plural(backup.tables().count(), "table"),
             plural(backup.tables().sum::<ItemCounts>().items, "item"),
@@ -297,9 +339,15 @@ impl BackupArgs {
             backup.changed,
             backup.deleted,
             units::bytes(backup.uploaded_bytes),
+            describe_snapshot(&backup),
         );
         let printed = self.print(&backup_json(&backup), &text);
-        recorded.context("the backup is complete, but `quorate status` and the metrics do not show it").and(printed)
+        recorded.context("the backup is committed, but `quorate status` and the metrics do not show it")?;
+        require_complete(&backup)?;
+        if backup.snapshot.is_none() && client.supports_snapshots() {
+            bail!("backup {} is committed, but is not a snapshot; see the warning above, and repeat it", backup.id);
+        }
+        printed
     }
 
     async fn list(&self) -> anyhow::Result<()> {
@@ -307,23 +355,28 @@ impl BackupArgs {
         let (mut defects, mut all, mut rows) = (Defects::default(), Vec::new(), Vec::new());
         for backup in repository.backups(&mut defects).await? {
             all.push(backup_json(&backup));
-            let age = quorate_client::wall_clock_now().as_millis().saturating_sub(backup.started.as_millis());
+            let age = quorate_client::wall_clock_now().as_millis().saturating_sub(backup.recovery_point().as_millis());
+            let pause = backup.snapshot.as_ref().map(|snapshot| format!("{}ms", snapshot.pause_us.div_ceil(1_000)));
             rows.push([
                 backup.id.to_string(),
                 backup.cluster.chars().take(8).collect(),
+                output::format_time(backup.recovery_point()),
                 units::age(Duration::from_millis(age)),
                 backup.tables().chain(backup.dynamodb_tables()).sum::<ItemCounts>().items.to_string(),
                 backup.buckets().sum::<ItemCounts>().items.to_string(),
                 units::bytes(backup.total().bytes),
                 units::bytes(backup.uploaded_bytes),
+                pause.unwrap_or_else(|| "-".to_owned()),
+                notes(&backup).join("; "),
             ]);
         }
-        let [id, cluster] = ["BACKUP", "CLUSTER"].map(|name| TableColumn::text(name, 0));
-        let [age, items, objects, size, uploaded] =
-            ["AGE", "ITEMS", "OBJECTS", "SIZE", "UPLOADED"].map(|name| TableColumn::number(name, 0));
-        let printed = self.print(&Json::Array(all), &render(&[id, cluster, age, items, objects, size, uploaded], rows));
-        let remedy = "if version 0.2 has added them, run `quorate backup init --recover`; otherwise remove them with \
-                      `quorate backup prune --remove`";
+        let [id, cluster, point, notes] =
+            ["BACKUP", "CLUSTER", "RECOVERY POINT", "NOTES"].map(|name| TableColumn::text(name, 0));
+        let [age, items, objects, size, uploaded, pause] =
+            ["AGE", "ITEMS", "OBJECTS", "SIZE", "UPLOADED", "PAUSE"].map(|name| TableColumn::number(name, 0));
+        let columns = [id, cluster, point, age, items, objects, size, uploaded, pause, notes];
+        let printed = self.print(&Json::Array(all), &render(&columns, rows));
+        let remedy = "replace a corrupt file from a copy, or remove the backup with `quorate backup prune --remove`";
         require_intact(&defects, "some backups cannot be listed", remedy).and(printed)
     }
 
@@ -334,17 +387,26 @@ impl BackupArgs {
             None => None,
         };
         let verify = quorate_backup::verify(&repository, only, depth, &progress);
-        let (mut ids, defects) = show_progress("verifying", &progress, verify).await?;
+        let (backups, defects) = show_progress("verifying", &progress, verify).await?;
+        let mut ids: BTreeSet<_> = backups.iter().map(|backup| backup.id).chain(defects.backups()).collect();
         if ids.is_empty() {
             return Err(no_backup(&repository));
         }
         let incomplete = defects.backups();
         let passed = if depth == VerifyDepth::Data { "all data is intact" } else { "all files are present" };
-        let line = |id| format!("backup {id}: {}", if incomplete.contains(id) { "INCOMPLETE" } else { passed });
+        let line = |id| {
+            let result = format!("backup {id}: {}", if incomplete.contains(id) { "INCOMPLETE" } else { passed });
+            backups.iter().filter(|backup| backup.id == *id).flat_map(notes).fold(result, |all, it| all + "; " + &it)
+        };
         let text = ids.iter().map(line).collect::<Vec<_>>().join("\n");
         ids.retain(|id| !incomplete.contains(id));
-        let json =
-            json!({ "intact": ids_json(&ids), "incomplete": ids_json(&incomplete), "defects": defects_json(&defects) });
+        let json = json!({
+            "intact": ids_json(&ids),
+            "incomplete": ids_json(&incomplete),
+            "not_snapshots": ids_json(backups.iter().filter(|it| it.snapshot.is_none()).map(|it| &it.id)),
+            "lacking_items": ids_json(backups.iter().filter(|it| !it.missing.is_empty()).map(|it| &it.id)),
+            "defects": defects_json(&defects),
+        });
         let printed = self.print(&json, &text);
         let remedy = "replace these files from a copy, or create a new backup, which uploads their items again";
         require_intact(&defects, "verification failed", remedy).and(printed)
@@ -352,9 +414,7 @@ impl BackupArgs {
 
     async fn prune(&self, args: &PruneArgs) -> anyhow::Result<()> {
         let (repository, progress) = (self.open().await?, Progress::default());
-        let [last, daily, weekly, monthly] =
-            [args.keep_last, args.keep_daily, args.keep_weekly, args.keep_monthly].map(|it| it.map_or(0, usize::from));
-        let plan = PrunePlan::new(&repository, Retention { last, daily, weekly, monthly }, &args.remove, &progress);
+        let plan = PrunePlan::new(&repository, args.retention.get(), &args.remove, &progress);
         let plan = show_progress("checking", &progress, plan).await?;
         let progress = Progress::default();
         let sweep = async { if args.dry_run { plan.dry_run(&progress).await } else { plan.execute(&progress).await } };
@@ -390,13 +450,43 @@ impl BackupName {
         let mut defects = Defects::default();
         let latest = repository.latest(&mut defects).await?;
         if !defects.is_empty() {
-            output::print_stderr(&format!(
-                "warning: `latest` ignores these files:\n{defects}if version 0.2 has added them, run `quorate backup \
-                 init --recover`"
-            ));
+            output::print_stderr(format!("warning: `latest` ignores these files:\n{defects}").trim_end());
         }
         latest.map(|backup| backup.id).ok_or_else(|| no_backup(repository))
     }
+}
+
+/// Returns a line with the instant, the pause and the absent nodes of a new backup.
+fn describe_snapshot(backup: &BackupManifest) -> String {
+    let Some(snapshot) = &backup.snapshot else {
+        return "not a snapshot: its items are from different times, so it can have parts of transactions".to_owned();
+    };
+    let instant = output::format_time(snapshot.instant);
+    let pause = Duration::from_micros(snapshot.pause_us).as_secs_f64() * 1e3;
+    let absent =
+        if snapshot.absent.is_empty() { String::new() } else { format!(", without {}", snapshot.absent.join(", ")) };
+    format!("snapshot of {instant}, with a pause of {pause:.1} ms{absent}")
+}
+
+/// Fails with the names of the items that a new backup lacks.
+fn require_complete(backup: &BackupManifest) -> anyhow::Result<()> {
+    let MissingItems { count, listed, .. } = &backup.missing;
+    if *count == 0 {
+        return Ok(());
+    }
+    let describe = |MissingItem { collection, name, reason, last_backup }: &MissingItem| {
+        let name = if name.is_empty() { "the definition" } else { name };
+        let last = last_backup.map_or_else(|| "no backup has it".to_owned(), |id| format!("last in backup {id}"));
+        format!("  {name} of {collection} ({last}): {reason}\n")
+    };
+    bail!(
+        "backup {} is committed, but lacks {}:\n{}{}`prune` keeps the last backups that have them; check that all nodes are up, and see \
+         `quorate cluster losses`",
+        backup.id,
+        plural(count, "unreadable item"),
+        listed.iter().map(describe).collect::<String>(),
+        if *count > listed.len() as u64 { "  and others\n" } else { "" },
+    )
 }
 
 fn no_backup(repository: &Repository) -> anyhow::Error {
@@ -434,12 +524,39 @@ fn render<const N: usize>(columns: &[TableColumn; N], rows: Vec<[String; N]>) ->
     TextTable::new(columns, rows).render(None, Colors::for_stdout()).0.join("\n")
 }
 
+/// Describes how a backup differs from a complete snapshot of all nodes.
+fn notes(backup: &BackupManifest) -> Vec<String> {
+    let mut notes = match &backup.snapshot {
+        None => vec!["not a snapshot".to_owned()],
+        Some(snapshot) if snapshot.absent.is_empty() => Vec::new(),
+        Some(snapshot) => vec![format!("taken without {}", snapshot.absent.join(", "))],
+    };
+    if !backup.missing.is_empty() {
+        notes.push(format!("lacks {}", plural(backup.missing.count, "unreadable item")));
+    }
+    notes
+}
+
+fn missing_json(items: &[MissingItem]) -> Json {
+    let items = items.iter().map(|item| {
+        let last_backup = item.last_backup.map(|id| id.to_string());
+        json!({ "collection": item.collection, "name": item.name, "reason": item.reason, "last_backup": last_backup })
+    });
+    items.collect()
+}
+
 fn backup_json(backup: &BackupManifest) -> Json {
     json!({
         "id": backup.id.to_string(),
         "cluster": backup.cluster,
         "started": output::format_time(backup.started),
         "finished": output::format_time(backup.finished),
+        "recovery_point": output::format_time(backup.recovery_point()),
+        "snapshot": backup.snapshot.is_some(),
+        "pause_us": backup.snapshot.as_ref().map(|snapshot| snapshot.pause_us),
+        "absent_nodes": backup.snapshot.as_ref().map(|snapshot| &snapshot.absent),
+        "missing": backup.missing.count,
+        "missing_items": missing_json(&backup.missing.listed),
         "tables": backup.tables().count(),
         "items": backup.tables().sum::<ItemCounts>().items,
         "buckets": backup.buckets().len(),

@@ -580,12 +580,17 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate backup verify latest --read-data", "Read every byte of the newest backup"),
         ],
     ),
-    ("backup prune", &[("quorate backup prune --keep-daily 7 --keep-weekly 4", "Keep about a month of history")]),
+    (
+        "backup prune",
+        &[("quorate backup prune --keep-within 24h --keep-daily 7", "Keep a day of all backups, then one a day")],
+    ),
+    ("backup run", &[("quorate backup run --keep-within 24h --keep-daily 7", "Back up if due; run it every minute")]),
     (
         "backup restore",
         &[
             ("quorate backup restore latest", "Restore everything into an empty cluster"),
             ("quorate backup restore latest --table carts --as carts-monday", "Restore a copy of a table"),
+            ("quorate backup restore --before 20m --table carts", "Bring back a table as it was 20 minutes ago"),
             ("quorate backup restore latest --bucket photos --key cat.jpg", "Bring back a deleted object"),
             (
                 "quorate backup restore latest --table carts --existing replace --delete-others",

@@ -44,7 +44,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// STORED is the size of a node's items on disk, and OBSOLETE (with --verbose) estimates how much of it compaction
 /// would free. LIVE is the size of the current data before compression. The age of the last verified backup counts from
-/// its start.
+/// its snapshot, or else from its start.
 ///
 /// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds, or
 /// if a majority of the owners of a partition has lost data. With --check, it is also 1 on any critical finding.

@@ -127,7 +127,7 @@ fn all_types_and_long_keys_survive_a_new_cluster_and_a_new_name() {
 
 #[test]
 #[ignore = "system"]
-fn incomplete_tables_are_neither_saved_nor_served() {
+fn table_deleted_during_a_backup_is_saved_and_an_unfinished_restore_is_not() {
     let (site, client) = start(1);
     let store = Site::small();
     let repository = store.host_repository("r");
@@ -141,12 +141,12 @@ fn incomplete_tables_are_neither_saved_nor_served() {
     fill(&client, "Replaced", 1);
     backup.expect_code(0);
     repository.run("verify --read-data");
-    assert_counts(&repository.run("list --json").json()[0], &[("dynamodb_tables", 1), ("dynamodb_items", 2)]);
+    assert_counts(&repository.run("list --json").json()[0], &[("dynamodb_tables", 3), ("dynamodb_items", 6)]);
     let first = repository.ids().remove(0);
 
     // The restore is killed after it has created the table.
     delete_table(&client, "Kept");
-    let mut restore = repository.proxied(site.backup(&repository, "restore latest --yes"));
+    let mut restore = repository.proxied(site.backup(&repository, "restore latest --dynamodb-table Kept --yes"));
     assert!(restore.run_until(0, |request| request.downloads(".data")));
     drop(restore);
     assert_eq!(describe(&client, "Kept")["TableStatus"], "CREATING");
@@ -155,9 +155,9 @@ fn incomplete_tables_are_neither_saved_nor_served() {
     let refused = |options: &str, reason: &str| {
         site.backup(&repository, &format!("restore {options} --yes")).run().expect_code(1).expect_stderr(&[reason]);
     };
-    refused(&first, "continue with --resume");
+    refused(&format!("{first} --dynamodb-table Kept"), "continue with --resume");
     refused("latest --dynamodb-table Replaced --as Kept --resume", "from another backup or table");
-    assert_counts(&site.restore(&repository, &format!("{first} --resume")), &[("restored", 2)]);
+    assert_counts(&site.restore(&repository, &format!("{first} --dynamodb-table Kept --resume")), &[("restored", 2)]);
     assert_eq!(scan(&client, "Kept").map(|items| items.len()), Ok(2));
     assert_eq!(scan(&client, "Replaced").map(|items| items.len()), Ok(1));
 

@@ -65,13 +65,13 @@ fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
 }
 
 /// The requests and replies of all simulated clients, recorded to check consistency without inspecting the nodes.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ClientHistory {
     items: BTreeMap<Address, TrackedItem>,
 }
 
 /// The client-visible history of one item, with indexes that map values and context tokens to its entries.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct TrackedItem {
     policy: Policy,
     history: ItemHistory,
@@ -87,6 +87,11 @@ struct TrackedItem {
 }
 
 impl TrackedItem {
+    /// Returns the operation that first sent a version.
+    fn writer(&self, address: &Address, version: &Version) -> Option<u64> {
+        self.operations.get(&checksum(address, version.write_id, false, &version.value)).copied()
+    }
+
     /// Checks a read, with as many excuses as it needs. Returns its context and the last of those excuses.
     fn check_read(
         &mut self,
@@ -123,6 +128,16 @@ impl TrackedItem {
 }
 
 impl ClientHistory {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
+        self.items.keys()
+    }
+
+    /// Returns the time at which a client first sent a version, in microseconds.
+    pub(crate) fn began(&self, address: &Address, version: &Version) -> Option<u64> {
+        let item = self.items.get(address)?;
+        Some(item.writes.get(&item.writer(address, version)?)?.1.began)
+    }
+
     fn item(&mut self, options: &SimOptions, address: &Address) -> Option<&mut TrackedItem> {
         let policy = item_policy(options, address)?;
         Some(self.items.entry(address.clone()).or_insert_with(|| TrackedItem {
@@ -284,13 +299,26 @@ pub(crate) fn check_item(
     read: Read,
     session: Option<usize>,
 ) {
-    let Read { began, quorum, .. } = read;
+    let began = read.began;
+    if let Err(error) = verify_item(sim, address, reply, read, session) {
+        sim.report_violation(Checker::BlackBox, format!("{reader} (began at {began}) {error}"));
+    }
+}
+
+/// Like [`check_item`], but returns the description of an anomaly.
+pub(crate) fn verify_item(
+    sim: &mut SimCluster,
+    address: &Address,
+    reply: Option<&GetReply>,
+    read: Read,
+    session: Option<usize>,
+) -> Result<(), String> {
+    let quorum = read.quorum;
+    let mut result = Ok(());
     let mut history = std::mem::take(&mut sim.client_history);
     if let Some(item) = history.item(&sim.options, address) {
         // Operations are numbered from one, so zero is reported as a value that was never written.
-        let writer = |version: &Version| {
-            item.operations.get(&checksum(address, version.write_id, false, &version.value)).copied().unwrap_or(0)
-        };
+        let writer = |version: &Version| item.writer(address, version).unwrap_or(0);
         let values = reply.iter().flat_map(|reply| &reply.versions).map(writer).collect();
         let read = Read { values, ..read };
         sim.stats.black_box_reads += u64::from(quorum == Quorum::Strict);
@@ -304,11 +332,9 @@ pub(crate) fn check_item(
                 item.contexts
                     .extend(session.zip(reply).map(|(session, reply)| ((session, reply.token.clone()), context)));
             }
-            Err(anomaly) => {
-                let message = format!("{reader} (began at {began}) read {:?} from {address:?}: {anomaly}", read.values);
-                sim.report_violation(Checker::BlackBox, message);
-            }
+            Err(anomaly) => result = Err(format!("read {:?} from {address:?}: {anomaly}", read.values)),
         }
     }
     sim.client_history = history;
+    result
 }

@@ -18,6 +18,7 @@
 //! | `models` | Checks of the calls on records, sets, rows, updates and locks |
 //! | `register_reads` | Checks of the reads of linearizable items that do without the proposer |
 //! | `registers` | Checks of the proposals and votes for linearizable items |
+//! | `snapshots` | Checks of I43 (a snapshot is one instant) and I44 (pins keep their data) |
 //! | `violation` | The description of a failed check |
 
 mod attempts;
@@ -36,4 +37,5 @@ pub(crate) mod models;
 pub(crate) mod oracle;
 pub(crate) mod register_reads;
 pub(crate) mod registers;
+pub(crate) mod snapshots;
 pub(crate) mod violation;

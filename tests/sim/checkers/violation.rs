@@ -113,6 +113,12 @@ pub enum Checker {
     Files,
     /// Checker 35: no repair destroys the last copy of a write, even if no owner can read it for a while.
     Repairs,
+    /// Checker 36: a snapshot shows all items as they were at one instant between its request and its reply.
+    ///
+    /// Scope: every snapshot that is read to its end, while the run is within the documented fault tolerance.
+    Snapshots,
+    /// Checker 37: a pin keeps its chunk files and its partitions, and every object in it has its bytes.
+    Pins,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -162,6 +168,8 @@ impl Checker {
             Self::Updates => "an update is applied exactly once to the latest value, or as its error says",
             Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
             Self::Repairs => "no repair destroys the last copy of a write",
+            Self::Snapshots => "a snapshot shows all items as they were at one instant",
+            Self::Pins => "a pin keeps its chunk files and its partitions, and every object in it has its bytes",
             Self::Files => "a row that a crash could leave has all of its chunk files",
             Self::PauseLatency => "no request waits for a paused node, unless its client sent it there",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",

@@ -82,7 +82,7 @@ struct SimArgs {
     /// Make all clients use the DynamoDB API [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers", "models", "retries"])]
     dynamodb: bool,
-    /// The load of --dynamodb: items, transactions, indexes or streams [default: derived from the seed].
+    /// The load of --dynamodb: items, transactions, indexes, streams or transfers [default: derived from the seed].
     #[arg(long = "scenario", value_name = "NAME", requires = "dynamodb", value_parser = parse_scenario)]
     dynamodb_scenario: Option<DynamoDbScenario>,
     /// Make the clients use HTTP and retry whole calls, and add faults that delay attempts [default: in some seeds].
@@ -102,6 +102,9 @@ struct SimArgs {
     /// Add clients that touch and restore items, and keep the rest of the seed's load.
     #[arg(long, conflicts_with = "detector")]
     touches: bool,
+    /// Add clients that take snapshots and read them like a backup [default: in some seeds].
+    #[arg(long, conflicts_with = "detector")]
+    snapshots: bool,
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
@@ -150,6 +153,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         sites,
         chunk_files,
         touches,
+        snapshots,
         no_excuses,
         bug,
         control,
@@ -170,6 +174,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         sites,
         chunk_files,
         touches,
+        snapshots,
         no_excuses,
         bug,
         control,

@@ -130,6 +130,7 @@ impl fmt::Display for SwarmSummary {
         )?;
         writeln!(f, "DynamoDB checkers: {:?}", stats.dynamodb)?;
         writeln!(f, "change feed checker: {:?}", stats.feed)?;
+        writeln!(f, "snapshot checkers: {:?}", stats.backups)?;
         writeln!(f, "sites: {:?}", stats.sites)?;
         let excuses = Excuse::ALL.map(|excuse| format!("{excuse:?} {}", stats.excuses[excuse as usize])).join(", ");
         writeln!(f, "retries over HTTP: {}; excused results: {excuses}", stats.http_retries)?;

@@ -116,7 +116,7 @@ const FIXED_SEEDS: std::ops::Range<u64> = 100..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x94e3_c5e5_938d_8bf7;
+const OPTIONS_HASH: u64 = 0x1c6e_3921_dff9_28d6;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -436,6 +436,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
     reached("clients of the DynamoDB API", count(&|report| report.options.load.dynamodb.clients > 0));
     reached("watchers", count(&|report| report.stats.feed.changes > 10));
+    reached("snapshots under load", count(&|report| report.stats.backups.checked > 1));
     reached("liveness probes", count(&|report| report.stats.liveness_probes > 20));
     reached("retries over HTTP", count(&|report| report.stats.http_retries > 5));
     reached("scans", count(&|report| report.stats.scans > 5));
@@ -630,6 +631,24 @@ fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Items, 15);
     assert!(stats.writes > 1_000 && stats.refused_writes > 100 && stats.unknown_writes > 20, "{stats:?}");
     assert!(stats.listings > 100 && stats.table_changes > 20 && stats.purged_items > 0, "{stats:?}");
+}
+
+#[test]
+#[ignore = "check"]
+fn i43_i44_snapshots_are_one_instant_under_faults() {
+    let overrides = Overrides { snapshots: true, ..Overrides::default() };
+    let reports = parallel_map(&(0..40).collect::<Vec<_>>(), |seed| run(*seed, &overrides));
+    assert_eq!(run(0, &overrides).hash, reports[0].hash, "the run is not deterministic");
+    let mut stats = SimStats::default();
+    for report in &reports {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    // One backup of each run follows the end of the faults.
+    let runs = reports.iter().filter(|report| report.stats.backups.checked > 1).count();
+    let stats = stats.backups;
+    assert!(runs > 20 && stats.checked > 200 && stats.failed_attempts > 20, "{runs} runs, {stats:?}");
+    assert!(stats.reused_items > 1_000 && stats.objects > 20 && stats.totals > 5, "{stats:?}");
 }
 
 /// Each seed impairs the first owner in another way.
@@ -846,6 +865,16 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::UnlinkBeforeFsync), &[Checker::Files], 0, 60),
     (SimBug::Shard(InjectedBug::MergeBeforeStaging), &[Checker::Deletes, Checker::Siblings], 0, 60),
     (SimBug::Shard(InjectedBug::NoChecksAfterStaging), &[Checker::Deletes], 5, 100),
+    // Snapshots.
+    (SimBug::Shard(InjectedBug::PinWithoutHold), &[Checker::Snapshots], 10, 100),
+    (SimBug::Shard(InjectedBug::ReleaseEachHoldAtOnce), &[Checker::Snapshots], 4, 100),
+    (SimBug::Shard(InjectedBug::ExpiredHoldCounts), &[Checker::Snapshots], 14, 200),
+    (SimBug::Shard(InjectedBug::PinUnverifiedCopy), &[Checker::Snapshots], 10, 200),
+    (SimBug::ReadOneHolder, &[Checker::Snapshots], 1, 60),
+    (SimBug::DropAllIntents, &[Checker::Snapshots], 0, 60),
+    (SimBug::ReuseListedItems, &[Checker::Snapshots], 0, 60),
+    (SimBug::Shard(InjectedBug::UnlinkPinnedFile), &[Checker::Pins], 0, 60),
+    (SimBug::Shard(InjectedBug::DropPinnedPartition), &[Checker::Pins], 0, 60),
     // Liveness.
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
     (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
@@ -18,14 +19,16 @@ use quorate_model::records::RecordError;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_model::row::CellError;
 use quorate_model::scan::ScanError;
+use quorate_model::snapshot::{PinStore, SnapshotReader};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
-    ChangesReply, ChangesRequest, CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest,
-    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
+    Body as _, ChangesReply, ChangesRequest, CursorError, Failure, FailureCode, GetReply, GetRequest, PinAction,
+    PinAddress, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, SnapshotRequest, UpdateReply,
+    UpdateRequest, WaitRequest, WritePurpose,
 };
 
 use super::objects::ObjectFindings;
@@ -34,6 +37,11 @@ use super::requests;
 use super::sessions::OperationKind;
 use crate::cluster::SimCluster;
 use crate::rng::SimRng;
+
+/// The number of attempts of a read from a snapshot.
+const PINNED_ATTEMPTS_MAX: u32 = 5;
+/// The pause between two of them.
+const PINNED_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The error for a simulated request that failed or timed out.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
@@ -74,6 +82,7 @@ pub(crate) enum ItemRequest {
     Put(PutRequest, Attempt),
     Range(RangeRequest),
     Scan(ScanRequest),
+    Snapshot(SnapshotRequest),
     Update(UpdateRequest, Attempt),
     Wait(WaitRequest),
 }
@@ -88,6 +97,7 @@ impl ItemRequest {
             Self::Update(update, attempt) => RegisterRequest::Update(update, attempt),
             Self::Wait(wait) => RegisterRequest::Wait(wait),
             Self::Changes(_) => unreachable!("only watchers poll feed logs"),
+            Self::Snapshot(_) => unreachable!("only backups use snapshots"),
             Self::Put(put, _) => unreachable!("a linearizable item is written with updates: {put:?}"),
         }
     }
@@ -122,6 +132,7 @@ pub(crate) enum ItemResponse {
     Put(PutReply),
     Range(RangeReply),
     Scan(ScanReply),
+    Snapshot(Bytes),
     Update(Result<UpdateReply, WriteError<RequestFailed>>),
     Waited,
     Failed(RequestFailed),
@@ -142,6 +153,8 @@ pub(crate) struct SimItemStore {
     state: Arc<Mutex<StoreState>>,
     registers: Arc<RegisterSession>,
     purpose: WritePurpose,
+    /// The snapshot from which the store reads, if it does not read the live data.
+    snapshot: Option<Arc<SnapshotReader>>,
 }
 
 /// The state that the tasks of a [`SimItemStore`] share with their workload.
@@ -171,6 +184,8 @@ pub(super) struct StoreState {
     /// The purge epoch in which the current call began, if the age of its requests counts from there.
     pub(super) call_epoch: Option<PurgeEpoch>,
     pub(super) findings: ObjectFindings,
+    /// The partitions that pins have lost without ending.
+    pub(super) lost_partitions: Vec<PinAddress>,
 }
 
 /// The request of a task that a session has in flight.
@@ -210,8 +225,43 @@ impl SimItemStore {
             supplied_id: None,
             call_epoch: None,
             findings: ObjectFindings::default(),
+            lost_partitions: Vec::new(),
         };
-        Self { state: Arc::new(Mutex::new(state)), registers: Arc::default(), purpose: WritePurpose::Store }
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            registers: Arc::default(),
+            purpose: WritePurpose::Store,
+            snapshot: None,
+        }
+    }
+
+    /// Returns a store that reads from a snapshot.
+    pub(super) fn with_snapshot(&self, reader: Arc<SnapshotReader>) -> Self {
+        Self { snapshot: Some(reader), ..self.clone() }
+    }
+
+    /// Sends a request about a snapshot, and returns the body of its reply.
+    pub(super) async fn snapshot_request(&self, request: SnapshotRequest) -> Result<Bytes, RequestFailed> {
+        match self.request(ItemRequest::Snapshot(request)).await {
+            ItemResponse::Snapshot(body) => Ok(body),
+            ItemResponse::Scan(page) => Ok(page.to_body()),
+            other => Err(other.into_error()),
+        }
+    }
+
+    /// Repeats a read from a snapshot a few times, unless the snapshot is lost.
+    pub(super) async fn retry_pinned<T, F: Future<Output = Result<T, RequestFailed>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, RequestFailed> {
+        for _ in 1..PINNED_ATTEMPTS_MAX {
+            match read().await {
+                Err(RequestFailed(code)) if code != FailureCode::Conflict => {}
+                result => return result,
+            }
+            self.sleep(PINNED_RETRY_PAUSE).await;
+        }
+        read().await
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, StoreState> {
@@ -248,7 +298,7 @@ impl SimItemStore {
             ItemRequest::Get(get) => (get.consistency.strictness, Attempt::First),
             ItemRequest::Put(put, attempt) => (put.consistency.strictness, *attempt),
             ItemRequest::Range(range) => (range.consistency.strictness, Attempt::First),
-            ItemRequest::Scan(_) | ItemRequest::Changes(_) | ItemRequest::Wait(_) => {
+            ItemRequest::Scan(_) | ItemRequest::Changes(_) | ItemRequest::Snapshot(_) | ItemRequest::Wait(_) => {
                 (Strictness::Strict, Attempt::First)
             }
             ItemRequest::Update(_, attempt) => (Strictness::Strict, *attempt),
@@ -258,7 +308,11 @@ impl SimItemStore {
             Some(StoreRequest { store: self.clone(), id, strictness, attempt, call_epoch });
         let mut send = |request| attempts::send_for_session(sim, session_idx, request);
         let op_kind = match request {
-            ItemRequest::Update(..) | ItemRequest::Scan(_) | ItemRequest::Changes(_) | ItemRequest::Wait(_) => {
+            ItemRequest::Update(..)
+            | ItemRequest::Scan(_)
+            | ItemRequest::Changes(_)
+            | ItemRequest::Snapshot(_)
+            | ItemRequest::Wait(_) => {
                 return send(request.into_linearizable());
             }
             ItemRequest::Get(get) if get.address.table().is_linearizable() => {
@@ -317,6 +371,9 @@ impl ItemStore for SimItemStore {
     type Error = RequestFailed;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, RequestFailed> {
+        if let Some(reader) = &self.snapshot {
+            return self.retry_pinned(|| reader.get(self, request.clone())).await;
+        }
         match self.request(ItemRequest::Get(request)).await {
             ItemResponse::Get(reply) => Ok(reply),
             other => Err(other.into_error()),
@@ -329,6 +386,9 @@ impl ItemStore for SimItemStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, RequestFailed> {
+        if let Some(reader) = &self.snapshot {
+            return self.retry_pinned(|| reader.range(self, request.clone())).await;
+        }
         match self.request(ItemRequest::Range(request)).await {
             ItemResponse::Range(page) => Ok(page),
             other => Err(other.into_error()),
@@ -397,10 +457,28 @@ impl ScanStore for SimItemStore {
     }
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, RequestFailed> {
+        if let Some(reader) = &self.snapshot {
+            return self.retry_pinned(|| reader.scan(self, request.clone())).await;
+        }
         match self.request(ItemRequest::Scan(request)).await {
             ItemResponse::Scan(page) => Ok(page),
             other => Err(other.into_error()),
         }
+    }
+}
+
+impl PinStore for SimItemStore {
+    async fn use_pin(&self, pin: PinAddress, action: PinAction) -> Result<Bytes, RequestFailed> {
+        let is_read = matches!(action, PinAction::Scan { .. } | PinAction::Read(_));
+        let result = self.snapshot_request(SnapshotRequest::Pin { pin, action }).await;
+        // The same error reports that the pin has ended, and that it has lost only this partition.
+        if is_read
+            && matches!(result, Err(RequestFailed(FailureCode::Conflict)))
+            && self.snapshot_request(SnapshotRequest::Pin { pin, action: PinAction::Renew }).await.is_ok()
+        {
+            self.state().lost_partitions.push(pin);
+        }
+        result
     }
 }
 

@@ -16,9 +16,11 @@
 //! | `dynamodb` | Clients of the DynamoDB API, and the production code that serves them |
 //! | `feed` | Watchers of the change feed, and faults of the feed logs |
 //! | `ordered` | Scans of ordered tables, using the production code |
+//! | `backups` | Snapshots, which are read with the production code |
 //! | `liveness` | Probes of a healthy majority next to an impaired minority |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
+pub(crate) mod backups;
 pub(crate) mod coverage;
 pub(crate) mod dynamodb;
 pub(crate) mod feed;

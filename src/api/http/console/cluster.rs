@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_protocol::types::plural;
 use quorate_protocol::wire::NodeStatus;
 use quorate_report::cell::{TableCell, TextStyle};
-use quorate_report::findings::{BACKUP_LATE_AGE, Severity};
+use quorate_report::findings::{FindingKind, Severity, backup_finding};
 use quorate_report::member_status::{COLUMNS, MemberStatus, member_row};
 use quorate_report::progress::ChangeProgress;
 use quorate_report::status_lines::{format_line, horizon_line, last_backups};
@@ -119,9 +119,11 @@ fn backup_tile(members: &[MemberStatus]) -> Tile {
         let detail = format!("in {corrupt} of {}", plural(backups.len(), "repository"));
         return Tile::new(NAME, TableCell::styled("corrupt", TextStyle::Bad), &detail);
     }
-    let late = backups.iter().filter(|backup| Duration::from_millis(backup.age_ms) > BACKUP_LATE_AGE).count();
-    let (style, detail) = match late {
-        0 => (TextStyle::Good, format!("in {}", newest.repository)),
+    let findings = backups.iter().filter_map(|backup| backup_finding(backup, members));
+    let late = findings.filter(|finding| finding.kind == FindingKind::BackupStale).count();
+    let (style, detail) = match (late, newest.flaws()) {
+        (0, None) => (TextStyle::Good, format!("in {}", newest.repository)),
+        (0, Some(flaws)) => (TextStyle::Warn, format!("{flaws}, in {}", newest.repository)),
         _ => (TextStyle::Warn, format!("{late} of {} overdue; see quorate status", backups.len())),
     };
     Tile::new(

@@ -38,7 +38,7 @@ pub use page::{PageBuilder, RangePage, RangeRow};
 pub use recent_writes::{LOG_BYTES_MAX, RETRY_WINDOW_MS, RecentWrites, log_entry_key, log_entry_sequence};
 pub use storage::{
     Batch, HEADER_THRESHOLD_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
-    PartitionImage, RANGE_ROWS_MAX, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,
+    PartitionImage, PinId, PinnedRead, RANGE_ROWS_MAX, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,
 };
 
 #[cfg(test)]

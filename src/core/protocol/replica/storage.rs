@@ -22,6 +22,54 @@ impl ReadId {
     }
 }
 
+/// A shard's ID for a pin: a view of the committed data that later writes do not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PinId(u64);
+
+impl PinId {
+    /// Wraps a raw pin ID.
+    #[must_use]
+    pub const fn new(value: u64) -> Self {
+        Self(value)
+    }
+}
+
+/// A read of one partition in a pin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PinnedRead {
+    /// Lists item keys. The page is passed to `Shard::handle_scan`.
+    Scan(ScanRange),
+    /// Looks up items. The result of [`PinnedRead::page_of`] is passed to `Shard::handle_items`.
+    Records(Vec<ItemKey>),
+}
+
+/// The total size of the records from which a page of a pin is full.
+const PINNED_PAGE_BYTES: usize = 1 << 20;
+
+impl PinnedRead {
+    /// Looks up the first of `keys`, and as many others as fit a page. An item without a record is
+    /// [absent](ListedItem::absent) in it.
+    pub fn page_of(
+        keys: &[ItemKey],
+        mut lookup: impl FnMut(&ItemKey) -> Result<Option<Bytes>, ReadError>,
+    ) -> Result<ItemPage, ReadError> {
+        let mut page = ItemPage::default();
+        let mut bytes = 0;
+        for key in keys {
+            let stored = lookup(key)?;
+            let key = key.as_bytes().clone();
+            let item = if let Some(stored) = &stored { ListedItem::of(key, stored) } else { ListedItem::absent(key) };
+            bytes += item.bytes as usize;
+            if bytes > PINNED_PAGE_BYTES && !page.items.is_empty() {
+                break;
+            }
+            page.items.push(item);
+            page.records.push(stored.unwrap_or_default());
+        }
+        Ok(page)
+    }
+}
+
 /// A failure to read from local storage. It must never be treated as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot read the local copy: {0}")]
@@ -281,6 +329,16 @@ pub trait Storage {
 
     /// Starts listing item keys. The page is passed to `Shard::handle_scan` with `id`.
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange);
+
+    /// Pins the items that have been committed so far. This must be quick, and must not block on the disk.
+    fn pin(&mut self, pin: PinId);
+
+    /// Ends a pin. The reads that have started still complete.
+    fn unpin(&mut self, pin: PinId);
+
+    /// Starts a read of a pin that has not ended. It bypasses the cache of items, and fails if the partition's storage
+    /// has been replaced since.
+    fn read_pinned(&mut self, id: ReadId, pin: PinId, partition: PartitionId, read: PinnedRead);
 
     /// Loads a partition's metadata. Called once per partition when its shard starts, and may block.
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError>;

@@ -14,6 +14,28 @@ const REPOSITORY_BYTES_MAX: usize = 160;
 const ID_BYTES_MAX: usize = 64;
 /// The end of the ID under which a backup is recorded again once it is known to be corrupt.
 const CORRUPT_SUFFIX: &str = " (corrupt)";
+/// The end of the ID of a snapshot. Release 0.3 records none.
+const SNAPSHOT_SUFFIX: &str = " (snapshot)";
+/// The end of the ID of a backup that lacks unreadable items. It follows [`SNAPSHOT_SUFFIX`].
+const INCOMPLETE_SUFFIX: &str = " (incomplete)";
+
+/// The properties of a backup that the cluster's status shows. They are recorded as suffixes of its ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupQuality {
+    /// Whether the backup shows one instant.
+    pub is_snapshot: bool,
+    /// Whether the backup lacks items that the cluster could not read.
+    pub is_incomplete: bool,
+}
+
+impl BackupQuality {
+    /// Returns the ID under which the backup `id` is recorded.
+    #[must_use]
+    pub fn label(self, id: &str) -> String {
+        let snapshot = if self.is_snapshot { SNAPSHOT_SUFFIX } else { "" };
+        [id, snapshot, if self.is_incomplete { INCOMPLETE_SUFFIX } else { "" }].concat()
+    }
+}
 
 /// A request to record that a backup was completed and verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,25 +82,41 @@ impl RecordBackupRequest {
 pub struct BackupStatus {
     /// The name of the repository.
     pub repository: String,
-    /// The backup's ID.
+    /// The backup's ID, with suffixes.
     pub id: String,
-    /// The time at which the backup began.
+    /// The instant of the snapshot, or else the time at which the backup began.
     pub started: WallTime,
     /// The milliseconds since `started`, by the node's clock.
     pub age_ms: u64,
 }
 
 impl BackupStatus {
+    /// Returns the backup's own ID, without the suffixes of its record.
+    #[must_use]
+    pub fn backup_id(&self) -> &str {
+        let suffixes = [CORRUPT_SUFFIX, INCOMPLETE_SUFFIX, SNAPSHOT_SUFFIX];
+        suffixes.iter().fold(&self.id, |id, suffix| id.strip_suffix(suffix).unwrap_or(id))
+    }
+
+    /// Returns the properties of the backup.
+    #[must_use]
+    pub fn quality(&self) -> BackupQuality {
+        BackupQuality {
+            is_snapshot: self.id.contains(SNAPSHOT_SUFFIX),
+            is_incomplete: self.id.contains(INCOMPLETE_SUFFIX),
+        }
+    }
+
     /// Returns the ID to record for this repository if this backup turns out to be corrupt.
     #[must_use]
     pub fn id_if_corrupt(&self) -> String {
-        format!("{}{CORRUPT_SUFFIX}", self.id)
+        format!("{}{CORRUPT_SUFFIX}", self.backup_id())
     }
 
-    /// Returns the backup's own ID if it was found to be corrupt. `started` is then the time of that discovery.
+    /// Returns whether the backup was found to be corrupt. `started` is then the time of that discovery.
     #[must_use]
-    pub fn corrupt_id(&self) -> Option<&str> {
-        self.id.strip_suffix(CORRUPT_SUFFIX)
+    pub fn is_corrupt(&self) -> bool {
+        self.id.ends_with(CORRUPT_SUFFIX)
     }
 }
 

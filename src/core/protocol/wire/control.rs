@@ -288,7 +288,8 @@ pub struct PartitionCopy {
     pub partition: PartitionId,
     /// The size of the copy's SST files, blob files and memtables in bytes, sampled every few seconds.
     pub bytes: u64,
-    /// The node's role in the partition: `owner`, `joining`, `learner` or `leaving`.
+    /// The node's role in the partition: `owner`, `joining`, `learner`, `leaving`, or `pinned` if only a backup
+    /// still needs the copy.
     pub role: String,
     /// Whether the copy may lack acknowledged writes.
     pub unverified: bool,
@@ -607,7 +608,17 @@ impl NodeStatus {
             return encode_control(&self);
         }
         let NodeHealth { replicas, faults, performance, has_stale_seeds, .. } = &self.health;
-        encode_control(&(&self, replicas, faults, self.table_defaults(), performance, has_stale_seeds))
+        let interval = self.settings.as_ref().and_then(|it| it.effective?.backup_interval);
+        encode_control(&(&self, replicas, faults, self.table_defaults(), performance, has_stale_seeds, interval))
+    }
+
+    /// Returns the time between two scheduled backups, unless the node has no cluster.
+    ///
+    /// It is a day, as in release 0.3, until the format level allows `backup_interval` to be set.
+    #[must_use]
+    pub fn backup_interval(&self) -> Option<Duration> {
+        let interval = self.settings.as_ref()?.effective?.backup_interval();
+        Some(if self.formats.cluster.enabled() < FormatLevel::V3 { Duration::from_hours(24) } else { interval })
     }
 
     /// Returns the node's cluster settings for tables.
@@ -621,11 +632,13 @@ impl NodeStatus {
         let (mut status, appended) = decode_with_layout::<Self>(body, "status")?;
         if !appended.is_empty() {
             let tables;
+            let interval;
             let health = &mut status.health;
-            (health.replicas, health.faults, tables, health.performance, health.has_stale_seeds) =
+            (health.replicas, health.faults, tables, health.performance, health.has_stale_seeds, interval) =
                 decode_control(appended, "status")?;
             if let Some(effective) = status.settings.as_mut().and_then(|it| it.effective.as_mut()) {
                 effective.tables = tables;
+                effective.backup_interval = interval;
             }
         }
         Ok(status)

@@ -259,6 +259,14 @@ kinds! {
     TableListReply = 125,
     /// The steps of a forwarded request, which precede its reply if it took long. Only nodes of release 0.4 get it.
     Timings = 126,
+    /// Takes a snapshot of the cluster, or uses one of its pins: a [`super::SnapshotRequest`].
+    Snapshot = 127,
+    /// The reply to a `Snapshot`, unless that is a scan.
+    SnapshotReply = 128,
+    /// A step of the coordinator of a snapshot: a [`super::HoldRequest`].
+    Hold = 129,
+    /// A [`super::HoldReply`].
+    HoldReply = 130,
 }
 
 impl Kind {
@@ -299,7 +307,7 @@ impl Kind {
             Self::Update => AccessRule::Table(TableOperation::Update),
             Self::Scan => AccessRule::Table(TableOperation::Scan),
             Self::ChangeTable | Self::CheckTableAdmin => AccessRule::Table(TableOperation::Administer),
-            Self::RecordBackup => AccessRule::ReadEverything,
+            Self::RecordBackup | Self::Snapshot => AccessRule::ReadEverything,
             Self::Create
             | Self::State
             | Self::Rekey
@@ -325,6 +333,7 @@ impl Kind {
             | Self::Prepare
             | Self::Accept
             | Self::Wait
+            | Self::Hold
             | Self::Compare
             | Self::Diff
             | Self::ReplicaConfig
@@ -366,6 +375,8 @@ impl Kind {
             | Self::HotKeysReply
             | Self::TableListReply
             | Self::Timings
+            | Self::SnapshotReply
+            | Self::HoldReply
             | Self::UsageReply
             | Self::QuotaUsageReply
             | Self::InspectReply

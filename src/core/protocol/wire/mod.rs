@@ -29,6 +29,7 @@ mod replica_config;
 mod replica_health;
 mod replication;
 mod request;
+mod snapshot;
 mod stats;
 mod trace;
 mod update;
@@ -39,7 +40,7 @@ pub use activity::{
     ClientInterface, DynamoDbCounts, NodeActivity, RequestCounts, RequestOutcome, RequestSample, SAMPLE_INTERVAL,
     SAMPLES_MAX,
 };
-pub use backup::{BackupStatus, RecordBackupRequest};
+pub use backup::{BackupQuality, BackupStatus, RecordBackupRequest};
 pub use body::{Body, Sink};
 pub use changes::{
     CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, FeedMembers, LogEntry, LogPosition, LogStart, LogStatus, LogTime,
@@ -73,6 +74,10 @@ pub use replication::{HintRequest, MergeReplies, MergeReply, MergeRequest, ReadR
 pub use request::{
     GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, ScannedItem, ShortScanReply, StoredCopies,
     StoredCopy, WriteMode,
+};
+pub use snapshot::{
+    ClusterSnapshot, HeldCopy, HoldOutcome, HoldReply, HoldRequest, HoldStep, HolderSet, PIN_LEASE, PIN_READ_KEYS_MAX,
+    PinAction, PinAddress, PinToken, PinnedRecord, SnapshotClass, SnapshotRequest,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
 pub use trace::{
@@ -147,6 +152,9 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<crate::purge::PurgeGossip>(body, "purge gossip").is_ok(),
         decode_control::<Vec<RemoteSpan>>(body, "timings").is_ok(),
         decode_control::<TraceQuery>(body, "trace query").is_ok(),
+        decode_control::<SnapshotRequest>(body, "snapshot request").is_ok(),
+        decode_control::<ClusterSnapshot>(body, "snapshot").is_ok(),
+        decode_control::<HoldReply>(body, "hold").is_ok(),
         decode_control::<Failure>(body, "error").is_ok(),
     ]
     .into_iter()

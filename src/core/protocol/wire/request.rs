@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
-use crate::merkle::index_order;
+use crate::merkle::{ListedItem, index_order};
 use crate::register::Revision;
 use crate::types::{ActorId, Address, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, SingleValue, TokenSigner, Version};
@@ -212,6 +212,19 @@ pub struct ScannedItem {
     pub bytes: u32,
     /// Whether any owner has a version that is not a tombstone, or cannot rule that out.
     pub live: bool,
+}
+
+impl From<ListedItem> for ScannedItem {
+    /// Converts a row of the digest index. A malformed row has no hash, and may stand for a value.
+    fn from(row: ListedItem) -> Self {
+        let is_malformed = row.is_absent();
+        Self {
+            key: row.key,
+            hash: (!is_malformed).then_some(row.hash),
+            bytes: row.bytes,
+            live: row.live || is_malformed,
+        }
+    }
 }
 
 /// Decodes a [`Consistency`], whose count is called `name` in errors.
@@ -547,6 +560,33 @@ impl ShortScanReply {
 }
 
 impl ScanReply {
+    /// Merges the pages of two owners. The result ends at the smallest last key of a page that has more keys, and has a
+    /// hash only where both have the same: I20 (scans hide no writes).
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        let mut items = Vec::with_capacity(self.items.len().max(other.items.len()));
+        let mut left = self.items.into_iter();
+        let mut right = other.items.into_iter();
+        loop {
+            let unmatched = match (left.as_slice().first(), right.as_slice().first()) {
+                (Some(a), Some(b)) if a.key == b.key => {
+                    let hash = if a.hash == b.hash { a.hash } else { None };
+                    let bytes = a.bytes.max(b.bytes);
+                    let live = a.live || b.live;
+                    items.extend(left.next().map(|item| ScannedItem { hash, bytes, live, ..item }));
+                    right.next();
+                    continue;
+                }
+                (Some(a), Some(b)) if index_order(&a.key) < index_order(&b.key) => left.next(),
+                (Some(_), Some(_)) => right.next(),
+                (Some(_), None) if !other.more => left.next(),
+                (None, Some(_)) if !self.more => right.next(),
+                _ => return Self { more: self.more || other.more, items },
+            };
+            items.extend(unmatched.map(|item| ScannedItem { hash: None, ..item }));
+        }
+    }
+
     /// Decodes the reply to `request` and checks that its keys ascend from the request's cursor. Otherwise a faulty
     /// owner could make the caller request the same page forever.
     pub fn decode_for(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {

@@ -17,6 +17,8 @@ const SCAN_BIT: u64 = 1 << 60;
 const ROUND_BIT: u64 = 1 << 59;
 /// The bit that, together with `RANGE_BITS`, marks the correlation ID of a forwarded poll of a feed log.
 const FEED_BIT: u64 = 1 << 58;
+/// The bit that, together with `RANGE_BITS`, marks the correlation ID of a step of a snapshot.
+const SNAPSHOT_BIT: u64 = 1 << 57;
 
 /// A decoded correlation ID, which identifies the state machine and request that a response belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,8 @@ pub(crate) enum Correlation {
     Round(u64),
     /// A forwarded poll of a feed log, with its ID.
     Feed(u64),
+    /// A step of a snapshot, with the ID of the request.
+    Snapshot(u64),
     /// A background request, such as one for anti-entropy or for repairing a corrupt item, with its RPC ID.
     Rpc(u64),
     /// A hint delivery, with its ID. ID 0 marks a request whose response is ignored.
@@ -49,6 +53,7 @@ impl Correlation {
             RANGE_BITS if correlation & SCAN_BIT != 0 => Self::Scan(correlation & (SCAN_BIT - 1)),
             RANGE_BITS if correlation & ROUND_BIT != 0 => Self::Round(correlation & (ROUND_BIT - 1)),
             RANGE_BITS if correlation & FEED_BIT != 0 => Self::Feed(correlation & (FEED_BIT - 1)),
+            RANGE_BITS if correlation & SNAPSHOT_BIT != 0 => Self::Snapshot(correlation & (SNAPSHOT_BIT - 1)),
             RANGE_BITS => Self::Range(correlation & !RANGE_BITS),
             RPC_BIT => Self::Rpc(correlation & (RPC_BIT - 1)),
             HANDOFF_BIT => Self::Handoff(correlation & (RPC_BIT - 1)),
@@ -69,6 +74,11 @@ impl Correlation {
     /// Returns the correlation ID for a forwarded poll of a feed log.
     pub(crate) const fn feed(id: u64) -> u64 {
         RANGE_BITS | FEED_BIT | id
+    }
+
+    /// Returns the correlation ID for a step of a snapshot.
+    pub(crate) const fn snapshot(id: u64) -> u64 {
+        RANGE_BITS | SNAPSHOT_BIT | id
     }
 
     /// Returns the correlation ID for a background request.

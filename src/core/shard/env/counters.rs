@@ -46,6 +46,12 @@ counters! {
     cas_replays: u64 => "quorate_cas_replays_total",
     /// Number of times that a coordinator took over a linearizable item whose previous round had not finished.
     cas_unfinished_items: u64 => "quorate_cas_unfinished_items_total",
+    /// Number of snapshots that this node has coordinated.
+    snapshots_taken: u64 => "quorate_snapshots_total",
+    /// Number of attempts to take a snapshot that lacked a quorum of some partition.
+    snapshots_failed: u64 => "quorate_snapshot_failures_total",
+    /// Number of pins that ended without their backup: they expired, or the disk was nearly full.
+    pins_ended: u64 => "quorate_snapshot_pins_ended_total",
     /// Number of values written with a TTL.
     expiring_writes: u64 => "quorate_expiring_writes_total",
     /// Number of values replaced by a tombstone because their TTL expired.

@@ -258,11 +258,23 @@ pub enum InjectedBug {
     MergeBeforeStaging,
     /// Violates H1 (configurations must match): a replica does not check a write again after staging its value.
     NoChecksAfterStaging,
+    /// Violates I43 (a snapshot is one instant): a shard keeps sending between its pin and its release.
+    PinWithoutHold,
+    /// Violates I43 (a snapshot is one instant): the coordinator releases a shard before the others have pinned.
+    ReleaseEachHoldAtOnce,
+    /// Violates I43 (a snapshot is one instant): a shard that has given up its hold still becomes a holder.
+    ExpiredHoldCounts,
+    /// Violates I43 (a snapshot is one instant): a copy that may lack acknowledged writes counts toward its quorums.
+    PinUnverifiedCopy,
+    /// Violates I44 (pins keep their data): a shard unlinks a chunk file that only a pin names.
+    UnlinkPinnedFile,
+    /// Violates I44 (pins keep their data): a shard drops a pinned partition as soon as it has moved.
+    DropPinnedPartition,
 }
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 111] = [
+    pub const ALL: [Self; 117] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -374,5 +386,11 @@ impl InjectedBug {
         Self::UnlinkBeforeFsync,
         Self::MergeBeforeStaging,
         Self::NoChecksAfterStaging,
+        Self::PinWithoutHold,
+        Self::ReleaseEachHoldAtOnce,
+        Self::ExpiredHoldCounts,
+        Self::PinUnverifiedCopy,
+        Self::UnlinkPinnedFile,
+        Self::DropPinnedPartition,
     ];
 }

@@ -36,7 +36,7 @@ pub(super) use tickets::{Ticket, TicketTable};
 pub(super) use window::Window;
 
 use core::time::Duration;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
@@ -108,6 +108,9 @@ pub struct ShardConfig {
     /// Time for which a linearizable item keeps a receipt, and by which a write ID may be ahead. Only the simulator
     /// uses a value other than `skew_max`.
     pub receipt_window: Duration,
+    /// Time after its last renewal at which a pin ends. The other time limits of pins are multiples of it. Only tests
+    /// use a value other than [`quorate_protocol::wire::PIN_LEASE`].
+    pub pin_lease: Duration,
     /// The settings of the feed log.
     pub feed: FeedConfig,
     /// The settings of the chunk files.
@@ -126,6 +129,10 @@ pub(crate) struct ShardEnv {
     /// The outgoing messages and storage commands of the current event loop iteration. They are held back until the
     /// iteration's writes are committed.
     pub(crate) outbox: Vec<Output>,
+    /// The messages that take a snapshot. They depend on no write, and leave at once even during a hold.
+    pub(crate) hold_outbox: Vec<Output>,
+    /// The partitions that a pin needs.
+    pub(crate) pinned: BTreeSet<PartitionId>,
     pub(crate) bulk: BulkQueues,
     pub(crate) counters: Counters,
     pub(crate) stats: RequestStats,
@@ -172,6 +179,8 @@ impl ShardEnv {
             view,
             partition_table,
             outbox: Vec::new(),
+            hold_outbox: Vec::new(),
+            pinned: BTreeSet::new(),
             counters: Counters::default(),
             stats: RequestStats::default(),
             sent: SentRequests::default(),

@@ -56,7 +56,7 @@ pub struct Source {
 pub enum Output {
     /// Send a request frame to the shard of a peer that handles `partition`.
     Send {
-        /// The peer that receives the frame.
+        /// The peer that receives the frame. For a frame of the kind `Hold`, it can be this node.
         peer: PeerIndex,
         /// The partition of the request, which selects the peer's shard.
         partition: PartitionId,

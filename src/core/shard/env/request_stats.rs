@@ -106,6 +106,8 @@ pub struct RequestStats {
     pub page_quorum_latency: Histogram<Seconds>,
     /// Statistics for linearizable items. Their requests also count as gets and puts.
     pub registers: crate::RegisterStats,
+    /// Time for which the shard was silent for a snapshot.
+    pub hold_times: Histogram<Seconds>,
 }
 
 impl RequestStats {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_protocol::replica::{
     DigestRange, FeedRange, HintKind, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
-    ReadId, ScanRange, Storage,
+    PinId, PinnedRead, ReadId, ScanRange, Storage,
 };
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::PeerIndex;
@@ -130,6 +130,18 @@ impl<'a> ShardContext<'a> {
 
     pub(crate) fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
         self.storage.scan(id, partition, range);
+    }
+
+    pub(crate) fn pin(&mut self, pin: PinId) {
+        self.storage.pin(pin);
+    }
+
+    pub(crate) fn unpin(&mut self, pin: PinId) {
+        self.storage.unpin(pin);
+    }
+
+    pub(crate) fn read_pinned(&mut self, id: ReadId, pin: PinId, partition: PartitionId, read: PinnedRead) {
+        self.storage.read_pinned(id, pin, partition, read);
     }
 
     pub(crate) fn list_digests(&mut self, id: ReadId, range: DigestRange) {

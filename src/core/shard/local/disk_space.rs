@@ -44,6 +44,14 @@ pub struct DiskSpace {
     pub reserve: u64,
 }
 
+impl DiskSpace {
+    /// Returns whether at least twice the reserve is free. Below that, pins end, so that they never make writes fail.
+    #[must_use]
+    pub const fn is_ample(self) -> bool {
+        self.free / 2 >= self.reserve
+    }
+}
+
 impl DiskLevel {
     /// Returns the disk level after a new measurement of free space, with a hysteresis of an eighth of the reserve.
     #[must_use]

@@ -262,6 +262,11 @@ impl LocalState {
         self.files.space = space;
     }
 
+    /// Returns whether both disks can afford to keep the data that only pins need.
+    pub(crate) fn has_room_for_pins(&self) -> bool {
+        self.disk_space.is_ample() && self.files.space.is_ample() && self.files.level == DiskLevel::Normal
+    }
+
     /// Returns the partitions that are stored here, in order.
     pub(crate) fn partitions(&self) -> impl ExactSizeIterator<Item = PartitionId> {
         self.partitions.keys().copied()

@@ -11,7 +11,7 @@ mod scan;
 mod usage;
 pub(super) use compare::AntiEntropyServer;
 pub(super) use merge::ReplicaWriter;
-pub(super) use scan::Scans;
+pub(super) use scan::{Scans, range_of};
 pub(super) use usage::accept_usage;
 
 use quorate_protocol::purge::PurgeEpoch;

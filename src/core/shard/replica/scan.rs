@@ -545,10 +545,9 @@ fn scan_quorum(env: &ShardEnv, request: &ScanRequest) -> u8 {
 
 /// Converts a row of the local digest index for a reply.
 fn describe(cx: &ShardContext<'_>, row: ListedItem) -> ScannedItem {
-    let is_malformed = row.is_absent();
+    let item = ScannedItem::from(row);
     // A power loss can undo a write that awaits its fsync, and the client would then read an older record.
-    let hash = (!is_malformed && !cx.is_unsynced(&row.key)).then_some(row.hash);
-    ScannedItem { key: row.key, hash, bytes: row.bytes, live: row.live || is_malformed }
+    if cx.is_unsynced(&item.key) { ScannedItem { hash: None, ..item } } else { item }
 }
 
 /// Returns whether one owner's item is deleted, intact and fsynced.
@@ -601,37 +600,20 @@ fn page_of(scope: &RunScope, run: &TombstoneRun) -> ScanReply {
     ScanReply { more: cursor.is_some(), items: cursor.into_iter().collect() }
 }
 
-fn merge_pair(env: &ShardEnv, first: ScanReply, second: ScanReply) -> ScanReply {
-    let mut items = Vec::with_capacity(first.items.len().max(second.items.len()));
-    let (mut left, mut right) = (first.items.into_iter(), second.items.into_iter());
-    loop {
-        let unmatched = match (left.as_slice().first(), right.as_slice().first()) {
-            (Some(a), Some(b)) if a.key == b.key => {
-                let mut hash = if a.hash == b.hash { a.hash } else { None };
-                if env.has_bug(InjectedBug::ScanKeepsFirstHash) {
-                    hash = a.hash;
-                }
-                let bytes = a.bytes.max(b.bytes);
-                let live = a.live || b.live;
-                items.extend(left.next().map(|item| ScannedItem { hash, bytes, live, ..item }));
-                right.next();
-                continue;
-            }
-            (Some(a), Some(b)) if index_order(&a.key) < index_order(&b.key) => left.next(),
-            (Some(_), Some(_)) => right.next(),
-            (Some(_), None) if !second.more => left.next(),
-            (None, Some(_)) if !first.more => right.next(),
-            _ => return ScanReply { more: first.more || second.more, items },
-        };
-        items.extend(unmatched.map(|item| ScannedItem { hash: None, ..item }));
+fn merge_pair(env: &ShardEnv, first: ScanReply, mut second: ScanReply) -> ScanReply {
+    if env.has_bug(InjectedBug::ScanKeepsFirstHash) {
+        for item in &mut second.items {
+            item.hash = first.items.iter().find(|it| it.key == item.key).map_or(item.hash, |it| it.hash);
+        }
     }
+    first.merge(second)
 }
 
 fn limit_of(request: &ScanRequest) -> usize {
     usize::from(request.limit).clamp(1, SCAN_KEYS_MAX)
 }
 
-fn range_of(request: &ScanRequest) -> Result<ScanRange, Failure> {
+pub(crate) fn range_of(request: &ScanRequest) -> Result<ScanRange, Failure> {
     let after = match request.after.is_empty() {
         true => None,
         false => Some(ItemKey::from_bytes(request.after.clone()).ok_or_else(|| {

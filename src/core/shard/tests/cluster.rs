@@ -73,6 +73,7 @@ pub(super) enum Response {
     Range(RangeReply),
     Scan(ScanReply),
     Changes(ChangesReply),
+    Snapshot(Bytes),
     Failed(Failure),
     Other(Kind),
 }
@@ -193,6 +194,7 @@ impl TestCluster {
             unclean_start: self.unclean_start,
             skew_max: HLC_AHEAD_MAX,
             receipt_window: HLC_AHEAD_MAX,
+            pin_lease: quorate_protocol::wire::PIN_LEASE,
             feed: self.feed,
             chunk_files: CHUNK_FILES,
         };
@@ -465,6 +467,7 @@ impl TestCluster {
                     Some(Kind::RangeReply) => Response::Range(RangeReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::ScanReply) => Response::Scan(ScanReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::ChangesReply) => Response::Changes(ChangesReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::SnapshotReply) => Response::Snapshot(frame.body.clone()),
                     Some(Kind::Error) => Response::Failed(decode_control(&frame.body, "error").unwrap()),
                     kind => Response::Other(kind.unwrap()),
                 };

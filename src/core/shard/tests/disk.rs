@@ -6,9 +6,9 @@ use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
     Batch, Damage, DigestRange, FeedRange, FeedRowId, FeedSeek, FileJob, HintPage, HintRange, ItemKey, ItemPage,
-    ItemRange, KeyRange, Lookup, MapCursor, MemoryChunkDir, PartitionImage, Placeholder, RangePage, ReadError, ReadId,
-    RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family,
-    replica_config_key, verified_header,
+    ItemRange, KeyRange, Lookup, MapCursor, MemoryChunkDir, PartitionImage, PinId, PinnedRead, Placeholder, RangePage,
+    ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix,
+    is_in_hints_family, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
@@ -63,6 +63,7 @@ pub(super) struct TestDisk {
     pub(super) hold_file_jobs: bool,
     /// The state that the purge tracker has stored.
     pub(super) purge_record: Option<Bytes>,
+    pub(super) pins: BTreeMap<PinId, Self>,
 }
 
 impl TestDisk {
@@ -219,6 +220,24 @@ impl Storage for TestDisk {
         let mut page = range.read(&mut MapCursor::new(&rows));
         range.add_tombstones(&mut page, || MapCursor::new(&rows));
         self.scans.push((id, page));
+    }
+
+    fn pin(&mut self, pin: PinId) {
+        self.pins.insert(pin, Self { items: self.items.clone(), ..Self::default() });
+    }
+
+    fn unpin(&mut self, pin: PinId) {
+        self.pins.remove(&pin);
+    }
+
+    fn read_pinned(&mut self, id: ReadId, pin: PinId, partition: PartitionId, read: PinnedRead) {
+        let pinned = &self.pins[&pin];
+        match read {
+            PinnedRead::Scan(range) => self.scans.push((id, range.read(&mut MapCursor::new(&pinned.rows(partition))))),
+            PinnedRead::Records(keys) => {
+                self.digest_pages.push((id, PinnedRead::page_of(&keys, |key| pinned.lookup(partition, key)).unwrap()));
+            }
+        }
     }
 
     fn list_digests(&mut self, id: ReadId, range: DigestRange) {

@@ -39,6 +39,7 @@ mod retries;
 mod scan;
 mod scrub;
 mod slow_peers;
+mod snapshots;
 mod stats;
 mod strict_tables;
 mod timelines;

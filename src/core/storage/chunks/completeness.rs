@@ -47,7 +47,7 @@ fn check_partition(
     missing: &mut MissingFiles,
 ) -> io::Result<()> {
     let mut range = ScanRange::new(CHUNKS_TABLE.into(), None, PAGE_ROWS);
-    let read_page = |range: &ScanRange| match read_scan_page(database, partition, range) {
+    let read_page = |range: &ScanRange| match read_scan_page(database, partition, range, None) {
         Err(ReadError(error)) if database.is_corrupt(CfName::Partition(partition)) => {
             tracing::warn!(%partition, error, "cannot check all chunk files; the next scrub checks the rest");
             Ok(None)

@@ -102,6 +102,30 @@ fn deleted_values_are_reclaimed_once_even_across_crashes() {
 }
 
 #[test]
+fn values_that_a_pin_keeps_are_merged_once_and_reclaimed_after_it() {
+    for (count, bytes) in [(16, LARGE), (1_000, 1_000)] {
+        let mut fixture = Fixture::new(2, count, bytes);
+        let before = fixture.usage().files();
+        let pin = crate::pin::Pin::new(&fixture.store.database);
+        fixture.delete(0..2 * count);
+        let mut compactor = fixture.compactor(u64::MAX);
+        let mut pass = || {
+            compactor.automatic_pass();
+            fixture.store.database.db().live_files().unwrap().into_iter().map(|file| file.name).collect::<Vec<_>>()
+        };
+        assert_eq!(pass(), pass());
+        let page = pin.read(PartitionId::new(0), &[item_key("t", 1, b"")]).unwrap();
+        assert!(page.records == [random_bytes(1, bytes)]);
+        // The next backup follows at once.
+        let _next = crate::pin::Pin::new(&fixture.store.database);
+        drop(pin);
+        pass();
+        assert_eq!(fixture.usage().replaced, 0);
+        assert!(fixture.usage().files() < before / 10, "{:?}", fixture.usage());
+    }
+}
+
+#[test]
 fn manual_compaction_reports_the_space_of_unflushed_values() {
     let mut fixture = Fixture::new(0, 0, 0);
     fixture.write(0..8, |key| random_bytes(key, LARGE));

@@ -15,6 +15,11 @@ pub async fn list_definitions<S: Store>(store: &S) -> Result<Vec<TableDefinition
     Ok(tables.into_iter().flatten().collect())
 }
 
+/// Returns the names that may have a table, in order.
+pub async fn list_table_names<S: Store>(store: &S) -> Result<Vec<TableName>, Error> {
+    Ok(catalog::list_names(store, None).await?.into_iter().collect())
+}
+
 /// Returns the current definition of a table, which may be one that is being restored.
 pub async fn read_definition<S: Store>(store: &S, name: &TableName) -> Result<Option<TableDefinition>, Error> {
     Ok(catalog::read(store, name).await?.table)

@@ -298,5 +298,6 @@ fn features_are_reported_as_disabled_and_cannot_be_enabled() {
         assert_eq!(cluster.call(operation, request).unwrap().pointer(path), Some(&expected), "{operation}");
     }
     assert_invalid(&cluster, "UpdateContinuousBackups", &backups(true), "PointInTimeRecoveryEnabled is not supported");
+    assert_invalid(&cluster, "RestoreTableToPointInTime", &json!({}), "`quorate backup restore --before`");
     assert_invalid(&cluster, "UpdateTimeToLive", &ttl(false), "TimeToLive is already disabled");
 }

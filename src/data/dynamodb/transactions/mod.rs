@@ -23,6 +23,7 @@
 //! | `read` | `TransactGetItems` |
 //! | `response` | Cancellation reasons and consumed capacity |
 
+mod committed;
 mod driver;
 mod queues;
 mod read;
@@ -37,6 +38,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_protocol::types::Address;
 
+pub use self::committed::CommittedTransactions;
 use self::queues::TransactionQueues;
 pub(crate) use self::read::TransactGetItems;
 use self::record::PendingAttempts;

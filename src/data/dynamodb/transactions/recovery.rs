@@ -1,7 +1,7 @@
 //! The completion of the transactions whose nodes crashed after the commit.
 //!
 //! Readers and writers do not wait for this, because they find the record of an intent themselves. It ends the record,
-//! and brings the changes of items that are not used again into backups and streams.
+//! and brings the changes of items that are not used again into streams.
 
 use std::sync::Arc;
 use std::time::Duration;

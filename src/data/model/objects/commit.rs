@@ -30,7 +30,7 @@ use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
 use super::upload::upload_address;
-use crate::registers::RegisterStore;
+use crate::registers::{RecentDeletes, RegisterStore};
 
 /// The state that an object must have for a put, completion or delete to apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +39,8 @@ pub enum ObjectCondition {
     None,
     /// The object does not exist, as with `If-None-Match: *`.
     Absent,
+    /// The object does not exist, and has had none of these deletes.
+    AbsentSince(RecentDeletes),
     /// The object exists, as with `If-Match: *`.
     Present,
     /// The object exists and has this ETag.
@@ -78,7 +80,7 @@ impl ObjectCondition {
         current: Option<&Manifest>,
     ) -> Result<(), ObjectError<E>> {
         match (self, current) {
-            (Self::None, _) | (Self::Absent, None) | (Self::Present, Some(_)) => Ok(()),
+            (Self::None, _) | (Self::Absent | Self::AbsentSince(_), None) | (Self::Present, Some(_)) => Ok(()),
             (Self::ETag(etag), Some(current)) if *etag == current.etag => Ok(()),
             (Self::Unchanged(etag, labels), Some(current)) if *etag == current.etag && **labels == current.labels => {
                 Ok(())
@@ -117,7 +119,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         if matches!(outcome, Ok(CommitOutcome::AlreadyAbsent) | Err(ObjectError::NoSuchObject(..))) {
             self.find_bucket(bucket).await?;
         }
-        Ok(outcome? != CommitOutcome::AlreadyAbsent)
+        if outcome? != CommitOutcome::AlreadyAbsent {
+            return Ok(true);
+        }
+        // The tombstone stops a restore that has yet to reach the object.
+        self.write_if(manifest_address(bucket, name), Condition::Absent, Change::Delete).await.map(|_| false)
     }
 
     /// Ends a request that has failed before it could change an object, so that no late attempt changes it.
@@ -222,7 +228,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         let upload = new.and_then(Manifest::upload);
         // The parts of a superseded completion could not be discarded, because another one may still commit them.
         let may_be_superseded = *condition == ObjectCondition::None && !new.is_some_and(Manifest::is_multipart);
-        let old = self.skip_undecodable(&manifest_address(bucket, name), Manifest::of(found)).flatten();
+        let address = manifest_address(bucket, name);
+        if let ObjectCondition::AbsentSince(deletes) = condition
+            && Box::pin(self.recent_delete_of(&address, found, *deletes)).await?.is_some()
+        {
+            return Err(ObjectError::ConditionFailed(condition.clone()));
+        }
+        let old = self.skip_undecodable(&address, Manifest::of(found)).flatten();
         let exists = !found.versions.is_empty();
         match &old {
             // An undecodable manifest exists, but matches no ETag.

@@ -11,6 +11,7 @@
 //!   quorate.object-chunks     extent index                     up to 1 MiB of data
 //!   quorate.object-garbage    bucket        due ID             GC record: chunks that may be garbage when due
 //!                             00 upload                        read lease: a download still needs the chunks
+//!                             01 item hash  revision           GC tombstone record: no client made this delete
 //!                             _deleted      bucket             a deleted bucket that may have garbage left
 //! ```
 //!

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::types::{Address, Consistency, Hlc, OBJECTS_TABLE, WallTime};
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, GetRequest};
 
 use super::error::ObjectError;
@@ -60,7 +61,7 @@ pub struct Object<I> {
 #[derive(Debug, Clone)]
 enum ObjectData {
     Inline(Bytes),
-    Extents { upload: u128, parts: Arc<PartList> },
+    Extents { upload: u128, content_id: u128, parts: Arc<PartList> },
 }
 
 /// Returns the address of the item that stores an object's metadata and the location of its bytes.
@@ -96,36 +97,49 @@ impl<I: RegisterStore> ObjectStore<I> {
                 self.find_bucket(bucket).await?;
                 return Err(ObjectError::NoSuchObject(bucket.clone(), name.clone()));
             };
-            let manifest = Manifest::decode(&version.value)?;
-            let data = match &manifest.content {
-                ManifestContent::Inline(data) => ObjectData::Inline(data.clone().into()),
-                ManifestContent::Extent(upload) => {
-                    let extents = vec![Extent { id: *upload, size: manifest.size }];
-                    ObjectData::Extents { upload: *upload, parts: PartList { extents, checksums: Vec::new() }.into() }
-                }
-                ManifestContent::Multipart { upload, list_hash } => {
-                    let list = self.read(part_list_address(*upload, *list_hash)).await?;
-                    let Some(list) = list.versions.first() else {
-                        if self.is_referenced(bucket, name, *upload).await? {
-                            return Err(ObjectError::Incomplete { found: 0, expected: 1 });
-                        }
-                        // The object was replaced and collected between the two reads. Retry with the new manifest.
-                        continue;
-                    };
-                    ObjectData::Extents { upload: *upload, parts: PartList::decode(&list.value, manifest.size)?.into() }
-                }
-            };
-            let info = ObjectInfo::new(name, manifest, version.write_time().wall_time());
-            return Ok(Object {
-                objects: self.clone(),
-                bucket: bucket.clone(),
-                name: name.clone(),
-                info,
-                write_time: version.write_time(),
-                data,
-                checked_at: self.items.now(),
-            });
+            match self.open_version(bucket, name, version).await {
+                Err(ObjectError::Replaced) => {}
+                opened => return opened,
+            }
         }
+    }
+
+    /// Opens the object whose manifest is `version`. Fails with [`ObjectError::Replaced`] if it has been collected.
+    pub async fn open_version(
+        &self,
+        bucket: &BucketName,
+        name: &ObjectName,
+        version: &Version,
+    ) -> Result<Object<I>, StoreError<I>> {
+        let manifest = Manifest::decode(&version.value)?;
+        let data = match manifest.content {
+            ManifestContent::Inline(ref data) => ObjectData::Inline(data.clone().into()),
+            ManifestContent::Extent(upload) => {
+                let parts = PartList { extents: vec![Extent { id: upload, size: manifest.size }], checksums: vec![] };
+                ObjectData::Extents { upload, content_id: upload, parts: parts.into() }
+            }
+            ManifestContent::Multipart { upload, list_hash } => {
+                let list = self.read(part_list_address(upload, list_hash)).await?;
+                let Some(list) = list.versions.first() else {
+                    if self.is_referenced(bucket, name, upload).await? {
+                        return Err(ObjectError::Incomplete { found: 0, expected: 1 });
+                    }
+                    return Err(ObjectError::Replaced);
+                };
+                // A snapshot can have a completion that later fails. The upload may then be completed with other parts.
+                let content_id = upload ^ list_hash;
+                ObjectData::Extents { upload, content_id, parts: PartList::decode(&list.value, manifest.size)?.into() }
+            }
+        };
+        Ok(Object {
+            objects: self.clone(),
+            bucket: bucket.clone(),
+            name: name.clone(),
+            info: ObjectInfo::new(name, manifest, version.write_time().wall_time()),
+            write_time: version.write_time(),
+            data,
+            checked_at: self.items.now(),
+        })
     }
 
     /// Returns whether the current version of the object uses the chunks that `upload` wrote.
@@ -169,7 +183,7 @@ impl<I: RegisterStore> Object<I> {
     pub fn parts(&self) -> Option<&[Extent]> {
         match &self.data {
             // A single-part upload has one extent, whose ID is the upload ID.
-            ObjectData::Extents { upload, parts } if parts.extents.iter().all(|extent| extent.id != *upload) => {
+            ObjectData::Extents { upload, parts, .. } if parts.extents.iter().all(|extent| extent.id != *upload) => {
                 Some(&parts.extents)
             }
             ObjectData::Extents { .. } | ObjectData::Inline(_) => None,
@@ -189,8 +203,7 @@ impl<I: RegisterStore> Object<I> {
     #[must_use]
     pub const fn content_id(&self) -> Option<u128> {
         match self.data {
-            // Chunks are immutable, and an upload is committed at most once.
-            ObjectData::Extents { upload, .. } => Some(upload),
+            ObjectData::Extents { content_id, .. } => Some(content_id),
             ObjectData::Inline(_) => None,
         }
     }

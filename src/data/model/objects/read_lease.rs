@@ -9,13 +9,10 @@
 //! `Object::read` checks only while its consumer takes bytes. If it pauses for most of the grace period, or the clocks
 //! of the nodes differ by that much, it can fail with `ObjectError::Replaced`. It never returns wrong bytes.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Expiry, OBJECT_GC_TABLE, WallTime};
-use quorate_protocol::wire::WriteMode;
+use quorate_protocol::types::{Address, OBJECT_GC_TABLE, WallTime};
 
-use super::store::{ObjectStore, StoreError, store_error};
+use super::store::{ObjectStore, StoreError};
 use crate::registers::RegisterStore;
 
 /// The number of times per `GcGracePeriods::readers_ms` that a download checks its object.
@@ -30,10 +27,7 @@ fn lease_address(upload: u128) -> Address {
 impl<I: RegisterStore> ObjectStore<I> {
     /// Takes or renews the read lease on the chunks of `upload`. The lease is an empty value with a TTL.
     pub(super) async fn renew_read_lease(&self, upload: u128) -> Result<(), StoreError<I>> {
-        let ttl = Expiry::relative(Duration::from_millis(self.grace.read_lease_ms)).expect("a lease is a valid TTL");
-        let target = (lease_address(upload), self.items.new_write_id());
-        let request = self.quorum().put(target, WriteMode::Replace, (Bytes::new(), ttl), Bytes::new());
-        self.items.put(request).await.map(drop).map_err(store_error)
+        self.put_expiring(lease_address(upload), Bytes::new(), self.grace.read_lease_ms).await
     }
 
     /// Returns the time at which the read lease on the chunks of `upload` ends, if there is one.

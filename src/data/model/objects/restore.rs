@@ -2,13 +2,26 @@
 //!
 //! A restore is an ordinary single-part or multipart upload whose manifest keeps the original write time. It has new
 //! upload and extent IDs, so no GC record of the original object applies to its chunks.
+//!
+//! A restore must not undo the deletes that clients make meanwhile, and recognizes them by the revision of the
+//! tombstone. Object GC writes tombstones too, for example to fence the manifest of an abandoned upload. For each, it
+//! stores a *GC tombstone record* with the previous revision, and the restore uses that revision instead.
+//!
+//! # Limitations
+//!
+//! A tombstone has no record if GC fails between its two writes, or runs on a node of release 0.3. A restore that is
+//! running at that time leaves the object out, and counts it as a concurrent change.
 
 use std::io;
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_protocol::types::Hlc;
+use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::types::{Address, Hlc, OBJECT_GC_TABLE};
+use quorate_protocol::wire::GetReply;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunking::ByteSource;
 use super::commit::ObjectCondition;
@@ -16,13 +29,25 @@ use super::error::ObjectError;
 use super::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX};
 use super::multipart::{PART_BYTES_MIN, PartSelection};
 use super::names::{BucketName, ObjectName};
-use super::store::{ObjectStore, StoreError};
+use super::store::{CasResult, ObjectStore, StoreError, if_unchanged, write_error};
 use super::tags::{TAG_BYTES_MAX, validate_tags};
-use crate::registers::RegisterStore;
+use super::upload::upload_address;
+use crate::registers::{self, RecentDeletes, RegisterStore};
 
 /// The resume key of a restore's multipart upload, and the ETag of its parts. No part that another client adds to the
 /// upload has this ETag.
 const RESTORE_TAG: &str = "restore";
+/// The time that object GC gets to write the record of a tombstone. It takes one request.
+const TOMBSTONE_RECORD_DELAY: Duration = Duration::from_secs(1);
+/// The maximum number of GC tombstone records that are read for one item. Each aborted upload adds two.
+const TOMBSTONE_RECORDS_MAX: usize = 4096;
+
+/// Returns the address of the record that object GC has if it wrote the tombstone of `item` with this revision.
+fn tombstone_record_address(item: &Address, revision: Revision) -> Address {
+    let name = [item.table().as_bytes().as_ref(), item.key().as_ref(), item.sort().as_ref()].join(&0);
+    let key = [[1].as_slice(), &xxh3_128(&name).to_be_bytes()].concat();
+    Address::new(OBJECT_GC_TABLE.into(), key.into(), revision.to_token()).expect("a 17-byte key is within the limit")
+}
 
 /// Everything that a reader can observe of an object, except for its name and its bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,11 +115,59 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         let upload = self.start_upload((bucket, name), labels, RESTORE_TAG, None).await?;
         let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source).await;
-        if restored.is_err() {
-            // If the abort fails too, object GC abandons the idle upload.
-            drop(self.abort(bucket, name, upload).await);
+        // An abort would fence the manifest while the cluster is failing, and might not get to record that tombstone.
+        // If this fails too, object GC abandons the idle upload.
+        if restored.is_err()
+            && let Ok(record) = self.find_upload(bucket, name, upload).await
+        {
+            drop(self.abandon_if(bucket, &record, upload_address(bucket, name, upload), Condition::Present).await);
         }
         restored
+    }
+
+    /// Returns the revision of the delete if a manifest, a bucket record or a bucket configuration is absent, and has
+    /// had one of `deletes` from a client.
+    pub async fn recent_delete(
+        &self,
+        address: &Address,
+        deletes: RecentDeletes,
+    ) -> Result<Option<Revision>, StoreError<I>> {
+        let found = self.read(address.clone()).await?;
+        self.recent_delete_of(address, &found, deletes).await
+    }
+
+    /// Like [`Self::recent_delete`], for an item that was read as `found`.
+    pub(super) async fn recent_delete_of(
+        &self,
+        address: &Address,
+        found: &GetReply,
+        deletes: RecentDeletes,
+    ) -> Result<Option<Revision>, StoreError<I>> {
+        let Some(mut revision) = found.revision() else { return Ok(None) };
+        for _ in 0..TOMBSTONE_RECORDS_MAX {
+            let now = self.items.now();
+            if !found.versions.is_empty() || !deletes.contains(revision, now) {
+                return Ok(None);
+            }
+            let age = Hlc::at(now).ahead_of(Hlc::from_bits(revision.as_u64()).wall_time());
+            self.items.sleep(TOMBSTONE_RECORD_DELAY.saturating_sub(age)).await;
+            let record = self.read(tombstone_record_address(address, revision)).await?;
+            let Some(previous) = record.versions.first().and_then(|it| Revision::from_token(&it.value)) else { break };
+            revision = previous;
+        }
+        Ok(Some(revision))
+    }
+
+    /// Writes a tombstone and its GC tombstone record, unless the item has changed since `found`.
+    pub(super) async fn delete_for_gc(&self, address: Address, found: &GetReply) -> Result<CasResult, StoreError<I>> {
+        let write = registers::write(&self.items, address.clone(), if_unchanged(found)?, Change::Delete);
+        let decision = write.await.map_err(write_error)?;
+        if let Some(current) = decision.current {
+            return Ok(Err(current));
+        }
+        // The record must last as long as a restore recognizes the tombstone, so it gets the longest grace period.
+        let record = tombstone_record_address(&address, decision.revision);
+        self.put_expiring(record, found.token.clone(), self.grace.idle_multipart_ms).await.map(Ok)
     }
 
     async fn restore_parts(

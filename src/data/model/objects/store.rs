@@ -3,6 +3,8 @@
 //! Buckets, manifests, uploads and parts are linearizable items. Chunks and the GC table are ordinary items, which use
 //! a strict majority of their owners regardless of the cluster's default quorums.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
@@ -97,8 +99,15 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// In both cases, no write that requires the revision of `found` or an earlier one can apply afterward.
     pub(super) async fn bump_revision(&self, address: Address, found: &GetReply) -> Result<CasResult, StoreError<I>> {
         let Some(version) = found.versions.first() else {
-            // Comparing the revision of an absent item could fail without any write.
-            return self.write_if(address, Condition::Absent, Change::Delete).await;
+            let mut found = found.clone();
+            for _ in 0..CAS_ATTEMPTS_MAX {
+                match self.delete_for_gc(address.clone(), &found).await? {
+                    // The revision of an absent item can change without any write.
+                    Err(current) if current.versions.is_empty() => found = current,
+                    decided => return Ok(decided),
+                }
+            }
+            return Err(ObjectError::Contended);
         };
         let (value, preserved_time) = (version.value.clone(), Some(version.write_time()));
         let change = Change::Put { value, expires_at: Expiry::NEVER, preserved_time };
@@ -131,6 +140,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         let write_id = self.items.new_write_id();
         // Objects never expire, because a manifest must be deleted before its chunks. Their tables have no default TTL.
         let request = self.quorum().put((address, write_id), mode, (value, Expiry::NEVER), token);
+        self.items.put(request).await.map(drop).map_err(store_error)
+    }
+
+    /// Replaces an item of the GC table with a value that expires.
+    pub(super) async fn put_expiring(&self, address: Address, value: Bytes, ttl_ms: u64) -> Result<(), StoreError<I>> {
+        let ttl = Expiry::relative(Duration::from_millis(ttl_ms)).expect("a grace period is a valid TTL");
+        let target = (address, self.items.new_write_id());
+        let request = self.quorum().put(target, WriteMode::Replace, (value, ttl), Bytes::new());
         self.items.put(request).await.map(drop).map_err(store_error)
     }
 

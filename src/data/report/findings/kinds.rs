@@ -122,6 +122,9 @@ kinds! {
     BackupStale = "backup_stale", Critical,
         "a restore from that repository would lose all later writes",
         ["find out why the scheduled backup fails or does not run, and run `quorate backup create`"];
+    BackupDegraded = "backup_degraded", Warning,
+        "a restore from it would lack unreadable items, or have items from different times",
+        ["read the output of the backup or `quorate backup list --json`, and resolve the other findings"];
     DatabaseCorrupt = "database_corrupt", Warning,
         "other owners serve the affected items, which have one copy fewer until they are repaired",
         ["check the disk with `dmesg` and `smartctl`, and start any member that is down, which a repair may need"];
@@ -194,7 +197,7 @@ kinds! {
         [];
     NoBackup = "no_backup", Info,
         "replication does not protect against a mistaken delete or the loss of a site",
-        ["schedule `quorate backup create`"];
+        ["schedule `quorate backup run`"];
     SettingIgnored = "setting_ignored", Info,
         "the value in the configuration has no effect, because this is now a cluster setting",
         ["remove the key from the configuration; to change the value, run `quorate cluster set NAME=VALUE`"];

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::access::{AccessPolicy, Credential};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{WallTime, plural};
 use quorate_protocol::wire::ClientCertificate;
 
 use super::{Finding, FindingKind, Observation, Severity};
 use crate::cell::TextStyle;
 use crate::condition::LastBackup;
-use crate::status_lines::{format_line, horizon_line, last_backups};
+use crate::member_status::MemberStatus;
+use crate::status_lines::{cluster_formats, format_line, horizon_line, last_backups};
 use crate::units;
 
-/// The age from which a backup is stale. It equals the threshold of the alert `QuorateBackupTooOld`.
-pub const BACKUP_LATE_AGE: Duration = Duration::from_hours(26);
 /// The remaining validity from which a certificate is reported, as in the alert `QuorateCertificateExpiresIn30Days`.
 const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);
 /// The remaining validity from which a certificate is critical, as in the alert `QuorateCertificateExpiresIn7Days`.
@@ -47,7 +47,7 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     if backups.as_ref().is_some_and(Vec::is_empty) {
         found.push(Finding::new(FindingKind::NoBackup, "no verified backup has been recorded"));
     }
-    found.extend(backups.iter().flatten().filter_map(backup));
+    found.extend(backups.iter().flatten().filter_map(|backup| backup_finding(backup, observation.members)));
     let lines = [
         (FindingKind::PurgeStalled, horizon_line(observation.members)),
         (FindingKind::UpgradeIncomplete, format_line(observation.members)),
@@ -135,11 +135,29 @@ fn name_list(names: &[String]) -> String {
     }
 }
 
-fn backup(LastBackup { repository, id, age_ms, corrupt }: &LastBackup) -> Option<Finding> {
-    if *corrupt {
+/// Returns the age from which a backup is stale, as in the alert `QuorateBackupTooOld`.
+///
+/// It allows for one missed backup and half an hour, but for at most two hours.
+fn backup_late_age(interval: Duration) -> Duration {
+    interval.saturating_add(interval.saturating_add(Duration::from_mins(30)).min(Duration::from_hours(2)))
+}
+
+/// Returns the most severe finding about the last backup of a repository.
+#[must_use]
+pub fn backup_finding(backup: &LastBackup, members: &[MemberStatus]) -> Option<Finding> {
+    let LastBackup { repository, id, .. } = backup;
+    if backup.corrupt {
         return Some(Finding::new(FindingKind::BackupCorrupt, format!("backup {id} in {repository} is corrupt")));
     }
-    let age = Duration::from_millis(*age_ms);
-    let summary = format!("the last verified backup in {repository} is {} old", units::age(age));
-    (age > BACKUP_LATE_AGE).then(|| Finding::new(FindingKind::BackupStale, summary))
+    let interval = members.iter().filter_map(|member| member.status.as_ref().ok()?.backup_interval()).max()?;
+    let age = Duration::from_millis(backup.age_ms);
+    if age > backup_late_age(interval) {
+        let summary = format!("the last verified backup in {repository} is {} old", units::age(age));
+        return Some(Finding::new(FindingKind::BackupStale, summary));
+    }
+    // Release 0.3 takes no snapshots.
+    if !backup.incomplete && cluster_formats(members)?.enabled() < FormatLevel::V3 {
+        return None;
+    }
+    Some(Finding::new(FindingKind::BackupDegraded, format!("backup {id} in {repository} is {}", backup.flaws()?)))
 }

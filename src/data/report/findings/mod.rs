@@ -31,7 +31,7 @@ mod settings;
 mod stops;
 
 pub use kinds::FindingKind;
-pub use maintenance::{BACKUP_LATE_AGE, expiring_credentials};
+pub use maintenance::{backup_finding, expiring_credentials};
 pub(crate) use nodes::removal_advice;
 pub use partitions::{ZoneLoss, zone_losses};
 pub(crate) use stops::with_stop_check;

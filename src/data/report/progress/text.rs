@@ -125,6 +125,12 @@ impl ChangeProgress {
         if self.draining > 0 {
             lines.push(format!("{} left to drain from former owners", plural(self.draining, "replica")));
         }
+        if self.pinned > 0 {
+            lines.push(format!(
+                "{} kept for a backup that is running, for ten minutes at most",
+                plural(self.pinned, "replica")
+            ));
+        }
         lines
     }
 

@@ -67,6 +67,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
     request_stats.round_trips = vec![round_trips; usize::from(NODES)];
     let partitions = (0..PARTITIONS).filter(|partition| partition % shards == shard);
     ShardReport {
+        pins: quorate_shard::PinStats::default(),
         client_requests: quorate_protocol::wire::RequestCounts::default(),
         live_bytes: 0,
         at: Stopwatch::from_nanos(0),

@@ -22,6 +22,8 @@ const RUNS_MAX: usize = 30;
 pub(super) struct Scrub {
     /// The backup whose share of the files is read, or `None` to read all files.
     pub(super) share_of: Option<BackupId>,
+    /// The backup after whose share this one begins.
+    pub(super) parent: Option<BackupId>,
     pub(super) memory: MemoryBudget,
 }
 
@@ -152,7 +154,8 @@ impl<'a> BaseCursor<'a> {
         let Self { inventory, scrub, .. } = *self;
         let check = async {
             inventory.require(file)?;
-            let is_due = scrub.share_of.is_none_or(|backup| backup.scrubs(inventory.directory.partition, file));
+            let partition = inventory.directory.partition;
+            let is_due = scrub.share_of.is_none_or(|id| scrub.parent.is_some_and(|it| id.scrubs(it, partition, file)));
             if is_due || inventory.is_suspect(file) {
                 let _memory = scrub.memory.reserve(bytes.saturating_add(file.size.into())).await;
                 inventory.directory.read(file).await?;
@@ -189,7 +192,7 @@ mod tests {
             };
             let mut new: BTreeMap<_, _> = keys.into_iter().map(entry).collect();
             let inventory = directory.list().await.unwrap();
-            let scrub = Scrub { share_of: Some(id), memory: MemoryBudget::new() };
+            let scrub = Scrub { share_of: Some(id), parent: None, memory: MemoryBudget::new() };
             let mut base = BaseCursor::open(&inventory, &scrub, order, id, segments).await.unwrap();
             assert!(base.runs.len() <= RUNS_MAX);
             for (position, entry) in &expected {

@@ -1,26 +1,30 @@
 //! Reads new and changed items and objects from the cluster.
 
-use std::collections::BTreeMap;
 use std::hash::Hash as _;
 use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Address, ClientItemStore, Value, Versions};
+use quorate_dynamodb::CommittedTransactions;
 use quorate_model::objects::{BucketName, Object, ObjectError, ObjectName, object_at};
 use quorate_protocol::types::TableOwner;
+use quorate_protocol::version::Version;
+use quorate_protocol::wire::{GetReply, PIN_READ_KEYS_MAX};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::base::BaseEntry;
+use super::source::Source;
 use super::writer::Uploader;
-use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
-use crate::dynamodb::keep_image;
+use crate::cluster::REQUEST_CONCURRENCY;
 use crate::error::{BackupError, Result};
 use crate::repository::{FileKind, FileRef};
 use crate::segment::{BLOB_BYTES, Blobs, EntryData, INLINE_OBJECT_BYTES_MAX, IndexEntry, StoredValue};
 
 /// The maximum number of items per range read.
 const RANGE_ITEMS_MAX: usize = 250;
+/// The number of concurrent reads of the items that a batch has not returned.
+const SINGLE_READS_MAX: usize = 8;
 /// The number of versions of an object that a backup tries to copy. An attempt fails only if the object is replaced
 /// and the copy stalls for so long that its chunks are collected.
 const OBJECT_ATTEMPTS_MAX: usize = 10;
@@ -30,7 +34,12 @@ const ENTRY_OVERHEAD_BYTES: u64 = 512;
 /// A listed item or object that has to be read.
 pub(super) struct PendingEntry {
     pub(super) address: Address,
+    /// The hash that the scan has listed. A snapshot returns the record with this hash.
+    pub(super) listed_hash: Option<u64>,
+    /// The hash under which the entry is saved.
     pub(super) hash: Option<[u8; 8]>,
+    /// Whether the table shows only the latest of several values.
+    pub(super) is_lww: bool,
     pub(super) record_bytes: u64,
     /// The entry that the base had for this address.
     pub(super) previous: Option<BaseEntry>,
@@ -57,9 +66,13 @@ impl PendingEntry {
         next.is_adjacent && ours.key() == theirs.key() && ours.table() == theirs.table() && !self.is_object()
     }
 
-    fn with_versions(&self, mut versions: Versions) -> FetchedEntry {
+    fn with_reply(&self, mut reply: GetReply, transactions: &CommittedTransactions) -> FetchedEntry {
+        if self.is_lww {
+            reply.versions = reply.versions.into_iter().max_by_key(Version::precedence).into_iter().collect();
+        }
+        let mut versions = Versions::from(reply);
         if self.address.table().dynamodb_id().is_some() {
-            versions.values.retain_mut(|value| keep_image(&mut value.bytes));
+            versions.values.retain_mut(|value| transactions.keep_image(&mut value.bytes));
         }
         let (revision, count) = (versions.revision(), versions.values.len() as u64);
         let size = versions.values.iter().map(|value| value.bytes.len() as u64).sum();
@@ -90,48 +103,53 @@ fn hash_of_siblings(values: &[Value]) -> [u8; 8] {
 
 /// The reader of one partition's pending entries. It uploads the blobs of large objects as it goes.
 pub(super) struct Fetcher<'a> {
-    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) source: &'a Source<'a>,
     pub(super) uploader: &'a Uploader<'a>,
 }
 
 impl Fetcher<'_> {
-    /// Returns one result for each of `pending`, in the same order.
-    pub(super) async fn fetch(&self, pending: &[PendingEntry]) -> Result<Vec<FetchedEntry>> {
-        let groups = pending.chunk_by(PendingEntry::shares_range_with).flat_map(|it| it.chunks(RANGE_ITEMS_MAX));
-        stream::iter(groups).map(|group| self.fetch_group(group)).buffered(REQUEST_CONCURRENCY).try_concat().await
-    }
-
-    async fn fetch_group(&self, group: &[PendingEntry]) -> Result<Vec<FetchedEntry>> {
-        let bytes = group.iter().map(|pending| pending.record_bytes).sum();
-        self.cluster.throttle(bytes).await;
-        // The rare paths are boxed, so that the future of a single item stays small.
-        let mut page = match group {
-            [first, _, ..] => Box::pin(self.read_range(&first.address, group.len())).await?,
-            _ => BTreeMap::new(),
+    /// Returns one result for each of `pending`, in the same order. The inner error is that of an unreadable item.
+    pub(super) async fn fetch(&self, pending: &[PendingEntry]) -> Result<Vec<Result<FetchedEntry>>> {
+        let batches: Vec<_> = match self.source.snapshot {
+            // Objects stay apart, so that several are copied at a time.
+            Some(_) => pending
+                .chunk_by(|a, b| !a.is_object() && !b.is_object())
+                .flat_map(|it| it.chunks(PIN_READ_KEYS_MAX))
+                .collect(),
+            None => {
+                pending.chunk_by(PendingEntry::shares_range_with).flat_map(|it| it.chunks(RANGE_ITEMS_MAX)).collect()
+            }
         };
-        let mut fetched = Vec::with_capacity(group.len());
-        for pending in group {
-            let address = &pending.address;
-            let entry = if let Some((bucket, name)) = object_at(address) {
-                Box::pin(self.fetch_object(pending, &bucket, &name)).await
-            } else if let Some(versions) = page.remove(address.sort()) {
-                Ok(pending.with_versions(versions))
-            } else {
-                self.cluster.read(address).await.map(|versions| pending.with_versions(versions))
-            };
-            fetched.push(entry.map_err(|error| error.for_item(address))?);
-        }
-        self.cluster.progress.advance(bytes);
-        Ok(fetched)
+        stream::iter(batches).map(|batch| self.fetch_batch(batch)).buffered(REQUEST_CONCURRENCY).try_concat().await
     }
 
-    /// Reads one page of up to `count` items of a key, which costs about as much as two gets.
-    async fn read_range(&self, first: &Address, count: usize) -> Result<BTreeMap<Bytes, Versions>> {
-        let page = self.cluster.retry(async || {
-            let range = self.cluster.client.range(first.clone()).limit(count.try_into().unwrap_or(u16::MAX)).strict();
-            Ok(if first.table().is_linearizable() { range } else { range.r(self.cluster.read_quorum) }.send().await?)
-        });
-        Ok(page.await?.items.into_iter().map(|item| (item.sort, item.versions)).collect())
+    async fn fetch_batch(&self, batch: &[PendingEntry]) -> Result<Vec<Result<FetchedEntry>>> {
+        let bytes = |group: &[PendingEntry]| group.iter().map(|pending| pending.record_bytes).sum();
+        for group in batch.chunk_by(PendingEntry::shares_range_with) {
+            self.source.cluster.throttle(bytes(group)).await;
+        }
+        // The rare paths are boxed, so that the future of a single item stays small.
+        let replies = Box::pin(self.source.read_batch(batch)).await?;
+        let fetch = async |(pending, reply): (&PendingEntry, Option<GetReply>)| {
+            let read = async |source: &Source<'_>| match object_at(&pending.address) {
+                Some((bucket, name)) => {
+                    Fetcher { source, uploader: self.uploader }.fetch_object(pending, &bucket, &name).await
+                }
+                None => Ok(pending.with_reply(source.read(pending).await?, &source.transactions)),
+            };
+            let entry = match reply {
+                Some(reply) => Ok(pending.with_reply(reply, &self.source.transactions)),
+                None => Box::pin(self.source.read_patiently(read)).await,
+            };
+            match entry {
+                Err(BackupError::Unreadable(error)) => Ok(Err(*error)),
+                entry => entry.map(Ok).map_err(|error| error.for_item(&pending.address)),
+            }
+        };
+        let fetched =
+            stream::iter(batch.iter().zip(replies)).map(fetch).buffered(SINGLE_READS_MAX).try_collect().await?;
+        self.source.cluster.progress.advance(bytes(batch));
+        Ok(fetched)
     }
 
     async fn fetch_object(
@@ -140,20 +158,16 @@ impl Fetcher<'_> {
         bucket: &BucketName,
         name: &ObjectName,
     ) -> Result<FetchedEntry> {
-        let objects = self.cluster.client.objects();
+        let source = self.source;
         for _ in 0..OBJECT_ATTEMPTS_MAX {
-            let object = match self.cluster.retry(async || Ok(objects.open(bucket, name).await?)).await {
-                Err(BackupError::Object(ObjectError::NoSuchObject(..) | ObjectError::NoSuchBucket(_))) => {
-                    return Ok(None);
-                }
-                object => object?,
-            };
-            match self.copy_object(pending, object).await {
+            let Some(version) = source.read(pending).await?.versions.pop() else { return Ok(None) };
+            let open = source.retry_item(async || Ok(source.objects.open_version(bucket, name, &version).await?));
+            match async { self.copy_object(pending, open.await?).await }.await {
                 Err(BackupError::Object(ObjectError::Replaced)) => {}
                 copied => return copied,
             }
         }
-        Err(ObjectError::Replaced.into())
+        Err(BackupError::Unreadable(Box::new(ObjectError::Replaced.into())))
     }
 
     async fn copy_object(&self, pending: &PendingEntry, object: Object<ClientItemStore>) -> Result<FetchedEntry> {
@@ -161,7 +175,7 @@ impl Fetcher<'_> {
         let previous = pending.previous.as_ref().and_then(|old| old.entry.blobs.as_ref());
         let (inline, blobs) = match object.content_id().filter(|_| size > INLINE_OBJECT_BYTES_MAX) {
             Some(id) if previous.is_some_and(|blobs| blobs.content_id == id) => {
-                self.cluster.progress.advance(size);
+                self.source.cluster.progress.advance(size);
                 (Bytes::new(), previous.cloned())
             }
             Some(content_id) => (Bytes::new(), Some(Blobs { content_id, files: self.copy_blobs(object).await? })),
@@ -172,7 +186,7 @@ impl Fetcher<'_> {
     }
 
     async fn copy_blobs(&self, object: Object<ClientItemStore>) -> Result<Vec<FileRef>> {
-        let _slot = self.cluster.reserve_object().await;
+        let _slot = self.source.cluster.reserve_object().await;
         let mut files = Vec::new();
         for start in (0..object.info().size).step_by(BLOB_BYTES) {
             files.push(self.uploader.upload(FileKind::Blob, self.read_blob(&object, start).await?).await?);
@@ -188,11 +202,11 @@ impl Fetcher<'_> {
             let mut chunks = pin!(object.clone().read(start + blob.len() as u64..end));
             while let Some(chunk) = chunks.try_next().await? {
                 blob.extend_from_slice(&chunk);
-                self.cluster.progress.advance(chunk.len() as u64);
-                self.cluster.throttle(chunk.len() as u64).await;
+                self.source.cluster.progress.advance(chunk.len() as u64);
+                self.source.cluster.throttle(chunk.len() as u64).await;
             }
             Ok(())
         };
-        self.cluster.retry(read_rest).await.map(|()| blob)
+        self.source.retry_item(read_rest).await.map(|()| blob)
     }
 }

@@ -6,8 +6,9 @@
 //!          keep  read  drop  read
 //! ```
 //!
-//! An item is read after its hash was listed, so the stored value is at least as new as the stored hash. If a quorum
-//! reports the same hash in a later backup, no write has reached a quorum in between.
+//! From a snapshot, an entry has a hash only if it is that of the saved record. A live item is read after its hash was
+//! listed, so the stored value is at least as new as the stored hash. If a quorum reports the same hash in a later
+//! backup, no write has reached a quorum in between.
 
 use std::time::Duration;
 
@@ -19,9 +20,12 @@ use tokio::time::Instant;
 use super::BackupJob;
 use super::base::{BaseCursor, BaseEntry};
 use super::fetch::{Fetcher, PendingEntry};
+use super::missing::Presence;
+use super::source::Source;
 use super::writer::{RunWriter, Uploader};
 use crate::error::{BackupError, Defects, Result};
 use crate::repository::{FileKind, FileRef, Inventory};
+use crate::restore::Collection;
 use crate::segment::{PartitionManifest, append};
 
 /// The size from which the pending entries of a partition are read.
@@ -31,6 +35,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 struct PartitionBackup<'a> {
     job: &'a BackupJob<'a>,
+    source: &'a Source<'a>,
+    /// Whether the base is the parent's manifest, so that the parent lacks all other items.
+    is_based_on_parent: bool,
     order: ScanOrder,
     base: BaseCursor<'a>,
     uploader: Uploader<'a>,
@@ -43,13 +50,17 @@ struct PartitionBackup<'a> {
 }
 
 /// Backs up a partition and adds it to the manifest of `job`.
-pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Result<()> {
+pub(super) async fn back_up(job: &BackupJob<'_>, source: &Source<'_>, partition: PartitionId) -> Result<()> {
     let directory = job.repository.partition(job.manifest.borrow().source, partition.as_index());
     let (inventory, order) = (directory.list().await?, job.cluster.client.scan_order());
     let (base_file, base) = find_base(job, &inventory).await?.unzip();
     let backup = base_file.map(|file| file.backup).max(job.parent_id()).unwrap_or(job.id);
     let mut this = PartitionBackup {
         job,
+        source,
+        is_based_on_parent: job.parent.as_ref().is_some_and(|it| {
+            it.source == directory.source && it.partition(it.source, directory.partition) == base_file
+        }),
         order,
         base: BaseCursor::open(&inventory, &job.scrub, order, backup, base.unwrap_or_default().segments).await?,
         uploader: Uploader::new(&directory, job.id),
@@ -59,9 +70,10 @@ pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Resu
         is_previous_pending: false,
         last_checkpoint: Instant::now(),
     };
-    let mut scan = job.cluster.client.scan_partition(partition, None);
-    while let Some(listed) = job.cluster.next_entry(&mut scan).await? {
-        if is_backed_up(job, &listed).await? {
+    let mut scan = source.scan(partition);
+    while let Some(listed) = source.retry(async || Ok(scan.next_entry().await?)).await? {
+        job.cluster.throttle_listing().await;
+        if is_backed_up(job, source, &listed).await? {
             this.compare(listed).await?;
         }
         if this.pending_bytes >= BATCH_BYTES {
@@ -82,9 +94,8 @@ pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Resu
 /// Returns the newest checkpoint of a backup that this one resumes, or else the parent's manifest.
 async fn find_base(job: &BackupJob<'_>, inventory: &Inventory<'_>) -> Result<Option<(FileRef, PartitionManifest)>> {
     let directory = inventory.directory;
-    let is_checkpoint = |it: &FileRef| it.kind == FileKind::Partition && job.resumes.contains(&it.backup);
     // No finished backup needs a checkpoint, so an unusable one is not reported.
-    if let Some(file) = inventory.files().map(|(file, _)| file).rfind(is_checkpoint)
+    if let Some(file) = job.checkpoints.get(&directory.partition).copied()
         && let Some(manifest) = Defects::default().absorb(file.backup, directory.read_manifest(&file).await)?
         && manifest.parent == job.parent_id()
     {
@@ -99,22 +110,24 @@ async fn find_base(job: &BackupJob<'_>, inventory: &Inventory<'_>) -> Result<Opt
 /// Returns whether a listed item may need an entry. A linearizable one must be read to know whether it is deleted.
 ///
 /// Fails for an unknown item, unless it has no value: a mere read can leave the record of a linearizable item behind.
-async fn is_backed_up(job: &BackupJob<'_>, listed: &ScanEntry) -> Result<bool> {
+async fn is_backed_up(job: &BackupJob<'_>, source: &Source<'_>, listed: &ScanEntry) -> Result<bool> {
     let ScanEntry { address, live, .. } = listed;
     if let Err(unknown) = require_known(address)
         && job.cluster.exists(listed).await.map_err(|error| error.for_item(address))?
     {
         return Err(unknown.into());
     }
+    // In a snapshot, the highest proposal counts even if it is never chosen.
+    let may_exist = *live || source.snapshot.is_none();
     Ok(match TableClass::of(address.table().as_bytes()).backup {
         BackupRule::Items => *live || address.table().is_linearizable(),
-        BackupRule::Objects => object_at(address).is_some(),
+        BackupRule::Objects => may_exist && object_at(address).is_some(),
         BackupRule::DynamoDbCatalog | BackupRule::DynamoDbItems if !job.has_read_catalog => {
             let message = "the grant on dynamodb:* was added after the backup had begun; repeat the command";
             return Err(BackupError::Refused(message.to_owned()));
         }
         // The other items await their purge, or belong to a table that is newer than the backup or being restored.
-        BackupRule::DynamoDbItems => job.manifest.borrow().dynamodb_tables.0.contains_key(address.table().as_str()),
+        BackupRule::DynamoDbItems => may_exist && job.dynamodb_names.contains_key(address.table()),
         BackupRule::DynamoDbCatalog
         | BackupRule::Buckets
         | BackupRule::ObjectContent
@@ -125,10 +138,12 @@ async fn is_backed_up(job: &BackupJob<'_>, listed: &ScanEntry) -> Result<bool> {
 
 impl PartitionBackup<'_> {
     /// Keeps the base's entry of a listed item, or queues the item to be read.
-    async fn compare(&mut self, ScanEntry { address, hash, bytes, .. }: ScanEntry) -> Result<()> {
+    async fn compare(&mut self, ScanEntry { address, hash: listed_hash, bytes, .. }: ScanEntry) -> Result<()> {
         // A change of the conflict policy changes what a read returns, although the records stay the same.
         let is_lww = self.job.settings.settings(address.table().as_str()).conflicts == ConflictPolicy::LastWriterWins;
-        let hash = hash.map(|hash| (hash ^ u64::from(is_lww)).to_be_bytes());
+        // So does the commit of a transaction.
+        let is_undecided = self.source.transactions.lists(&address);
+        let hash = if is_undecided { None } else { listed_hash.map(|hash| (hash ^ u64::from(is_lww)).to_be_bytes()) };
         match self.seek(Some(&address)).await? {
             Some(BaseEntry { entry, is_reusable: true, .. }) if hash.is_some() && entry.hash == hash => {
                 self.job.count(&entry);
@@ -137,7 +152,15 @@ impl PartitionBackup<'_> {
             }
             previous => {
                 let is_adjacent = std::mem::replace(&mut self.is_previous_pending, true);
-                let pending = PendingEntry { address, hash, record_bytes: bytes.into(), previous, is_adjacent };
+                let pending = PendingEntry {
+                    address,
+                    listed_hash,
+                    hash,
+                    is_lww,
+                    record_bytes: bytes.into(),
+                    previous,
+                    is_adjacent,
+                };
                 self.pending_bytes += pending.memory_bytes();
                 self.pending.push(pending);
             }
@@ -162,8 +185,15 @@ impl PartitionBackup<'_> {
     async fn fetch_pending(&mut self) -> Result<()> {
         let (job, pending) = (self.job, std::mem::take(&mut self.pending));
         let _memory = job.cluster.copied_items.reserve(std::mem::take(&mut self.pending_bytes)).await;
-        let fetched = Fetcher { cluster: job.cluster, uploader: &self.uploader }.fetch(&pending).await?;
-        for (PendingEntry { previous, .. }, fetched) in pending.into_iter().zip(fetched) {
+        let fetched = Fetcher { source: self.source, uploader: &self.uploader }.fetch(&pending).await?;
+        for (PendingEntry { address, previous, .. }, fetched) in pending.into_iter().zip(fetched) {
+            let fetched = match fetched {
+                Ok(fetched) => fetched,
+                Err(error) => {
+                    self.leave_out(&address, previous.as_ref(), &error);
+                    continue;
+                }
+            };
             let (old, new) = (previous.as_ref().map(|it| &it.entry), fetched.as_ref().map(|(entry, _)| entry));
             let is_unchanged = old.zip(new).is_some_and(|(old, new)| old.hash.is_some() && old.hash == new.hash);
             if new.is_none_or(|entry| entry.values == 0) {
@@ -188,6 +218,25 @@ impl PartitionBackup<'_> {
             self.checkpoint().await?;
         }
         Ok(())
+    }
+
+    /// Reports an unreadable item. Its earlier value is not that of this backup's time, so it is not kept.
+    fn leave_out(&mut self, address: &Address, previous: Option<&BaseEntry>, error: &BackupError) {
+        let presence =
+            if previous.is_none() && self.is_based_on_parent { Presence::Absent } else { Presence::Possible };
+        if let Some(old) = previous {
+            self.base.discard(old);
+        }
+        let collection = match self.job.dynamodb_names.get(address.table()) {
+            Some(name) => Collection::DynamoDb(name.clone()),
+            None => Collection::of(address),
+        };
+        let name = match object_at(address) {
+            Some((_, name)) => name.to_string().escape_debug().to_string(),
+            None if address.sort().is_empty() => address.key().escape_ascii().to_string(),
+            None => format!("{}/{}", address.key().escape_ascii(), address.sort().escape_ascii()),
+        };
+        self.job.damage.borrow_mut().add(&collection, name, error, presence);
     }
 
     /// Uploads a manifest with the new entries and the rest of the base. Returns `None` if there are no entries.

@@ -14,7 +14,7 @@
 //! Names only say which files to try. A backup or a marker counts once its content has been authenticated and is bound
 //! to this repository. Other files are reached only through those, by names with a random part.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
@@ -69,6 +69,12 @@ struct FileFormat {
     format: u64,
 }
 
+/// The field of a manifest of any format that shows whose data the backup holds.
+#[derive(Deserialize)]
+struct BackupOrigin {
+    cluster: String,
+}
+
 /// The rule for the manifests and markers that belong to an encrypted repository.
 #[derive(Debug, Clone, Copy)]
 struct Binding {
@@ -106,28 +112,67 @@ impl Repository {
         this.write_config(Binding { id: RepositoryId(codec::random_bytes()), accepts_unbound: false }).await
     }
 
-    /// Writes a new `config.json`, under which all backups that `key` authenticates belong to the repository.
-    pub async fn recover(location: Location, key: Option<BackupKey>) -> Result<Self> {
+    /// Replaces a lost or corrupt `config.json`. Returns the backups that then belong to the repository, each with the
+    /// ID of its cluster.
+    ///
+    /// # Errors
+    /// Changes nothing if the file is intact, or unless `key` reads all manifests and they are from one repository.
+    pub async fn recover(location: Location, key: Option<BackupKey>) -> Result<BTreeMap<BackupId, String>> {
         let this = Self::connect(location, key, RETRIES_ON_OPEN)?;
+        let refuse = |reason: &str| {
+            Err(BackupError::Refused(format!("cannot recover {}, and nothing was changed: {reason}", this.location)))
+        };
         match this.read_config().await {
+            Ok(config) if config.key_check.is_some() && !this.is_encrypted() => {
+                return refuse("it is encrypted; pass --key-file");
+            }
+            Ok(config) if this.check_key(config.key_check.as_deref()).is_ok() => {
+                return refuse(
+                    "its config.json is intact, and `quorate backup list` shows the backups that it accepts",
+                );
+            }
             Ok(_) | Err(BackupError::File(_)) => {}
             Err(error) => return Err(error),
         }
-        let mut found = BTreeSet::new();
+        let mut defects = Defects::default();
+        let mut groups = BTreeMap::<_, BTreeMap<_, _>>::new();
         for id in this.manifest_names().await? {
-            let file = Defects::default().absorb(id, this.decode(manifest_path(id)).await)?;
-            found.extend(file.map(|file| file.repository));
-        }
-        let accepts_unbound = found.remove(&None);
-        let reason = match found.len() {
-            0 if !accepts_unbound => "it has no backup that can be read; check the location and the key",
-            0 | 1 => {
-                let id = found.pop_first().flatten().unwrap_or_else(|| RepositoryId(codec::random_bytes()));
-                return this.write_config(Binding { id, accepts_unbound }).await;
+            let read = this.decode(manifest_path(id)).await.and_then(|file| {
+                let origin = serde_json::from_slice::<BackupOrigin>(&file.content);
+                Ok((file.repository, origin.map_err(|_| corrupt(manifest_path(id)))?.cluster))
+            });
+            if let Some((repository, cluster)) = defects.absorb(id, read)? {
+                groups.entry(repository).or_default().insert(id, cluster);
             }
-            _ => "backups/ has files of several repositories; move the others away",
+        }
+        // The readable manifests could be the foreign ones, with another key or with none.
+        if !defects.is_empty() {
+            return refuse(&format!(
+                "\n{defects}check the key; if it is right, move these files out of the repository"
+            ));
+        }
+        let Some((repository, own)) = groups.last_key_value() else {
+            return refuse("it has no backups; check the location");
         };
-        Err(BackupError::Refused(format!("cannot recover {}: {reason}", this.location)))
+        // Quorate 0.2 binds no backup to a repository, so only the cluster shows that such a backup belongs here.
+        let clusters: BTreeSet<_> = own.values().collect();
+        let is_foreign = |(id, backups): (&Option<RepositoryId>, &BTreeMap<BackupId, String>)| match id {
+            Some(_) => id != repository,
+            None => backups.values().any(|cluster| !clusters.contains(cluster)),
+        };
+        if groups.iter().any(is_foreign) {
+            let describe = |(number, backups): (usize, &BTreeMap<BackupId, String>)| {
+                let line = |(id, cluster)| format!("  group {number}: {MANIFESTS}/{id} of cluster {cluster:.8}\n");
+                backups.iter().map(line).collect::<Vec<_>>()
+            };
+            let lines = (1..).zip(groups.values()).flat_map(describe).collect::<Vec<_>>().concat();
+            return refuse(&format!(
+                "the backups may be from several repositories:\n{lines}keep one group, and move the other files away"
+            ));
+        }
+        let id = repository.unwrap_or_else(|| RepositoryId(codec::random_bytes()));
+        this.write_config(Binding { id, accepts_unbound: groups.contains_key(&None) }).await?;
+        Ok(groups.into_values().flatten().collect())
     }
 
     async fn write_config(self, binding: Binding) -> Result<Self> {
@@ -148,43 +193,39 @@ impl Repository {
 
     /// Opens a repository, and checks its format and the key.
     pub async fn open(location: Location, key: Option<BackupKey>) -> Result<Self> {
-        let path = format!("{location}/{CONFIG}");
-        let unusable = |defect| {
-            BackupError::Refused(format!(
-                "{path} {defect}, so none of the backups there can be used; check the location, or run `quorate backup \
-                 init` for a new repository; `quorate backup init --recover` replaces the file"
-            ))
-        };
         if matches!(&location, Location::Directory(path) if path.try_exists().is_ok_and(|exists| !exists)) {
-            return Err(unusable(Defect::Missing));
+            return Err(unusable_config(&location, Defect::Missing));
         }
         let this = Self::connect(location, key, RETRIES_ON_OPEN)?;
         let config = match this.read_config().await {
-            Err(BackupError::File(file)) => return Err(unusable(file.defect)),
+            Err(BackupError::File(file)) => return Err(unusable_config(&this.location, file.defect)),
             other => other?,
         };
-        let binding = match (&this.key, config.key_check) {
-            (None, None) => None,
+        let binding = this.check_key(config.key_check.as_deref())?;
+        Ok(Self { binding, ..Self::connect(this.location, this.key, RETRIES_AFTER_OPEN)? })
+    }
+
+    /// Compares the key with the key check of `config.json`. Returns the binding of an encrypted repository.
+    fn check_key(&self, key_check: Option<&str>) -> Result<Option<Binding>> {
+        let path = format!("{}/{CONFIG}", self.location);
+        match (&self.key, key_check) {
+            (None, None) => Ok(None),
             (Some(key), Some(check)) => {
-                let mut check = STANDARD.decode(check).map_err(|_| unusable(Defect::Corrupt))?;
-                let nonce = *check.last_chunk().ok_or_else(|| unusable(Defect::Corrupt))?;
+                let corrupt = || unusable_config(&self.location, Defect::Corrupt);
+                let mut check = STANDARD.decode(check).map_err(|_| corrupt())?;
+                let nonce = *check.last_chunk().ok_or_else(corrupt)?;
                 let file = codec::decode(Some(key), CONFIG, &mut check).ok_or(BackupError::WrongKey { path })?;
                 // Quorate 0.2 chose no ID, but its nonce is just as random and authentic.
                 let id = file.repository.unwrap_or(RepositoryId(nonce));
-                Some(Binding { id, accepts_unbound: file.content != BOUND_ONLY })
+                Ok(Some(Binding { id, accepts_unbound: file.content != BOUND_ONLY }))
             }
-            (None, Some(_)) => {
-                return Err(BackupError::Refused(format!("{} is encrypted; pass --key-file", this.location)));
-            }
+            (None, Some(_)) => Err(BackupError::Refused(format!("{} is encrypted; pass --key-file", self.location))),
             // Otherwise, write access to the repository would be enough to turn encryption off.
-            (Some(_), None) => {
-                return Err(BackupError::Refused(format!(
-                    "a key was given, but {path} says that the repository is not encrypted; if that is as intended, \
-                     omit --key-file"
-                )));
-            }
-        };
-        Ok(Self { binding, ..Self::connect(this.location, this.key, RETRIES_AFTER_OPEN)? })
+            (Some(_), None) => Err(BackupError::Refused(format!(
+                "a key was given, but {path} says that the repository is not encrypted; if that is as intended, omit \
+                 --key-file"
+            ))),
+        }
     }
 
     fn connect(location: Location, key: Option<BackupKey>, retries: usize) -> Result<Self> {
@@ -348,6 +389,13 @@ fn storage_error(
     source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
 ) -> BackupError {
     BackupError::Storage { action, path: format!("{location}/{path}"), source: source.into() }
+}
+
+fn unusable_config(location: &Location, defect: Defect) -> BackupError {
+    BackupError::Refused(format!(
+        "{location}/{CONFIG} {defect}, so none of the backups there can be used; check the location, or run `quorate \
+         backup init` for a new repository; `quorate backup init --recover` replaces the file"
+    ))
 }
 
 fn corrupt(path: String) -> BackupError {

@@ -21,6 +21,11 @@ impl RestorePlan<'_> {
                 found => found?.1,
             };
             let saved = target.new_config.take().unwrap_or_default();
+            // The backup has the default in place of a configuration that it could not read.
+            let label = collection.to_string();
+            if saved.is_default() && self.missing.iter().any(|it| it.collection == label && it.name.is_empty()) {
+                continue;
+            }
             let wanted = if self.options.exact_bucket_config {
                 saved.clone()
             } else if is_whole && current.is_default() {
@@ -58,7 +63,15 @@ impl RestorePlan<'_> {
                     config.clone_from(new);
                 }
             };
-            self.cluster.retry(async || Ok(objects.configure_bucket(bucket, edit).await?)).await?;
+            let address = bucket.config_address();
+            if !is_exact && self.cluster.retry(async || self.was_deleted(&address).await).await? {
+                self.cluster.progress.warn(format!("{collection} keeps the configuration that it got after the plan"));
+                continue;
+            }
+            match self.cluster.retry(async || Ok(objects.configure_bucket(bucket, edit).await?)).await {
+                Err(BackupError::Object(ObjectError::NoSuchBucket(_))) if !self.options.existing.replaces() => {}
+                configured => configured?,
+            }
         }
         Ok(())
     }

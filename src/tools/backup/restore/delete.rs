@@ -76,7 +76,7 @@ impl RestorePlan<'_> {
     }
 }
 
-pub(super) fn hash_of(address: &Address) -> u128 {
+fn hash_of(address: &Address) -> u128 {
     let mut hasher = Xxh3Default::new();
     address.hash(&mut hasher);
     hasher.digest128()

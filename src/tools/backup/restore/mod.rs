@@ -9,7 +9,7 @@
 //! faster, but it would be wrong if the cluster had lost data in the meantime.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{RestoreRun, ScanEntry};
@@ -23,7 +23,7 @@ use serde::Serialize;
 use crate::PARTITION_CONCURRENCY;
 use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
 use crate::error::{BackupError, Defects, Result};
-use crate::manifest::{BackupManifest, ItemCounts};
+use crate::manifest::{BackupManifest, ItemCounts, MissingItem};
 use crate::memory::RecordSizes;
 use crate::repository::{PartitionDirectory, Repository};
 use crate::segment::{IndexEntry, Segment};
@@ -129,8 +129,7 @@ pub struct RestorePlan<'a> {
     raised_settings: SettingValues,
     /// The sizes of the selected records that the cluster had at the time of the plan.
     existing_sizes: RefCell<RecordSizes>,
-    /// The hashes of the addresses of the selected objects that the cluster had at the time of the plan.
-    existing_objects: RefCell<BTreeSet<u128>>,
+    missing: Vec<MissingItem>,
     defects: RefCell<Defects>,
     stats: RefCell<RestoreStats>,
 }
@@ -139,6 +138,16 @@ impl RestorePlan<'_> {
     /// Returns the tables and buckets that the restore writes to. It touches no others.
     pub const fn targets(&self) -> &BTreeMap<Collection, RestoreTarget> {
         &self.targets
+    }
+
+    /// Returns the backup that is restored.
+    pub const fn backup(&self) -> &BackupManifest {
+        &self.manifest
+    }
+
+    /// Returns the items that the backup lists as missing from the selected tables and buckets.
+    pub fn missing(&self) -> &[MissingItem] {
+        &self.missing
     }
 
     /// Returns the grants and credentials that the restore adds.
@@ -216,7 +225,13 @@ impl RestorePlan<'_> {
     async fn prepare(&self, collection: &Collection, target: &RestoreTarget) -> Result<()> {
         let client = self.cluster.client;
         match collection {
-            Collection::Bucket(bucket) => client.objects().restore_bucket(bucket, target.created).await?,
+            Collection::Bucket(bucket) => {
+                if self.options.existing.replaces() || !self.was_deleted(&bucket.record_address()).await? {
+                    client.objects().restore_bucket(bucket, target.created).await?;
+                } else {
+                    self.cluster.progress.warn(format!("{collection} is not restored, because it was just deleted"));
+                }
+            }
             Collection::Table(table) if target.new_settings.is_some() => {
                 let current = client.tables().all().await?;
                 let entry = current.entry(table.as_str());
@@ -235,6 +250,15 @@ impl RestorePlan<'_> {
             Collection::Table(_) | Collection::DynamoDb(_) => {}
         }
         Ok(())
+    }
+
+    /// Returns whether a client has deleted a bucket's record or configuration during the restore.
+    async fn was_deleted(&self, address: &Address) -> Result<bool> {
+        let client = self.cluster.client;
+        let Some(revision) = client.objects().recent_delete(address, self.run.deletes()).await? else {
+            return Ok(false);
+        };
+        Ok(!client.is_purged(revision).await?)
     }
 
     async fn restore_segment(&self, directory: &PartitionDirectory<'_>, segment: &Segment) -> Result<()> {

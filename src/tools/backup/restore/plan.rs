@@ -3,26 +3,24 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_model::objects::{BucketName, object_at};
+use quorate_model::objects::BucketName;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::settings::{Setting, SettingValues};
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
-use super::delete::hash_of;
 use super::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreTarget};
 use crate::cluster::Cluster;
 use crate::error::{BackupError, Result};
-use crate::manifest::{BackupManifest, ItemCounts};
+use crate::manifest::{BackupManifest, ItemCounts, MissingItem};
 use crate::memory::RecordSizes;
+use crate::progress::Progress;
 use crate::repository::{Inventory, Repository};
 use crate::segment::Segment;
 use crate::verify::invalid_manifest;
 
-/// The maximum number of tables and buckets that an error message lists.
+/// The maximum number of tables, buckets or missing items that are named in a message.
 const LISTED_MAX: usize = 20;
-/// The maximum number of objects whose delete during the restore is recognized. Their hashes fit into 128 MiB.
-const EXISTING_OBJECTS_MAX: usize = 4_000_000;
 
 impl<'a> RestorePlan<'a> {
     /// Plans the restore of a backup.
@@ -38,6 +36,7 @@ impl<'a> RestorePlan<'a> {
     ) -> Result<Self> {
         manifest.require_supported()?;
         let manifest = manifest.list_all(repository, options.selection.as_ref()).await?;
+        let missing = check_missing(&manifest, &options, cluster.progress)?;
         let targets = select_targets(&manifest, &options)?;
         let (access_additions, defects, stats) = Default::default();
         let existing_sizes = RefCell::new(RecordSizes::new());
@@ -53,7 +52,7 @@ impl<'a> RestorePlan<'a> {
             access_additions,
             raised_settings: SettingValues::new(),
             existing_sizes,
-            existing_objects: RefCell::default(),
+            missing,
             defects,
             stats,
         };
@@ -107,7 +106,7 @@ impl<'a> RestorePlan<'a> {
         Ok(())
     }
 
-    /// Selects the saved cluster settings that are higher than the cluster's, unless the cluster has stored its own.
+    /// Selects the saved cluster settings that are safer than the cluster's, unless the cluster has stored its own.
     async fn check_cluster_settings(&mut self) -> Result<()> {
         let Cluster { client, progress, .. } = self.cluster;
         let saved = self.manifest.access.as_ref().and_then(|access| access.settings.as_ref());
@@ -127,7 +126,11 @@ impl<'a> RestorePlan<'a> {
                 }
                 _ => !setting.is_quorum() || *replicas == session.replicas(),
             };
-            if is_applicable && !stored.contains_key(&setting) && current < Some(value) {
+            let is_safer = match setting {
+                Setting::BackupInterval => current > Some(value),
+                _ => current < Some(value),
+            };
+            if is_applicable && !stored.contains_key(&setting) && is_safer {
                 self.raised_settings.insert(setting, value);
             } else if current != Some(value) {
                 let value = setting.format(value);
@@ -197,10 +200,6 @@ impl<'a> RestorePlan<'a> {
         self.for_each_existing(async |entry| {
             self.existing_sizes.borrow_mut().insert(&entry.address, entry.bytes);
             let is_live = self.cluster.exists(&entry).await?;
-            let mut objects = self.existing_objects.borrow_mut();
-            if is_live && object_at(&entry.address).is_some() && objects.len() < EXISTING_OBJECTS_MAX {
-                objects.insert(hash_of(&entry.address));
-            }
             *existing.borrow_mut().entry(Collection::of(&entry.address)).or_default() += u64::from(is_live);
             Ok(())
         })
@@ -255,6 +254,35 @@ impl<'a> RestorePlan<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the items that the backup lists as missing from the selected tables and buckets, and warns about them.
+fn check_missing(manifest: &BackupManifest, options: &RestoreOptions, progress: &Progress) -> Result<Vec<MissingItem>> {
+    let mut selected = manifest.missing.listed.clone();
+    if let Some(only) = &options.selection {
+        let source = only.source.to_string();
+        selected.retain(|item| item.collection == source);
+    }
+    for MissingItem { collection, name, last_backup, .. } in selected.iter().take(LISTED_MAX) {
+        let part = if name.is_empty() { "the definition" } else { name };
+        let last = last_backup.map_or_else(|| "no earlier backup".to_owned(), |id| format!("backup {id}"));
+        progress.warn(format!("the backup lacks {part} of {collection}, which was unreadable; {last} has it"));
+    }
+    if let more @ 1.. = selected.len().saturating_sub(LISTED_MAX) {
+        progress.warn(format!("the backup lacks {}; --dry-run --json lists them", plural(more, "other item")));
+    }
+    let unlisted = manifest.missing.count.saturating_sub(manifest.missing.listed.len() as u64);
+    if unlisted > 0 {
+        progress.warn(format!("the backup lacks {} without naming them", plural(unlisted, "other item")));
+    }
+    if options.delete_others && (unlisted > 0 || !selected.is_empty()) {
+        return Err(BackupError::Refused(format!(
+            "--delete-others could delete items that backup {} lacks only because they were unreadable; nothing was \
+             changed; omit the option, or choose a backup that lacks nothing",
+            manifest.id
+        )));
+    }
+    Ok(selected)
 }
 
 /// Returns the selected tables and buckets of a backup, under the names that they get in the cluster.

@@ -11,7 +11,6 @@ use quorate_protocol::types::{Address, Hlc, WallTime};
 use quorate_protocol::wire::FailureCode;
 use tokio::sync::mpsc;
 
-use super::delete::hash_of;
 use super::{ExistingPolicy, RestorePlan, RestoreTarget};
 use crate::error::{BackupError, Result};
 use crate::repository::PartitionDirectory;
@@ -176,34 +175,50 @@ impl EntryWriter<'_> {
         let (bucket, name) = object_at(self.address).ok_or_else(|| invalid_manifest(self.plan.manifest.id))?;
         let snapshot = ObjectSnapshot { write_time: self.write_time(saved.write_time, Hlc::ZERO), ..saved };
         let objects = cluster.client.objects();
-        let has_existed = self.plan.existing_objects.borrow().contains(&hash_of(self.address));
+        let deletes = self.plan.run.deletes();
+        let store = async |condition: ObjectCondition| {
+            let _slot = if self.entry.blobs.is_some() { Some(cluster.reserve_object().await) } else { None };
+            let (sender, mut receiver) = mpsc::channel(1);
+            let source = stream::poll_fn(move |cx| receiver.poll_recv(cx));
+            let store = objects.restore_object((&bucket, &name), &condition, &snapshot, source);
+            tokio::join!(store, self.send_content(inline.clone(), sender)).0
+        };
         let mut is_retry = false;
         let attempt = async || {
-            let condition = if existing.replaces() { ObjectCondition::None } else { ObjectCondition::Absent };
             let may_exist = std::mem::replace(&mut is_retry, true) || self.target.existing > 0;
             // `Replace` writes an object even if it looks unchanged, because the cluster may have lost its chunks.
             if may_exist && existing != ExistingPolicy::Replace {
                 match objects.open(&bucket, &name).await {
                     Ok(found) if found.snapshot() == snapshot => return Ok(EntryOutcome::Unchanged),
                     Ok(_) if !existing.replaces() => return Ok(EntryOutcome::Skipped),
-                    // The revision would not prove a delete, because abandoning an upload raises it too.
-                    Err(ObjectError::NoSuchObject(..)) if !existing.replaces() && has_existed => {
-                        return Ok(EntryOutcome::Concurrent);
-                    }
                     Ok(_) | Err(ObjectError::NoSuchObject(..) | ObjectError::Record(_)) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
-            let _slot = if self.entry.blobs.is_some() { Some(cluster.reserve_object().await) } else { None };
-            let (sender, mut receiver) = mpsc::channel(1);
-            let source = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-            let store = objects.restore_object((&bucket, &name), &condition, &snapshot, source);
-            match tokio::join!(store, self.send_content(inline.clone(), sender)).0 {
+            let condition =
+                if existing.replaces() { ObjectCondition::None } else { ObjectCondition::AbsentSince(deletes) };
+            let mut stored = Box::pin(store(condition)).await;
+            // If `purge_after` was lowered, the revision of an object that never existed can look like a delete.
+            if matches!(stored, Err(ObjectError::ConditionFailed(_)))
+                && let Some(revision) = objects.recent_delete(self.address, deletes).await?
+                && cluster.client.is_purged(revision).await?
+            {
+                stored = Box::pin(store(ObjectCondition::Absent)).await;
+            }
+            match stored {
                 Err(ObjectError::ConditionFailed(_)) => Ok(EntryOutcome::Concurrent),
                 stored => stored.map(|()| EntryOutcome::Restored).map_err(BackupError::from),
             }
         };
-        Box::pin(cluster.retry(attempt)).await
+        match Box::pin(cluster.retry(attempt)).await {
+            // Deleting the bucket also aborts the uploads into it.
+            Err(BackupError::Object(
+                ObjectError::NoSuchBucket(_) | ObjectError::NoSuchUpload | ObjectError::UploadAbandoned,
+            )) if !existing.replaces() && objects.bucket_generation(&bucket).await?.is_none() => {
+                Ok(EntryOutcome::Concurrent)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Sends the bytes of the object, or the error of a blob. Returns `None` if the receiver has failed.

@@ -11,7 +11,8 @@ use quorate_model::objects::BucketName;
 use quorate_protocol::types::TableName;
 use serde_json::{Value as Json, json};
 
-use super::{BackupArgs, BackupName, LimitArgs, defects_json, render, require_intact, show_progress};
+use super::before::PastTime;
+use super::{BackupArgs, BackupName, LimitArgs, defects_json, missing_json, render, require_intact, show_progress};
 use crate::address::{from_base64, invalid_base64, parse_table_name};
 use crate::confirm::confirm;
 use crate::exit_code::UsageError;
@@ -34,7 +35,12 @@ use crate::{output, units};
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
 pub(super) struct RestoreArgs {
     /// Backup ID, or `latest`.
-    backup: BackupName,
+    #[arg(required_unless_present = "before")]
+    backup: Option<BackupName>,
+    /// Use the newest backup from before this time: 2027-01-04T14:05Z, 14:05Z or 14:05:30+02:00 for today, or an age
+    /// such as 20m.
+    #[arg(long, value_name = "TIME", conflicts_with = "backup")]
+    before: Option<PastTime>,
     /// Restore only this table.
     #[arg(long, group = "only", value_parser = parse_table_name)]
     table: Option<TableName>,
@@ -103,6 +109,10 @@ impl std::fmt::Display for Interrupted {
 
 impl RestoreArgs {
     pub(super) fn validate(&self) -> Result<RestoreOptions, UsageError> {
+        if self.resume && self.before.is_some() {
+            let reason = "it may select another backup by now; with --resume, pass the ID that the plan has shown";
+            return Err(UsageError::for_argument("--before", &reason));
+        }
         let source = self.table.clone().map(Collection::Table).or_else(|| self.bucket.clone().map(Collection::Bucket));
         let source = source.or_else(|| self.dynamodb_table.clone().map(Collection::DynamoDb));
         let existing = match (self.existing, self.resume) {
@@ -139,7 +149,10 @@ impl RestoreArgs {
 
     pub(super) async fn run(&self, args: &BackupArgs, options: RestoreOptions, client: &Client) -> anyhow::Result<()> {
         let repository = args.open().await?;
-        let id = self.backup.resolve(&repository).await?;
+        let id = match self.before {
+            Some(time) => time.select_backup(&repository, client.now()).await?,
+            None => self.backup.expect("clap requires a backup or --before").resolve(&repository).await?,
+        };
         let progress = Progress::default();
         let marker = show_progress("planning", &progress, MarkerGuard::for_restore(&repository, id, &progress)).await;
         let result = self.restore(args, options, client, repository, id).await;
@@ -215,7 +228,15 @@ fn plan_text(plan: &RestorePlan<'_>) -> String {
         [name.to_string(), counts.items.to_string(), units::bytes(counts.bytes), target.existing.to_string(), settings]
     });
     let table = render(&[name, items, size, existing, settings], rows.collect());
-    access_additions(plan).iter().fold(table, |text, addition| text + "\nadd " + addition)
+    let consistency = match &plan.backup().snapshot {
+        Some(snapshot) => format!("the backup is a snapshot of {}", output::format_time(snapshot.instant)),
+        None => format!(
+            "the backup is not a snapshot: its items are from different times before {}, so it can hold part of a \
+             transaction",
+            output::format_time(plan.backup().recovery_point())
+        ),
+    };
+    access_additions(plan).iter().fold(consistency + "\n" + &table, |text, addition| text + "\nadd " + addition)
 }
 
 fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
@@ -243,5 +264,15 @@ fn plan_json(plan: &RestorePlan<'_>) -> Json {
             "new_settings": new_settings(collection, target),
         })
     });
-    json!({ "dry_run": true, "targets": targets.collect::<Json>(), "access_additions": access_additions(plan) })
+    let backup = plan.backup();
+    json!({
+        "dry_run": true,
+        "id": backup.id.to_string(),
+        "snapshot": backup.snapshot.is_some(),
+        "recovery_point": output::format_time(backup.recovery_point()),
+        "missing_items": missing_json(plan.missing()),
+        "missing_unlisted": backup.missing.count.saturating_sub(backup.missing.listed.len() as u64),
+        "targets": targets.collect::<Json>(),
+        "access_additions": access_additions(plan),
+    })
 }

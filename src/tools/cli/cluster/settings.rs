@@ -47,7 +47,7 @@ pub(super) struct SettingsArgs {
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
     /// Setting and its value, or default: `read_quorum=3`, `write_quorum=3`, `value_bytes_max=4MiB`,
-    /// `purge_after=6h`, `table_quorum=strict` or `implicit_tables=off`.
+    /// `purge_after=6h`, `table_quorum=strict`, `implicit_tables=off` or `backup_interval=5m`.
     #[arg(required = true, value_name = "NAME=VALUE")]
     settings: Vec<Assignment>,
     #[command(flatten)]
@@ -105,7 +105,9 @@ pub(crate) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
     let value = match setting {
         Setting::ReadQuorum | Setting::WriteQuorum => text.parse().context("expected a number of replicas")?,
         Setting::ValueBytesMax => text.parse::<ByteSize>()?.as_bytes(),
-        Setting::PurgeAfter => humantime::parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX),
+        Setting::PurgeAfter | Setting::BackupInterval => {
+            humantime::parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX)
+        }
         Setting::TableQuorum | Setting::ImplicitTables => (0..=1)
             .find(|value| setting.format(*value) == text)
             .with_context(|| format!("expected {} or {}", setting.format(0), setting.format(1)))?,

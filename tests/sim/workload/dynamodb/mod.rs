@@ -11,6 +11,7 @@ mod items;
 pub(crate) mod options;
 mod requests;
 mod transactions;
+pub(crate) mod transfers;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +80,7 @@ impl DynamoDbWorkload {
             scenario: match options.scenario {
                 DynamoDbScenario::Items => Box::new(items::Items::default()),
                 DynamoDbScenario::Transactions => Box::new(transactions::Transactions::default()),
+                DynamoDbScenario::Transfers => Box::new(transfers::Transfers),
                 DynamoDbScenario::Indexes | DynamoDbScenario::Streams => {
                     Box::new(changes::Changes::new(&options.changes))
                 }

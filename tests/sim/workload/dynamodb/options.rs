@@ -20,11 +20,15 @@ pub enum DynamoDbScenario {
     Indexes,
     /// Consumers of streams, which may be enabled and disabled under load, and items that expire.
     Streams,
+    /// Transfers between accounts, whose total every snapshot must keep.
+    Transfers,
 }
 
 impl DynamoDbScenario {
     /// All scenarios.
-    pub const ALL: &[Self] = &[Self::Items, Self::Transactions, Self::Indexes, Self::Streams];
+    pub const ALL: &[Self] = &[Self::Items, Self::Transactions, Self::Indexes, Self::Streams, Self::Transfers];
+    /// The scenarios that need no snapshots.
+    const SELF_CHECKING: &[Self] = &[Self::Items, Self::Transactions, Self::Indexes, Self::Streams];
 
     /// Returns the name on the command line.
     #[must_use]
@@ -94,9 +98,14 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let load = &options.load;
     let is_plain = load.object_clients == 0 && load.registers.clients == 0 && load.models.models.is_empty();
     let has_no_overrides = *overrides == Overrides { trace: overrides.trace, ..Overrides::default() };
+    let has_transfers = load.backups.clients > 0 && SimRng::new(options.seed, "transfers").chance(300_000);
     // These residues include no older regression seed, so those runs are unchanged.
-    if overrides.dynamodb || is_plain && has_no_overrides && matches!(options.seed % 29, 0 | 2 | 7 | 12 | 18) {
-        let scenario = SimRng::new(options.seed, "DynamoDB scenario").pick(DynamoDbScenario::ALL);
+    let is_selected = has_transfers || matches!(options.seed % 29, 0 | 2 | 7 | 12 | 18);
+    if overrides.dynamodb || is_plain && has_no_overrides && is_selected {
+        let scenario = match has_transfers {
+            true => DynamoDbScenario::Transfers,
+            false => SimRng::new(options.seed, "DynamoDB scenario").pick(DynamoDbScenario::SELF_CHECKING),
+        };
         add_clients(options, overrides.dynamodb_scenario.unwrap_or(scenario));
         // These faults end the histories.
         if overrides.faults.is_none() {
@@ -151,7 +160,7 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
     let dynamodb = &mut options.load.dynamodb;
     match scenario {
         DynamoDbScenario::Indexes | DynamoDbScenario::Streams => changes::options::generate(options, scenario),
-        DynamoDbScenario::Transactions => {
+        DynamoDbScenario::Transactions | DynamoDbScenario::Transfers => {
             dynamodb.readers = dynamodb.clients / 3;
             dynamodb.write_stalls = rng.pick(&[0, 0, 10_000]);
         }

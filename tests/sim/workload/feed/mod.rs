@@ -136,6 +136,10 @@ impl FeedWorkload {
                 store.complete(id, response);
                 sim.events.push(sim.now, SimEvent::OrderedScanStep);
             }
+            (Sender::Backup { store, id }, _) => {
+                store.complete(id, response);
+                sim.events.push(sim.now, SimEvent::BackupStep);
+            }
             (Sender::LockWaiter { session, store, id }, _) => {
                 let has_entries = matches!(&response, ItemResponse::Changes(reply) if !reply.entries.is_empty());
                 sim.stats.feed.lock_wakeups += u64::from(has_entries);

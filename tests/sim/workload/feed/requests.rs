@@ -1,12 +1,12 @@
-//! Sends the requests of watchers, audits and ordered scans, and the polls of lock waiters. Each has one attempt,
-//! because its sender repeats it.
+//! Sends the requests of watchers, audits, ordered scans and backups, and the polls of lock waiters. Each has one
+//! attempt, because its sender repeats it.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::wire::{
     Body, ChangesReply, Failure, FailureCode, FeedMembers, Frame, GetReply, Header, Kind, RangeReply, ScanReply,
-    decode_control,
+    SnapshotRequest, decode_control,
 };
 
 use crate::cluster::{RunPhase, SimCluster};
@@ -19,6 +19,8 @@ use crate::workload::requests::{TIMEOUT_SLACK_NS, choose_process};
 pub(crate) const FIRST_ID: u64 = 1 << 39;
 /// The time budget of a request after the faults have ended.
 const HEALED_BUDGET_MS: u32 = 2_000;
+/// The additional time for the rounds of a snapshot.
+const TAKE_BUDGET_MS: u32 = 500;
 
 /// The receiver of a response.
 #[derive(Debug, Clone)]
@@ -31,6 +33,8 @@ pub(crate) enum Sender {
     LockWaiter { session: usize, store: SimItemStore, id: u64 },
     /// A page of an ordered scan, with the ID that its store gave the request.
     OrderedScan { store: SimItemStore, id: u64 },
+    /// A backup client, with the ID that its store gave the request.
+    Backup { store: SimItemStore, id: u64 },
 }
 
 /// A request in flight.
@@ -90,6 +94,12 @@ pub(crate) fn send(sim: &mut SimCluster, sender: Sender, request: ItemRequest, n
             budget_ms += changes.wait_ms;
             (Kind::Changes, changes.to_body())
         }
+        ItemRequest::Snapshot(request) => {
+            if matches!(request, SnapshotRequest::Take(_)) {
+                budget_ms += TAKE_BUDGET_MS;
+            }
+            (Kind::Snapshot, request.to_body())
+        }
         other => unreachable!("a watch does not send {other:?}"),
     };
     sim.feed_requests.started += 1;
@@ -112,6 +122,7 @@ pub(super) fn finish(sim: &mut SimCluster, id: u64, bytes: Option<&Bytes>) -> Op
         Some(Kind::GetReply) => GetReply::decode(frame.body).map(ItemResponse::Get),
         Some(Kind::RangeReply) => RangeReply::decode(frame.body).map(ItemResponse::Range),
         Some(Kind::ScanReply) => ScanReply::decode(frame.body).map(ItemResponse::Scan),
+        Some(Kind::SnapshotReply) => Ok(ItemResponse::Snapshot(frame.body)),
         Some(Kind::ChangesReply) => ChangesReply::decode(frame.body).map(|mut reply| {
             if let Some(members) = &mut reply.members {
                 members.active.retain(|member| !sim.feed_history.future_members.contains(member));

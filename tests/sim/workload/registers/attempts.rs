@@ -84,6 +84,11 @@ pub(crate) fn send(sim: &mut SimCluster, sender: Sender, request: RegisterReques
     if let RegisterRequest::Get(address) | RegisterRequest::Update(UpdateRequest { address, .. }, _) = &request {
         sim.oracle.register_index(address, &sim.nodes[0].view.layout);
     }
+    if let RegisterRequest::Update(update, _) = &request
+        && sim.options.load.backups.clients > 0
+    {
+        sim.register_writes.record_request(update, sim.now);
+    }
     let first = if let RegisterRequest::Update(_, first) = request { first } else { Attempt::First };
     let id = FIRST_ID + sim.register_requests.started;
     sim.trace(|| Some(format!("operation {id} of {sender:?} is {request:?}")));
@@ -173,6 +178,7 @@ pub(crate) fn handle_response(
             if let UpdateReply::Decided(decision) = &reply
                 && decision.outcome.is_applied()
             {
+                sim.register_writes.record_applied(&update.address, decision, sim.now);
                 // The receipt of an earlier request may be as old as the run.
                 let sent_at = if decision.replayed && *first == Attempt::Repeat { 0 } else { started_at };
                 sim.feed_history.record_write(

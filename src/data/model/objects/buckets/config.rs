@@ -161,6 +161,20 @@ fn config_address(name: Bytes) -> Address {
     Address::new(BUCKET_CONFIGS_TABLE.into(), BUCKETS_KEY.into(), name).expect("a bucket name fits in a sort key")
 }
 
+impl BucketName {
+    /// Returns the address of the bucket's record.
+    #[must_use]
+    pub fn record_address(&self) -> Address {
+        bucket_address(self.to_key())
+    }
+
+    /// Returns the address of the bucket's configuration.
+    #[must_use]
+    pub fn config_address(&self) -> Address {
+        config_address(self.to_key())
+    }
+}
+
 impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the generation of a bucket, or `None` if the bucket does not exist.
     pub async fn bucket_generation(&self, name: &BucketName) -> Result<Option<BucketGeneration>, StoreError<I>> {
@@ -218,7 +232,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let (found, generation) = self.read_config(name).await?;
         let config = generation.map(|generation| BucketConfig::of(&found, generation)).transpose()?.unwrap_or_default();
         if config.is_default() && !found.versions.is_empty() {
-            self.write_if(config_address(name.to_key()), if_unchanged(&found)?, Change::Delete).await.map(drop)?;
+            self.delete_for_gc(config_address(name.to_key()), &found).await.map(drop)?;
         }
         Ok(generation.zip(Some(config.lifecycle.into_iter().filter(|rule| rule.is_enabled).collect())))
     }

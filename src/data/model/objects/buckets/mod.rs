@@ -158,6 +158,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(self.read_buckets(bucket_address(Bytes::new()), None).await?.into_iter().map(|(bucket, _)| bucket).collect())
     }
 
+    /// Lists the buckets whose records can be read. Also returns the name and the error of each other bucket.
+    pub async fn readable_buckets(&self) -> Result<(Vec<ListedBucket>, Vec<(Bytes, StoreError<I>)>), StoreError<I>> {
+        let mut skipped = Vec::new();
+        let buckets = self.read_buckets(bucket_address(Bytes::new()), Some(&mut skipped)).await?;
+        Ok((buckets.into_iter().map(|(bucket, _)| bucket).collect(), skipped))
+    }
+
     /// Returns the buckets that garbage collection must visit, including deleted ones that are not yet cleaned up.
     pub async fn gc_buckets(&self) -> Result<BTreeSet<BucketName>, StoreError<I>> {
         let live = self.possible_buckets(RangeRequest::from(bucket_address(Bytes::new()))).await?;

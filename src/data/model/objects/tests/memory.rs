@@ -195,10 +195,10 @@ impl MemoryStore {
         std::mem::take(&mut self.state().undecodable)
     }
 
-    /// Returns the number of live items in a table.
+    /// Returns the number of live items in a table, except for GC tombstone records. Only their TTL removes those.
     pub(super) fn count(&self, table: &str) -> usize {
-        let state = self.state();
-        state.items.iter().filter(|(address, item)| address.table().as_str() == table && !item.is_deleted()).count()
+        let is_tombstone_record = |address: &Address| table == OBJECT_GC_TABLE && address.key().starts_with(&[1]);
+        self.live_addresses().iter().filter(|it| it.table().as_str() == table && !is_tombstone_record(it)).count()
     }
 }
 

@@ -1,11 +1,15 @@
 //! Restoring objects and buckets from snapshots.
 
+use std::time::Duration;
+
 use futures_util::StreamExt as _;
 use quorate_protocol::types::{Address, Hlc, WallTime};
 
 use super::races::REQUESTS_MAX;
 use super::tags::largest_tags;
 use super::*;
+use crate::item_store::ItemStore as _;
+use crate::registers::RecentDeletes;
 
 /// The sizes and part sizes of an inline, a single-part and a multipart object.
 const SHAPES: [(usize, &[u64]); 3] = [(9, &[]), (5_000, &[]), (9, &[9])];
@@ -122,6 +126,42 @@ fn put_that_races_a_restore_of_the_same_object_leaks_no_chunks() {
         fixture.stall(fixture.put_if(ObjectCondition::None, 5_000, 2), requests, restore).unwrap();
         assert_eq!(fixture.collect_all(), 1);
         assert!(fixture.get("a").unwrap() == if was_first { old } else { new });
+    }
+}
+
+/// An aborted upload fences the manifest twice. That must neither look like a delete nor hide one.
+#[test]
+fn restore_keeps_the_deletes_of_clients_but_ignores_fences() {
+    for (size, parts) in SHAPES {
+        for (steps, is_restored) in [
+            ("put delete start", true),
+            ("put delete start abort", true),
+            ("start abort abort", true),
+            ("start put delete", false),
+            ("start delete", false),
+            ("put start delete abort", false),
+            ("start abort put delete", false),
+        ] {
+            let fixture = Fixture::new();
+            let name = object_name("a");
+            let mut deletes = RecentDeletes { since: WallTime::default(), purge_after: Duration::from_hours(1) };
+            for step in steps.split(' ') {
+                match step {
+                    "start" => deletes.since = fixture.memory.now(),
+                    "put" => drop(fixture.put("a", &bytes(3, 1)).unwrap()),
+                    "delete" => _ = poll_once(fixture.objects.delete(&fixture.bucket, &name, ALWAYS)).unwrap(),
+                    _ => poll_once(fixture.objects.abort(&fixture.bucket, &name, fixture.upload_one_part())).unwrap(),
+                }
+                fixture.memory.advance(READERS_MS);
+                fixture.collect_garbage();
+            }
+            let condition = ObjectCondition::AbsentSince(deletes);
+            let snapshot = snapshot(size, parts);
+            let content = source(&bytes(size, 2));
+            let stored = fixture.objects.restore_object((&fixture.bucket, &name), &condition, &snapshot, content);
+            assert_eq!(matches!(poll_once(stored), Err(ObjectError::ConditionFailed(_))), !is_restored, "{steps}");
+            assert_eq!(fixture.get("a").is_ok(), is_restored, "{steps}");
+        }
     }
 }
 

@@ -1,0 +1,160 @@
+//! Tests of I43 (a snapshot is one instant) and I44 (pins keep their data), and of the limits on holds and pins.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::types::{Address, CHUNKS_TABLE, Durability, PartitionId};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::wire::{
+    ClusterSnapshot, Failure, FailureCode, HoldRequest, HoldStep, Kind, PIN_LEASE, PinAction, PinAddress, PinnedRecord,
+    SnapshotClass, SnapshotRequest, decode_control, encode_control,
+};
+
+use super::anti_entropy::{locate, shard, three_nodes};
+use super::cluster::{Response, TestCluster, address, put_request, table_address};
+use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
+use crate::{DiskLevel, DiskSpace, HELD_BYTES_MAX};
+
+fn send(cluster: &mut TestCluster, request: &SnapshotRequest) -> Result<Bytes, Failure> {
+    let id = cluster.send_request(0, Kind::Snapshot, encode_control(request).into());
+    cluster.deliver_all();
+    match cluster.wait_response(id) {
+        Response::Snapshot(body) => Ok(body),
+        other => Err(other.unwrap_failure()),
+    }
+}
+
+fn take(cluster: &mut TestCluster, class: SnapshotClass) -> Result<ClusterSnapshot, Failure> {
+    send(cluster, &SnapshotRequest::Take(class)).map(|body| decode_control(&body, "snapshot").unwrap())
+}
+
+/// Returns the values of an item in one pin.
+fn read(cluster: &mut TestCluster, pin: PinAddress, address: &Address) -> Result<Vec<Bytes>, FailureCode> {
+    let (partition, key) = locate(cluster, address);
+    let request = SnapshotRequest::Pin { pin: PinAddress { partition, ..pin }, action: PinAction::Read(vec![key]) };
+    let body = send(cluster, &request).map_err(|failure| failure.code)?;
+    let records: Vec<PinnedRecord> = decode_control(&body, "records").unwrap();
+    let item = records[0].record.as_ref().map(|record| Siblings::decode(record).unwrap()).unwrap_or_default();
+    Ok(item.versions().iter().map(|version| version.value.clone()).collect())
+}
+
+fn pins(cluster: &TestCluster) -> Vec<usize> {
+    cluster.nodes.iter().map(|node| node.disk.pins.len()).collect()
+}
+
+/// Makes the first node hold for a coordinator that never releases it.
+fn hold(cluster: &mut TestCluster, attempt: u64) {
+    let request = HoldRequest { attempt, step: HoldStep::Hold(SnapshotClass::Reader) };
+    cluster.send_request(0, Kind::Hold, encode_control(&request).into());
+}
+
+#[test]
+fn i43_holding_shard_is_silent_until_it_gives_up() {
+    let mut cluster = three_nodes(Durability::Os);
+    hold(&mut cluster, 1);
+    let put = cluster.send_put(0, &put_request(&address("k"), 1, "v", &Bytes::new()));
+    cluster.advance(Duration::from_millis(60));
+    hold(&mut cluster, 2);
+    assert!(cluster.network.is_empty() && !cluster.responses.contains_key(&put));
+    cluster.advance(Duration::from_millis(60));
+    assert_eq!(pins(&cluster), [0, 0, 0], "the second hold must not prolong the silence");
+    cluster.wait_response(put).unwrap_put();
+}
+
+#[test]
+fn holding_shard_defers_requests_once_its_outputs_are_large() {
+    let mut cluster = three_nodes(Durability::Os);
+    let value = "v".repeat(9_000);
+    cluster.put(0, &put_request(&address("k"), 1, &value, &Bytes::new())).unwrap_put();
+    hold(&mut cluster, 1);
+    let gets: Vec<_> = (0..HELD_BYTES_MAX / value.len() + 100).map(|_| cluster.send_get(0, &address("k"), 1)).collect();
+    assert!(shard(&cluster, 0).is_holding() && shard(&cluster, 0).deferred.len() > 50);
+    for get in gets {
+        cluster.wait_response(get).unwrap_get();
+    }
+}
+
+#[test]
+fn snapshot_needs_a_quorum_of_verified_holders_and_pauses_none_in_vain() {
+    let mut cluster = three_nodes(Durability::Os);
+    cluster.crash(2);
+    assert_eq!(take(&mut cluster, SnapshotClass::Admin).unwrap().absent, ["n3"]);
+    cluster.drop_filter = Box::new(|packet| !matches!(packet.frame.kind(), Some(Kind::Hold | Kind::HoldReply)));
+    cluster.crash(1);
+    cluster.boot(1, true);
+    let failure = take(&mut cluster, SnapshotClass::Admin).unwrap_err();
+    assert!(failure.code == FailureCode::QuorumNotMet && failure.message.contains("n3 takes no part"), "{failure}");
+    assert_eq!(shard(&cluster, 0).request_stats().hold_times.count(), 1);
+}
+
+#[test]
+fn readers_get_two_pins_and_idle_pins_yield() {
+    let mut cluster = three_nodes(Durability::Os);
+    let first = take(&mut cluster, SnapshotClass::Reader).unwrap();
+    take(&mut cluster, SnapshotClass::Reader).unwrap();
+    assert!(take(&mut cluster, SnapshotClass::Reader).unwrap_err().message.contains("too many other backups"));
+    take(&mut cluster, SnapshotClass::Admin).unwrap();
+    take(&mut cluster, SnapshotClass::Admin).unwrap();
+    take(&mut cluster, SnapshotClass::Admin).unwrap_err();
+    cluster.advance(PIN_LEASE / 2);
+    take(&mut cluster, SnapshotClass::Admin).unwrap();
+    assert_eq!(read(&mut cluster, first.pins[0], &address("k")), Err(FailureCode::Conflict));
+    assert_eq!(pins(&cluster), [4, 4, 4]);
+    cluster.advance(PIN_LEASE);
+    assert_eq!(pins(&cluster), [0, 0, 0]);
+}
+
+#[test]
+fn readers_cannot_use_up_the_pauses_of_administrators() {
+    let mut cluster = three_nodes(Durability::Os);
+    for attempt in 0..100 {
+        hold(&mut cluster, attempt);
+        cluster.advance(Duration::from_millis(110));
+    }
+    assert!((25..=30).contains(&shard(&cluster, 0).request_stats().hold_times.count()));
+    assert_eq!(take(&mut cluster, SnapshotClass::Reader).unwrap().absent, ["n1"]);
+    cluster.send_request(0, Kind::Snapshot, encode_control(&SnapshotRequest::Take(SnapshotClass::Reader)).into());
+    assert!(take(&mut cluster, SnapshotClass::Admin).unwrap().absent.is_empty());
+}
+
+#[test]
+fn i44_replaced_file_stays_until_its_pin_yields_to_a_filling_disk() {
+    let mut cluster = three_nodes(Durability::Os);
+    let chunk = table_address(CHUNKS_TABLE, "k");
+    let old = "1".repeat(2_000);
+    let token = cluster.put(0, &put_request(&chunk, 1, &old, &Bytes::new())).unwrap_put().token;
+    let pin = take(&mut cluster, SnapshotClass::Admin).unwrap().pins[0];
+    cluster.put(0, &put_request(&chunk, 2, &"2".repeat(2_000), &token)).unwrap_put();
+    cluster.advance(Duration::from_secs(10));
+    take(&mut cluster, SnapshotClass::Admin).unwrap();
+    assert_eq!(read(&mut cluster, pin, &chunk), Ok(vec![old.into()]));
+    assert_eq!(cluster.nodes[0].disk.files.files.len(), 2);
+
+    let space = DiskSpace { free: 199, reserve: 100 };
+    cluster.nodes[0].shard.as_mut().unwrap().set_chunk_dir_level(DiskLevel::Normal, space);
+    cluster.advance(Duration::from_millis(1));
+    assert_eq!(read(&mut cluster, pin, &chunk), Err(FailureCode::Conflict));
+    assert_eq!(cluster.nodes[0].disk.files.files.len(), 1);
+    assert_eq!(take(&mut cluster, SnapshotClass::Admin).unwrap().absent, ["n1"]);
+}
+
+#[test]
+fn i44_moved_partition_stays_for_ten_minutes() {
+    let mut cluster = three_owners_of(4);
+    cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
+    let pin = take(&mut cluster, SnapshotClass::Admin).unwrap().pins[2];
+    change_layout(&mut cluster, &[0, 1, 3]);
+    let mut seconds = 0;
+    while read(&mut cluster, pin, &address("k")) == Ok(vec!["v".into()]) {
+        assert!(seconds < 700, "the pin never loses the partition");
+        if seconds == 500 {
+            assert!(shard(&cluster, 2).moves().iter().any(|it| it.is_pinned && it.partition == PartitionId::new(0)));
+        }
+        cluster.advance(Duration::from_secs(1));
+        cluster.deliver_all();
+        seconds += 1;
+    }
+    assert!(seconds >= 600, "{seconds}");
+    assert_eq!(read(&mut cluster, pin, &address("k")), Err(FailureCode::Conflict));
+    finish_rebalance(&mut cluster);
+}
