@@ -10,8 +10,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Address, AdminClient, Client};
+use quorate_protocol::replica::ItemKey;
+use quorate_protocol::ring::KeyHash;
+use quorate_protocol::types::{AUDIT_TABLE, DYNAMODB_TRANSACTIONS_TABLE, NodeId, PartitionId};
 use quorate_protocol::wire::{
-    FailureCode, HoldOutcome, HoldReply, HoldRequest, HoldStep, Kind, SnapshotClass, decode_control, encode_control,
+    FailureCode, HoldOutcome, HoldReply, HoldRequest, HoldStep, Kind, PinAction, PinAddress, PinToken, SnapshotClass,
+    SnapshotRequest, decode_control, encode_control,
 };
 use rocksdb::IteratorMode;
 use serde_json::{Value as Json, json};
@@ -420,4 +424,66 @@ fn unreadable_item_and_object_are_named_and_their_last_backup_is_kept() {
     repository.run("prune --keep-last 1");
     assert_eq!(repository.ids().len(), 1);
     repository.assert_restores(&source);
+}
+
+/// The nodes report the chunk as lost after ten seconds, which is longer than a backup takes to suspect it.
+#[test]
+#[ignore = "system"]
+fn backup_waits_for_a_chunk_that_becomes_readable_again() {
+    let source = Site::small();
+    let repository = Repository::local();
+    source.put_object("photos/cat", &random_bytes(0, 1 << 20));
+    let file = chunk_files(&source.cluster.path("n1/chunks")).remove(0);
+    let content = fs::read(&file).unwrap();
+    fs::write(&file, vec![0; content.len()]).unwrap();
+    let mut backup = source.backup(&repository, "create").spawn();
+    wait_for("the chunk is reported", || match total(&source, "quorate_lost_items") {
+        0.0 => Err(backup.log()),
+        _ => Ok(()),
+    });
+    fs::write(&file, content).unwrap();
+    assert!(backup.wait().success(), "{}", backup.log());
+    repository.assert_restores(&source);
+}
+
+#[test]
+#[ignore = "system"]
+fn undecodable_transaction_record_is_named_and_costs_only_the_snapshot() {
+    let source = Site::small_with_dynamodb();
+    let repository = Repository::local();
+    open_accounts(&source.cluster.dynamodb_clients("app", "admin dynamodb:*")[0]);
+    let runtime = runtime();
+    let client = source.cluster.client(&runtime);
+    let put = client.put(address(DYNAMODB_TRANSACTIONS_TABLE, "junk"), vec![9; 600]).allow_model_table();
+    runtime.block_on(put.send()).unwrap();
+    let backup = source.backup(&repository, "create --json").run().expect_code(1).expect_stderr(&["/junk"]).json();
+    assert!(backup["snapshot"] == false && backup["recovery_point"] == backup["finished"], "{backup}");
+    assert_counts(&backup, &[("dynamodb_items", ACCOUNTS)]);
+}
+
+#[test]
+#[ignore = "system"]
+fn reader_gets_only_what_its_grants_allow_from_a_snapshot() {
+    let site = Site::small();
+    let cluster = &site.cluster;
+    let pin = PinAddress { node: NodeId::new(1), partition: PartitionId::new(0), token: PinToken(1) };
+    let read = |table, count| {
+        let key = ItemKey::new(&address(table, "k"), KeyHash::from_bits(0)).as_bytes().clone();
+        SnapshotRequest::Pin { pin, action: PinAction::Read(vec![key; count]) }
+    };
+    let refusal = |request: SnapshotRequest| {
+        runtime().block_on(async {
+            let shard = (cluster.address(0).ip(), cluster.address(0).port() + 1).into();
+            let mut connection = RawConnection::connect(&cluster.credentials("app"), shard).await.unwrap();
+            connection.expect_failure(&frame(Kind::Snapshot, 1, encode_control(&request))).await.code
+        })
+    };
+    assert_eq!(refusal(SnapshotRequest::Take(SnapshotClass::Admin)), FailureCode::NotAllowed);
+    assert_eq!(refusal(read(AUDIT_TABLE, 1)), FailureCode::NotAllowed);
+    assert_eq!(refusal(read(DYNAMODB_TRANSACTIONS_TABLE, 1)), FailureCode::NotAllowed);
+    assert_eq!(refusal(read("t", 50_000)), FailureCode::TooLarge);
+    assert_eq!(refusal(read("t", 1)), FailureCode::Unreadable);
+    site.run("access revoke app bucket:*");
+    assert_eq!(refusal(read("t", 1)), FailureCode::NotAllowed);
+    assert_eq!(refusal(SnapshotRequest::Take(SnapshotClass::Reader)), FailureCode::NotAllowed);
 }

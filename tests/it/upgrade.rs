@@ -535,7 +535,7 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
     source.run("compact");
     let contents = source.contents();
     let repository = Repository::local();
-    source.create(&repository);
+    source.backup(&repository, "create").run().expect_code(0).expect_stderr(&["not a snapshot", "enable-formats"]);
     target.backup(&repository, "restore latest --yes").program(&old).run().expect_code(0);
     assert_same(&target.contents(), &contents);
     // A single node has no replica whose repair could hide an unreadable record.

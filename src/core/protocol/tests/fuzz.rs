@@ -755,7 +755,8 @@ fn node_status() -> NodeStatus {
         formats: wire::NodeFormats { supported: FormatLevel::V2, cluster: ClusterFormats::at(FormatLevel::V1) },
         majority_loss_partitions: 26,
         settings: Some(NodeSettings {
-            effective: Some(ClusterSettings::default().effective(3)),
+            // Only the settings that every release reports.
+            effective: decode_control(&encode_control(&ClusterSettings::default().effective(3)), "settings").ok(),
             configured: [(Setting::PurgeAfter, 2_000)].into(),
             compared: vec![("request_timeout".to_owned(), "2s".to_owned())],
             control_port: 7400,

@@ -9,6 +9,8 @@ use super::races::REQUESTS_MAX;
 use super::tags::largest_tags;
 use super::*;
 use crate::item_store::ItemStore as _;
+use crate::objects::manifest::{Manifest, ManifestContent};
+use crate::objects::upload::part_list_address;
 use crate::registers::RecentDeletes;
 
 /// The sizes and part sizes of an inline, a single-part and a multipart object.
@@ -163,6 +165,24 @@ fn restore_keeps_the_deletes_of_clients_but_ignores_fences() {
             assert_eq!(fixture.get("a").is_ok(), is_restored, "{steps}");
         }
     }
+}
+
+/// A backup can save a completion that then fails. The same upload may later be completed with other parts.
+#[test]
+fn content_id_depends_on_the_list_of_parts() {
+    let fixture = Fixture::new();
+    let objects = &fixture.objects;
+    let name = object_name("a");
+    poll_once(fixture.complete(fixture.upload_one_part(), ALWAYS)).unwrap();
+    let mut version = poll_once(objects.read(manifest_address(&fixture.bucket, &name))).unwrap().versions.remove(0);
+    let mut manifest = Manifest::decode(&version.value).unwrap();
+    let ManifestContent::Multipart { upload, list_hash } = &mut manifest.content else { panic!("{manifest:?}") };
+    let list = poll_once(objects.read(part_list_address(*upload, *list_hash))).unwrap().versions.remove(0).value;
+    *list_hash ^= 1;
+    poll_once(objects.create_register(part_list_address(*upload, *list_hash), list)).unwrap();
+    version.value = manifest.encode();
+    let other = poll_once(objects.open_version(&fixture.bucket, &name, &version)).unwrap();
+    assert_ne!(other.content_id(), fixture.open().content_id());
 }
 
 #[test]
