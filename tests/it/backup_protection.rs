@@ -251,7 +251,10 @@ fn run_service(source: &Site, store: &Site, repository: &Repository, capacity: u
     let unit = fs::read_to_string("deploy/systemd/quorate-backup.service").expect("failed to read the unit");
     let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/quorate backup "));
     let line = line.expect("the unit has a command").replace("$CREATE_OPTIONS", "--failure-delay 0s");
-    record(&source.cluster, "ops", "s3://store/r", "old", 24).expect("failed to record a backup");
+    // This makes the next backup due.
+    if let Some(last) = repository.ids().pop() {
+        record(&source.cluster, "ops", "s3://store/r", &format!("{last} (corrupt)"), 0).expect("failed to record it");
+    }
     let is_refused = |request: &S3Request| request.uploads("/") && store.hosted_files("r/").len() >= capacity;
     let command = source.backup(repository, &line.replace("$PRUNE_OPTIONS", prune_options));
     repository.proxied(command).deny(is_refused).0 == Some(0)

@@ -72,6 +72,7 @@
 //! | `startup_errors`, `bad_peers`, `bad_requests` | Invalid files, misbehaving peers and invalid HTTP requests |
 //! | `audit` | The audit log and `quorate audit` |
 //! | `backup_schedule` | `backup run`, retention by age, and undoing a mistake with `restore --before` |
+//! | `snapshots` | Backups as one instant under faults, the limits of pins, and unreadable items |
 //! | `backup_status` | The age of the last verified backup in status reports and metrics |
 //! | `cert_rotation` | Expired, renewed, revoked and invalid certificates |
 //! | `file_permissions` | Ownership and modes of files, and escaping of terminal output |

@@ -14,6 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
+use quorate_protocol::wire::SnapshotClass;
 use serde_json::Value as Json;
 
 use crate::bench_run::bench_command;
@@ -178,6 +179,18 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
     assert!(broken.is_err(), "promtool must reject an invalid rule: {broken:?}");
 }
 
+/// Takes a snapshot every second, so that the panel of their pauses has data.
+fn take_snapshots(cluster: &TestCluster, stop: &AtomicBool) {
+    let runtime = crate::support::cluster::runtime();
+    let client = cluster.client(&runtime);
+    while !stop.load(Ordering::Relaxed) {
+        if let Ok(snapshot) = runtime.block_on(client.take_snapshot(SnapshotClass::Reader, 0)) {
+            runtime.block_on(snapshot.release());
+        }
+        thread::sleep(std::time::Duration::from_secs(1));
+    }
+}
+
 #[test]
 #[ignore = "system"]
 fn every_panel_and_recording_rule_returns_data_under_load() {
@@ -191,6 +204,7 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| load(&http_clients, &s3, &dynamodb[0], &stop));
+        scope.spawn(|| take_snapshots(&cluster, &stop));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check_all_queries(&prometheus)));
         stop.store(true, Ordering::Relaxed);
         if let Err(panic) = result {
