@@ -731,7 +731,7 @@ fn object_gc_deletes_only_unreferenced_chunks() {
 /// A protocol change alters the runs. If the pinned seed then misses its bug, the test searches the seeds below the
 /// bound and prints the one to pin instead. The bound is several times what a search has needed.
 const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
-    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 32, 1_000),
+    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 113, 1_000),
     (SimBug::NewIdOnRetry, &[Checker::Siblings], 0, 60),
     (
         SimBug::ErrorAsAbsent,
@@ -782,7 +782,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::ExpireAnyRevision, &[Checker::AckedWrites], 0, 60),
     (SimBug::NoStandby, &[Checker::Liveness], 0, 5),
-    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 5, 60),
+    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 0, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::OmitDisputedTombstone), &[Checker::AckedWrites], 0, 100),
@@ -853,7 +853,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::CoordinateWhileJoining), &[Checker::Owners], 0, 100),
     (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::AckedWrites, Checker::Sessions], 0, 60),
     (SimBug::Shard(InjectedBug::KeepObsoleteKeyHints), &[Checker::Convergence], 3, 100),
-    (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
+    (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 7, 100),
     (
         SimBug::Shard(InjectedBug::LeaveWithoutDrain),
         &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes],

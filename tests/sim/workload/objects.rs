@@ -25,12 +25,12 @@ use quorate_model::item_store::Attempt;
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
     BucketName, Expiration, Invocation, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError, ObjectLabels,
-    ObjectName, ObjectStore, PartSelection, first_manifest_address,
+    ObjectName, ObjectStore, PartSelection, first_manifest_address, manifest_address,
 };
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Address, Instant, WallTime};
-use quorate_protocol::wire::RangeRequest;
+use quorate_protocol::wire::{RangeRequest, UpdateRequest};
 
 use super::item_store::{ItemRequest, RequestFailed, SimItemStore, item_index};
 use super::sessions::SessionKind;
@@ -282,9 +282,14 @@ pub(super) fn adjust_request(sim: &SimCluster, session_kind: SessionKind, reques
             *range = RangeRequest { until, limit, ..RangeRequest::from(first) };
         }
         ItemRequest::Update(update, _) => match sim.options.bug {
-            // No item has this revision, so the write only reads the manifest.
             Some(SimBug::SkipRevisionBump) if session_kind == SessionKind::ObjectGc && is_manifest(&update.address) => {
+                // No item has this revision, so the write only reads the manifest.
                 update.condition = Condition::Revision(Revision::new(u64::MAX));
+                // The fence of an absent manifest is repeated until it applies, so it goes to an unused name.
+                if update.change == Change::Delete {
+                    let unused = manifest_address(&bucket(), &object_name(u64::MAX));
+                    *update = UpdateRequest::new(unused, update.write_id, Condition::None, Change::Delete);
+                }
             }
             Some(SimBug::ExpireAnyRevision)
                 if update.change == Change::Delete && update.address.sort().starts_with(EXPIRING.as_bytes()) =>
