@@ -480,8 +480,8 @@ fn require_complete(backup: &BackupManifest) -> anyhow::Result<()> {
         format!("  {name} of {collection} ({last}): {reason}\n")
     };
     bail!(
-        "backup {} is committed, but lacks {}:\n{}{}`prune` keeps the last backups that have them; check that all nodes \
-         are up, and see `quorate cluster losses`",
+        "backup {} is committed, but lacks {}:\n{}{}`prune` keeps the last backups that have them; check that all \
+         nodes are up, and see `quorate cluster losses`",
         backup.id,
         plural(count, "unreadable item"),
         listed.iter().map(describe).collect::<String>(),
