@@ -11,7 +11,9 @@ use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::membership;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::replica_config_key;
-use quorate_protocol::ring::{ClusterMetadata, Layout, Member, MemberRegistry, ReplicaConfig, RingParameters, Roster};
+use quorate_protocol::ring::{
+    ClusterMetadata, Layout, Member, MemberRegistry, ReplicaConfig, RingParameters, Roster, Scatter,
+};
 use quorate_protocol::types::{ClusterId, Hlc, Instant, NodeId, WallTime};
 use quorate_protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
 use quorate_protocol::view::View;
@@ -388,7 +390,10 @@ fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {
     let parameters = RingParameters { partitions: options.partitions, replicas: options.n, hash_seed: options.seed };
     let initial_nodes =
         Roster::new((0..options.initial_nodes).map(member).collect()).expect("a subset of a valid roster is valid");
-    let layout = Layout::initial(&initial_nodes, parameters).expect("the generated ring parameters are valid");
+    // Small clusters keep the disjoint replica sets that release 0.3 planned, on which pinned seeds depend.
+    let scatter = if options.initial_nodes <= 12 { Scatter::Narrow } else { Scatter::Wide };
+    let layout =
+        Layout::initial_with(&initial_nodes, parameters, scatter).expect("the generated ring parameters are valid");
     let lww_table = TableRecord {
         name: options.tables()[crate::workload::sessions::LWW_TABLE].to_owned(),
         policy: ConflictPolicy::LastWriterWins,

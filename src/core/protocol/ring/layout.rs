@@ -1,8 +1,9 @@
 //! Layouts: assignments of partitions to nodes, identified by a sequence number and a content hash.
 
 use super::layout_record::{LayoutError, LayoutId, LayoutRecord, RingParameters};
+use super::plan::{Scatter, plan};
 use super::replan::rearrange;
-use super::{LayoutNode, Member, Roster, plan};
+use super::{LayoutNode, Member, Roster};
 use crate::types::{NodeId, PartitionId};
 
 /// A versioned assignment of every partition to the nodes that should own it.
@@ -15,17 +16,23 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Plans layout number 1 of a new cluster with [`plan`]. Fails if `parameters` are out of range.
+    /// Plans layout number 1 of a new cluster. Fails if `parameters` are out of range.
     pub fn initial(roster: &Roster, parameters: RingParameters) -> Result<Self, LayoutError> {
+        Self::initial_with(roster, parameters, Scatter::for_cluster(roster.members().len(), parameters.replicas))
+    }
+
+    /// Plans layout number 1 like [`Layout::initial`], with the given scatter width.
+    pub fn initial_with(roster: &Roster, parameters: RingParameters, scatter: Scatter) -> Result<Self, LayoutError> {
         parameters.validate()?;
-        let owners = plan(roster, parameters);
         let layout_node =
             |member: &Member| LayoutNode { node: member.id, zone: member.zone.clone(), weight: member.weight };
+        let nodes: Vec<LayoutNode> = roster.members().iter().map(layout_node).collect();
+        let owners = plan(&nodes, parameters, scatter);
         Ok(Self::from(LayoutRecord {
             number: 1,
             parent: LayoutId::default(),
             parameters,
-            nodes: roster.members().iter().map(layout_node).collect(),
+            nodes,
             owners,
             leaving: Vec::new(),
             paused: false,
@@ -38,10 +45,11 @@ impl Layout {
     pub fn verified(roster: &Roster, parameters: RingParameters, claimed: LayoutId) -> Result<Self, LayoutError> {
         let computed = Self::initial(roster, parameters)?;
         if computed.id == claimed {
-            Ok(computed)
-        } else {
-            Err(LayoutError::IdMismatch { claimed, computed: computed.id })
+            return Ok(computed);
         }
+        // Release 0.3 may have begun to create the cluster.
+        let narrow = Self::initial_with(roster, parameters, Scatter::Narrow)?;
+        if narrow.id == claimed { Ok(narrow) } else { Err(LayoutError::IdMismatch { claimed, computed: computed.id }) }
     }
 
     /// Decodes a partition layout, and checks it against the ID, member list and ring parameters that came with it.
@@ -245,6 +253,16 @@ impl From<LayoutRecord> for Layout {
 /// Panics if `layout_nodes` is empty.
 #[must_use]
 pub fn replan(current: &Layout, layout_nodes: &[LayoutNode]) -> Vec<u16> {
+    replan_with_replicas(current, layout_nodes, current.parameters().replicas)
+}
+
+/// Reassigns the partitions like [`replan`], for the replication factor `replicas`.
+///
+/// # Panics
+/// Panics if `layout_nodes` is empty or `replicas` is 0.
+#[must_use]
+pub fn replan_with_replicas(current: &Layout, layout_nodes: &[LayoutNode], replicas: u8) -> Vec<u16> {
+    assert!(replicas > 0, "a partition needs at least one replica");
     assert!(!layout_nodes.is_empty(), "a layout needs at least one node");
     let index_of = |node: NodeId| {
         let at = layout_nodes.binary_search_by_key(&node, |layout_node| layout_node.node).ok()?;
@@ -252,7 +270,7 @@ pub fn replan(current: &Layout, layout_nodes: &[LayoutNode]) -> Vec<u16> {
     };
     let before: Vec<Vec<u16>> =
         current.partitions().map(|at| current.owners(at).filter_map(index_of).collect()).collect();
-    rearrange(&before, layout_nodes, current.parameters())
+    rearrange(&before, layout_nodes, RingParameters { replicas, ..current.parameters() })
 }
 
 #[cfg(test)]

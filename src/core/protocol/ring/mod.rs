@@ -30,13 +30,13 @@ mod tables;
 
 pub use announcer::AddressAnnouncer;
 pub use hash::{KeyHash, partition_of};
-pub use layout::{Layout, replan};
+pub use layout::{Layout, replan, replan_with_replicas};
 pub use layout_record::{DEFAULT_WEIGHT, LayoutError, LayoutId, LayoutNode, RingParameters};
 pub use member_registry::{MemberRegistry, RegistryError, Removal, RemovedBy};
 pub use metadata::{ClusterMetadata, MetadataError};
 pub use ownership::{Action, CatchUpStatus, Ownership, PeerView, ReplicaRole};
 pub use partition_count::{is_too_coarse, partitions_for};
-pub use plan::plan;
+pub use plan::Scatter;
 pub use preference::PreferenceList;
 pub use replica_config::{ReplicaConfig, ReplicaConfigError, ReplicaSet};
 pub use roster::{Member, Roster, RosterError};

@@ -1,55 +1,86 @@
 //! The planner for a cluster's first layout.
 //!
 //! Each node gets a quota of replicas by weight, at most one per partition. Each partition in turn takes the N nodes
-//! with the most remaining quota, from as many zones as possible. Choosing the largest quotas first keeps the rest
+//! with the most remaining quota, spread evenly over the zones. Choosing the largest quotas first keeps the rest
 //! feasible (the Gale-Ryser argument), so each node's load is within one replica of its weighted share.
+//!
+//! Equal nodes take turns, so each round of partitions is a permutation of the nodes, as in Copysets (Cidon et al.,
+//! 2013). [`Scatter`] decides whether the rounds differ; `src/docs/rebalancing.md` states the trade-off.
 
+use core::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::{RingParameters, Roster};
+use super::replan::rearrange;
+use super::{LayoutNode, RingParameters};
+
+/// The scatter width of a first layout: the number of nodes with which each node shares partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scatter {
+    /// Equal nodes repeat the same few replica sets. The result must stay identical to that of release 0.3.
+    Narrow,
+    /// Nodes that share the fewest partitions are placed together, so that a rebuild has many senders.
+    Wide,
+}
+
+impl Scatter {
+    /// Returns the width for a new cluster. One with too few nodes for two disjoint replica sets needs no widening.
+    pub(super) fn for_cluster(nodes: usize, replicas: u8) -> Self {
+        if replicas > 1 && nodes >= 2 * usize::from(replicas) { Self::Wide } else { Self::Narrow }
+    }
+}
 
 /// Assigns the partitions of a new cluster to its members, deterministically.
 ///
 /// Returns the concatenated owners of all partitions, as indices into the member list. Each partition has `replicas`
 /// owners, or all members if there are fewer.
-#[must_use]
-pub fn plan(roster: &Roster, parameters: RingParameters) -> Vec<u16> {
-    let members = roster.members();
+pub(super) fn plan(members: &[LayoutNode], parameters: RingParameters, scatter: Scatter) -> Vec<u16> {
     let replicas = usize::from(parameters.replicas).min(members.len());
     let partitions = u64::from(parameters.partitions);
-    let zones = zones_of(roster);
+    let zones = zones_of(members);
     let zone_count = zones.iter().max().map_or(0, |last| last + 1);
-    let mut left = node_quotas(roster, &zones, zone_count, partitions, replicas);
+    let mut left = node_quotas(members, &zones, zone_count, partitions, replicas);
     let mut zone_left = vec![0_u64; zone_count];
     for (zone, quota) in zones.iter().zip(&left) {
         zone_left[*zone] += quota;
     }
     let mut primary_counts = vec![0_u64; members.len()];
-    let mut owners = Vec::with_capacity(parameters.partitions as usize * replicas);
+    // The number of partitions that each pair of nodes shares. It stays zero for a narrow layout.
+    let mut pairs = vec![vec![0_u32; members.len()]; members.len()];
+    let mut owners: Vec<Vec<u16>> = Vec::with_capacity(parameters.partitions as usize);
     for _ in 0..partitions {
         let mut chosen: Vec<usize> = Vec::with_capacity(replicas);
         for _ in 0..replicas {
             let used = |zone: usize| chosen.iter().filter(|at| zones[**at] == zone).count();
+            let shared = |at: usize| chosen.iter().map(|other| pairs[*other][at]).sum::<u32>();
             let best = (0..members.len())
                 .filter(|at| !chosen.contains(at))
-                .min_by_key(|at| (used(zones[*at]), u64::MAX - zone_left[zones[*at]], u64::MAX - left[*at], *at))
+                .min_by_key(|at| (used(zones[*at]), Reverse((zone_left[zones[*at]], left[*at])), shared(*at), *at))
                 .expect("there are at least as many nodes as replicas, checked on entry");
             chosen.push(best);
         }
         for at in &chosen {
             left[*at] = left[*at].saturating_sub(1);
             zone_left[zones[*at]] = zone_left[zones[*at]].saturating_sub(1);
+            if scatter == Scatter::Wide {
+                for other in &chosen {
+                    pairs[*at][*other] += 1;
+                }
+            }
         }
         // The first owner is the preferred coordinator, so distribute that position by weight too.
         chosen.sort_by_key(|at| (primary_counts[*at] * 1_000_000 / u64::from(members[*at].weight), *at));
         primary_counts[chosen[0]] += 1;
-        owners.extend(chosen.iter().map(|at| u16::try_from(*at).unwrap_or(u16::MAX)));
+        owners.push(chosen.iter().map(|at| u16::try_from(*at).unwrap_or(u16::MAX)).collect());
     }
-    owners
+    match scatter {
+        Scatter::Narrow => owners.concat(),
+        // The quotas ignore zones if there are fewer than replicas. The first rebuild would have to correct that.
+        Scatter::Wide => rearrange(&owners, members, parameters),
+    }
 }
 
 /// Returns each member's zone as a dense index. A member without a zone forms a zone of its own.
-fn zones_of(roster: &Roster) -> Vec<usize> {
+fn zones_of(members: &[LayoutNode]) -> Vec<usize> {
     let mut numbers = BTreeMap::new();
     let mut next = 0;
     let mut number_of = |name: (bool, String)| {
@@ -58,17 +89,23 @@ fn zones_of(roster: &Roster) -> Vec<usize> {
             next - 1
         })
     };
-    let name = |member: &super::Member| match member.zone.is_empty() {
-        true => (false, member.id.to_string()),
+    let name = |member: &LayoutNode| match member.zone.is_empty() {
+        true => (false, member.node.to_string()),
         false => (true, member.zone.clone()),
     };
-    roster.members().iter().map(|member| number_of(name(member))).collect()
+    members.iter().map(|member| number_of(name(member))).collect()
 }
 
 /// Returns the number of partition replicas that each node should own, in proportion to its weight and capped at
 /// `partitions`. If there are enough failure zones, the replicas are first divided among the zones.
-fn node_quotas(roster: &Roster, zones: &[usize], zone_count: usize, partitions: u64, replicas: usize) -> Vec<u64> {
-    let weights: Vec<u64> = roster.members().iter().map(|member| u64::from(member.weight)).collect();
+fn node_quotas(
+    members: &[LayoutNode],
+    zones: &[usize],
+    zone_count: usize,
+    partitions: u64,
+    replicas: usize,
+) -> Vec<u64> {
+    let weights: Vec<u64> = members.iter().map(|member| u64::from(member.weight)).collect();
     let total = partitions * replicas as u64;
     if zone_count < replicas || zone_count == weights.len() {
         return apportion(total, &weights, &vec![partitions; weights.len()]);

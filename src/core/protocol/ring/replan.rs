@@ -1,15 +1,14 @@
 //! The planner for layout changes, which moves the fewest replicas when nodes are added, removed or changed.
 //!
-//! Every partition gets N owners (all nodes, if there are fewer) in as many zones as possible, and every node gets its
+//! Every partition gets N owners (all nodes, if there are fewer), spread evenly over the zones, and every node gets its
 //! share by weight (`share.rs`). The first owners, which are the preferred coordinators, are then balanced by
 //! reordering, which moves no data.
 //!
-//! A change is planned once and the result is sent to all nodes, so this algorithm may change between versions. Only
-//! the output of [`plan`](super::plan) must remain stable.
+//! A change is planned once and the result is sent to all nodes, so this algorithm may change between versions.
 
 use super::balance::{Balancer, PlacementRule};
-use super::share::{FairShare, shares, zones_of};
-use super::{LayoutNode, RingParameters};
+use super::share::{FairShare, ZoneCopies, shares, zones_of};
+use super::{Layout, LayoutNode, RingParameters};
 
 /// Returns the concatenated new owners of all partitions. `before` lists each partition's previous owners that remain
 /// in the layout. Both use indices into `layout_nodes`.
@@ -43,31 +42,35 @@ fn balance_primaries(assignment: &mut [Vec<u16>], nodes: usize, size: usize) {
     }
 }
 
-/// The placement rule that spreads a partition's owners over as many zones as possible.
+impl Layout {
+    /// Returns whether each partition's copies per zone differ by at most one, except in zones with too few nodes.
+    /// Release 0.3 could plan a layout in which they do not, and [`Layout::next`] repairs it.
+    #[must_use]
+    pub fn is_even_across_zones(&self) -> bool {
+        let size = self.replica_set_size();
+        let rule = ZoneSpread::new(zones_of(self.layout_nodes()), size);
+        self.partitions().all(|partition| rule.keep(self.owner_indices(partition), size).len() == size)
+    }
+}
+
+/// The placement rule that spreads a partition's owners evenly over the zones, whatever the weights are.
 struct ZoneSpread {
     zones: Vec<usize>,
-    /// The number of owners that may repeat another owner's zone. It is zero unless there are fewer zones than
-    /// replicas.
-    zone_repeats_max: usize,
+    copies: ZoneCopies,
 }
 
 impl ZoneSpread {
     fn new(zones: Vec<usize>, size: usize) -> Self {
-        let zone_count = zones.iter().max().map_or(0, |last| last + 1);
-        Self { zones, zone_repeats_max: size.saturating_sub(zone_count) }
-    }
-
-    fn shares_zone(&self, mut others: impl Iterator<Item = u16>, node: u16) -> bool {
-        others.any(|other| self.zones[usize::from(other)] == self.zones[usize::from(node)])
-    }
-
-    /// Returns the number of `owners` that are in the same zone as an earlier one.
-    fn zone_repeats(&self, owners: &(impl Iterator<Item = u16> + Clone)) -> usize {
-        owners.clone().enumerate().filter(|(slot, node)| self.shares_zone(owners.clone().take(*slot), *node)).count()
+        Self { copies: ZoneCopies::new(&zones, size), zones }
     }
 
     fn can_join(&self, others: &(impl Iterator<Item = u16> + Clone), node: u16) -> bool {
-        !self.shares_zone(others.clone(), node) || self.zone_repeats(others) < self.zone_repeats_max
+        let ZoneCopies { base, fuller_zones } = self.copies;
+        let zone_of = |node: u16| self.zones[usize::from(node)];
+        let in_zone_of = |node: u16| others.clone().filter(|other| zone_of(*other) == zone_of(node)).count();
+        let fuller_now = || others.clone().filter(|other| in_zone_of(*other) > base).count() / (base + 1);
+        let copies = in_zone_of(node);
+        copies < base || copies == base && fuller_now() < fuller_zones
     }
 
     /// Returns up to `size` of a partition's `owners` that can keep their replicas without putting too many replicas in

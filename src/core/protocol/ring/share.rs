@@ -52,19 +52,40 @@ pub(super) fn zones_of(layout_nodes: &[LayoutNode]) -> Vec<usize> {
         .collect()
 }
 
+/// The even division of one partition's replicas among zones. Each zone holds `base` or `base + 1` of them, or one on
+/// each of its nodes if it has too few.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ZoneCopies {
+    pub(super) base: usize,
+    /// The number of zones that hold `base + 1` replicas.
+    pub(super) fuller_zones: usize,
+}
+
+impl ZoneCopies {
+    /// Divides `size` replicas. `zones` is the result of [`zones_of`].
+    pub(super) fn new(zones: &[usize], size: usize) -> Self {
+        let mut zone_sizes = vec![0_usize; zones.len()];
+        for zone in zones {
+            zone_sizes[*zone] += 1;
+        }
+        let placed = |base: usize| zone_sizes.iter().map(|nodes| base.min(*nodes)).sum::<usize>();
+        let base = (1..=size).take_while(|base| placed(*base) <= size).count();
+        Self { base, fuller_zones: size - placed(base) }
+    }
+}
+
 /// Returns the minimum and maximum number of partitions that each node should own according to its weight. Assumes that
-/// every partition has `size` owners in as many failure zones as possible.
+/// every partition has `size` owners, divided among the zones by [`ZoneCopies`].
 pub(super) fn shares(layout_nodes: &[LayoutNode], zones: &[usize], partitions: u32, size: usize) -> Vec<FairShare> {
     let partitions = u128::from(partitions);
     let weights: Vec<u128> = layout_nodes.iter().map(|layout_node| u128::from(layout_node.weight)).collect();
     let zone_count = zones.iter().max().map_or(0, |last| last + 1);
     let in_zone = |zone: usize| (0..layout_nodes.len()).filter(move |at| zones[*at] == zone);
-    let spread = zone_count.min(size);
+    let ZoneCopies { base, fuller_zones } = ZoneCopies::new(zones, size);
     let all = (0..zone_count).map(|zone| {
-        // With at most `size` zones, each zone holds every partition. No zone may hold so many replicas of a partition
-        // that too few are left to reach `spread` zones.
-        let low = if zone_count <= size { partitions } else { 0 };
-        let high = partitions * in_zone(zone).count().min(size - spread + 1) as u128;
+        let nodes = in_zone(zone).count();
+        let low = partitions * nodes.min(base) as u128;
+        let high = partitions * nodes.min(base + fuller_zones.min(1)) as u128;
         WeightedBounds { weight: in_zone(zone).map(|at| weights[at]).sum(), low, high }
     });
     let fractions = split(Fraction::from_integer(partitions * size as u128), &all.collect::<Vec<_>>());

@@ -215,8 +215,9 @@ impl MetadataDraft {
         let roster = Roster::new(self.members.into_values().collect())?;
         let (layout_nodes, leaving): (Vec<LayoutNode>, Vec<NodeId>) =
             (self.nodes.into_values().collect(), self.leaving.into_iter().collect());
-        let layout_unchanged =
-            layout_nodes == layout.layout_nodes() && leaving.iter().all(|node| layout.leaving().contains(node));
+        let layout_unchanged = layout_nodes == layout.layout_nodes()
+            && leaving.iter().all(|node| layout.leaving().contains(node))
+            && layout.is_even_across_zones();
         let is_known = |member: &Member| current_roster.member(member.id) == Some(member);
         if layout_unchanged && roster.members().iter().all(is_known) {
             // Removals and accepted losses are recorded in the registry. A new layout would only displace the previous

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
+use super::super::layout_record::LayoutRecord;
 use super::super::tests::parameters;
 use super::super::{Member, Roster};
 use super::*;
-use crate::ring::Layout;
+use crate::ring::{Layout, replan_with_replicas};
 use crate::types::NodeId;
 
 /// A node's ID, weight and zone. Zone 0 means no zone.
@@ -40,40 +41,64 @@ fn change(now: &Layout, nodes: &[Node]) -> Layout {
     now.next(to_layout_nodes(nodes), Vec::new(), "").unwrap()
 }
 
+fn change_replicas(now: &Layout, nodes: &[Node], replicas: u8) -> Layout {
+    let mut record = LayoutRecord::from_record(&now.to_record()).unwrap();
+    record.nodes = to_layout_nodes(nodes);
+    record.owners = replan_with_replicas(now, &record.nodes, replicas);
+    record.parameters.replicas = replicas;
+    record.validate().unwrap();
+    Layout::from(record)
+}
+
+/// Returns whether no zone with a spare node has two copies of a partition fewer than another zone.
+fn is_even(layout: &Layout) -> bool {
+    let zones = zones_of(layout.layout_nodes());
+    layout.partitions().all(|partition| {
+        let owners = layout.owner_indices(partition);
+        let copies = |zone: &usize| owners.iter().filter(|at| zones[usize::from(**at)] == *zone).count();
+        let most = zones.iter().map(copies).max().unwrap();
+        (0..).zip(&zones).all(|(at, zone)| owners.contains(&at) || copies(zone) + 1 >= most)
+    })
+}
+
 fn moves(before: &Layout, after: &Layout) -> usize {
     let moved = |at| after.owners(at).filter(|owner| !before.is_owner(at, *owner)).count();
     after.partitions().map(moved).sum()
+}
+
+fn zone_size(zones: &[usize], zone: usize) -> usize {
+    zones.iter().filter(|other| **other == zone).count()
 }
 
 fn zone_count(layout_nodes: &[LayoutNode]) -> usize {
     zones_of(layout_nodes).into_iter().collect::<BTreeSet<_>>().len()
 }
 
-/// Generates the initial nodes, the nodes after each change, and the replication factor.
-fn changes() -> impl Strategy<Value = (Vec<Node>, Vec<Vec<Node>>, u8)> {
+/// Generates the nodes and the replication factor, at first and after each change.
+fn changes() -> impl Strategy<Value = (Vec<Node>, Vec<(Vec<Node>, u8)>, u8)> {
     let nodes = |least| {
-        prop::collection::btree_map(0_u16..9, (1_u32..6, 0_u8..4), least..8)
+        prop::collection::btree_map(0_u16..14, (1_u32..6, 0_u8..4), least..12)
             .prop_map(|nodes| nodes.into_iter().map(|(id, (weight, zone))| (id, weight, zone)).collect::<Vec<_>>())
     };
-    (nodes(4), prop::collection::vec(nodes(1), 1..4), 1_u8..5)
+    (nodes(4), prop::collection::vec((nodes(1), 1_u8..8), 1..4), 1_u8..8)
 }
 
 proptest! {
     #[test]
     fn a_plan_moves_the_fewest_copies((initial_nodes, changes, replicas) in changes()) {
-        let mut now = initial_layout(&initial_nodes, 4, replicas);
-        for nodes in changes {
-            let next = change(&now, &nodes);
-            prop_assert_eq!(moves(&now, &next), flow::fewest_moves(&now, &to_layout_nodes(&nodes)));
+        let mut now = initial_layout(&initial_nodes, 3, replicas);
+        for (nodes, replicas) in changes {
+            let next = change_replicas(&now, &nodes, replicas);
+            prop_assert_eq!(moves(&now, &next), flow::fewest_moves(&now, &next));
             now = next;
         }
     }
 
     #[test]
-    fn planning_twice_moves_nothing((initial_nodes, changes, replicas) in changes(), bits in 0_u32..8) {
+    fn planning_twice_moves_nothing((initial_nodes, changes, replicas) in changes(), bits in 0_u32..7) {
         let mut now = initial_layout(&initial_nodes, bits, replicas);
-        for nodes in changes {
-            now = change(&now, &nodes);
+        for (nodes, replicas) in changes {
+            now = change_replicas(&now, &nodes, replicas);
             let again = change(&now, &nodes);
             for at in now.partitions() {
                 prop_assert_eq!(now.owner_indices(at), again.owner_indices(at));
@@ -82,18 +107,14 @@ proptest! {
     }
 
     #[test]
-    fn replicas_span_as_many_zones_as_possible((initial_nodes, changes, replicas) in changes(), bits in 0_u32..8) {
+    fn copies_per_zone_differ_by_at_most_one((initial_nodes, changes, replicas) in changes(), bits in 0_u32..7) {
         let mut now = initial_layout(&initial_nodes, bits, replicas);
-        for nodes in changes {
-            now = change(&now, &nodes);
-            let layout_nodes = to_layout_nodes(&nodes);
-            let zones = zones_of(&layout_nodes);
+        prop_assert!(is_even(&now));
+        for (nodes, replicas) in changes {
+            now = change_replicas(&now, &nodes, replicas);
             // A replica set has N owners, or all nodes if there are fewer.
             prop_assert_eq!(now.replica_set_size(), nodes.len().min(usize::from(replicas)));
-            for at in now.partitions() {
-                let used: BTreeSet<_> = now.owner_indices(at).iter().map(|at| zones[usize::from(*at)]).collect();
-                prop_assert_eq!(used.len(), zone_count(&layout_nodes).min(now.replica_set_size()));
-            }
+            prop_assert!(is_even(&now) && now.is_even_across_zones());
         }
     }
 
@@ -160,6 +181,58 @@ fn a_cluster_grows_from_one_node_to_three_copies_and_back() {
     assert_eq!((four.replica_set_size(), moves(&three, &four)), (3, 48));
 }
 
+/// Returns `count` equal nodes, which take turns in `zones` zones.
+fn equal_nodes(count: u8, zones: u8) -> Vec<Node> {
+    (0..count).map(|id| (id.into(), 1, id.checked_rem(zones).map_or(0, |zone| zone + 1))).collect()
+}
+
+#[test]
+fn unchanged_nodes_repair_three_of_five_copies_in_one_zone() {
+    let nodes = equal_nodes(7, 3);
+    let mut record = LayoutRecord::from_record(&initial_layout(&nodes, 6, 5).to_record()).unwrap();
+    record.owners[..5].copy_from_slice(&[0, 3, 6, 1, 2]);
+    let uneven = Layout::from(record);
+    assert!(!uneven.is_even_across_zones());
+    assert!(is_even(&change(&uneven, &nodes)));
+}
+
+#[test]
+fn omitting_any_node_moves_little_more_than_its_copies() {
+    for (count, zones) in (4..=12).flat_map(|count| [(count, 0), (count + 2, 3)]) {
+        let now = initial_layout(&equal_nodes(count, zones), 6, 3);
+        for (at, dead) in now.nodes().iter().enumerate() {
+            let mut nodes = equal_nodes(count, zones);
+            nodes.remove(at);
+            let moved = moves(&now, &change(&now, &nodes));
+            assert!(moved * 5 <= now.owned_by(*dead).count() * 6, "{count} nodes, {zones} zones: {moved} moves");
+        }
+    }
+}
+
+#[test]
+fn each_of_successive_deaths_has_four_senders_and_few_moves() {
+    for (count, bits) in [(30, 6), (30, 8), (100, 8)] {
+        for zones in [0, 3, 5] {
+            let mut nodes = equal_nodes(count, zones);
+            let mut now = initial_layout(&nodes, bits, 3);
+            for death in 0..usize::from(count / 4) {
+                let dead = NodeId::new(nodes.remove(death * 7 % nodes.len()).0.into());
+                // A transfer starts at the owner that the partition's number selects (`sources_of` in the shard).
+                let sender = |at| now.owners(at).chain(now.owners(at)).skip(at.as_index() % 3).find(|it| *it != dead);
+                let senders = now.owned_by(dead).map(sender).collect::<BTreeSet<_>>().len();
+                let next = change(&now, &nodes);
+                let moved = moves(&now, &next);
+                let missing = now.owned_by(dead).count();
+                assert!(
+                    senders >= 4 && moved * 5 <= missing * 6,
+                    "{count} nodes, {zones} zones, death {death}: {senders} senders, {moved} moves for {missing} copies"
+                );
+                now = next;
+            }
+        }
+    }
+}
+
 /// A reference solver for the fewest moves: a textbook minimum-cost flow from partitions through zones to nodes,
 /// augmented one unit at a time.
 mod flow {
@@ -224,8 +297,12 @@ mod flow {
     /// A reward that outweighs all moves together, so that minimum shares are filled first.
     const NEEDED: i64 = -1_000_000;
 
-    pub(super) fn fewest_moves(now: &Layout, layout_nodes: &[LayoutNode]) -> usize {
-        let (zones, size) = (zones_of(layout_nodes), layout_nodes.len().min(usize::from(now.parameters().replicas)));
+    pub(super) fn fewest_moves(now: &Layout, next: &Layout) -> usize {
+        let layout_nodes = next.layout_nodes();
+        let zones = zones_of(layout_nodes);
+        let size = next.replica_set_size();
+        let filled = |level: usize| (0..zones.len()).map(|zone| zone_size(&zones, zone).min(level)).sum::<usize>();
+        let level = (0..=size).rfind(|level| filled(*level) <= size).unwrap();
         let zone_count = zone_count(layout_nodes);
         let shares = shares(layout_nodes, &zones, now.parameters().partitions, size);
         let mut network = Network::default();
@@ -240,11 +317,11 @@ mod flow {
         for partition in now.partitions() {
             let (all, doubles) = (network.vertex(), network.vertex());
             network.edge(source, all, size, 0);
-            network.edge(all, doubles, size.saturating_sub(zone_count), 0);
+            network.edge(all, doubles, size - filled(level), 0);
             let in_zones: Vec<usize> = (0..zone_count).map(|_| network.vertex()).collect();
-            for zone in &in_zones {
-                network.edge(all, *zone, 1, 0);
-                network.edge(doubles, *zone, size, 0);
+            for (zone, vertex) in in_zones.iter().enumerate() {
+                network.edge(all, *vertex, zone_size(&zones, zone).min(level), 0);
+                network.edge(doubles, *vertex, 1, 0);
             }
             for (at, layout_node) in layout_nodes.iter().enumerate() {
                 let cost = i64::from(!now.is_owner(partition, layout_node.node));
