@@ -162,7 +162,8 @@ fn hint_for_removed_joining_owner_is_redirected_to_owners() {
     // Stall the move just before the promotion.
     cluster.drop_filter = joint_phase_exchanges(&cluster);
     change_layout(&mut cluster, &[0, 3, 4]);
-    for _ in 0..100 {
+    // The dropped exchanges of other partitions may have to time out first.
+    for _ in 0..600 {
         if owners(&cluster, 0, partition) != [0, 1, 2] {
             break;
         }
