@@ -21,8 +21,10 @@ use crate::local::{
     StoreCause, StoredItem, latch_full_error,
 };
 
-/// Pause between two disk reads of the scan for hints whose target node no longer owns their partition.
-const PAGE_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause after a page of which a hint was redirected. The background throttle lengthens it.
+const PAGE_INTERVAL: Duration = Duration::from_millis(2);
+/// Pause after a page without progress, so that hints that cannot be redirected do not keep the disk busy.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A hint that is being redirected to the current owners because its target no longer owns the partition.
 #[derive(Debug)]
@@ -48,11 +50,6 @@ struct OrphanScan {
 }
 
 impl OrphanScan {
-    /// Returns the time at which the scan for undeliverable hints should next read from disk.
-    fn next_wake(&self, orphans: &OrphanHints) -> Option<Instant> {
-        (!orphans.is_empty() && self.page.is_none()).then_some(self.not_before)
-    }
-
     /// Returns the target node, partition and key at which the scan for undeliverable hints continues, wrapping around
     /// at the end.
     fn next_position(&mut self, orphans: &OrphanHints) -> Option<(NodeId, PartitionId, Option<ItemKey>)> {
@@ -77,7 +74,9 @@ pub(crate) struct OrphanHintRecovery {
 impl OrphanHintRecovery {
     /// Returns the time at which to resume scanning for hints whose target node no longer owns their partition.
     pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
-        self.scan.next_wake(local.hints().orphans())
+        // One page at a time bounds the memory and the disk reads of the redirects.
+        let is_page_done = self.scan.page.is_none() && self.redirects.is_empty();
+        (is_page_done && !local.hints().orphans().is_empty()).then_some(self.scan.not_before)
     }
 
     /// Returns whether `id` identifies the disk read that the scan for undeliverable hints is waiting for.
@@ -87,16 +86,14 @@ impl OrphanHintRecovery {
 
     /// Continues the scan for hints whose target node no longer owns their partition, if its next disk read is due.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        if self.scan.next_wake(cx.local().hints().orphans()).is_none_or(|at| at > cx.now().instant) {
+        if self.next_wake(cx.local()).is_none_or(|at| at > cx.now().instant) {
             return;
         }
         let Some((target, partition, after)) = self.scan.next_position(cx.local().hints().orphans()) else { return };
         let id = cx.next_read_id();
         // The listing may still return hints that this turn removes.
         self.scan.removed = cx.local().items().uncommitted_hints();
-        if self.redirects.is_empty() {
-            cx.local_mut().hints_mut().orphans_mut().clear_changes();
-        }
+        cx.local_mut().hints_mut().orphans_mut().clear_changes();
         self.scan.page = Some(id);
         self.scan.cursor = Some((target, partition, after.clone()));
         cx.list_hints(
@@ -110,7 +107,7 @@ impl OrphanHintRecovery {
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<HintPage, ReadError>) {
         let scan = &mut self.scan;
         scan.page = None;
-        scan.not_before = cx.now().instant.after(PAGE_INTERVAL);
+        scan.not_before = cx.now().instant.after(RETRY_INTERVAL);
         cx.env_mut().counters.unreadable += u64::from(page.is_err());
         let page = page.unwrap_or_default();
         if let Some((_, partition, after)) = &mut scan.cursor {
@@ -133,8 +130,8 @@ impl OrphanHintRecovery {
                 cx.quarantine_hint(&key, &record);
                 continue;
             };
-            // Skip the hint if it is already being redirected, or if its target has become an owner again.
-            if self.redirects.contains_key(&key) || !is_orphaned(cx, &key) {
+            // Skip the hint if its target has become an owner again.
+            if !is_orphaned(cx, &key) {
                 continue;
             }
             let destinations = Self::destination_keys(cx, hint, &item_key);
@@ -196,6 +193,7 @@ impl OrphanHintRecovery {
         let has_changed = cx.local().hints().orphans().has_changed(orphan_key);
         let is_done = !failed && !has_changed && is_orphaned(cx, orphan_key);
         if is_done && self.scan.removed.insert(orphan_key.clone()) {
+            self.scan.not_before = cx.now().instant.after(cx.env().throttle.pause(PAGE_INTERVAL));
             cx.env_mut().counters.hints_redirected += 1;
             cx.local_mut().hints_mut().orphans_mut().report(orphan_key, OrphanReason::TargetNotOwner);
             cx.remove_hint(orphan_key, stored.record.len());

@@ -1,5 +1,7 @@
 //! Tests of orphaned hints, which cannot be delivered to their target. They must neither lose writes nor block purging.
 
+use core::time::Duration;
+
 use bytes::Bytes;
 use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
 use quorate_protocol::types::{Address, Consistency, NodeId};
@@ -245,6 +247,73 @@ fn i8_hint_for_non_member_is_redirected_to_owners() {
         cluster.purge();
         assert!(is_purged(&cluster, &owners, &k), "hint stored on an owner: {with_owner}");
     }
+}
+
+/// Returns a cluster whose node 0 is about to find four pages of orphaned hints, of one hint each.
+fn with_orphan_pages() -> TestCluster {
+    let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
+    cluster.crash(owners[2]);
+    cluster.put(owners[0], &sloppy_put(&k, 1, "kept", &Bytes::new())).unwrap_put();
+    cluster.deliver_all();
+    let (key, record) = cluster.nodes[fallbacks[0]].disk.hints().remove(0);
+    let (hint, item) = key.hint_parts().unwrap();
+    (0..5).for_each(|at| cluster.crash(at));
+    cluster.nodes[0].disk.items.remove(&(hint.partition, key.as_bytes().clone()));
+    for target in (900..904).map(NodeId::new) {
+        let orphan = item.hint_key(HintId { target, ..hint }).as_bytes().clone();
+        cluster.nodes[0].disk.items.insert((hint.partition, orphan), record.clone());
+    }
+    cluster.nodes[0].disk.hold_hint_reads = true;
+    cluster.boot(0, false);
+    cluster.advance(Duration::ZERO);
+    cluster
+}
+
+/// Returns the number of pages of hints that node 0 reads in the next `millis`.
+fn pages_read(cluster: &mut TestCluster, millis: u32) -> usize {
+    let mut pages = 0;
+    for _ in 0..millis {
+        pages += cluster.nodes[0].disk.hint_reads.len();
+        cluster.nodes[0].disk.hold_hint_reads = false;
+        cluster.run_turn(0);
+        cluster.nodes[0].disk.hold_hint_reads = true;
+        cluster.advance(Duration::from_millis(1));
+    }
+    pages
+}
+
+#[test]
+fn orphan_scan_pauses_only_after_a_page_without_progress() {
+    let mut cluster = with_orphan_pages();
+    assert_eq!(pages_read(&mut cluster, 10), 4);
+    assert_eq!(counters(&cluster, 0).hints_redirected, 4);
+
+    let redirected = cluster.nodes[0].disk.hints().remove(0).0;
+    let mut cluster = with_orphan_pages();
+    cluster.nodes[0].disk.failing_keys.push(redirected.as_bytes().clone());
+    assert_eq!(pages_read(&mut cluster, 400), 1);
+}
+
+#[test]
+fn orphan_scan_obeys_the_throttle() {
+    let mut cluster = with_orphan_pages();
+    for _ in 0..5 {
+        let started_at = cluster.now.instant;
+        cluster.advance(Duration::from_secs(1));
+        let throttle = &mut cluster.nodes[0].shard.as_mut().unwrap().env.throttle;
+        (0..100).for_each(|_| throttle.observe(cluster.now.instant, started_at));
+    }
+    assert_eq!(pages_read(&mut cluster, 40), 2);
+}
+
+#[test]
+fn orphan_scan_waits_until_its_last_page_is_done() {
+    let mut cluster = with_orphan_pages();
+    cluster.nodes[0].disk.slow = true;
+    assert_eq!(pages_read(&mut cluster, 600), 1);
+    cluster.nodes[0].disk.slow = false;
+    cluster.complete_disk_reads(0);
+    assert_eq!(pages_read(&mut cluster, 10), 3);
 }
 
 #[test]
