@@ -7,8 +7,11 @@
 //!   is written, and must not reach the old one through another node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers;
 use quorate_protocol::register::{Change, Condition, Revision};
@@ -35,6 +38,8 @@ const WRITES_MAX: usize = 32;
 pub(crate) const READS_MAX: usize = 16;
 /// The number of names in one reply to a scan.
 const PAGE_KEYS: u16 = 256;
+/// Time after which a creation estimates the number of names, if half of the partitions have answered.
+const COUNT_WAIT: Duration = Duration::from_secs(1);
 
 /// The value of a catalog item. An absent item is an empty entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,12 +198,45 @@ pub(crate) async fn alter_table<S: Store>(
     Ok(altered.expect("a successful change has run its function"))
 }
 
+/// Returns the names in the partitions that answer in time, and those partitions' share of [`NAMES_MAX`].
+///
+/// Fails unless at least half answer, because an overload would otherwise lift the limit.
+async fn sample_names<S: Store>(store: &S) -> Result<(BTreeSet<TableName>, usize), Error> {
+    let partitions = partitions(store)?;
+    let total = partitions.len();
+    let listings = stream::iter(partitions).map(|partition| list_partition(store, partition, Copies::Majority));
+    let mut listings = listings.buffer_unordered(READS_MAX);
+    let mut deadline = pin!(store.sleep_until(store.instant().after(COUNT_WAIT)));
+    let mut names = BTreeSet::new();
+    let mut answered = 0;
+    let mut failed = 0;
+    loop {
+        let listing = if 2 * answered < total {
+            listings.next().await
+        } else {
+            match select(listings.next(), deadline.as_mut()).await {
+                Either::Left((listing, _)) => listing,
+                Either::Right(_) => None,
+            }
+        };
+        match listing {
+            Some(Ok(listed)) => {
+                answered += 1;
+                names.extend(listed.into_keys());
+            }
+            Some(Err(error)) if failed == total / 2 => return Err(error),
+            Some(Err(_)) => failed += 1,
+            None => return Ok((names, NAMES_MAX * answered / total)),
+        }
+    }
+}
+
 /// Fails if there are [`NAMES_MAX`] tables other than `new`. The names of deleted tables do not count, but those beyond
 /// the limit lose their streams, so that they end with their purges.
 async fn make_room<S: Store>(store: &S, new: &TableName) -> Result<(), Error> {
-    let mut names = list_names(store, None).await?;
+    let (mut names, limit) = sample_names(store).await?;
     names.remove(new);
-    let mut excess = (names.len() + 1).saturating_sub(NAMES_MAX);
+    let mut excess = (names.len() + 1).saturating_sub(limit);
     let read = |name| async move { read_listed(store, &name).await.map(|entry| (name, entry)) };
     let mut entries = stream::iter(names).map(read).buffered(READS_MAX);
     while excess > 0 {

@@ -317,6 +317,37 @@ fn limits_refuse_a_creation_but_never_a_deletion() {
     create("last").unwrap();
     assert_eq!(cluster.run(read(&cluster.nodes[0].store, &name("streamed"))).unwrap().orphaned_streams, []);
     assert_eq!(create("streamed").unwrap_err().kind, ErrorKind::LimitExceeded);
+
+    // The limit also holds for an estimate, give or take its error.
+    for text in (0..NAMES_MAX / 20).map(|number| format!("extra{number}")) {
+        let table = Some(TableDefinition { name: name(&text), ..model.clone() });
+        store_entry(&cluster, &text, &CatalogEntry { table, ..CatalogEntry::default() });
+    }
+    fail_scans(&cluster, 8, Fault::TimeOut(millis(5_000)));
+    assert_eq!(create("streamed").unwrap_err().kind, ErrorKind::LimitExceeded);
+}
+
+/// Applies `fault` to the first `count` of the 16 partitions in the next listing.
+fn fail_scans(cluster: &TestCluster, count: usize, fault: Fault) {
+    let mut faults = std::iter::repeat_n(fault, count);
+    cluster.set_hook(move |request| if request.kind == RequestKind::Scan { faults.next() } else { None });
+}
+
+#[test]
+fn create_needs_half_of_the_partitions_and_listing_needs_all() {
+    for (count, fault, is_created, seconds) in [
+        (8, Fault::Fail(FailureCode::QuorumNotMet), true, 0),
+        (1, Fault::TimeOut(millis(5_000)), true, 1),
+        (9, Fault::DelayReply(millis(3_000)), true, 3),
+        (9, Fault::Fail(FailureCode::Overloaded), false, 0),
+    ] {
+        let cluster = TestCluster::new();
+        fail_scans(&cluster, count, fault);
+        let result = cluster.call("CreateTable", create_request());
+        assert_eq!((result.is_ok(), cluster.elapsed().as_secs()), (is_created, seconds), "{count} of {fault:?}");
+        fail_scans(&cluster, 1, Fault::Fail(FailureCode::QuorumNotMet));
+        cluster.call("ListTables", json!({})).unwrap_err();
+    }
 }
 
 #[test]
