@@ -259,6 +259,11 @@ fn owners_by_zone<'a>(
 /// both its current and its future owners.
 #[must_use]
 pub fn zone_losses(observation: &Observation<'_>) -> Vec<ZoneLoss> {
+    zone_losses_with(observation, spare_owners)
+}
+
+/// Returns the effect of losing each zone, given the number of owners that a replica set of each size can lose.
+fn zone_losses_with(observation: &Observation<'_>, spare_of: fn(Placement<'_>, usize) -> usize) -> Vec<ZoneLoss> {
     let Some(placement) = observation.placement() else { return Vec::new() };
     let layout = placement.layout;
     let moving = moving_owners(observation, placement);
@@ -273,7 +278,7 @@ pub fn zone_losses(observation: &Observation<'_>) -> Vec<ZoneLoss> {
         let future = OwnerSet { owners: layout.owners(partition).collect(), size: layout.replica_set_size() };
         let mut needed = BTreeSet::new();
         for set in moving.get(&partition).into_iter().chain([&future]) {
-            let spare = spare_owners(placement, set.size);
+            let spare = spare_of(placement, set.size);
             let counts = owners_by_zone(set.owners.iter().copied(), &zones);
             needed.extend(counts.into_iter().filter(|(_, owners)| *owners > spare).map(|(zone, _)| zone));
         }
@@ -320,8 +325,35 @@ fn check_tolerance(observation: &Observation<'_>, placement: Placement<'_>, foun
     }
     let total = plural(layout.parameters().partitions, "partition");
     for ZoneLoss { name, partitions_without_quorum: lost, .. } in losses.into_iter().filter(|zone| !zone.can_be_lost) {
-        let summary = format!("the loss of zone {name} would leave {lost} of {total} without a quorum");
+        let surviving = describe_surviving_requests(observation, placement, &name);
+        let summary = format!("the loss of zone {name} would leave {lost} of {total} without a quorum; {surviving}");
         found.push(Finding::new(FindingKind::ZoneFailureNotSurvived, summary));
+    }
+}
+
+/// Names the requests that every partition still serves without `zone`.
+fn describe_surviving_requests(observation: &Observation<'_>, placement: Placement<'_>, zone: &str) -> String {
+    let survives =
+        |spare_of| zone_losses_with(observation, spare_of).iter().any(|it| it.name == zone && it.can_be_lost);
+    let other_nodes = placement.layout.layout_nodes().iter().filter(|node| node.zone != zone).count();
+    let requests = [
+        ("gets of ordinary tables", survives(|placement, size| size - Quorums::new(placement, size).read)),
+        ("sloppy puts", other_nodes >= Quorums::new(placement, placement.layout.replica_set_size()).write),
+        (
+            "strict puts",
+            survives(|placement, size| {
+                // A put without a context begins with a read.
+                let Quorums { read, write, .. } = Quorums::new(placement, size);
+                size - read.max(write)
+            }),
+        ),
+        ("`.cas` requests", survives(|placement, size| size.saturating_sub(Quorums::new(placement, size).majority))),
+    ];
+    let names: Vec<_> = requests.into_iter().filter_map(|(name, survives)| survives.then_some(name)).collect();
+    match names.as_slice() {
+        [] => "no request with the default quorums survives".to_owned(),
+        [only] => format!("only {only} survive"),
+        [others @ .., last] => format!("only {} and {last} survive", others.join(", ")),
     }
 }
 

@@ -47,7 +47,7 @@ fn overlap(placement: Placement<'_>, nodes: &[(&MemberStatus, &NodeStatus)]) -> 
     }
     // Only an administrator's flag can store such quorums, but a node of release 0.3 may have them configured.
     let is_chosen = settings().all(|it| it.configured.keys().all(|key| !key.is_quorum()));
-    let severity = if is_chosen { Severity::Warning } else { Severity::Critical };
+    let severity = if is_chosen { Severity::Info } else { Severity::Critical };
     let summary = format!("the default quorums do not overlap: R = {r} and W = {w}, with {replicas} replicas");
     Some(Finding { severity, ..Finding::new(FindingKind::QuorumsDoNotOverlap, summary) })
 }

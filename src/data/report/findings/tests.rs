@@ -131,6 +131,18 @@ fn lost_zone_costs_the_partitions_that_were_predicted() {
 }
 
 #[test]
+fn lost_zone_names_the_requests_that_survive() {
+    for (zones, replicas, ending) in [
+        ("aabb", 4, "; only gets of ordinary tables, sloppy puts and strict puts survive"),
+        ("aab", 3, "; no request with the default quorums survives"),
+    ] {
+        let sample = Sample { quorum: 2, ..Sample::new(zones, replicas) };
+        let summary = sample.summaries(FindingKind::ZoneFailureNotSurvived).remove(0);
+        assert!(summary.ends_with(ending), "{summary}");
+    }
+}
+
+#[test]
 fn zone_cannot_be_lost_until_its_partitions_have_moved() {
     let mut sample = Sample::new("aabc", 3);
     let lost = |sample: &Sample| sample.summaries(FindingKind::ZoneFailureNotSurvived);
@@ -139,7 +151,8 @@ fn zone_cannot_be_lost_until_its_partitions_have_moved() {
     sample.copies(1)[0].is_moving = true;
     let copy = sample.copies(1)[0].clone();
     sample.copies(2).push(copy);
-    assert_eq!(lost(&sample), ["the loss of zone a would leave 1 of 64 partitions without a quorum"]);
+    let expected = "the loss of zone a would leave 1 of 64 partitions without a quorum; only sloppy puts survive";
+    assert_eq!(lost(&sample), [expected]);
     assert!(sample.summaries(FindingKind::FailureTolerance)[0].starts_with("after rebalancing, the layout survives"));
 }
 
@@ -409,7 +422,7 @@ fn quorums_that_do_not_overlap_are_critical_unless_they_were_chosen() {
     assert_eq!(severity(&sample), Some(Severity::Critical));
     let stored = none.change(&[(Setting::ReadQuorum, 1)].into(), WallTime::default()).unwrap();
     (1..=5).for_each(|node| sample.status(node).settings = settings(&stored, [].into()));
-    assert_eq!(severity(&sample), Some(Severity::Warning));
+    assert_eq!(severity(&sample), Some(Severity::Info));
 }
 
 #[test]
