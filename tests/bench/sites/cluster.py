@@ -64,9 +64,10 @@ def poll(condition, seconds=WAIT_SECONDS_MAX):
 
 
 class Cluster:
-    """A context manager for a cluster with three replicas, two nodes in each site, and the bucket `bench`."""
+    """A context manager for a cluster with two nodes in each site, and the bucket `bench`."""
 
-    def __init__(self, program, links):
+    def __init__(self, program, links, replicas=3):
+        self.replicas = replicas
         self.program = program
         self.links = links
         self.servers = {}
@@ -100,7 +101,8 @@ class Cluster:
         for node in nodes:
             self.start(node)
         members = [word for node in nodes for word in (f"{node}={self.address(node)}", f"--zone={node}={node[0]}")]
-        self.creation_output = self.run("cluster", "create", *members, "--partitions=32", "--wait=60s")
+        options = [f"--replicas={self.replicas}", "--partitions=32", "--wait=60s"]
+        self.creation_output = self.run("cluster", "create", *members, *options)
         self.admin("access", "grant", "app", "write", "table:*", "bucket:*")
         self.token = json.loads(self.admin("access", "token", "add", "app", "--json"))["token"]
         self.s3_key = json.loads(self.admin("access", "key", "add", "app", "--json"))

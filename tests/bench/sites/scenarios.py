@@ -374,6 +374,42 @@ def two_sites(program):
         report("Warnings of `cluster create` about two sites", len(printed), "; ".join(printed), at_least=1)
 
 
+def local_quorums(program):
+    """The recipe for local latency, with two replicas in each of two sites, and its price."""
+    rtt_ms = 200
+    links = {"ab": Link(rtt_ms)}
+    with Cluster(program, links, replicas=4) as cluster:
+        cluster.admin("cluster", "set", "read_quorum=2", "write_quorum=2", "--allow-stale-reads")
+
+        def send(method, table, node, body=None):
+            return run_all(lambda n: cluster.http(method, f"/v1/kv/{table}/{n}", body, node=node), 40, threads=2)
+
+        def is_current(table, node):
+            return all(read.body == VALUE for read in send("GET", table, node))
+
+        for node in ["a1", "b1"]:
+            for method, body in [("PUT", b"old"), ("GET", None)]:
+                times = [response.ms for response in require_success(send(method, node, node, body))]
+                p90 = percentile(times, 90)
+                measurements = f"p50 {percentile(times, 50):.1f} ms, p90 {p90:.1f} ms"
+                figure = f"Round trips, local {method.lower()} in site {node[0]}, p90"
+                report(figure, p90 / rtt_ms, measurements, at_most=0, tolerance=PROCESSING_ROUND_TRIPS)
+                assert percentile(times, 50) < rtt_ms / 2, "requests wait for the other site"
+
+        cluster.network.cut_off("b")
+        puts = require_success(send("PUT", "a1", "a1", VALUE) + send("PUT", "b1", "b1", VALUE))
+        report_failures("Failed local puts while the link is cut", puts)
+        assert is_current("a1", "a2") and is_current("b1", "b2"), "a site cannot read its own writes"
+        assert all(read.body == b"old" for read in send("GET", "a1", "b1")), "expected stale reads"
+        assert not cluster.http("PUT", "/v1/kv/t.cas/0", VALUE).ok, "a `.cas` write succeeded without a majority"
+        assert not cluster.s3("PUT", "/bench/0", VALUE).ok, "an S3 put succeeded without a majority"
+
+        cluster.network.set_links(links)
+        returned = time.monotonic()
+        cluster.wait_for("the sites to converge", lambda: is_current("a1", "b1") and is_current("b1", "a1"))
+        report("Seconds until the sites converge", time.monotonic() - returned, "after the return of the link")
+
+
 SCENARIOS = {
     scenario.__name__.replace("_", "-"): scenario
     for scenario in [
@@ -388,5 +424,6 @@ SCENARIOS = {
         shared_links,
         outage,
         two_sites,
+        local_quorums,
     ]
 }
