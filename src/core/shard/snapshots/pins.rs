@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
-    FileName, FileRow, FileTask, ItemKey, ItemPage, PinId, PinnedRead, ReadError, ReadId, ScanPage,
+    FileName, FileRow, FileTask, ItemKey, ItemPage, PinId, PinnedRead, ReadError, ReadId, ScanPage, decode_verified,
 };
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::wire::{
@@ -30,7 +30,7 @@ use rand_core::Rng as _;
 
 use super::hold_timeout;
 use crate::env::{InjectedBug, Output, RETRY_AFTER, Source, decode_failure};
-use crate::local::ShardContext;
+use crate::local::{ItemRef, ShardContext};
 use crate::replica::range_of;
 
 /// The maximum number of pins of a shard. Half of them are for administrators only.
@@ -347,6 +347,9 @@ impl Pins {
 
     /// Replies with the full records of a read.
     pub(crate) fn handle_records(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
+        if let (Some(read), Ok(page)) = (self.reads.get(&id), &page) {
+            report_unreadable(cx, read.partition, page);
+        }
         let body = page.map(|page| {
             let records = page.items.iter().zip(page.records).map(|(item, record)| PinnedRecord {
                 record: (!item.is_absent()).then_some(record),
@@ -391,6 +394,17 @@ fn copies(cx: &ShardContext<'_>) -> Vec<HeldCopy> {
         sets: env.replica_config(partition).replica_sets().map(|set| set.owners().to_vec()).collect(),
     };
     cx.local().partitions().filter(|it| env.owns(*it) && is_complete(cx, *it)).map(describe).collect()
+}
+
+/// Has the live copy of each unreadable item read soon. The backup turns to other holders, and would hide the fault.
+fn report_unreadable(cx: &mut ShardContext<'_>, partition: PartitionId, page: &ItemPage) {
+    for (item, record) in page.items.iter().zip(&page.records).filter(|(item, _)| !item.is_absent()) {
+        if ItemKey::parse(&item.key).is_some_and(|(_, address)| decode_verified(&address, record).is_err())
+            && let Some(key) = ItemKey::from_bytes(item.key.clone())
+        {
+            cx.suspect_damage(ItemRef::new(partition, &key));
+        }
+    }
 }
 
 fn parse_keys(keys: Vec<Bytes>) -> Result<Vec<ItemKey>, Failure> {

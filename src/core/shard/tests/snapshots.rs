@@ -158,3 +158,24 @@ fn i44_moved_partition_stays_for_ten_minutes() {
     assert_eq!(read(&mut cluster, pin, &address("k")), Err(FailureCode::Conflict));
     finish_rebalance(&mut cluster);
 }
+
+/// Regression test: a backup read around an unreadable copy, which then stayed so until the next scrub.
+#[test]
+fn unreadable_copy_in_a_pin_gets_the_live_one_repaired() {
+    let mut cluster = three_nodes(Durability::Os);
+    let chunk = table_address(CHUNKS_TABLE, "k");
+    cluster.put(0, &put_request(&chunk, 1, &"1".repeat(2_000), &Bytes::new())).unwrap_put();
+    let (partition, key) = locate(&cluster, &chunk);
+    let pin = PinAddress { partition, ..take(&mut cluster, SnapshotClass::Admin).unwrap().pins[0] };
+    cluster.nodes[0].disk.files.files.clear();
+    let files_later = |cluster: &mut TestCluster| {
+        for _ in 0..3 {
+            cluster.advance(Duration::from_secs(1));
+            cluster.deliver_all();
+        }
+        cluster.nodes[0].disk.files.files.len()
+    };
+    assert_eq!(files_later(&mut cluster), 0);
+    send(&mut cluster, &SnapshotRequest::Pin { pin, action: PinAction::Read(vec![key]) }).unwrap();
+    assert_eq!(files_later(&mut cluster), 1);
+}

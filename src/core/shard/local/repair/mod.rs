@@ -193,7 +193,7 @@ impl Repairs {
 
 impl ShardContext<'_> {
     /// Remembers a copy that may be unreadable, so that it is read soon. Returns whether it was not known before.
-    pub(super) fn suspect_damage(&mut self, at: ItemRef<'_>) -> bool {
+    pub(crate) fn suspect_damage(&mut self, at: ItemRef<'_>) -> bool {
         let is_local = self.local.has_partition(at.partition);
         let repairs = &mut self.local.repairs;
         let is_new =
