@@ -111,7 +111,7 @@ fn chain_length(site: &Site, table: &str) -> u64 {
 }
 
 /// Stops the workers also if the test panics.
-struct StopOnDrop<'a>(&'a AtomicBool);
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -294,13 +294,16 @@ fn backup_has_what_is_deleted_or_moved_away_after_its_instant() {
 #[test]
 #[ignore = "system"]
 fn backup_takes_new_snapshots_while_all_nodes_restart_and_another_backup_runs() {
-    let (mut source, _) = six_nodes();
+    let (mut source, clients) = six_nodes();
     let store = Site::small();
     let repository = store.host_repository("r");
     let other = Repository::local();
     source.fill("t", 0..400, 0);
     let mut backup = start_stalled(&source, &repository, "");
     source.create(&other);
+    // The first snapshot has neither this table nor this bucket.
+    open_accounts(&clients[0]);
+    source.put_object("photos/cat", b"new");
     for node in 0..NODES {
         stop(&mut source.cluster, node);
         source.cluster.start_node(node);
@@ -311,7 +314,10 @@ fn backup_takes_new_snapshots_while_all_nodes_restart_and_another_backup_runs() 
     }
     let (code, output) = backup.deny(|_| false);
     assert!(code == Some(0) && output.contains("lost the snapshot") && output.contains("snapshot of"), "{output}");
-    repository.assert_restores(&source);
+    let target = Site::small_with_dynamodb();
+    target.restore(&repository, "latest");
+    assert_same(&target.contents(), &source.contents());
+    assert_eq!(balances(&target.cluster.dynamodb_clients("app", "admin dynamodb:*")[0], "Bank").len() as u64, ACCOUNTS);
     assert_eq!(repository.ids().len(), 1);
     other.run("verify --read-data");
     wait_for_no_pins(&source);
@@ -486,4 +492,42 @@ fn reader_gets_only_what_its_grants_allow_from_a_snapshot() {
     site.run("access revoke app bucket:*");
     assert_eq!(refusal(read("t", 1)), FailureCode::NotAllowed);
     assert_eq!(refusal(SnapshotRequest::Take(SnapshotClass::Reader)), FailureCode::NotAllowed);
+}
+
+#[test]
+#[ignore = "system"]
+fn value_that_expires_after_the_instant_is_saved() {
+    let source = Site::small();
+    let store = Site::small();
+    let repository = store.host_repository("r");
+    source.run("put k v --table t --ttl 15s");
+    let backup = start_stalled(&source, &repository, "");
+    wait_for_slowly("the value expires", || match source.command("get k --table t").run() {
+        output if output.stderr.contains("not found") => Ok(()),
+        output => Err(output.to_string()),
+    });
+    assert_eq!(backup.deny(|_| false).0, Some(0));
+    assert_counts(&source.restore(&repository, "latest --existing skip"), &[("expired", 1)]);
+}
+
+/// Regression test: deleting one DynamoDB table stopped the restore of everything else.
+#[test]
+#[ignore = "system"]
+fn restore_skips_only_the_table_that_is_deleted_meanwhile() {
+    let source = Site::small_with_dynamodb();
+    let target = Site::small_with_dynamodb();
+    let store = Site::small();
+    let repository = store.host_repository("r");
+    open_accounts(&source.cluster.dynamodb_clients("app", "admin dynamodb:*")[0]);
+    source.fill("t", 0..10, 0);
+    source.create(&repository);
+    let client = target.cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
+    let mut restore = repository.proxied(target.backup(&repository, "restore latest --yes"));
+    while client.call("DeleteTable", json!({ "TableName": "Bank" })).is_err() {
+        assert!(restore.run_until(0, |_| true));
+    }
+    let (code, output) = restore.deny(|_| false);
+    assert!(code == Some(0) && output.contains("Bank is not restored"), "{output}");
+    assert_same(&target.contents(), &source.contents());
+    client.call("DescribeTable", json!({ "TableName": "Bank" })).unwrap_err();
 }

@@ -40,6 +40,8 @@ pub(super) struct DynamoDbRestore {
     /// The new table, once it is being written.
     table: OnceCell<TableDefinition>,
     checked_at: Cell<Instant>,
+    /// Whether a client has deleted the new table, which wins over the restore.
+    is_deleted: Cell<bool>,
     expected_items: u64,
     handled_items: Cell<u64>,
 }
@@ -112,6 +114,7 @@ impl RestorePlan<'_> {
                 action: TableAction::Write,
                 table: OnceCell::new(),
                 checked_at: Cell::new(Instant::now()),
+                is_deleted: Cell::new(false),
                 expected_items: counts.items,
                 handled_items: Cell::new(0),
             };
@@ -179,18 +182,23 @@ impl RestorePlan<'_> {
         data: EntryData,
     ) -> Result<()> {
         let mut is_written = false;
-        if let Some(table) = restore.table.get() {
+        if let Some(table) = restore.table.get()
+            && !restore.is_deleted.get()
+        {
             let converted = DynamoDbRestore::convert(table, entry, data);
             let (address, value) = converted.ok_or_else(|| directory.corrupt(&segment.data))?;
             self.cluster.throttle(entry.inline_bytes()).await;
             let client = self.cluster.client;
             // Another run of this restore may activate the table, and this one must then lose to the applications.
             let write = async || {
-                self.require_restoring(restore, table).await?;
+                self.check_restoring(restore, table).await?;
+                if restore.is_deleted.get() {
+                    return Ok(false);
+                }
                 let put = || client.put(address.clone(), value.clone()).no_expiry().allow_model_table();
-                Ok(self.run.create_register(client, &address, put).await?)
+                Ok(matches!(self.run.create_register(client, &address, put).await?, RegisterOutcome::Written))
             };
-            is_written = matches!(self.cluster.retry(write).await?, RegisterOutcome::Written);
+            is_written = self.cluster.retry(write).await?;
         }
         let counts = entry.counts();
         self.cluster.progress.advance(counts.bytes);
@@ -198,14 +206,15 @@ impl RestorePlan<'_> {
         let stats = &mut *self.stats.borrow_mut();
         *match restore.action {
             TableAction::Write if is_written => &mut stats.restored,
-            TableAction::Write => &mut stats.unchanged,
-            TableAction::Keep => &mut stats.skipped,
+            TableAction::Write if !restore.is_deleted.get() => &mut stats.unchanged,
+            TableAction::Write | TableAction::Keep => &mut stats.skipped,
         } += counts.items;
         Ok(())
     }
 
-    /// Fails if the table was deleted or finished by another command. Reads the catalog once per [`CHECK_INTERVAL`].
-    async fn require_restoring(&self, restore: &DynamoDbRestore, table: &TableDefinition) -> Result<()> {
+    /// Notes a delete of the table, and fails if another command has finished it. Reads the catalog once per
+    /// [`CHECK_INTERVAL`].
+    async fn check_restoring(&self, restore: &DynamoDbRestore, table: &TableDefinition) -> Result<()> {
         if restore.checked_at.get().elapsed() < CHECK_INTERVAL {
             return Ok(());
         }
@@ -215,8 +224,13 @@ impl RestorePlan<'_> {
             current => {
                 // If this process was paused, it may have written items after the purge. This schedules another.
                 abort_restore(&self.cluster.client.model_store(), table).await.map_err(repeatable)?;
-                let event = if current.is_some() { "finished by another restore" } else { "deleted" };
-                return Err(BackupError::Refused(format!("DynamoDB table {} was {event}", table.name)));
+                if current.is_some() {
+                    return Err(BackupError::Refused(format!(
+                        "DynamoDB table {} was finished by another restore",
+                        table.name
+                    )));
+                }
+                restore.is_deleted.set(true);
             }
         }
         Ok(())
@@ -232,8 +246,16 @@ impl RestorePlan<'_> {
         for restore in self.dynamodb.values() {
             let Some(table) = restore.table.get() else { continue };
             if is_complete(restore) || self.options.partial {
-                self.cluster.retry(async || finish_restore(&store, table).await.map_err(repeatable)).await?;
-                restore.differences().for_each(|warning| self.cluster.progress.warn(warning));
+                match self.cluster.retry(async || finish_restore(&store, table).await.map_err(repeatable)).await {
+                    Ok(()) => restore.differences().for_each(|warning| self.cluster.progress.warn(warning)),
+                    Err(BackupError::DynamoDb(error)) if error.kind == ErrorKind::ResourceNotFound => {
+                        let name = &table.name;
+                        self.cluster
+                            .progress
+                            .warn(format!("DynamoDB table {name} is not restored, because it was just deleted"));
+                    }
+                    Err(error) => return Err(error),
+                }
             } else {
                 self.cluster.progress.warn(format!(
                     "DynamoDB table {} lacks items and stays CREATING; delete it, or pass --resume --partial to use it",
