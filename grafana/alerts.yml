@@ -44,13 +44,13 @@ groups:
           description: "A client creates siblings without merging them. At 64 versions, writes that add another are rejected."
           runbook: "Find the affected items, read each with `quorate get`, and write the merged value with `--context`. See deploy/README.md#too-many-siblings."
 
-  # The kinds that are left out have alerts of their own below, which also name the node.
+  # The kinds that are left out have alerts of their own below.
   - name: quorate-findings
     rules:
       - alert: QuorateCriticalFinding
         expr: >-
           max by (cluster, kind) (quorate_findings{severity="critical",
-          kind!~"node_down|node_unhealthy|.*_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
+          kind!~"node_down|healing_blocked|node_unhealthy|.*_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
         for: 1m
         labels: { severity: page }
         annotations: &finding
@@ -60,21 +60,59 @@ groups:
       - alert: QuorateWarningFinding
         expr: >-
           max by (cluster, kind) (quorate_findings{severity="warning",
-          kind!~"node_unverified|metadata_mismatch|purge_stalled|ca_expiring|node_certificate_expiring"}) > 0
+          kind!~"node_down|node_unverified|metadata_mismatch|purge_stalled|ca_expiring|node_certificate_expiring"}) > 0
         for: 1h
         labels: { severity: ticket }
         annotations: *finding
+      - alert: QuorateHealingBlocked
+        # `node_down` is only a warning while healing is due, running or done. Release 0.3 always reports it as critical.
+        expr: max by (cluster) (quorate_findings{severity="critical", kind=~"node_down|healing_blocked"}) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: a node is down, and its copies are not being rebuilt"
+          description: "Another failure can make its partitions unavailable."
+          runbook: "Run `quorate status`, which names the node and the cause. See deploy/README.md#healing."
+      - alert: QuorateHealingStalled
+        # Both conditions reach back 5 minutes, which makes 15 with `for`.
+        expr: >-
+          max by (cluster) (quorate_findings{kind="healing"})
+          and max by (cluster) (quorate_findings{kind="healing"} offset 5m)
+          unless sum by (cluster) (increase(quorate_transfer_received_bytes_total[5m])) > 0
+        for: 10m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: healing has transferred no data for 15 minutes"
+          description: "Some partitions still lack a copy."
+          runbook: "Run `quorate cluster progress`. See deploy/README.md#stalled-rebalance."
+      - alert: QuorateFindingsMissing
+        # A healthy cluster has findings too, of severity `info`.
+        expr: count by (cluster) (up{job="quorate"}) unless count by (cluster) (quorate_findings)
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: no node reports findings"
+          description: "All nodes may be down. Otherwise, the failure of one would raise no page."
+          runbook: "Run `quorate status`, and check the targets of Prometheus. See deploy/README.md#node-down."
 
   - name: quorate-nodes
     rules:
       - alert: QuorateNodeDown
         expr: up{job="quorate"} == 0
         for: 1m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.cluster }}: Prometheus cannot scrape {{ $labels.node }}"
           description: "The process or its host is down or unreachable. The other nodes serve requests as long as they can form quorums."
           runbook: "On {{ $labels.node }}, run `systemctl status quorate` and `journalctl -u quorate -n 100`. See deploy/README.md#node-down."
+      - alert: QuorateNodeFlapping
+        expr: changes(up{job="quorate"}[1h]) >= 6 and avg_over_time(up{job="quorate"}[1h]) < 0.5
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} is mostly down, but keeps returning"
+          description: "Each return postpones healing."
+          runbook: "Run `quorate status`. Repair the node, or keep it down so that it is healed. See deploy/README.md#node-down."
       - alert: QuorateNodeUnhealthy
         expr: max by (cluster, node, component) (quorate_component_failing{component=~"data_disk|descriptors|threads"}) == 1
         for: 1m
@@ -86,7 +124,7 @@ groups:
       - alert: QuorateCannotReachPeer
         expr: max by (cluster, node) (quorate_members{state="unreachable"}) > 0
         for: 2m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot reach {{ $value }} of its peers"
           description: "If all nodes report this, a member is down. If only some do, the network is partitioned."
@@ -209,7 +247,7 @@ groups:
       - alert: QuorateHintsRejected
         expr: increase(quorate_hints_rejected_total[15m]) > 0
         for: 0m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} has no space for more hints"
           description: "Writes for the unreachable owner have fewer copies until anti-entropy repairs them."

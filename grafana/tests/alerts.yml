@@ -214,7 +214,7 @@ tests:
         node: n1
         instance: a:1
         job: quorate
-        severity: page
+        severity: ticket
       exp_annotations:
         summary: 'c: Prometheus cannot scrape n1'
         description: The process or its host is down or unreachable. The other nodes serve requests as
@@ -246,7 +246,7 @@ tests:
     - exp_labels:
         cluster: c
         node: n1
-        severity: page
+        severity: ticket
       exp_annotations:
         summary: 'c: n1 cannot reach 2 of its peers'
         description: If all nodes report this, a member is down. If only some do, the network is partitioned.
@@ -623,7 +623,7 @@ tests:
         node: n1
         instance: a:1
         job: quorate
-        severity: page
+        severity: ticket
       exp_annotations:
         summary: 'c: n1 has no space for more hints'
         description: Writes for the unreachable owner have fewer copies until anti-entropy repairs them.
@@ -1431,6 +1431,172 @@ tests:
         summary: 'c: quorate status reports zone_failure_not_survived'
         description: The finding states its effect on users, and its remedies with the safest first.
         runbook: Run `quorate status`, or open the web console. See deploy/README.md#findings.
+- name: a death that cannot be healed pages once
+  interval: 1m
+  input_series:
+  - series: up{cluster="c", node="n3", job="quorate"}
+    values: 1x4 0x10
+  - series: quorate_findings{cluster="c", node="n1", kind="failure_tolerance", severity="info"}
+    values: 1x15
+  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="critical"}
+    values: _x5 1x10
+  - series: quorate_findings{cluster="c", node="n2", kind="node_down", severity="critical"}
+    values: _x5 1x10
+  - series: quorate_findings{cluster="c", node="n1", kind="healing_blocked", severity="critical"}
+    values: _x5 1x10
+  alert_rule_test:
+  - eval_time: 5m
+    alertname: QuorateHealingBlocked
+    exp_alerts: []
+  - eval_time: 6m
+    alertname: QuorateHealingBlocked
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: page
+      exp_annotations:
+        summary: 'c: a node is down, and its copies are not being rebuilt'
+        description: Another failure can make its partitions unavailable.
+        runbook: Run `quorate status`, which names the node and the cause. See deploy/README.md#healing.
+  promql_expr_test:
+  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
+    eval_time: 15m
+    exp_samples:
+    - labels: '{alertname="QuorateHealingBlocked"}'
+      value: 1
+- name: a node that returns too often to be healed pages
+  interval: 1m
+  input_series:
+  - series: up{cluster="c", node="n1", job="quorate"}
+    values: 1 0x10 1 0x10 1 0x10 1 0x10
+  alert_rule_test:
+  - eval_time: 20m
+    alertname: QuorateNodeFlapping
+    exp_alerts: []
+  - eval_time: 40m
+    alertname: QuorateNodeFlapping
+    exp_alerts:
+    - exp_labels: { cluster: c, node: n1, job: quorate, severity: page }
+      exp_annotations:
+        summary: 'c: n1 is mostly down, but keeps returning'
+        description: Each return postpones healing.
+        runbook: Run `quorate status`. Repair the node, or keep it down so that it is healed. See deploy/README.md#node-down.
+- name: a death pages on release 0.3
+  interval: 1m
+  input_series:
+  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="critical"}
+    values: 1x5
+  promql_expr_test:
+  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
+    eval_time: 1m
+    exp_samples:
+    - labels: '{alertname="QuorateHealingBlocked"}'
+      value: 1
+- name: a blocked rebuild pages
+  interval: 1m
+  input_series:
+  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="warning"}
+    values: 1x5
+  - series: quorate_findings{cluster="c", node="n1", kind="healing_blocked", severity="critical"}
+    values: 1x5
+  promql_expr_test:
+  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
+    eval_time: 1m
+    exp_samples:
+    - labels: '{alertname="QuorateHealingBlocked"}'
+      value: 1
+- name: a healed death pages only once node_out is critical
+  interval: 1m
+  input_series:
+  - series: up{cluster="c", node="n5", job="quorate"}
+    values: '0x100'
+  - series: quorate_members{state="unreachable", cluster="c", node="n1"}
+    values: 1x100
+  - series: quorate_hints_rejected_total{cluster="c", node="n1"}
+    values: 0+1x100
+  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="warning"}
+    values: 1x100
+  - series: quorate_findings{cluster="c", node="n1", kind="healing", severity="info"}
+    values: _x15 1x40 stale
+  - series: quorate_transfer_received_bytes_total{cluster="c", node="n1"}
+    values: 0x15 0+1000x35 35000x50
+  - series: quorate_findings{cluster="c", node="n1", kind="node_out", severity="warning"}
+    values: _x15 1x74 stale
+  - series: quorate_findings{cluster="c", node="n1", kind="node_out", severity="critical"}
+    values: _x90 1x10
+  promql_expr_test:
+  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
+    eval_time: 89m
+    exp_samples: []
+  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
+    eval_time: 95m
+    exp_samples:
+    - labels: '{alertname="QuorateCriticalFinding"}'
+      value: 1
+- name: healing that transfers nothing pages after 15 minutes
+  interval: 1m
+  input_series:
+  - series: quorate_findings{cluster="c", node="n1", kind="healing", severity="info"}
+    values: _x10 1x30
+  - series: quorate_transfer_received_bytes_total{cluster="c", node="n1"}
+    values: '0x40'
+  alert_rule_test:
+  - eval_time: 24m
+    alertname: QuorateHealingStalled
+    exp_alerts: []
+  - eval_time: 25m
+    alertname: QuorateHealingStalled
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: page
+      exp_annotations:
+        summary: 'c: healing has transferred no data for 15 minutes'
+        description: Some partitions still lack a copy.
+        runbook: Run `quorate cluster progress`. See deploy/README.md#stalled-rebalance.
+- name: healing pages 15 minutes after its last transfer
+  interval: 1m
+  input_series:
+  - series: quorate_findings{cluster="c", node="n1", kind="healing", severity="info"}
+    values: 1x40
+  - series: quorate_transfer_received_bytes_total{cluster="c", node="n1"}
+    values: 0+1000x20 20000x20
+  promql_expr_test:
+  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
+    eval_time: 33m
+    exp_samples: []
+  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
+    eval_time: 35m
+    exp_samples:
+    - labels: '{alertname="QuorateHealingStalled"}'
+      value: 1
+- name: a cluster without findings pages, although another has some
+  interval: 1m
+  input_series:
+  - series: up{cluster="c", node="n1", job="quorate"}
+    values: 1x4 0x10
+  - series: up{cluster="c", node="n2", job="quorate"}
+    values: '0x15'
+  - series: quorate_findings{cluster="c", node="n1", kind="failure_tolerance", severity="info"}
+    values: 1x4 stale
+  - series: up{cluster="d", node="n1", job="quorate"}
+    values: 1x15
+  - series: quorate_findings{cluster="d", node="n1", kind="failure_tolerance", severity="info"}
+    values: 1x15
+  alert_rule_test:
+  - eval_time: 5m
+    alertname: QuorateFindingsMissing
+    exp_alerts: []
+  - eval_time: 6m
+    alertname: QuorateFindingsMissing
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: page
+      exp_annotations:
+        summary: 'c: no node reports findings'
+        description: All nodes may be down. Otherwise, the failure of one would raise no page.
+        runbook: Run `quorate status`, and check the targets of Prometheus. See deploy/README.md#node-down.
 - name: short feed logs fire only if they are trimmed early and watched
   interval: 1m
   input_series:

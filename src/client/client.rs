@@ -9,7 +9,7 @@ use quorate_model::expiry::Ttl;
 use quorate_model::objects::ObjectStore;
 use quorate_model::registers::{Edit, Lock, UpdateResult, update, write_with_id};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::replica::{Listing, ScanOrder, overlapping_read_quorum};
+use quorate_protocol::replica::{Listing, ScanOrder};
 use quorate_protocol::types::{Address, AddressError, HostPort, NodeId, PartitionId, TableName, WriteId};
 use quorate_protocol::wire::{
     BackupStatus, Decision, FailureCode, NodeStatus, RecordBackupRequest, UpdateRequest, ViewReply, WriteMode,
@@ -191,10 +191,11 @@ impl Client {
     }
 
     /// Returns the R at which a strict read overlaps every write made with the cluster's default W, and every scan.
+    ///
+    /// Only pass it to a request. From format level 3 on, it is a name that the coordinator resolves, not a count.
     #[must_use]
     pub fn overlapping_read_quorum(&self) -> u8 {
-        let view = &self.0.map().view;
-        overlapping_read_quorum(view.parameters.replicas, view.read_quorum, view.write_quorum)
+        self.0.overlapping_read_quorum()
     }
 
     /// Generates a unique write ID. Keep it until the write is acknowledged: a retry with the same ID counts as the

@@ -13,7 +13,7 @@ use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, Wr
 use quorate_model::snapshot::{PinStore, SnapshotReader};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::Change;
-use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
 use quorate_protocol::wire::{
     CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PinAction,
@@ -146,8 +146,8 @@ impl ItemStore for ClientItemStore {
         Ok(reply)
     }
 
-    fn replicas(&self) -> u8 {
-        self.shared.map().view.parameters.replicas
+    fn majority(&self) -> u8 {
+        self.shared.format_level().majority(self.shared.map().view.parameters.replicas)
     }
 
     fn now(&self) -> WallTime {
@@ -191,7 +191,8 @@ impl FeedStore for ClientItemStore {
         Ok(FeedCluster {
             id: view.cluster,
             members: view.roster.members().iter().map(|member| member.id).collect(),
-            read_quorum: overlapping_read_quorum(view.parameters.replicas, view.read_quorum, view.write_quorum),
+            replicas: view.parameters.replicas,
+            read_quorum: self.shared.overlapping_read_quorum(),
         })
     }
 
@@ -234,7 +235,7 @@ impl RegisterStore for ClientItemStore {
     }
 
     fn with_purpose(&self, purpose: WritePurpose) -> Self {
-        let is_enabled = self.shared.format_level >= FormatLevel::V3;
+        let is_enabled = self.shared.format_level() >= FormatLevel::V3;
         Self { purpose: if is_enabled { purpose } else { WritePurpose::Store }, ..self.clone() }
     }
 

@@ -35,7 +35,7 @@ impl Client {
     /// Returns whether all members have the formats that a snapshot needs.
     #[must_use]
     pub fn supports_snapshots(&self) -> bool {
-        self.0.format_level >= FormatLevel::V3
+        self.0.format_level() >= FormatLevel::V3
     }
 
     /// Makes one attempt to take a snapshot, which needs read access to all tables and buckets. Each value of `attempt`

@@ -136,7 +136,7 @@ async fn write(store: &NodeItemStore, item: BackupItem, mode: WriteMode, value: 
 
 /// Returns quorums that overlap, whatever the cluster's defaults are.
 fn majority(store: &NodeItemStore) -> QuorumOptions {
-    let majority = store.replicas() / 2 + 1;
+    let majority = store.majority();
     QuorumOptions { r: majority, w: majority, strictness: Strictness::Strict }
 }
 

@@ -5,6 +5,8 @@
 //! peers and partitions of its node, so the pause between rounds grows with the cluster too. A scrape only reads the
 //! result of the latest round.
 //!
+//! The member that polls also passes the reports to its [`Healer`].
+//!
 //! A node fetches only from members with lower IDs, so a result cannot circulate after its author has stopped.
 
 use std::collections::BTreeMap;
@@ -16,15 +18,21 @@ use futures_util::future::join_all;
 use quorate_http::MemberQuery;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::membership::MemberState;
+use quorate_protocol::ring::HealingInput;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCode, NodeMoves, NodeStatus, decode_control, encode_control};
-use quorate_report::findings::{CONNECT_GRACE, Finding, FindingKind, Observation, Placement, Severity, findings};
+use quorate_report::findings::{
+    CONNECT_GRACE, Finding, FindingKind, Observation, Placement, Severity, findings, healing_input,
+};
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::MemberStatus;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 
+use crate::cluster::healer::Healer;
 use crate::cluster::member_queries;
+use crate::cluster::rpc::ControlCommand;
 use crate::health::STALL_MIN;
 use crate::state::NodeShared;
 
@@ -56,27 +64,26 @@ impl FindingsCache {
 
     /// Returns the body of a `FindingsReply` for a member that supports `level`.
     pub(crate) fn reply(&self, level: FormatLevel) -> Result<Bytes, Failure> {
-        use FindingKind::{
-            DataLoss, DatabaseReadErrors, LossyLink, NodeUnhealthy, PartitionSkew, SlowDisk, StaleSeeds, WriteStall,
-        };
         /// Release 0.3 rejects a reply that has one of these kinds.
-        const NEW_KINDS: [FindingKind; 8] =
-            [DataLoss, DatabaseReadErrors, LossyLink, NodeUnhealthy, PartitionSkew, SlowDisk, StaleSeeds, WriteStall];
+        const NEW_KINDS: &str = "backup_degraded data_loss database_read_errors healing_blocked healing_unavailable \
+            lossy_link node_unhealthy partition_skew slow_disk stale_seeds write_stall";
         let missing = || Failure::new(FailureCode::Unreadable, "this node has no recent findings; ask another member");
         let mut counts = self.get().ok_or_else(missing)?;
-        counts.retain(|count| level >= FormatLevel::V3 || !NEW_KINDS.contains(&count.first.kind));
+        counts
+            .retain(|count| level >= FormatLevel::V3 || NEW_KINDS.split(' ').all(|it| it != count.first.kind.as_str()));
         Ok(encode_control(&counts))
     }
 }
 
 /// Refreshes and logs the findings until the node stops.
-pub(crate) async fn run(shared: Arc<NodeShared>) {
+pub(crate) async fn run(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlCommand>) {
+    let mut healer = Healer::new(commands);
     let mut log = FindingLog::default();
     loop {
         tokio::time::sleep(shared.view().map_or(PAUSE_MIN, |view| pause(&view))).await;
         let counts = match shared.view() {
             Some(view) if is_connecting(&shared, &view) => None,
-            Some(view) => fetch_or_poll(&shared, &view).await,
+            Some(view) => fetch_or_poll(&shared, &view, &mut healer).await,
             None => {
                 let own = [MemberStatus::of_reporter(shared.status(), shared.config.advertise.clone())];
                 Some(count(findings(&Observation::new(&own, &BTreeMap::new()))))
@@ -110,19 +117,26 @@ fn pause(view: &View) -> Duration {
     PAUSE_MIN + PAUSE_PER_MEMBER * members + PAUSE_PER_PARTITION * view.layout.parameters().partitions
 }
 
-async fn fetch_or_poll(shared: &NodeShared, view: &View) -> Option<Vec<FindingCount>> {
+async fn fetch_or_poll(shared: &Arc<NodeShared>, view: &Arc<View>, healer: &mut Healer) -> Option<Vec<FindingCount>> {
     let sources = sources(shared);
     for node in &sources {
         let reply = member_queries::send(shared, *node, MemberQuery::Findings).await;
         match reply.and_then(|reply| decode_control(&reply.body, "findings").map_err(|error| error.to_string())) {
-            Ok(counts) => return Some(counts),
+            Ok(counts) => {
+                healer.reset();
+                return Some(counts);
+            }
             Err(error) => tracing::debug!(member = %node, %error, "failed to fetch the findings"),
         }
     }
     if sources.len() == SOURCES_MAX {
         return None;
     }
-    Some(count(poll(shared, view).await))
+    let (found, input) = poll(shared, view.clone()).await?;
+    if let Some(input) = input {
+        healer.step(shared, input).await;
+    }
+    Some(count(found))
 }
 
 /// Returns the first reachable members that precede this node.
@@ -137,7 +151,7 @@ fn sources(shared: &NodeShared) -> Vec<NodeId> {
     usable.map(|(node, _)| *node).take(SOURCES_MAX).collect()
 }
 
-async fn poll(shared: &NodeShared, view: &View) -> Vec<Finding> {
+async fn poll(shared: &NodeShared, view: Arc<View>) -> Option<(Vec<Finding>, Option<HealingInput>)> {
     let replies = join_all(view.roster.members().iter().map(|member| poll_member(shared, member.id))).await;
     let mut members = Vec::new();
     let mut reports = BTreeMap::new();
@@ -148,8 +162,13 @@ async fn poll(shared: &NodeShared, view: &View) -> Vec<Finding> {
         });
         members.push(MemberStatus::of_member(member, status));
     }
-    let cluster = Some((&view.roster, Placement::of_view(view)));
-    findings(&Observation { cluster, observer: Some(view.me), ..Observation::new(&members, &reports) })
+    // The findings about healing can need a plan.
+    let derived = tokio::task::spawn_blocking(move || {
+        let cluster = Some((&view.roster, Placement::of_view(&view)));
+        let observation = Observation { cluster, observer: Some(view.me), ..Observation::new(&members, &reports) };
+        (findings(&observation), healing_input(&observation))
+    });
+    derived.await.ok()
 }
 
 async fn poll_member(shared: &NodeShared, node: NodeId) -> Result<(NodeStatus, NodeMoves), String> {

@@ -17,7 +17,7 @@ use quorate_config::ServerConfig;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Instant, NodeId};
+use quorate_protocol::types::{Instant, NodeId, QuorumSize};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{NodeComponent, PeerStatus};
 use quorate_shard::DiskLevel;
@@ -180,7 +180,8 @@ pub(crate) fn check_quorum(view: &View, peers: &[PeerStatus]) -> Result<(), Stri
     let is_down = |peer: &&PeerStatus| !peer.connected || peer.liveness == state_name(MemberState::Unreachable);
     let down: Vec<&PeerStatus> = peers.iter().filter(is_down).collect();
     let is_reachable = |owner: &NodeId| down.iter().all(|peer| peer.node != *owner);
-    let quorum = usize::from(view.read_quorum.max(view.write_quorum)).min(view.layout.replica_set_size());
+    let quorum = QuorumSize::configured(view.read_quorum.max(view.write_quorum), view.replicas())
+        .of(view.layout.replica_set_size());
     if view.layout.partitions().any(|partition| view.layout.owners(partition).filter(is_reachable).count() >= quorum) {
         return Ok(());
     }

@@ -559,6 +559,8 @@ impl NodeShared {
             performance: self.performance.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             has_seeds: !self.config.seeds.is_empty(),
             has_stale_seeds: self.has_stale_seeds(),
+            disk_used: self.disk_space.last().used,
+            reported_at_ms: now.as_millis(),
             failed_shard_links: failed.map(|(node, _)| *node).collect(),
             derived_shards: self.derived_shards,
             s3_certificate_expires_in: s3.and_then(|it| it.not_after).map(until),

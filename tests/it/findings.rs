@@ -19,7 +19,7 @@ use crate::support::process::Signal;
 use crate::wait_for_slowly;
 
 const TWO_ZONES: &[FindingKind] = &[FailureTolerance, ZoneFailureNotSurvived, TooFewPartitions, NoBackup];
-const LOST_ZONE: &[FindingKind] = &[NodeDown, NoQuorum, PurgeStalled];
+const LOST_ZONE: &[FindingKind] = &[NodeDown, NoQuorum, HealingBlocked, PurgeStalled];
 const NEGLECT: &[FindingKind] = &[
     CaExpiring,
     NodeCertificateExpiring,
@@ -49,9 +49,9 @@ const TWO_EMPTY_DISKS: &[FindingKind] = &[MajorityLoss];
 const BROKEN_LINK: &[FindingKind] = &[LinkDown];
 const BLOCKED_SHARD_PORTS: &[FindingKind] = &[NoQuorum, NodeIsolated, LinkDown];
 const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, NodeFailureNotSurvived];
-/// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. Skew needs gigabytes.
-/// Unit tests have these kinds.
-const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch, PartitionSkew, StaleSeeds];
+/// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. Skew and a long
+/// rebuild need gigabytes. Unit tests have these kinds.
+const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch, PartitionSkew, StaleSeeds, Healing];
 /// `resource_faults.rs` provokes these kinds.
 const RESOURCE_FAULTS: &[FindingKind] = &[NodeUnhealthy, WriteStall, DatabaseReadErrors];
 /// `losses.rs` provokes these kinds.
@@ -163,6 +163,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         FAILING_CHUNK_DIR,
         CORRUPT_DATABASE,
         crate::requests::DRILLS,
+        &crate::healing::STAGES,
     ];
     let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(FEWER_SHARDS).chain(NOT_PROVOKED).collect();
     assert_eq!(covered, FindingKind::ALL.iter().collect());

@@ -104,7 +104,7 @@ fn ports(cluster: &TestCluster) -> [SocketAddr; 2] {
 }
 
 /// Connects as `identity` with the protocol versions from 8 to `version_max`.
-async fn connect(
+pub(crate) async fn connect(
     cluster: &TestCluster,
     identity: &str,
     to: SocketAddr,
@@ -115,7 +115,7 @@ async fn connect(
     RawConnection::connect_with_hello(&credentials, to, &hello).await
 }
 
-async fn request(connection: &mut RawConnection, frame: Frame) -> Result<Frame, String> {
+pub(crate) async fn request(connection: &mut RawConnection, frame: Frame) -> Result<Frame, String> {
     connection.send(&frame).await;
     connection.next().await
 }

@@ -71,7 +71,7 @@ fn node_of_another_cluster_is_added_after_its_disk_was_emptied() {
 }
 
 /// Regression test: two of three nodes fail permanently, the second before the first is replaced. The rebalance used to
-/// stall forever, because `--accept-loss` only worked in the command that removed the nodes.
+/// stall forever, because `--accept-loss` only covered the nodes that the same command removed.
 #[test]
 #[ignore = "system"]
 fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
@@ -82,21 +82,19 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
     }
     // Pause, so that the second node fails before any partition moves, even on a fast machine.
     assert!(cluster_command(&cluster, &["pause"]).expect_code(0).text().contains("rebalancing paused"));
-    for (dead, new) in [(1, 3), (2, 4)] {
-        cluster.nodes[dead].kill();
-        cluster.start_node(new);
-        change(&cluster, &["--remove", &format!("n{}", dead + 1), "--dead", "--add", &add_argument(&cluster, new)]);
-        // Add more layouts, while the current owners still come from the first one.
-        change(&cluster, &["--weight", "n1=2"]);
-        change(&cluster, &["--weight", "n1=1"]);
-    }
+    cluster.nodes[1].kill();
+    cluster.start_node(3);
+    change(&cluster, &["--remove", "n2", "--dead", "--add", &add_argument(&cluster, 3)]);
+    // Add more layouts, while the current owners still come from the first one.
+    change(&cluster, &["--weight", "n1=2"]);
+    change(&cluster, &["--weight", "n1=1"]);
+    cluster.nodes[2].kill();
+    cluster.start_node(4);
+    let refused =
+        cluster_command(&cluster, &["change", "--remove", "n3", "--dead", "--add", &add_argument(&cluster, 4)]);
+    refused.expect_code(1).expect_stderr(&["(n2 and n3) held 2 of 3", "--accept-loss"]);
+    change(&cluster, &["--remove", "n3", "--dead", "--add", &add_argument(&cluster, 4), "--accept-loss"]);
     assert!(cluster_command(&cluster, &["resume"]).expect_code(0).text().contains("rebalancing resumed"));
-    let remedy = ["--remove", "n2", "--remove", "n3", "--dead", "--accept-loss"];
-    wait_for("`cluster progress` prints the remedy", || {
-        let output = cluster_command(&cluster, &["progress"]).expect_code(1).text();
-        if output.contains(&format!("`quorate cluster change {}`", remedy.join(" "))) { Ok(()) } else { Err(output) }
-    });
-    change(&cluster, &remedy);
     wait_until_done(&cluster);
     for at in 0..20 {
         wait_for("a quorum of the new owners has the item", || {

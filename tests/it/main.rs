@@ -137,6 +137,7 @@ mod file_permissions;
 mod findings;
 mod formats;
 mod full_disk;
+mod healing;
 mod hinted_handoff;
 mod http_examples;
 mod image;

@@ -39,9 +39,14 @@ fn member(cluster: &TestCluster, node: usize) -> Member {
 
 /// Sends only `node` the request to create a cluster, which has four partitions and a fixed hash seed.
 pub(crate) fn create_on(cluster: &TestCluster, node: usize, members: &[usize], replicas: u8) {
+    create_with_ring(cluster, node, members, RingParameters { partitions: 4, replicas, hash_seed: 1 });
+}
+
+const OTHER_RING: RingParameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 1 };
+
+fn create_with_ring(cluster: &TestCluster, node: usize, members: &[usize], parameters: RingParameters) {
     let admin = cluster.credentials("ops");
     let roster = Roster::new(members.iter().map(|node| member(cluster, *node)).collect()).expect("the members differ");
-    let parameters = RingParameters { partitions: 4, replicas, hash_seed: 1 };
     let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).expect("the parameters are valid");
     let request = async {
         AdminClient::connect(&admin, cluster.address(node), DEADLINE).await?.create(&spec, FormatLevel::LATEST).await
@@ -255,10 +260,11 @@ fn only_an_administrator_ends_a_quarantine_with_one_source() {
     cluster.wait_ready(&[0, 1]);
     restart_empty(&mut cluster, 0);
     cluster.nodes[0].wait_for_log("quarantined until");
-    create_on(&cluster, 2, &[0, 2], 1);
+    create_on(&cluster, 2, &[0, 2], 3);
     let refused = admin(&cluster, "cluster accept-loss").run();
     assert!(!refused.stderr.contains("ends the quarantine"), "{refused}");
     assert!(!cluster.nodes[0].log().contains(QUARANTINE_ENDED));
+    assert_eq!(cluster.status(2)["replicas"], 3, "the forged layout has spread");
 
     admin(&cluster, &format!("cluster accept-loss --yes --member {}", cluster.address(1))).run();
     cluster.nodes[0].wait_for_log(QUARANTINE_ENDED);
@@ -283,9 +289,9 @@ fn two_members_survive_successive_lost_disks_with_accept_loss() {
 
 #[test]
 #[ignore = "system"]
-fn member_with_another_replication_factor_gets_no_session() {
+fn member_with_another_partition_count_gets_no_session() {
     let cluster = start_with_seeds(2, 1);
-    create_on(&cluster, 0, &[0, 1], 3);
+    create_with_ring(&cluster, 0, &[0, 1], OTHER_RING);
     create_on(&cluster, 1, &[0, 1], 1);
     cluster.grant_app(2);
     for node in 0..2 {
@@ -300,7 +306,7 @@ fn member_with_another_replication_factor_gets_no_session() {
 #[test]
 #[ignore = "system"]
 fn status_names_the_node_that_rejoined_with_forged_ring_parameters() {
-    // n2 claims that there is one replica, and n3 is a member of the real cluster.
+    // n2 claims that there are four partitions, and n3 is a member of the real cluster.
     let mut cluster = start_with_seeds(3, 2);
     (0..2).for_each(|node| create_on(&cluster, node, &[0, 1], 1));
     cluster.grant_app(2);
@@ -308,7 +314,7 @@ fn status_names_the_node_that_rejoined_with_forged_ring_parameters() {
     restart_empty(&mut cluster, 0);
     cluster.nodes[0].wait_for_log("quarantined until");
     cluster.nodes[1].kill();
-    create_on(&cluster, 2, &[0, 2], 3);
+    create_with_ring(&cluster, 2, &[0, 2], OTHER_RING);
     let cause = format!("has rejoined through node {}, whose ring parameters are forged", member(&cluster, 1).id);
     let status = admin(&cluster, "status --json").run().json()["findings"].to_string();
     assert!(status.contains(&cause), "{status}");

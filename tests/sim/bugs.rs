@@ -144,11 +144,15 @@ pub enum SimBug {
     /// Violates I43 (a snapshot is one instant): a backup reuses an item by its hash although a committed transaction
     /// lists it.
     ReuseListedItems,
+    /// Violates I10 (failures never weaken quorums): the out nodes of two concurrent layouts merge as a set.
+    MergeOutNodes,
+    /// Violates I10 (failures never weaken quorums): an administrator's layout adds 1 to the number, as healing does.
+    NumberLayoutsAlike,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 54] = [
+    const HARNESS_BUGS: [Self; 56] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -203,6 +207,8 @@ impl SimBug {
         Self::ReadOneHolder,
         Self::DropAllIntents,
         Self::ReuseListedItems,
+        Self::MergeOutNodes,
+        Self::NumberLayoutsAlike,
     ];
 
     /// Returns all bugs that can be injected.

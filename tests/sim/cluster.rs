@@ -14,7 +14,7 @@ use quorate_protocol::replica::replica_config_key;
 use quorate_protocol::ring::{
     ClusterMetadata, Layout, Member, MemberRegistry, ReplicaConfig, RingParameters, Roster, Scatter,
 };
-use quorate_protocol::types::{ClusterId, Hlc, Instant, NodeId, WallTime};
+use quorate_protocol::types::{ClusterId, Hlc, Instant, NodeId, QuorumSize, WallTime};
 use quorate_protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Frame, Header, Kind, PutRequest, TableRecord};
@@ -30,6 +30,7 @@ use crate::checkers::snapshots::RegisterWrites;
 use crate::checkers::violation::{Checker, Violation};
 use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
+use crate::healing::Healing;
 use crate::input::{ShardInput, SimShardId};
 use crate::network::{ControlMessage, Delivery, LinkId, SimNetwork};
 use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
@@ -64,6 +65,7 @@ pub(crate) enum RunPhase {
     PowerLoss,
     Check,
     Probe,
+    Death,
     Done,
 }
 
@@ -77,6 +79,7 @@ pub(crate) struct SimCluster {
     /// The network address of each node. A clone has no entry.
     pub(crate) addresses: Vec<NodeAddress>,
     pub(crate) upgrade: Upgrade,
+    pub(crate) healing: Healing,
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
     pub(crate) register_requests: RegisterRequests,
@@ -157,6 +160,7 @@ impl SimCluster {
             addresses: (0..).zip(&nodes).map(|(at, node)| NodeAddress::new(at, &node.metadata)).collect(),
             nodes,
             upgrade: Upgrade::new(seed),
+            healing: Healing::default(),
             network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), wan, seed),
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),
@@ -356,7 +360,12 @@ impl SimCluster {
 
     /// Returns the number of copies that every acknowledged write must have: H14 (quorums fit the replica set).
     pub(crate) fn write_quorum(&self) -> usize {
-        self.replicas_min.min(usize::from(self.options.w))
+        QuorumSize::configured(self.options.w, self.options.n).of(self.replicas_min)
+    }
+
+    /// Returns the default W under the newest layout.
+    pub(crate) fn current_write_quorum(&self) -> usize {
+        QuorumSize::configured(self.options.w, self.options.n).of(self.layout().replica_set_size())
     }
 
     /// Returns the index in `nodes` for a duplicate process that runs on a copy of a node's disk. The duplicate comes
@@ -391,7 +400,7 @@ fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {
     let initial_nodes =
         Roster::new((0..options.initial_nodes).map(member).collect()).expect("a subset of a valid roster is valid");
     // Small clusters keep the disjoint replica sets that release 0.3 planned, on which pinned seeds depend.
-    let scatter = if options.initial_nodes <= 12 { Scatter::Narrow } else { Scatter::Wide };
+    let scatter = if options.initial_nodes <= 12 && !options.has_healing() { Scatter::Narrow } else { Scatter::Wide };
     let layout =
         Layout::initial_with(&initial_nodes, parameters, scatter).expect("the generated ring parameters are valid");
     let lww_table = TableRecord {

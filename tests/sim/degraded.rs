@@ -55,7 +55,7 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     let (item, record) = (&sim.oracle.items[item_idx], sim.nodes[at].disk.stored(partition, &key));
     let has_same = |node: &&SimNode| !node.is_degraded() && node.disk.stored_durably(partition, &key) == record;
     let others = owners(sim, item).filter(|node| node.view.me != sim.nodes[at].view.me).filter(has_same).count();
-    if others >= usize::from(sim.options.w) && pending_rebalance(sim).is_none() && try_degrade(sim, node_idx) {
+    if others >= sim.current_write_quorum() && pending_rebalance(sim).is_none() && try_degrade(sim, node_idx) {
         let row = DigestCodec::default().encode(partition, &ListedItem::absent(key.clone())).key;
         let rows = [key, row];
         for key in sim.disk_rng.pick(&[&rows[..1], &rows[1..], &rows[..]]) {
@@ -119,14 +119,14 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
 fn is_replicated(sim: &SimCluster, item: &ItemHistory) -> bool {
     let records = owners(sim, item).filter_map(|node| node.disk.stored(item.partition, item.key.as_bytes()));
     let copies: Vec<Siblings> = records.filter_map(|record| decode_verified(&item.address, record).ok()).collect();
-    let has_quorum = |dot: Dot| copies.iter().filter(|copy| copy.knows(dot)).count() >= usize::from(sim.options.w);
+    let has_quorum = |dot: Dot| copies.iter().filter(|copy| copy.knows(dot)).count() >= sim.current_write_quorum();
     let mut touched = copies.iter().flat_map(Siblings::versions).filter(|version| version.touch_count > 0);
     let has_touches = touched.all(|version| {
         let has_touch = |copy: &&Siblings| {
             copy.has_replaced(version.dot)
                 || copy.version(version.dot).is_some_and(|it| it.touch_rank() >= version.touch_rank())
         };
-        copies.iter().filter(has_touch).count() >= usize::from(sim.options.w)
+        copies.iter().filter(has_touch).count() >= sim.current_write_quorum()
     });
     has_touches && item.acked.iter().chain(item.required.iter()).all(|dot| has_quorum(dot) || item.is_forgotten(dot))
 }

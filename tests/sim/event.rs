@@ -42,6 +42,8 @@ pub(crate) enum SimEvent {
     PurgeTick,
     /// All nodes check their own addresses and look for members that have moved.
     AddressTick,
+    /// The deciders of healing poll the members.
+    HealingTick,
     /// The administrator takes the next step of an upgrade.
     UpgradeTick,
     /// A client session starts its next operation.
@@ -134,6 +136,7 @@ impl SimEvent {
             Self::Start { node } => (15, u64::from(*node), 0, &[]),
             Self::Stutter { node, .. } => (21, u64::from(*node), 0, &[]),
             Self::AddressTick => (23, 0, 0, &[]),
+            Self::HealingTick => (40, 0, 0, &[]),
             Self::UpgradeTick => (25, 0, 0, &[]),
             Self::PurgeTick => (20, 0, 0, &[]),
             Self::NextPhase => (16, 0, 0, &[]),

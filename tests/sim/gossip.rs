@@ -19,7 +19,7 @@
 //! Runs are short, so the detectors are faster than the server's by a random factor. `sim::detector` measures detection
 //! time and false positives.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -94,8 +94,13 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, generation: BootGenerat
     let mut membership = Membership::new(config, node.view.me, generation, roster, seed, now);
     let (roster_digest, layout_digest) = node.metadata.digests();
     membership.set_digests(roster_digest, layout_digest);
-    node.gossip =
-        Some(GossipState { membership, inbox: VecDeque::new(), timer: TurnTimer::default(), immediate_turns: 0 });
+    node.gossip = Some(GossipState {
+        membership,
+        down_since: BTreeMap::new(),
+        inbox: VecDeque::new(),
+        timer: TurnTimer::default(),
+        immediate_turns: 0,
+    });
     sim.schedule_gossip(node_idx, sim.now + 1);
     sim.stats.starts += 1;
 }
@@ -244,6 +249,12 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
 /// Notifies a node's shards whether a member is reachable after its state changed, as the server does.
 fn handle_state_change(sim: &mut SimCluster, node_idx: u16, node: NodeId, state: MemberState) {
     let peer = sim.index_of(node);
+    if let Some(gossip) = &mut sim.nodes[usize::from(node_idx)].gossip {
+        gossip.down_since.entry(node).or_insert(sim.now);
+        if state == MemberState::Alive {
+            gossip.down_since.remove(&node);
+        }
+    }
     let reachable = state != MemberState::Unreachable;
     if !reachable {
         sim.stats.unreachable_verdicts += 1;

@@ -68,6 +68,7 @@ mod epoch;
 mod event;
 mod event_queue;
 mod gossip;
+mod healing;
 mod input;
 mod links;
 mod lost_votes;

@@ -226,6 +226,9 @@ pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
         Some(format!("n{} receives from n{} {}", in_flight.to + 1, in_flight.from + 1, trace::format_frame(&frame)))
     });
     sim.record_coordinator(in_flight.to, &frame);
+    if frame.kind() == Some(Kind::PageReply) {
+        sim.healing.senders.insert(in_flight.from);
+    }
     let input = if in_flight.is_response {
         sim.nodes[usize::from(in_flight.to)].last_response_at = sim.now;
         ShardInput::Response { peer: in_flight.from, frame }

@@ -18,8 +18,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
-    addresses, bad_blocks, cloned_node, degraded, links, lost_votes, pauses, process, purge, recheck_script, sites,
-    upgrades,
+    addresses, bad_blocks, cloned_node, degraded, healing, links, lost_votes, pauses, process, purge, recheck_script,
+    sites, upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -59,6 +59,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
                 | Fault::DisableFeedLog
                 | Fault::ChangeShards
                 | Fault::LoseSite
+                | Fault::Outage
         ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -148,6 +149,8 @@ pub(crate) fn inject_fault(
         Fault::ShrinkCluster => admins.shrink_layout(sim, node_idx),
         Fault::AcceptLoss => admins.accept_loss(sim, node_idx),
         Fault::ChangeLayout => admins.change_layout(sim, node_idx),
+        Fault::ChangeReplicas => admins.change_replicas(sim, node_idx),
+        Fault::Outage => healing::start_outage(sim, admins, node_idx),
         Fault::ChangeTable => admins.change_table(sim, node_idx),
         Fault::ChangeAddress => addresses::change(sim, node_idx, duration_ns),
         Fault::RollBack => upgrades::roll_back(sim, node_idx, duration_ns),

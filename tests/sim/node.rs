@@ -37,6 +37,8 @@ pub(crate) struct SimShard {
 #[derive(Debug)]
 pub(crate) struct GossipState {
     pub(crate) membership: Membership,
+    /// The time since which each member has been suspect or unreachable.
+    pub(crate) down_since: BTreeMap<NodeId, u64>,
     pub(crate) inbox: VecDeque<GossipInput>,
     pub(crate) timer: TurnTimer,
     /// The number of consecutive times that the failure detector has asked to run again immediately. Used to detect a

@@ -14,7 +14,6 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 
 use crate::bugs::SimBug;
 use crate::chunk_files::{self, FileOptions};
-use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
 use crate::sites::options::{SiteOptions, SiteScenario};
 use crate::workload::backups::{self, options::BackupOptions};
@@ -23,6 +22,7 @@ use crate::workload::feed::{self, options::FeedOptions};
 use crate::workload::http::HttpOptions;
 use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
+use crate::{delayed_attempts, healing};
 
 /// User-supplied settings that override the simulation options derived from the seed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,6 +56,8 @@ pub struct Overrides {
     pub touches: bool,
     /// Whether the run has clients that take and read snapshots.
     pub snapshots: bool,
+    /// Whether every run heals, changes the replication factor, or both.
+    pub healing: bool,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
@@ -399,11 +401,15 @@ pub enum Fault {
     ChangeSiteLink,
     /// Records become unreadable on several nodes, for a while or for good. See `bad_blocks`.
     BadBlocks,
+    /// A node is down or cut off for seconds. Only runs with this fault heal.
+    Outage,
+    /// An administrator changes the replication factor.
+    ChangeReplicas,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 43] = [
+    pub const ALL: [Self; 45] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -447,6 +453,8 @@ impl Fault {
         Self::LoseSite,
         Self::ChangeSiteLink,
         Self::BadBlocks,
+        Self::Outage,
+        Self::ChangeReplicas,
     ];
 }
 
@@ -511,19 +519,25 @@ impl SimOptions {
     /// Derives the options of a run from `seed`, and applies `overrides`.
     #[must_use]
     pub fn generate(seed: u64, overrides: &Overrides) -> Self {
-        // Some workloads are added only to runs without overrides, and these two must not exclude them.
-        let others = Overrides { touches: false, snapshots: false, ..*overrides };
-        let mut options = Self::without_touches(seed, &others, backups::options::is_enabled(seed, overrides));
-        crate::workload::touches::adjust_options(&mut options, &Overrides { snapshots: false, ..*overrides });
+        // Some workloads are added only to runs without overrides, and these three must not exclude them.
+        let others = Overrides { touches: false, snapshots: false, healing: false, ..*overrides };
+        let mut options = Self::without_touches(seed, &others, overrides);
+        crate::workload::touches::adjust_options(
+            &mut options,
+            &Overrides { snapshots: false, healing: false, ..*overrides },
+        );
         options
     }
 
-    fn without_touches(seed: u64, overrides: &Overrides, has_backups: bool) -> Self {
+    fn without_touches(seed: u64, overrides: &Overrides, given: &Overrides) -> Self {
+        let has_backups = backups::options::is_enabled(seed, given);
+        let has_healing = healing::is_enabled(seed, given);
         let mut rng = SimRng::new(seed, "options");
         // Small clusters find most bugs. Large ones check that nothing relies on the cluster being small.
         let span = match has_backups {
             // If most nodes have all partitions, even pins without a hold are nearly always consistent.
             true => rng.pick(&[(3, 5), (6, 7), (6, 7), (6, 7), (8, 12)]),
+            false if has_healing => rng.pick(&[(4, 5), (5, 7), (5, 7), (8, 10)]),
             false => rng.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]),
         };
         let random_nodes = u16::try_from(rng.between(span.0, span.1)).expect("at most 50 nodes");
@@ -589,9 +603,7 @@ impl SimOptions {
         if !supports_objects || options.nemesis.clock_skew_ms_max > CLOCK_SKEW_MS_MAX_WITH_TTL {
             options.load.object_clients = 0;
         }
-        if let Some(operations) = overrides.operations {
-            options.load.operations = operations;
-        }
+        options.load.operations = overrides.operations.unwrap_or(options.load.operations);
         if let Some(faults) = overrides.faults {
             options.nemesis.kinds = faults.iter().collect();
             // Acknowledged writes survive a cluster-wide power loss only with `sync` durability.
@@ -599,6 +611,10 @@ impl SimOptions {
                 options.durability = Durability::Sync;
             }
         }
+        if has_healing {
+            healing::add_faults(&mut options);
+        }
+        healing::adjust_options(&mut options);
         if !overrides.models {
             registers::options::adjust_options(&mut options, overrides);
         }
@@ -613,8 +629,8 @@ impl SimOptions {
         // If the layout can change, some nodes may start without partitions.
         let mut joiner_rng = SimRng::new(seed, "newcomers");
         if options.has_rebalancing() && joiner_rng.chance(500_000) {
-            options.initial_nodes =
-                u16::try_from(joiner_rng.between(n.into(), nodes.into())).expect("at most the number of nodes");
+            options.initial_nodes = u16::try_from(joiner_rng.between(n.max(options.n).into(), nodes.into()))
+                .expect("at most the number of nodes");
         }
         crate::sites::options::adjust_options(&mut options, overrides);
         crate::pauses::adjust_options(&mut options, overrides);
@@ -691,10 +707,20 @@ impl SimOptions {
     /// Returns whether partitions can move between nodes during the run.
     #[must_use]
     pub fn has_rebalancing(&self) -> bool {
-        self.nemesis
-            .kinds
-            .iter()
-            .any(|kind| matches!(kind, Fault::ChangeLayout | Fault::ShrinkCluster | Fault::AcceptLoss))
+        self.nemesis.kinds.iter().any(|kind| {
+            matches!(
+                kind,
+                Fault::ChangeLayout | Fault::ShrinkCluster | Fault::AcceptLoss | Fault::Outage | Fault::ChangeReplicas
+            )
+        })
+    }
+
+    pub(crate) fn has_healing(&self) -> bool {
+        self.nemesis.kinds.contains(&Fault::Outage)
+    }
+
+    pub(crate) fn changes_replicas(&self) -> bool {
+        self.nemesis.kinds.contains(&Fault::ChangeReplicas)
     }
 
     /// Returns whether the conflict policies of tables can change during the run.
@@ -883,7 +909,9 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::ChangeShards
         | Fault::LoseSite
         | Fault::ChangeSiteLink
-        | Fault::BadBlocks => false,
+        | Fault::BadBlocks
+        | Fault::Outage
+        | Fault::ChangeReplicas => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

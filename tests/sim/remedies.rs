@@ -39,7 +39,7 @@ pub(crate) fn follow(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
         sets.extend(moving.iter().map(|owners| (*partition, owners.clone())));
     }
     let stopping = node_id(node_idx);
-    let quorum = sim.options.r.max(sim.options.w);
+    let quorum = usize::from(sim.options.r.max(sim.options.w));
     let is_allowed = sets.iter().all(|(partition, owners)| {
         let state_of = |node| match &reports[index_of(node)] {
             Some(report) if sim.nodes[index_of(node)].disk.has_partition(*partition) => report.state_of(*partition),

@@ -16,8 +16,14 @@ pub struct SimStats {
     pub events: u64,
     /// The number of process starts.
     pub starts: u64,
-    /// The number of layouts that administrators created.
+    /// The number of layouts that were committed.
     pub layouts: u64,
+    /// The number of those that healing committed.
+    pub automatic_layouts: u64,
+    /// The number of those that changed the replication factor.
+    pub replica_changes: u64,
+    /// The number of nodes that died for good, and whose copies were rebuilt.
+    pub healed_deaths: u64,
     /// The number of changes to table settings.
     pub tables: u64,
     /// The number of data frames sent between nodes.
@@ -307,6 +313,9 @@ impl SimStats {
         self.events += run.events;
         self.starts += run.starts;
         self.layouts += run.layouts;
+        self.automatic_layouts += run.automatic_layouts;
+        self.replica_changes += run.replica_changes;
+        self.healed_deaths += run.healed_deaths;
         self.tables += run.tables;
         self.frames += run.frames;
         self.bytes += run.bytes;
@@ -423,6 +432,7 @@ impl RunReport {
             chunk_files,
             touches,
             snapshots,
+            healing,
             no_excuses,
             bug,
             control,
@@ -444,6 +454,7 @@ impl RunReport {
             (chunk_files, " --chunk-files"),
             (touches, " --touches"),
             (snapshots, " --snapshots"),
+            (healing, " --healing"),
             (no_excuses, " --no-excuses"),
             (control, " --control"),
             (no_faults, " --no-faults"),

@@ -8,6 +8,7 @@
 //!   PowerLoss  all nodes lose power and restart (only some seeds, with `sync` durability)
 //!   Check      every item is read through several nodes, then the disks are inspected
 //!   Probe      a minority is impaired, and the majority must serve every kind of request (only some seeds)
+//!   Death      instead of that, a node dies for good and must be healed (only seeds that heal)
 //! ```
 
 use quorate_protocol::version::JoinBug;
@@ -34,7 +35,7 @@ use crate::workload::ordered::OrderedScanner;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
-use crate::{addresses, gossip, links, nemesis, process, purge, upgrades};
+use crate::{addresses, gossip, healing, links, nemesis, process, purge, upgrades};
 
 /// The maximum duration of the simulated client workload. A run with a slow network or long process pauses can reach
 /// this limit.
@@ -115,6 +116,9 @@ impl Simulation {
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
         if self.sim.options.has_address_changes() {
             self.sim.events.push(100 * MS, SimEvent::AddressTick);
+        }
+        if self.sim.options.has_healing() {
+            self.sim.events.push(100 * MS, SimEvent::HealingTick);
         }
         while self.sim.violation.is_none() && self.sim.phase != RunPhase::Done && self.step() {}
         if self.sim.violation.is_none() {
@@ -214,6 +218,7 @@ impl Simulation {
             }
             SimEvent::Metadata { node, metadata, .. } => layout_changes::receive_metadata(sim, node, &metadata),
             SimEvent::AddressTick => addresses::tick(sim),
+            SimEvent::HealingTick => healing::tick(sim, &mut self.admins),
             SimEvent::UpgradeTick => upgrades::tick(sim),
             // A new epoch repeats the pre-reads in flight. Real epochs are too long for that to affect a percentile.
             SimEvent::PurgeTick if self.site_script.is_timing_requests(sim) => {
@@ -341,8 +346,19 @@ impl Simulation {
             RunPhase::Check if is_audited(sim) && !self.object_workload.is_auditing() && !is_busy => {
                 sim.phase = RunPhase::Probe;
                 disk_state::check_acked_writes(sim);
-                self.probes.start(sim);
+                if sim.options.has_healing() {
+                    healing::kill_owner(sim);
+                } else {
+                    self.probes.start(sim);
+                }
                 0
+            }
+            RunPhase::Death => {
+                if healing::is_settled(sim) {
+                    disk_state::check_acked_writes(sim);
+                    sim.phase = RunPhase::Done;
+                }
+                200 * MS
             }
             RunPhase::Probe if self.probes.is_done() => {
                 sim.phase = RunPhase::Done;

@@ -14,12 +14,14 @@
 //! move, and everything else is in one cluster metadata record. With a tenth of the nodes, each has ten times the
 //! partitions and sends ten times as much. Traffic is similarly high when half of all replicas move.
 
-use quorate_protocol::ring::{LayoutNode, MemberRegistry};
+use quorate_protocol::ring::{Layout, LayoutNode, MemberRegistry};
+use quorate_protocol::types::NodeId;
 
 use crate::checkers::convergence;
+use crate::event::SimEvent;
 use crate::options::{Fault, Overrides, SimOptions};
-use crate::process;
 use crate::run::Simulation;
+use crate::{healing, process};
 
 const SECOND: u64 = 1_000_000_000;
 /// The time for all nodes to connect to each other and complete one round of anti-entropy.
@@ -52,16 +54,7 @@ pub struct GrowthCost {
 /// Panics if the rebalance takes more than two virtual hours or a checker reports a violation.
 #[must_use]
 pub fn measure_growth(from: u16, to: u16, partitions: u32) -> GrowthCost {
-    let overrides = Overrides { nodes: Some(to), operations: Some(0), no_faults: true, ..Overrides::default() };
-    let mut options = SimOptions::generate(1, &overrides);
-    (options.initial_nodes, options.partitions, options.shards) = (from, partitions, vec![1; usize::from(to)]);
-    (options.n, options.r, options.w) = (3, 2, 2);
-    // This only enables rebalancing. The nemesis is never scheduled.
-    options.nemesis.kinds = vec![Fault::ChangeLayout];
-    let mut run = Simulation::new(options);
-    (0..to).for_each(|node_idx| process::start(&mut run.sim, node_idx));
-    while run.sim.now < WARMUP && run.step() {}
-
+    let mut run = start_cluster(from, to, partitions, Fault::ChangeLayout);
     let before = run.sim.nodes[0].metadata.clone();
     let layout_nodes = before.registry().members().map(|member| LayoutNode {
         node: member.id,
@@ -110,4 +103,61 @@ pub fn measure_growth(from: u16, to: u16, partitions: u32) -> GrowthCost {
         gossip_bytes: per_node_rate(run.sim.stats.datagram_bytes - stats_before.datagram_bytes),
         seconds,
     }
+}
+
+/// The measured cost of healing one dead node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HealingCost {
+    /// The number of copies that the node had.
+    pub missing: usize,
+    /// The number of copies that moved.
+    pub moved: usize,
+    /// The number of nodes that sent them.
+    pub senders: usize,
+    /// The number of automatic layouts.
+    pub layouts: u64,
+}
+
+/// Kills `deaths` nodes of a fault-free cluster, each once the previous one is healed, and returns the costs.
+///
+/// # Panics
+/// Panics if a checker reports a violation.
+#[must_use]
+pub fn measure_healing(nodes: u16, partitions: u32, deaths: usize) -> Vec<HealingCost> {
+    let mut run = start_cluster(nodes, nodes, partitions, Fault::Outage);
+    run.sim.events.push(run.sim.now, SimEvent::HealingTick);
+    let measure = |_| {
+        let before = run.sim.layout().clone();
+        let layouts = run.sim.stats.automatic_layouts;
+        healing::kill_owner(&mut run.sim);
+        while !healing::is_settled(&mut run.sim) {
+            let until = run.sim.now + 4 * SECOND;
+            while run.sim.now < until && run.step() {}
+            assert!(run.sim.violation.is_none(), "{:?}", run.sim.violation);
+        }
+        let after = run.sim.layout();
+        let only_in =
+            |a: &Layout, b: &Layout, node: &NodeId| a.owned_by(*node).filter(|it| !b.is_owner(*it, *node)).count();
+        HealingCost {
+            missing: after.healing().out.keys().map(|node| only_in(&before, after, node)).sum(),
+            moved: after.nodes().iter().map(|node| only_in(after, &before, node)).sum(),
+            senders: run.sim.healing.senders.len(),
+            layouts: run.sim.stats.automatic_layouts - layouts,
+        }
+    };
+    (0..deaths).map(measure).collect()
+}
+
+/// Starts `to` nodes, of which `from` own partitions.
+fn start_cluster(from: u16, to: u16, partitions: u32, fault: Fault) -> Simulation {
+    let overrides = Overrides { nodes: Some(to), operations: Some(0), no_faults: true, ..Overrides::default() };
+    let mut options = SimOptions::generate(1, &overrides);
+    (options.initial_nodes, options.partitions, options.shards) = (from, partitions, vec![1; usize::from(to)]);
+    (options.n, options.r, options.w) = (3, 2, 2);
+    // This only enables rebalancing. The nemesis is never scheduled.
+    options.nemesis.kinds = vec![fault];
+    let mut run = Simulation::new(options);
+    (0..to).for_each(|node_idx| process::start(&mut run.sim, node_idx));
+    while run.sim.now < WARMUP && run.step() {}
+    run
 }

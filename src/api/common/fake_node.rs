@@ -20,7 +20,7 @@ use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::replica::{ScanOrder, stripe_position};
 use quorate_protocol::ring::{KeyHash, LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
-    ActorId, Address, ClusterId, Consistency, Expiry, Hlc, Instant, NodeId, Quorum, Strictness, WallTime,
+    ActorId, Address, ClusterId, Consistency, Expiry, Hlc, Instant, NodeId, Strictness, WallTime,
 };
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
@@ -298,7 +298,6 @@ impl FakeBackend {
         };
         let mut state = self.state.lock().unwrap();
         let bad = |text: String| Failure::new(FailureCode::BadInput, text);
-        let or = |recorded: u8| if recorded == 0 { 2 } else { recorded };
         let mut out = Vec::new();
         let reply = match kind {
             Kind::Get => {
@@ -310,7 +309,7 @@ impl FakeBackend {
                     timeout,
                 };
                 state.requests.push(recorded);
-                Quorum::new(3, or(request.consistency.required), 2).map_err(|error| bad(error.to_string()))?;
+                check_quorum("read quorum r", request.consistency.required)?;
                 let item = state.items.get(&request.address).cloned().unwrap_or_default();
                 let visible = item.visible(wall_clock());
                 let token = visible.context.to_token(&request.address, &view.token_keys);
@@ -419,8 +418,7 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
     let Consistency { required: quorum, strictness } = request.consistency;
     let mode = Some(request.mode);
     state.requests.push(RecordedRequest { quorum, strictness, mode, timeout });
-    let w = if quorum == 0 { 2 } else { quorum };
-    Quorum::new(3, 2, w).map_err(|error| bad(error.to_string()))?;
+    let w = check_quorum("write quorum w", quorum)?;
     let tombstone = request.mode.is_delete();
     assert_eq!(request.checksum, checksum(&request.address, request.write_id, tombstone, &request.value));
     state.minted += 1;
@@ -582,4 +580,13 @@ pub fn sign_v4(secret: &str, scope: &str, message: &str) -> String {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
     };
     to_hex(&scope.split('/').chain([message]).fold(format!("AWS4{secret}").into_bytes(), sign))
+}
+
+/// Returns the number of replicas that a request needs among three.
+fn check_quorum(name: &str, required: u8) -> Result<u8, Failure> {
+    match required {
+        0 | Consistency::MAJORITY | Consistency::OVERLAPPING => Ok(2),
+        1..=3 => Ok(required),
+        _ => Err(Failure::new(FailureCode::BadInput, format!("{name} = {required} is out of range; use 1 to n = 3"))),
+    }
 }

@@ -14,7 +14,7 @@ use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, Wr
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Instant, TableName, WallTime};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, LogStart, PutReply, PutRequest,
@@ -192,9 +192,9 @@ impl ItemStore for NodeItemStore {
         }
     }
 
-    fn replicas(&self) -> u8 {
+    fn majority(&self) -> u8 {
         // Without a cluster every request fails anyway.
-        self.shards.backend.view().map_or(1, |view| view.layout.parameters().replicas)
+        self.shards.backend.view().map_or(1, |view| view.formats.enabled().majority(view.replicas()))
     }
 
     fn now(&self) -> WallTime {
@@ -231,8 +231,9 @@ impl FeedStore for NodeItemStore {
         Ok(FeedCluster {
             id: view.cluster,
             members: view.roster.members().iter().map(|member| member.id).collect(),
-            read_quorum: overlapping_read_quorum(
-                view.layout.parameters().replicas,
+            replicas: view.replicas(),
+            read_quorum: view.formats.enabled().overlapping_read_quorum(
+                view.replicas(),
                 view.read_quorum,
                 view.write_quorum,
             ),

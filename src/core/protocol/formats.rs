@@ -18,6 +18,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::replica::overlapping_read_quorum;
+use crate::types::Consistency;
 use crate::wire::{Failure, FailureCode};
 
 /// The formats of one minor release, including those of all earlier ones.
@@ -63,6 +65,19 @@ impl FormatLevel {
     #[must_use]
     pub const fn of_protocol(version: u8) -> Self {
         if version >= Self::LATEST.protocol_version() { Self::LATEST } else { Self::OLDEST }
+    }
+
+    /// Returns the quorum of a request that needs a majority of `n` replicas. Only a level at which N can change leaves
+    /// that to the coordinator.
+    #[must_use]
+    pub fn majority(self, n: u8) -> u8 {
+        if self >= Self::V3 { Consistency::MAJORITY } else { n / 2 + 1 }
+    }
+
+    /// Returns the quorum of a request that needs the [`overlapping_read_quorum`], like [`Self::majority`].
+    #[must_use]
+    pub fn overlapping_read_quorum(self, n: u8, r: u8, w: u8) -> u8 {
+        if self >= Self::V3 { Consistency::OVERLAPPING } else { overlapping_read_quorum(n, r, w) }
     }
 
     /// Checks that a node whose highest level is `supported` can be a member of a cluster at this level.

@@ -31,7 +31,14 @@ const BACKUP_INTERVAL_DEFAULT_MS: u64 = 15 * 60_000;
 /// The range of `backup_interval`. The schedule is checked once a minute, and a repository is retired after two weeks.
 const BACKUP_INTERVAL_MS: RangeInclusive<u64> = 60_000..=7 * 86_400_000;
 
-/// The name of a cluster setting. A higher value is never less safe for the data in the cluster.
+const HEAL_AFTER_DEFAULT_MS: u64 = 15 * 60_000;
+/// The range of `heal_after`. The failure detector needs a few seconds.
+const HEAL_AFTER_MS: RangeInclusive<u64> = 5_000..=30 * 86_400_000;
+
+/// The stored value of a setting's [keyword](Setting::keyword), since format level 3.
+pub const KEYWORD: u64 = 0;
+
+/// The name of a cluster setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Setting {
@@ -49,6 +56,8 @@ pub enum Setting {
     ImplicitTables,
     /// The time between two scheduled backups, in milliseconds.
     BackupInterval,
+    /// The time for which a node must be down before its copies are rebuilt, in milliseconds.
+    HealAfter,
 }
 
 /// The values of some settings, each in the unit of its [`Setting`].
@@ -66,6 +75,9 @@ pub enum SettingError {
     /// A quorum exceeds the replication factor.
     #[error("{0} cannot exceed the replication factor, which is {1}")]
     AboveReplicas(Setting, u8),
+    /// A default quorum is a number, which would mean something else under another replication factor.
+    #[error("cannot change the replication factor while {0} is {1}; first run `quorate cluster set {0}=majority`")]
+    FixedQuorum(Setting, u64),
     /// The change has a consequence that the administrator has not allowed.
     #[error("{reason}; pass --{consequence} to accept that")]
     NotAllowed {
@@ -92,7 +104,7 @@ pub struct UnstoredSetting {
 
 impl Setting {
     /// All settings.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::ReadQuorum,
         Self::WriteQuorum,
         Self::ValueBytesMax,
@@ -100,6 +112,7 @@ impl Setting {
         Self::TableQuorum,
         Self::ImplicitTables,
         Self::BackupInterval,
+        Self::HealAfter,
     ];
 
     /// Returns the name in commands and configuration files.
@@ -113,6 +126,7 @@ impl Setting {
             Self::TableQuorum => "table_quorum",
             Self::ImplicitTables => "implicit_tables",
             Self::BackupInterval => "backup_interval",
+            Self::HealAfter => "heal_after",
         }
     }
 
@@ -121,7 +135,7 @@ impl Setting {
     pub const fn level(self) -> FormatLevel {
         match self {
             Self::ReadQuorum | Self::WriteQuorum | Self::ValueBytesMax | Self::PurgeAfter => FormatLevel::V2,
-            Self::TableQuorum | Self::ImplicitTables | Self::BackupInterval => FormatLevel::V3,
+            Self::TableQuorum | Self::ImplicitTables | Self::BackupInterval | Self::HealAfter => FormatLevel::V3,
         }
     }
 
@@ -138,11 +152,27 @@ impl Setting {
             Self::ReadQuorum | Self::WriteQuorum | Self::TableQuorum => Some(Consequence::StaleReads),
             Self::ValueBytesMax => Some(Consequence::OversizedValues),
             Self::PurgeAfter => Some(Consequence::RepeatedWrites),
-            Self::ImplicitTables | Self::BackupInterval => None,
+            Self::ImplicitTables | Self::BackupInterval | Self::HealAfter => None,
         }
     }
 
-    /// Returns `value` if it is valid in some cluster.
+    /// Returns the word that the setting accepts in place of a number, if any.
+    #[must_use]
+    pub const fn keyword(self) -> Option<&'static str> {
+        match self {
+            Self::ReadQuorum | Self::WriteQuorum => Some("majority"),
+            Self::HealAfter => Some("never"),
+            _ => None,
+        }
+    }
+
+    /// Returns the format level that a cluster needs to store `value`.
+    #[must_use]
+    pub const fn level_of(self, value: u64) -> FormatLevel {
+        if value == KEYWORD { FormatLevel::V3 } else { self.level() }
+    }
+
+    /// Returns `value` if it is a number that is valid in some cluster.
     pub fn validate(self, value: u64) -> Result<u64, SettingError> {
         if self.range().contains(&value) { Ok(value) } else { Err(SettingError::Range(self)) }
     }
@@ -150,10 +180,13 @@ impl Setting {
     /// Formats a value exactly, as `quorate cluster set` accepts it.
     #[must_use]
     pub fn format(self, value: u64) -> String {
+        if let (KEYWORD, Some(keyword)) = (value, self.keyword()) {
+            return keyword.to_owned();
+        }
         let units: &[(u64, &str)] = match self {
             Self::ReadQuorum | Self::WriteQuorum => &[],
             Self::ValueBytesMax => &[(1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")],
-            Self::PurgeAfter | Self::BackupInterval => {
+            Self::PurgeAfter | Self::BackupInterval | Self::HealAfter => {
                 &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")]
             }
             Self::TableQuorum => return if value == 0 { "sloppy" } else { "strict" }.to_owned(),
@@ -171,12 +204,19 @@ impl Setting {
             Self::ValueBytesMax => VALUE_BYTES_MAX_DEFAULT as u64,
             Self::PurgeAfter => PURGE_AFTER_DEFAULT_MS,
             Self::BackupInterval => BACKUP_INTERVAL_DEFAULT_MS,
+            Self::HealAfter => HEAL_AFTER_DEFAULT_MS,
             Self::TableQuorum | Self::ImplicitTables => 0,
         }
     }
 
-    fn capped(self, value: u64, replicas: u8) -> u64 {
-        if self.is_quorum() { value.min(replicas.into()) } else { value }
+    /// Returns the meaning of a stored value in a cluster with this replication factor.
+    #[must_use]
+    pub fn resolve(self, value: u64, replicas: u8) -> u64 {
+        match value {
+            _ if !self.is_quorum() => value,
+            KEYWORD => self.default_value(replicas),
+            _ => value.min(replicas.into()),
+        }
     }
 
     const fn range(self) -> RangeInclusive<u64> {
@@ -185,6 +225,7 @@ impl Setting {
             Self::ValueBytesMax => 1..=VALUE_BYTES_MAX as u64,
             Self::PurgeAfter => PURGE_AFTER_MS,
             Self::BackupInterval => BACKUP_INTERVAL_MS,
+            Self::HealAfter => HEAL_AFTER_MS,
             Self::TableQuorum | Self::ImplicitTables => 0..=1,
         }
     }
@@ -241,7 +282,9 @@ impl TryFrom<BTreeMap<Setting, SettingEntry>> for ClusterSettings {
     type Error = SettingError;
 
     fn try_from(entries: BTreeMap<Setting, SettingEntry>) -> Result<Self, SettingError> {
-        entries.iter().try_for_each(|(setting, entry)| setting.validate(entry.value).map(drop))?;
+        let mut numbers =
+            entries.iter().filter(|(setting, entry)| entry.value != KEYWORD || setting.keyword().is_none());
+        numbers.try_for_each(|(setting, entry)| setting.validate(entry.value).map(drop))?;
         Ok(Self(entries))
     }
 }
@@ -254,6 +297,25 @@ impl ClusterSettings {
             (*setting, SettingEntry { stamp, value: *value })
         });
         entries.collect::<BTreeMap<_, _>>().try_into()
+    }
+
+    /// Returns the change that lets both default quorums follow a change of the replication factor from `replicas`.
+    ///
+    /// Fails unless they are majorities. It also stores a default, or a node whose configuration still has the old
+    /// majority would no longer start.
+    pub fn majority_quorums(&self, replicas: u8) -> Result<Self, SettingError> {
+        let mut values = SettingValues::new();
+        for setting in [Setting::ReadQuorum, Setting::WriteQuorum] {
+            match self.0.get(&setting).map(|entry| entry.value) {
+                Some(KEYWORD) => {}
+                Some(value) if value != setting.default_value(replicas) => {
+                    return Err(SettingError::FixedQuorum(setting, value));
+                }
+                _ => drop(values.insert(setting, KEYWORD)),
+            }
+        }
+        // The earliest timestamp lets any `cluster set` win.
+        self.change(&values, WallTime::default())
     }
 
     /// Merges two copies.
@@ -275,7 +337,7 @@ impl ClusterSettings {
     /// Returns the entries that the formats of `level` can hold.
     pub(crate) fn at(&self, level: FormatLevel) -> Self {
         let mut entries = self.0.clone();
-        entries.retain(|setting, _| setting.level() <= level);
+        entries.retain(|setting, entry| setting.level_of(entry.value) <= level);
         Self(entries)
     }
 
@@ -294,10 +356,15 @@ impl ClusterSettings {
     /// Returns the value of every setting in a cluster with this replication factor.
     #[must_use]
     pub fn effective(&self, replicas: u8) -> EffectiveSettings {
-        let mut effective =
-            EffectiveSettings { replicas, values: [0; _], tables: TableDefaults::default(), backup_interval: None };
+        let mut effective = EffectiveSettings {
+            replicas,
+            values: [0; _],
+            tables: TableDefaults::default(),
+            backup_interval: None,
+            heal_after: None,
+        };
         for setting in Setting::ALL {
-            let stored = self.0.get(&setting).map(|entry| setting.capped(entry.value, replicas));
+            let stored = self.0.get(&setting).map(|entry| setting.resolve(entry.value, replicas));
             effective.set(setting, stored.unwrap_or_else(|| setting.default_value(replicas)));
         }
         effective
@@ -307,7 +374,7 @@ impl ClusterSettings {
     /// unless the cluster had stored one.
     pub fn check_configured(&self, replicas: u8, configured: &SettingValues) -> Result<(), UnstoredSetting> {
         for (&setting, &value) in configured {
-            let configured = setting.capped(value, replicas);
+            let configured = setting.resolve(value, replicas);
             let default = setting.default_value(replicas);
             if configured != default && !self.0.contains_key(&setting) {
                 return Err(UnstoredSetting { setting, configured, default });
@@ -355,6 +422,8 @@ pub struct EffectiveSettings {
     /// `None` in the report of a node of release 0.3.
     #[serde(skip)]
     pub(crate) backup_interval: Option<u64>,
+    #[serde(skip)]
+    pub(crate) heal_after: Option<u64>,
 }
 
 impl EffectiveSettings {
@@ -365,6 +434,7 @@ impl EffectiveSettings {
             Setting::TableQuorum => self.tables.is_strict.into(),
             Setting::ImplicitTables => self.tables.requires_create.into(),
             Setting::BackupInterval => self.backup_interval.unwrap_or(BACKUP_INTERVAL_DEFAULT_MS),
+            Setting::HealAfter => self.heal_after.unwrap_or(HEAL_AFTER_DEFAULT_MS),
             _ => self.values[setting as usize],
         }
     }
@@ -374,8 +444,15 @@ impl EffectiveSettings {
             Setting::TableQuorum => self.tables.is_strict = value != 0,
             Setting::ImplicitTables => self.tables.requires_create = value != 0,
             Setting::BackupInterval => self.backup_interval = Some(value),
+            Setting::HealAfter => self.heal_after = Some(value),
             _ => self.values[setting as usize] = value,
         }
+    }
+
+    /// Returns the replication factor to which the quorums refer.
+    #[must_use]
+    pub const fn replicas(&self) -> u8 {
+        self.replicas
     }
 
     /// Returns the default R.
@@ -408,6 +485,13 @@ impl EffectiveSettings {
         Duration::from_millis(self.get(Setting::BackupInterval))
     }
 
+    /// Returns the time for which a node must be down before its copies are rebuilt, or `None` for never.
+    #[must_use]
+    pub fn heal_after(&self) -> Option<Duration> {
+        let millis = self.get(Setting::HealAfter);
+        (millis != KEYWORD).then(|| Duration::from_millis(millis))
+    }
+
     /// Checks that every read quorum overlaps every write quorum.
     pub fn check_overlap(&self) -> Result<(), SettingError> {
         let r = self.read_quorum();
@@ -430,12 +514,12 @@ impl EffectiveSettings {
             if setting.is_quorum() && *value > self.replicas.into() {
                 return Err(SettingError::AboveReplicas(*setting, self.replicas));
             }
-            next.set(*setting, *value);
+            next.set(*setting, setting.resolve(*value, self.replicas));
         }
         if values.keys().any(|setting| setting.is_quorum()) && !allowed.contains(&Consequence::StaleReads) {
             next.check_overlap()?;
         }
-        let mut consequences = values.iter().filter_map(|(setting, value)| self.consequence(*setting, *value));
+        let mut consequences = values.keys().filter_map(|setting| self.consequence(*setting, next.get(*setting)));
         match consequences.find(|(consequence, _)| !allowed.contains(consequence)) {
             Some((consequence, reason)) => Err(SettingError::NotAllowed { consequence, reason }),
             None => Ok(()),
@@ -460,7 +544,7 @@ impl EffectiveSettings {
                 self.get(setting),
                 "reads of the tables without a quorum of their own can return old or deleted values",
             ),
-            Setting::ImplicitTables | Setting::BackupInterval => return None,
+            Setting::ImplicitTables | Setting::BackupInterval | Setting::HealAfter => return None,
         };
         let consequence = setting.consequence()?;
         let reason = || format!("{setting} {} is below {}: {effect}", setting.format(value), setting.format(least));
@@ -518,7 +602,7 @@ mod tests {
         let settings = stored(&[(ReadQuorum, 4), (WriteQuorum, 7)], 1).effective(5);
         assert_eq!(
             Setting::ALL.map(|setting| settings.get(setting)),
-            [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS, 0, 0, 900_000]
+            [4, 5, 1 << 20, PURGE_AFTER_DEFAULT_MS, 0, 0, 900_000, 900_000]
         );
     }
 
@@ -529,6 +613,16 @@ mod tests {
         assert_eq!(settings.check_configured(1, &[(WriteQuorum, 2)].into()), Ok(()), "a quorum is at most N");
         let error = settings.check_configured(3, &[(PurgeAfter, 7_200_000)].into()).unwrap_err().to_string();
         assert!(error.contains("but 1h in the cluster") && error.contains("purge_after=2h"), "{error}");
+    }
+
+    #[test]
+    fn only_majorities_follow_a_change_of_the_replication_factor() {
+        let before = stored(&[(ReadQuorum, 2)], 900);
+        let after = before.majority_quorums(3).unwrap().join(before);
+        assert_eq!(after.effective(5), defaults(5));
+        assert_eq!(after.check_configured(5, &[(WriteQuorum, 2)].into()), Ok(()));
+        assert!(after.at(FormatLevel::V2).is_empty(), "release 0.3 cannot decode the keyword");
+        assert_eq!(stored(&[(WriteQuorum, 3)], 1).majority_quorums(3), Err(SettingError::FixedQuorum(WriteQuorum, 3)));
     }
 
     #[test]
@@ -564,7 +658,7 @@ mod tests {
 
     #[test]
     fn value_out_of_range_is_not_decoded() {
-        for (setting, value) in [(ReadQuorum, 0), (WriteQuorum, 8), (ValueBytesMax, 9 << 20), (PurgeAfter, 999)] {
+        for (setting, value) in [(PurgeAfter, 0), (WriteQuorum, 8), (ValueBytesMax, 9 << 20), (PurgeAfter, 999)] {
             let record = encode_control(&BTreeMap::from([(setting, SettingEntry { stamp: Hlc::ZERO, value })]));
             assert!(decode_control::<ClusterSettings>(&record, "settings").is_err(), "{setting}");
         }

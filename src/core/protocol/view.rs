@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use crate::formats::ClusterFormats;
+use crate::replica::{overlapping_read_quorum, scan_quorum};
 use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, Roster, TableSettings, Tables};
 use crate::settings::{EffectiveSettings, TableDefaults};
 use crate::types::limits::VALUE_BYTES_MAX_DEFAULT;
-use crate::types::{ClusterId, Expiry, NodeId, Strictness, TableName, WallTime};
+use crate::types::{ClusterId, Expiry, NodeId, QuorumSize, Strictness, TableName, WallTime};
 use crate::version::{ConflictPolicy, TokenKeys};
 use crate::wire::{ClusterSpec, Failure, FailureCode, ViewReply};
 
@@ -90,7 +91,7 @@ impl View {
     /// layout. `quorums` holds the default R and W.
     #[must_use]
     pub fn from_layout(me: NodeId, spec: &ClusterSpec, layout: Layout, quorums: (u8, u8)) -> Self {
-        let n = spec.parameters.replicas;
+        let n = layout.parameters().replicas;
         let initial_tables = Tables::initial(spec.tables.iter().map(|table| (table.name.clone(), table.policy)));
         let view = Self {
             me,
@@ -152,6 +153,25 @@ impl View {
             table_defaults: settings.tables,
             ..self
         }
+    }
+
+    /// Returns the replication factor N of the newest layout. A partition that is moving can have sets of other sizes.
+    #[must_use]
+    pub const fn replicas(&self) -> u8 {
+        self.layout.parameters().replicas
+    }
+
+    /// Returns the [`scan_quorum`] of the default quorums.
+    #[must_use]
+    pub fn scan_quorum(&self) -> QuorumSize {
+        QuorumSize::configured(scan_quorum(self.replicas(), self.read_quorum, self.write_quorum), self.replicas())
+    }
+
+    /// Returns the [`overlapping_read_quorum`] of the default quorums.
+    #[must_use]
+    pub fn overlapping_read_quorum(&self) -> QuorumSize {
+        let n = self.replicas();
+        QuorumSize::configured(overlapping_read_quorum(n, self.read_quorum, self.write_quorum), n)
     }
 
     /// Returns whether the layout requires this node to hand over its data and leave the cluster.

@@ -213,8 +213,7 @@ impl Rebalancer {
         self.moves.entry(partition).or_insert_with(|| {
             let (env, view) = (cx.env(), &cx.env().view);
             let has_copy = cx.local().has_partition(partition);
-            let quorum = view.layout.parameters().replicas / 2 + 1;
-            let mut ownership = Ownership::new(view.me, quorum, env.replica_config(partition).clone(), has_copy);
+            let mut ownership = Ownership::new(view.me, env.replica_config(partition).clone(), has_copy);
             ownership.handle_layout(ReplicaSet::of(&view.layout, partition));
             let (requesters, responded) = (Vec::new(), BTreeSet::new());
             MoveState {
@@ -351,7 +350,9 @@ impl Rebalancer {
         }
         self.wake_at = None;
         let now = cx.now().instant;
-        let absent = self.down_since.iter().filter(|(_, since)| now.since(**since) >= cx.env().config.absent_after);
+        let absent = self.down_since.iter().filter(|(node, since)| {
+            now.since(**since) >= cx.env().config.absent_after || cx.env().view.layout.is_out(**node)
+        });
         self.absent = absent.map(|(node, _)| *node).collect();
         self.stale_peers.retain(|_, stale| stale.attempts < RESENDS_MAX);
         let mut recipients = Vec::new();
@@ -383,12 +384,13 @@ impl Rebalancer {
     /// Returns whether this node must query other members for the owners of `partition`.
     ///
     /// That is the case if its configuration is unknown, or if the partition may have moved and a former owner was
-    /// removed. That owner may have been the only node that would have announced the move.
+    /// removed or is out. That owner may have been the only node that would have announced the move, and a fallback
+    /// would keep its hints for it.
     fn needs_config(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
         let (config, view) = (cx.env().replica_config(partition), &cx.env().view);
-        let is_removed = |node: &NodeId| view.registry.removal(*node).is_some();
+        let is_gone = |node: &NodeId| view.registry.removal(*node).is_some() || view.layout.is_out(*node);
         let may_have_moved = || {
-            config.replica_sets().flat_map(ReplicaSet::owners).any(is_removed)
+            config.replica_sets().flat_map(ReplicaSet::owners).any(is_gone)
                 && !matches_layout(config, &ReplicaSet::of(&view.layout, partition))
         };
         !config.is_known() || may_have_moved()
@@ -420,6 +422,7 @@ impl Rebalancer {
         cx.verify_if_complete(partition);
         state.ownership.set_unverified(cx.is_unverified_source(partition));
         state.ownership.set_paused(view.layout.is_paused());
+        state.ownership.set_down(|node| self.down_since.contains_key(&node));
         let actions = state.ownership.actions(others);
         let is_idle = state.ownership.is_stable() && state.next_config.is_none() && !Self::needs_config(cx, partition);
         let role = state.ownership.role();
@@ -518,6 +521,10 @@ impl Rebalancer {
             state.next_config = None;
         }
         state.responded.clear();
+        // An owner can be pinned anew, and that pin gets the full time.
+        if config.owners().contains(&me) {
+            state.pinned_since = None;
+        }
         state.ownership.adopt(config.clone());
         cx.env_mut().set_replica_config(partition, config.clone());
         cx.handle_config_change(partition);
@@ -595,9 +602,6 @@ impl Rebalancer {
     fn drop_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         // A pending read or staging may still lead to a write, or this node may be about to own the partition again.
         let is_wanted = self.moves.get(&partition).is_some_and(|state| state.next_config.is_some());
-        if is_wanted && let Some(state) = self.moves.get_mut(&partition) {
-            state.pinned_since = None;
-        }
         if is_wanted || cx.local().items().has_pending_reads(partition) || cx.local().files().is_staging(partition) {
             return;
         }
@@ -668,6 +672,17 @@ fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
     }
     if cx.env().has_bug(InjectedBug::SyncCurrentSetOnly) && role() == ReplicaRole::Joining {
         skipped.extend(config.owners().into_iter().filter(|node| !config.current().owners().contains(node)));
+    }
+    if cx.env().has_bug(InjectedBug::OutMeansDead) {
+        skipped.extend(config.owners().into_iter().filter(|node| cx.env().view.layout.is_out(*node)));
+    }
+    if cx.env().has_bug(InjectedBug::ShrinkWithoutCatchUp) {
+        let current = config.current().owners();
+        let smaller = config.pending().iter().filter(|set| set.owners().len() < current.len());
+        let kept: Vec<_> = smaller.flat_map(ReplicaSet::owners).copied().filter(|it| current.contains(it)).collect();
+        for node in kept {
+            state.ownership.handle_catch_up(node, CatchUpStatus::Ready);
+        }
     }
     for node in skipped {
         state.ownership.handle_compared(node);

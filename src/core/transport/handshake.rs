@@ -236,10 +236,11 @@ fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, Se
     Ok(version)
 }
 
-/// Checks that two members have the same ring parameters.
+/// Checks that two members have the same partition count and hash seed.
 fn check_ring_parameters(ours: &Hello, theirs: &Hello) -> Result<(), SessionError> {
     let has_other_seed = ours.hash_seed.zip(theirs.hash_seed).is_some_and(|(ours, theirs)| ours != theirs);
-    if !has_other_seed && ours.parameters.zip(theirs.parameters).is_none_or(|(ours, theirs)| ours == theirs) {
+    if !has_other_seed && ours.parameters.zip(theirs.parameters).is_none_or(|(ours, theirs)| ours.is_same_ring(theirs))
+    {
         return Ok(());
     }
     let rejoin = |hello: &Hello| hello.node.zip(hello.rejoin_sources.first().copied());

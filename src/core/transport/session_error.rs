@@ -58,9 +58,9 @@ pub enum SessionError {
     /// The nodes have different hash seeds, so each would reject the metadata of the other.
     #[error("the two nodes belong to clusters that were created separately; check the address and the data directory")]
     HashSeedMismatch,
-    /// The nodes have the same random hash seed, but other ring parameters, which no command can change.
+    /// The nodes have the same random hash seed, but other partition counts, which no command can change.
     #[error(
-        "the two nodes have the same hash seed, but different partition or replica counts, so those of one are forged; \
+        "the two nodes have the same hash seed, but different partition counts, so those of one are forged; \
          compare them with the other members, and keep all data directories"
     )]
     ParameterMismatch,

@@ -72,8 +72,10 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// read individually, as [`read_page`] does.
     fn range(&self, request: RangeRequest) -> impl Future<Output = Result<RangeReply, Self::Error>> + Send;
 
-    /// Returns the replication factor N.
-    fn replicas(&self) -> u8;
+    /// Returns the R or W of a request that needs a majority of the owners.
+    fn majority(&self) -> u8 {
+        Consistency::MAJORITY
+    }
 
     /// Returns the current wall-clock time. Safety does not depend on its accuracy.
     fn now(&self) -> WallTime;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::ring::{ClusterMetadata, Layout, MemberRegistry, Removal, RemovedBy, ReplicaSet};
+use quorate_protocol::ring::{ClusterMetadata, MemberRegistry, Removal, RemovedBy, ReplicaSet};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
 
 use crate::label::labels_of;
@@ -44,16 +44,14 @@ pub fn accept_all(registry: MemberRegistry) -> MemberRegistry {
 #[must_use]
 pub fn unapproved_missing_owners(
     registry: &MemberRegistry,
-    layout: &Layout,
-    partition: PartitionId,
+    set: &ReplicaSet,
     is_unverified: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
-    let quorum = layout.parameters().replicas / 2 + 1;
-    if !ReplicaSet::of(layout, partition).has_unaccepted_loss(quorum, registry, &is_unverified) {
+    if !set.has_unaccepted_loss(registry, &is_unverified) {
         return Vec::new();
     }
     let is_dead = |node: NodeId| dead_members(registry).any(|(dead, _)| dead == node);
-    layout.owners(partition).filter(|node| is_dead(*node) || is_unverified(*node)).collect()
+    set.owners().iter().copied().filter(|node| is_dead(*node) || is_unverified(*node)).collect()
 }
 
 /// Fails if members that were removed as dead may hold the last copy of an acknowledged write, unless an administrator
@@ -67,6 +65,7 @@ pub fn check_data_loss(
     settled: &BTreeSet<PartitionId>,
     reports: &BTreeMap<NodeId, MemberReport>,
 ) -> Result<(), DataLossError> {
+    check_out_nodes(current, registry, reports)?;
     let missing_owners_of = |partition: PartitionId| {
         let before = current.previous_layout().filter(|_| !settled.contains(&partition));
         let is_unverified = |node: NodeId| {
@@ -75,11 +74,16 @@ pub fn check_data_loss(
             let copy = report.copy(partition).filter(|copy| before.is_none() || copy.role != "learner");
             !report.is_same_cluster(current.layout()) || copy.is_some_and(|copy| copy.unverified)
         };
-        let layouts = before.into_iter().chain([current.layout()]);
-        layouts
-            .map(|layout| {
-                (unapproved_missing_owners(registry, layout, partition, is_unverified), layout.replica_set_size())
-            })
+        let planned = before.into_iter().chain([current.layout()]).map(|layout| ReplicaSet::of(layout, partition));
+        // Only one previous layout is kept, and a pause or an automatic layout displaces it.
+        let statuses = reports.values().filter_map(|report| report.status.as_ref());
+        let mut moving: Vec<_> = statuses.filter_map(|it| it.health.replicas.moving_sets.get(&partition)).collect();
+        if settled.contains(&partition) {
+            moving.clear();
+        }
+        planned
+            .chain(moving.into_iter().flatten().cloned().map(ReplicaSet::reported))
+            .map(|set| (unapproved_missing_owners(registry, &set, is_unverified), set.owners().len()))
             .max_by_key(|(missing, _)| missing.len())
     };
     let affected: Vec<(Vec<NodeId>, usize)> = current
@@ -103,5 +107,26 @@ pub fn check_data_loss(
         worst.len(),
         replicas = plural(replicas, "replica"),
         partitions = plural(affected.len(), "partition")
+    )))
+}
+
+/// Fails if a member is declared dead while another is absent, and one of them is out. An out node owns nothing, but
+/// the two can hold both copies of a sloppy write.
+fn check_out_nodes(
+    current: &ClusterMetadata,
+    registry: &MemberRegistry,
+    reports: &BTreeMap<NodeId, MemberReport>,
+) -> Result<(), DataLossError> {
+    let responds = |node: &NodeId| reports.get(node).is_some_and(|report| report.is_same_cluster(current.layout()));
+    let members = current.registry().members().map(|member| member.id);
+    let absent: Vec<_> = members.filter(|node| !responds(node) || registry.removal(*node).is_some()).collect();
+    let has_out_node = absent.iter().any(|node| current.layout().is_out(*node));
+    if absent.len() < 2 || !has_out_node || !awaiting_loss_approval(registry).any(|node| absent.contains(&node)) {
+        return Ok(());
+    }
+    Err(DataLossError(format!(
+        "acknowledged writes may be lost: the absent members ({}) can hold all copies of a sloppy write; nothing was \
+         changed; bring back all but one, or pass --accept-loss",
+        labels_of(registry, absent)
     )))
 }

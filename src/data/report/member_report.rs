@@ -32,15 +32,15 @@ impl MemberReport {
     /// hash ring parameters is enough, because every cluster has its own random hash seed.
     #[must_use]
     pub fn is_same_cluster(&self, layout: &Layout) -> bool {
-        self.parameters == Some(layout.parameters())
+        self.parameters.is_some_and(|theirs| theirs.is_same_ring(layout.parameters()))
     }
 
-    /// Returns whether this member has the hash seed of `layout`, but other ring parameters. No command can change
-    /// them, so those of one side are forged.
+    /// Returns whether this member has the hash seed of `layout`, but another partition count. No command can change
+    /// it, so that of one side is forged.
     #[must_use]
     pub fn has_conflicting_parameters(&self, layout: &Layout) -> bool {
         let ours = layout.parameters();
-        self.parameters.is_some_and(|theirs| theirs.hash_seed == ours.hash_seed && theirs != ours)
+        self.parameters.is_some_and(|theirs| theirs.hash_seed == ours.hash_seed && !theirs.is_same_ring(ours))
     }
 }
 

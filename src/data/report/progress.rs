@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::ring::{ClusterMetadata, Layout, RemovedBy};
+use quorate_protocol::ring::{ClusterMetadata, Layout, RemovedBy, ReplicaSet};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::wire::PartitionCopy;
 use serde_json::{Value as Json, json};
@@ -223,7 +223,8 @@ impl ChangeProgress {
         let is_unverified = |node| replicas.get(&node).is_some_and(|copy| copy.unverified);
         dead > 0 && (dead + unverified) * 2 >= copies
             || before.is_some_and(|before| {
-                !data_loss::unapproved_missing_owners(registry, before, partition, is_unverified).is_empty()
+                !data_loss::unapproved_missing_owners(registry, &ReplicaSet::of(before, partition), is_unverified)
+                    .is_empty()
             })
     }
 
@@ -257,6 +258,7 @@ impl ChangeProgress {
             "layout": metadata.layout().id().to_string(),
             "author": metadata.layout().author(),
             "paused": metadata.layout().is_paused(),
+            "out": names(&mut metadata.registry().members().map(|it| it.id).filter(|it| metadata.layout().is_out(*it))),
             "done": self.is_done(),
             "copies": self.copies,
             "moved": self.moved(),

@@ -110,10 +110,11 @@ impl HttpThread {
                 let measure = move || crate::quota::run_measurements(node.clone());
                 spawn_on_worker(Box::pin(async { spawn_restarting(measure) }));
                 let node = shared.clone();
-                let reserve_names = move || crate::node::reserved_names::run(node.clone(), commands.clone());
+                let sender = commands.clone();
+                let reserve_names = move || crate::node::reserved_names::run(node.clone(), sender.clone());
                 spawn_on_worker(Box::pin(async { spawn_restarting(reserve_names) }));
                 let node = shared.clone();
-                let poll_findings = move || crate::findings::run(node.clone());
+                let poll_findings = move || crate::findings::run(node.clone(), commands.clone());
                 spawn_on_worker(Box::pin(async { spawn_restarting(poll_findings) }));
                 spawn_on_worker(Box::pin(async move { dynamodb.spawn_sweeper() }));
                 spawn_on_worker(Box::pin(async move { s3.spawn_tasks() }));

@@ -139,6 +139,9 @@ fn metadata_changes(ours: &ClusterMetadata, theirs: &ClusterMetadata) -> Vec<Act
         };
         changes.push(format!(", {verb} {}", member(new)));
     }
+    if theirs.layout().parameters() != ours.layout().parameters() {
+        changes.push(format!(", replicas {}", theirs.layout().parameters().replicas));
+    }
     if theirs.layout().is_paused() != ours.layout().is_paused() {
         changes.push(if theirs.layout().is_paused() { ", pause" } else { ", resume" }.to_owned());
     }

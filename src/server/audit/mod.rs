@@ -68,7 +68,7 @@ pub(crate) fn record(shared: &NodeShared, time: WallTime, event: AuditEvent) {
     shared.audit.record(AuditEntry { time, node: shared.config.name.clone(), event: AuditEvent { target, ..event } });
 }
 
-/// Records an action that an operator took on the node's machine, through a file, a flag or a signal.
+/// Records an action of the node itself, or of an operator on its machine through a file, a flag or a signal.
 pub(crate) fn record_local(shared: &Arc<NodeShared>, action: Action, outcome: AuditOutcome) {
     PendingActions::local(shared.clone(), vec![action]).finish(outcome, None);
 }

@@ -20,6 +20,7 @@ pub(crate) mod clock_skew;
 pub(crate) mod epoch;
 pub(crate) mod format_gate;
 pub(crate) mod gossip;
+pub(crate) mod healer;
 pub(crate) mod member_queries;
 pub(crate) mod membership;
 pub(crate) mod peer_clocks;

@@ -19,7 +19,7 @@ use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
     CompactRequest, CreateRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind,
     LOST_ITEMS_PAGE_MAX, NodeState, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange, decode_control,
-    decode_with_layout, encode_control, encode_with_layout,
+    decode_with_layout, encode_control,
 };
 use quorate_transport::client_quota::within_fair_share;
 use quorate_transport::{
@@ -254,7 +254,8 @@ impl ControlHandler {
             Some(Kind::ChangeTable) => self.handle_change_table(peer, frame, responder).map(|()| None),
             Some(Kind::View) => {
                 let view = shared.view().ok_or_else(Failure::uninitialized)?;
-                Ok(Some((Kind::ViewReply, encode_with_layout(&view.to_reply(), &view.layout))))
+                let layout = view.layout.to_record_at(peer.hello().supported_level());
+                Ok(Some((Kind::ViewReply, [&encode_control(&view.to_reply())[..], &layout].concat().into())))
             }
             Some(Kind::State) => {
                 self.submit(responder, ControlCommand::State, |state| Ok((Kind::StateReply, encode_control(&state))));

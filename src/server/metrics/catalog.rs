@@ -509,8 +509,8 @@ const METRICS: &[Metric] = &[
             out.push(&[&layout.to_string()], 1.0);
         }
     }),
-    optional_gauge("quorate_layout_number", "Version number of this node's current layout.", |n| {
-        n.status.layout.map(|layout| f64::from(layout.number()))
+    optional_gauge("quorate_layout_number", "Version number of this node's current layout; 7.2 is 7.0002.", |n| {
+        n.status.layout.map(|layout| f64::from(layout.major()) + f64::from(layout.minor()) / 10_000.0)
     }),
     gauge("quorate_layout_loaded", "1 if this node has loaded a layout.", |n| n.layout_loaded as f64),
     family(

@@ -53,7 +53,9 @@ impl Bootstrap {
 
     /// Returns whether this is a repeated request to join the cluster that `current` describes.
     pub(crate) fn is_rejoin(&self, current: &ClusterSpec) -> bool {
-        !self.is_new_cluster && self.spec.cluster == current.cluster && self.spec.parameters == current.parameters
+        !self.is_new_cluster
+            && self.spec.cluster == current.cluster
+            && self.spec.parameters.is_same_ring(current.parameters)
     }
 
     /// Reads the cluster metadata from the store of a member.
@@ -119,7 +121,8 @@ pub(crate) fn records(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Vec<(&'
 
 /// Returns the cluster definition `spec`, updated with the current member list and partition layout from `metadata`.
 pub(crate) fn current_spec(spec: &ClusterSpec, metadata: &ClusterMetadata) -> ClusterSpec {
-    ClusterSpec { roster: metadata.roster(), layout: metadata.layout().id(), ..spec.clone() }
+    let layout = metadata.layout();
+    ClusterSpec { roster: metadata.roster(), parameters: layout.parameters(), layout: layout.id(), ..spec.clone() }
 }
 
 /// The key under which a node stores the cluster metadata. It is part of the disk format.

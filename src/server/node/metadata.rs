@@ -42,10 +42,10 @@ impl ControlPlane {
         let Some(ours) = self.shared.metadata() else {
             return Err(Failure::uninitialized());
         };
-        check_new_members(&ours, &next)?;
+        check_level(&ours, &next)?;
         let (current, wanted) = (ours.layout(), next.layout());
         if current.id() != wanted.id() {
-            if current.id() != expected || wanted.parent() != expected {
+            if current.id() != expected || !wanted.is_child_of(expected) {
                 let last_author = if current.author().is_empty() { "cluster creation" } else { current.author() };
                 let text = format!(
                     "the plan is based on layout {expected}, but the current layout is {} (set by {last_author}); \
@@ -54,16 +54,9 @@ impl ControlPlane {
                 );
                 return Err(Failure::new(FailureCode::Conflict, text));
             }
-            if current.parameters() != wanted.parameters() {
-                let text = "the partition count, replication factor and hash seed cannot be changed after the cluster \
-                     is created";
-                return Err(Failure::new(FailureCode::BadInput, text));
-            }
+            check_parameters(&ours, &next)?;
         }
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
-        // An older administrator has received the table settings without their quorums, perhaps from a member that is
-        // ahead of this one.
-        let next = if next.formats().prepared() < ours.formats().prepared() { next.without_tables() } else { next };
         self.merge_metadata(next).await.map_err(unreadable)
     }
 
@@ -156,7 +149,7 @@ impl ControlPlane {
     pub(super) async fn merge_metadata(&mut self, theirs: ClusterMetadata) -> Result<(), MetaError> {
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
         // The handshake rejects another cluster's members, but it may have begun before this node joined.
-        if theirs.layout().parameters() != ours.layout().parameters() {
+        if !theirs.layout().parameters().is_same_ring(ours.layout().parameters()) {
             tracing::warn!("rejected the metadata of a cluster that was created separately");
             return Ok(());
         }
@@ -326,14 +319,32 @@ fn check_table_quota(tables: &Tables, name: &TableName, author: &str) -> Result<
     Ok(())
 }
 
-/// Refuses to add members by a plan that ignores the current format level, because its author has not checked that they
-/// support the level. The plan is older than the level, or comes from an older command line.
-fn check_new_members(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<(), Failure> {
+/// Checks that a new layout changes no ring parameter but the replication factor, and that the quorums follow it.
+fn check_parameters(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<(), Failure> {
+    let current = ours.layout().parameters();
+    let wanted = plan.layout().parameters();
+    if !current.is_same_ring(wanted) {
+        let text = "the partition count and hash seed cannot be changed after the cluster is created";
+        return Err(Failure::new(FailureCode::BadInput, text));
+    }
+    if current.replicas == wanted.replicas {
+        return Ok(());
+    }
+    ours.formats().require(FormatLevel::V3, "a change of the replication factor")?;
+    let missing = ours.settings().clone().join(plan.settings().clone()).majority_quorums(current.replicas);
+    if missing.is_ok_and(|missing| missing.is_empty()) {
+        return Ok(());
+    }
+    Err(Failure::new(FailureCode::Conflict, "the default quorums were changed concurrently; create a new plan"))
+}
+
+/// Refuses a plan that is older than the current format level, or comes from an older command line. Its author has not
+/// checked that new members support the level, and knows neither the out nodes nor the quorums of tables.
+fn check_level(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<(), Failure> {
     let level = ours.formats().prepared();
-    let adds_members = plan.registry().members().any(|member| ours.registry().member(member.id).is_none());
-    if adds_members && plan.formats().prepared() < level {
+    if plan.formats().prepared() < level {
         let text = format!(
-            "cannot add nodes by a plan that predates format level {level}; nothing was changed; repeat the command \
+            "cannot apply a plan that predates format level {level}; nothing was changed; repeat the command \
              with quorate {} or later",
             level.release()
         );

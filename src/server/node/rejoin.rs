@@ -68,7 +68,7 @@ impl ControlPlane {
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
         if self.shared.quarantine.check(Some(member)).is_ok()
             || !ours.registry().is_member(member)
-            || theirs.layout().parameters() != ours.layout().parameters()
+            || !theirs.layout().parameters().is_same_ring(ours.layout().parameters())
         {
             return Ok(());
         }
@@ -194,7 +194,9 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     let base = members.iter().find(|state| state.reply.remembers_disk);
     let base = base.ok_or("no reachable member remembers an earlier disk of this node")?;
     // Clusters under one CA have the same ID, but each has its own random hash seed.
-    if let Some(other) = states.iter().find(|state| state.reply.spec.parameters != base.reply.spec.parameters) {
+    if let Some(other) =
+        states.iter().find(|state| !state.reply.spec.parameters.is_same_ring(base.reply.spec.parameters))
+    {
         return Err(format!(
             "{} and {} belong to different clusters, or one has forged its ring parameters; delete any node that is \
              not a member from `seeds`",

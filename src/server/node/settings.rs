@@ -22,7 +22,9 @@ impl ControlPlane {
     pub(super) async fn change_settings(&mut self, change: SettingsChange) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         let missing = metadata.settings().missing(&change.settings);
-        missing.values().keys().try_for_each(|setting| metadata.formats().require(setting.level(), setting.name()))?;
+        for (setting, value) in missing.values() {
+            metadata.formats().require(setting.level_of(value), setting.name())?;
+        }
         let checked = metadata.effective_settings().check_change(&missing.values(), &change.allowed);
         checked.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         let merged = self.merge_metadata(ClusterMetadata::clone(&metadata).with_settings(missing)).await;

@@ -31,7 +31,7 @@ use super::reachability::Reachability;
 use super::reporter::{Origin, QuicClient, RequestSummary};
 use crate::audit;
 use crate::clock::Clock;
-use crate::cluster::format_gate::level2_inspect_reply;
+use crate::cluster::format_gate::{adapt_level2_quorum, level2_inspect_reply};
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::limits::admission::Admission;
 use crate::state::NodeShared;
@@ -258,6 +258,11 @@ impl SessionHandler for ShardSessionHandler {
                     if frame.kind() == Some(Kind::Changes) {
                         // Otherwise, a waiting poll would hold on to the read buffer of its stream.
                         frame.body = Bytes::copy_from_slice(&frame.body);
+                    }
+                    if peer.hello().supported_level() < FormatLevel::V3
+                        && let Some(view) = shared.view()
+                    {
+                        adapt_level2_quorum(&view, &mut frame);
                     }
                     let reply_to = match frame.kind() {
                         Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),

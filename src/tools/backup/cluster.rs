@@ -37,7 +37,6 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Cluster<'a> {
     pub(crate) client: &'a Client,
     pub(crate) progress: &'a Progress,
-    pub(crate) read_quorum: u8,
     pub(crate) retry_for: Duration,
     next_warning: Cell<Instant>,
     bytes_per_second: Option<NonZeroU64>,
@@ -61,7 +60,6 @@ impl<'a> Cluster<'a> {
         Self {
             client,
             progress,
-            read_quorum: client.overlapping_read_quorum(),
             retry_for,
             next_warning: Cell::new(Instant::now()),
             bytes_per_second,
@@ -154,7 +152,9 @@ impl<'a> Cluster<'a> {
     pub(crate) async fn read(&self, address: &Address) -> Result<Versions> {
         self.retry(async || {
             let get = self.client.get(address.clone()).strict();
-            Ok(if address.table().is_linearizable() { get } else { get.r(self.read_quorum) }.send().await?)
+            Ok(if address.table().is_linearizable() { get } else { get.r(self.client.overlapping_read_quorum()) }
+                .send()
+                .await?)
         })
         .await
     }

@@ -116,7 +116,7 @@ struct CreateArgs {
     #[arg(required = true, value_name = "NAME=ADDR")]
     nodes: Vec<NameValue<HostPort>>,
     /// Replication factor (N), 1 to 7. With fewer than N nodes, every node stores one replica. Reads and writes need a
-    /// majority of N by default.
+    /// majority of the replicas by default. `cluster change --replicas` changes N later.
     #[arg(long, default_value = "3", value_name = "N", value_parser = replica_count_parser())]
     replicas: u8,
     /// Number of partitions, a power of two. It cannot be changed later. Default: enough for --grow-to, and at least
@@ -308,11 +308,11 @@ impl CreatePlan {
         if self.partitions_explicit && actual.partitions != wanted.partitions {
             out.push(format!("partitions (currently {})", actual.partitions));
         }
-        if actual.replicas != wanted.replicas {
+        // After a layout change, the replication factor, members, weights and zones may differ from the initial ones.
+        if actual.replicas != wanted.replicas && existing.layout.major() == 1 {
             out.push(format!("replicas (currently {})", actual.replicas));
         }
-        // After a layout change, the members, weights and zones may differ from the initial ones.
-        let same = match existing.layout.number() {
+        let same = match existing.layout.major() {
             1 => existing.roster == *roster,
             _ => roster
                 .members()

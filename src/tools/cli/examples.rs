@@ -450,6 +450,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "Apply the plan with the ID that the previous command printed",
             ),
             ("quorate cluster change --remove n2", "Plan to drain and stop a node"),
+            ("quorate cluster change --replicas 5", "Plan to keep five copies of each item"),
             (
                 "quorate cluster change --remove n2 --dead --add n5=10.0.0.5:7400",
                 "Plan to replace a node that is permanently lost",
@@ -474,13 +475,14 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate cluster progress --watch", "Follow the rebalance until it is complete"),
         ],
     ),
-    ("cluster pause", &[("quorate cluster pause", "Finish the running moves and start no new ones")]),
+    ("cluster pause", &[("quorate cluster pause", "Finish the running moves, start no new ones, and do not heal")]),
     ("cluster settings", &[("quorate cluster settings", "Show each setting, and whether the members agree")]),
     (
         "cluster set",
         &[
             ("quorate cluster set value_bytes_max=4MiB", "Accept larger values on all nodes"),
             ("quorate cluster set write_quorum=default", "Return to a majority of the replicas"),
+            ("quorate cluster set heal_after=1h", "Rebuild the copies of a node once it has been down for an hour"),
         ],
     ),
     ("cluster resume", &[("quorate cluster resume", "Continue a paused rebalance")]),

@@ -194,8 +194,8 @@ impl Survey {
         // A node with the data directory of another cluster must not make the members look foreign. Neither must a
         // quarantined node, which only repeats what its seed has claimed.
         let confirmed = || self.reports.values().filter(|report| report.rejoin_source.is_none());
-        let support = |view: &ViewReply| confirmed().filter(|it| it.parameters == Some(view.parameters)).count();
-        let best = rings.into_iter().max_by_key(|(view, _)| (support(view), view.layout));
+        let support = |layout: &Layout| confirmed().filter(|it| it.is_same_cluster(layout)).count();
+        let best = rings.into_iter().max_by_key(|(_, layout)| (support(layout), layout.id()));
         self.ring = self.ring.take().or(best);
     }
 }

@@ -8,7 +8,7 @@ use ring::{digest, hmac};
 use super::http::{HttpClient, HttpResponse};
 
 /// A client for one node's S3 API with one access key.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct S3Client {
     pub(crate) http: HttpClient,
     pub(crate) key_id: String,

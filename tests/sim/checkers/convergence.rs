@@ -38,6 +38,7 @@ const FRAMES_SLACK: u64 = 20;
 /// Returns a description of the first unmet convergence condition, or `None` if the cluster has converged.
 pub(crate) fn find_divergence(sim: &SimCluster) -> Option<String> {
     pending_rebalance(sim)
+        .or_else(|| crate::healing::out_member(sim))
         .or_else(|| outdated_node(sim))
         .or_else(|| undelivered_hints(sim))
         .or_else(|| unverified_node(sim))
@@ -229,7 +230,7 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
             node.shards.iter().filter_map(|sim_shard| sim_shard.shard.as_ref()).map(Shard::in_flight).sum();
         (in_flight > 0).then_some((node_idx, in_flight))
     });
-    let n = u64::from(sim.options.n);
+    let n = u64::from(sim.options.n.max(sim.layout().parameters().replicas));
     let exchanges = u64::from(sim.options.partitions) * n * (n - 1) * EXCHANGES_MAX;
     // In runs with rebalancing, members may also query each other for replica configurations.
     let config_updates =

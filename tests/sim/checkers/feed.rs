@@ -120,7 +120,7 @@ pub(crate) fn observe_nodes(sim: &mut SimCluster) {
         {
             history.record_loss(node_idx, sim.now);
         }
-        history.has_had_single_node |= node.view.layout.nodes().len() == 1;
+        history.has_had_single_node |= node.view.layout.replica_set_size() == 1;
         if sim.metadata_changed_at == sim.now {
             history.future_members.retain(|member| !node.view.layout.nodes().contains(member));
         }

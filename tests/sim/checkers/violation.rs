@@ -119,6 +119,8 @@ pub enum Checker {
     Snapshots,
     /// Checker 37: a pin keeps its chunk files and its partitions, and every object in it has its bytes.
     Pins,
+    /// Checker 38: healing keeps to its guards, overrides no administrator, and rebuilds a dead node's copies.
+    Healing,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -170,6 +172,7 @@ impl Checker {
             Self::Repairs => "no repair destroys the last copy of a write",
             Self::Snapshots => "a snapshot shows all items as they were at one instant",
             Self::Pins => "a pin keeps its chunk files and its partitions, and every object in it has its bytes",
+            Self::Healing => "healing keeps to its guards, overrides no administrator, and rebuilds lost copies",
             Self::Files => "a row that a crash could leave has all of its chunk files",
             Self::PauseLatency => "no request waits for a paused node, unless its client sent it there",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",

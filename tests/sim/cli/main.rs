@@ -105,6 +105,9 @@ struct SimArgs {
     /// Add clients that take snapshots and read them like a backup [default: in some seeds].
     #[arg(long, conflicts_with = "detector")]
     snapshots: bool,
+    /// Heal, change the replication factor, or both [default: in some seeds].
+    #[arg(long, conflicts_with = "detector")]
+    healing: bool,
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
@@ -154,6 +157,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         chunk_files,
         touches,
         snapshots,
+        healing,
         no_excuses,
         bug,
         control,
@@ -175,6 +179,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         chunk_files,
         touches,
         snapshots,
+        healing,
         no_excuses,
         bug,
         control,

@@ -21,7 +21,7 @@ use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
-use quorate_sim::scale::{GrowthCost, measure_growth};
+use quorate_sim::scale::{GrowthCost, measure_growth, measure_healing};
 use quorate_sim::{
     Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, Overrides, RequestCoverage, RunReport, SimBug,
     SimOptions, SimStats, SiteScenario, run,
@@ -116,7 +116,7 @@ const FIXED_SEEDS: std::ops::Range<u64> = 100..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x1c6e_3921_dff9_28d6;
+const OPTIONS_HASH: u64 = 0x82ef_b190_9140_69b1;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -874,6 +874,11 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DropAllIntents, &[Checker::Snapshots], 0, 60),
     (SimBug::ReuseListedItems, &[Checker::Snapshots], 0, 60),
     (SimBug::Shard(InjectedBug::UnlinkPinnedFile), &[Checker::Pins], 0, 60),
+    (SimBug::Shard(InjectedBug::MajorityOfReplicationFactor), &[Checker::AckedWrites], 1, 200),
+    (SimBug::Shard(InjectedBug::ShrinkWithoutCatchUp), &[Checker::AckedWrites], 1, 200),
+    (SimBug::Shard(InjectedBug::OutMeansDead), &[Checker::AckedWrites], 19, 200),
+    (SimBug::MergeOutNodes, &[Checker::Healing], 5, 200),
+    (SimBug::NumberLayoutsAlike, &[Checker::Healing], 5, 200),
     (SimBug::Shard(InjectedBug::DropPinnedPartition), &[Checker::Pins], 0, 60),
     // Liveness.
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
@@ -1101,5 +1106,27 @@ fn large_clusters_grow_at_constant_cost_per_node() {
         assert!(cost.replica_config_bytes < 2 * small.replica_config_bytes, "{costs}");
         assert!(cost.frame_bytes < 2 * small.frame_bytes, "{costs}");
         assert!(cost.gossip_bytes < 2 * small.gossip_bytes, "{costs}");
+    }
+}
+
+#[test]
+#[ignore = "check"]
+fn i10_h14_healing_and_changes_of_n_cause_no_violation() {
+    let overrides = Overrides { healing: true, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    // In the last seed, a new pin got only the rest of the time for which an older one had kept its partition.
+    for report in parallel_map(&(0..20).chain([1_798_848_338_523]).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    assert!(stats.automatic_layouts > 10 && stats.replica_changes > 10 && stats.healed_deaths > 2, "{stats:?}");
+}
+
+#[test]
+#[ignore = "check"]
+fn each_death_among_100_nodes_is_healed_from_many_senders() {
+    for cost in measure_healing(100, 256, 5) {
+        println!("{cost:?}");
+        assert!(cost.senders >= 4 && cost.layouts <= 2 && cost.moved * 10 <= cost.missing * 12, "{cost:?}");
     }
 }

@@ -168,7 +168,6 @@ pub(super) struct StoreState {
     instant: Instant,
     wall_time: WallTime,
     rng: SimRng,
-    replicas: u8,
     /// The enabled format level, as far as the process knows.
     pub(super) format_level: FormatLevel,
     /// The order of listings, if the store's tasks list tables.
@@ -206,7 +205,7 @@ impl StoreRequest {
 }
 
 impl SimItemStore {
-    pub(super) fn new(seed: u64, replicas: u8) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         let state = StoreState {
             waiting: VecDeque::new(),
             responses: BTreeMap::new(),
@@ -216,7 +215,6 @@ impl SimItemStore {
             instant: Instant::default(),
             wall_time: WallTime::default(),
             rng: SimRng::new(seed, "names"),
-            replicas,
             format_level: FormatLevel::OLDEST,
             scan_order: None,
             feed_cluster: None,
@@ -397,10 +395,6 @@ impl ItemStore for SimItemStore {
 
     fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
         unreachable!("a data model cannot decode its own item at {address:?}: {error}");
-    }
-
-    fn replicas(&self) -> u8 {
-        self.state().replicas
     }
 
     fn now(&self) -> WallTime {

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode, MemberRegistry, Removal, RemovedBy, TableSettings};
+use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Durability, NodeId, TableName};
 use quorate_shard::{InjectedBug, Shard};
 
@@ -23,9 +24,9 @@ use crate::event::{MS, SimEvent};
 use crate::input::{ShardInput, SimShardId};
 use crate::network::LinkId;
 use crate::node::{SimShard, node_id, owners_of};
-use crate::options::SimOptions;
+use crate::options::{Fault, SimOptions};
 use crate::rng::SimRng;
-use crate::{addresses, degraded, gossip, links, process, upgrades};
+use crate::{addresses, degraded, gossip, healing, links, process, upgrades};
 
 /// The maximum delay before a member receives a change of the cluster metadata.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
@@ -80,7 +81,7 @@ impl AdminWorkload {
             _ => None,
         };
         if let Some(amended) = amended {
-            return metadata.next(MemberRegistry::default(), amended.ok()?).ok();
+            return metadata.next(MemberRegistry::default(), healing::numbered(sim, layout, amended.ok()?)).ok();
         }
         let mut leaving: Vec<NodeId> = layout.leaving().iter().copied().filter(|node| !is_removed(*node)).collect();
         let (mut layout_nodes, mut others) = (Vec::new(), Vec::new());
@@ -105,7 +106,7 @@ impl AdminWorkload {
                 leaving.push(node);
             }
         }
-        metadata.next(registry, layout.next(layout_nodes, leaving, &author).ok()?).ok()
+        metadata.next(registry, healing::numbered(sim, layout, layout.next(layout_nodes, leaving, &author).ok()?)).ok()
     }
 
     /// Randomly picks at most one of `nodes` to remove. The returned flag is true if the node is declared dead, and
@@ -167,6 +168,25 @@ impl AdminWorkload {
         self.previous_layout = Some(sim.nodes[usize::from(node_idx)].metadata.layout().clone());
         sim.stats.layouts += 1;
         sim.log(|| format!("an administrator at n{} commits layout {}", node_idx + 1, metadata.layout().id()));
+        self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
+    }
+
+    /// Commits a layout with another replication factor. It is below the first one only if no fault destroys data.
+    pub(crate) fn change_replicas(&mut self, sim: &mut SimCluster, node_idx: u16) {
+        let metadata = sim.nodes[usize::from(node_idx)].metadata.clone();
+        let layout = metadata.layout();
+        let least = if sim.options.nemesis.kinds.contains(&Fault::ShrinkCluster) { 1 } else { sim.options.n };
+        let most = layout.nodes().len().clamp(least.into(), REPLICAS_MAX) as u64;
+        let replicas = u8::try_from(self.layout_rng.between(least.into(), most)).expect("there are few replicas");
+        let next =
+            layout.next_with_replicas(replicas, layout.layout_nodes().to_vec(), layout.leaving().to_vec(), "ann");
+        let next = healing::numbered(sim, layout, next.expect("only the replication factor changes"));
+        self.previous_layout = Some(layout.clone());
+        sim.replicas_min = sim.replicas_min.min(replicas.into());
+        sim.stats.layouts += 1;
+        sim.stats.replica_changes += u64::from(replicas != layout.parameters().replicas);
+        sim.log(|| format!("an administrator at n{} commits layout {} with N = {replicas}", node_idx + 1, next.id()));
+        let metadata = metadata.next(MemberRegistry::default(), next).expect("the layout contains only members");
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
@@ -258,6 +278,7 @@ impl AdminWorkload {
         let leaving =
             metadata.layout().leaving().iter().copied().filter(|it| metadata.registry().removal(*it).is_none());
         let layout = metadata.layout().next(nodes, leaving.collect(), "ann").expect("at least one node remains");
+        let layout = healing::numbered(sim, metadata.layout(), layout);
         sim.stats.layouts += 1;
         sim.log(|| format!("an administrator at n{} commits layout {}", node_idx + 1, layout.id()));
         let metadata = metadata.next(removals, layout).expect("the layout contains only members");
@@ -306,8 +327,9 @@ fn remove_node(sim: &mut SimCluster, node_idx: u16, reason: &str) {
 /// Merges received cluster metadata into a node's own, and passes the resulting members, layout and settings to its
 /// shards.
 pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
-    let Some(node) = sim.nodes.get_mut(usize::from(node_idx)) else { return };
-    let next = node.metadata.clone().join(ClusterMetadata::clone(metadata));
+    let Some(ours) = sim.nodes.get(usize::from(node_idx)).map(|node| node.metadata.clone()) else { return };
+    let next = healing::merge(sim, &ours, metadata);
+    let node = &mut sim.nodes[usize::from(node_idx)];
     for member in next.registry().members() {
         let removal = node.metadata.registry().removal(member.id).or(metadata.registry().removal(member.id));
         assert!(removal.is_none(), "I11 (removal is permanent): a merge has readmitted {}", member.name);
@@ -320,7 +342,12 @@ pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &A
     }
     let before = std::mem::replace(&mut node.metadata, next);
     sim.metadata_changed_at = sim.now;
-    let view = Arc::new(node.view.with_metadata(&node.metadata));
+    let mut view = node.view.with_metadata(&node.metadata);
+    if sim.options.changes_replicas() {
+        view.read_quorum = node.metadata.effective_settings().read_quorum();
+        view.write_quorum = node.metadata.effective_settings().write_quorum();
+    }
+    let view = Arc::new(view);
     node.view = view.clone();
     gossip::update_metadata(sim, node_idx);
     addresses::dial_moved(sim, node_idx, &before);
@@ -366,6 +393,7 @@ pub(crate) fn converge_metadata(sim: &mut SimCluster) {
         layout.is_paused().then(|| layout.with_pause(false, "n1").expect("resuming a valid layout keeps it valid"))
     };
     if let Some(next) = next {
+        let next = healing::numbered(sim, layout, next);
         metadata = metadata.next(MemberRegistry::default(), next).expect("the layout contains only members");
     }
     let metadata = Arc::new(metadata);

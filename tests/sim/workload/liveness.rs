@@ -81,7 +81,8 @@ impl LivenessProbes {
     /// Impairs a minority and schedules the probes, if the run has majority quorums and tolerates faults.
     pub(crate) fn start(&mut self, sim: &mut SimCluster) {
         let options = &sim.options;
-        let has_replicas = options.n >= 3 && sim.layout().replica_set_size() == usize::from(options.n);
+        let n = sim.layout().parameters().replicas;
+        let has_replicas = n >= 3 && sim.layout().replica_set_size() == usize::from(n);
         let is_suitable = has_replicas && options.has_majorities() && options.nodes <= NODES_MAX;
         if !is_suitable || options.nemesis.kinds.is_empty() || !is_within_tolerance(sim) {
             return;
@@ -228,7 +229,7 @@ fn impair_minority(sim: &mut SimCluster, members: &[u16]) -> Vec<u16> {
     for node in &mut sim.nodes {
         (node.wall_offset_ms, node.drift_ppm) = (0, 0);
     }
-    for _ in 0..(sim.options.n - 1) / 2 {
+    for _ in 0..(sim.layout().replica_set_size() - 1) / 2 {
         let node = healthy.swap_remove(rng.index(healthy.len()));
         let cuts: Vec<u16> = match rng.chance(600_000) {
             true => members.iter().copied().filter(|other| *other != node && rng.chance(600_000)).collect(),

@@ -29,7 +29,7 @@ use quorate_model::objects::{
 };
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Address, Instant, WallTime};
+use quorate_protocol::types::{Address, Consistency, Instant, WallTime};
 use quorate_protocol::wire::{RangeRequest, UpdateRequest};
 
 use super::item_store::{ItemRequest, RequestFailed, SimItemStore, item_index};
@@ -154,7 +154,7 @@ impl ObjectWorkload {
         }
         let mut session_state = match self.sessions.remove(&session_idx) {
             Some(session_state) => session_state,
-            None => self.new_session(sim),
+            None => self.new_session(),
         };
         if session_state.task.is_none() {
             if sim.phase != RunPhase::Load || !is_object_load_active(sim) {
@@ -179,7 +179,7 @@ impl ObjectWorkload {
                 sim.report_violation(Checker::AckedWrites, format!("a late attempt replaced the new object {name}"));
             }
             session_state.task = None;
-            session_state.store = self.new_session(sim).store;
+            session_state.store = self.new_session().store;
             match result {
                 Ok(chunks) => sim.stats.gc_chunks += chunks,
                 Err(message) => {
@@ -210,7 +210,7 @@ impl ObjectWorkload {
         session_state.requests_left -= 1;
         if session_state.requests_left == 0 {
             session_state.task = None;
-            session_state.store = self.new_session(sim).store;
+            session_state.store = self.new_session().store;
         }
         self.sessions.insert(session_idx, session_state);
     }
@@ -224,8 +224,8 @@ impl ObjectWorkload {
         }
     }
 
-    fn new_session(&mut self, sim: &SimCluster) -> ObjectSession {
-        let store = SimItemStore::new(self.rng.next_u64(), sim.options.n);
+    fn new_session(&mut self) -> ObjectSession {
+        let store = SimItemStore::new(self.rng.next_u64());
         ObjectSession { store, task: None, stalled_until: 0, requests_left: u64::MAX }
     }
 
@@ -255,7 +255,7 @@ impl ObjectWorkload {
             return;
         }
         let session_idx = sim.workload.add_session(SessionKind::ObjectClient, 0);
-        let mut session_state = self.new_session(sim);
+        let mut session_state = self.new_session();
         session_state.task = Some(Box::pin(audit_objects(session_state.store.clone())));
         self.sessions.insert(session_idx, session_state);
         sim.events.push(sim.now + 1, SimEvent::SessionStep { session: session_idx });
@@ -276,7 +276,7 @@ pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
 pub(super) fn adjust_request(sim: &SimCluster, session_kind: SessionKind, request: &mut ItemRequest) {
     match request {
         // One copy of a chunk is enough for a reader, but the oracle can only validate majority reads.
-        ItemRequest::Get(get) => get.consistency.required = get.consistency.required.max(sim.options.n / 2 + 1),
+        ItemRequest::Get(get) => get.consistency.required = Consistency::MAJORITY,
         ItemRequest::Range(range) if !range.first.table().is_linearizable() => {
             let RangeRequest { first, until, limit, .. } = range.clone();
             *range = RangeRequest { until, limit, ..RangeRequest::from(first) };

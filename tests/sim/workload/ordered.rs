@@ -99,7 +99,7 @@ impl OrderedScanner {
 
     fn start_page(&mut self, sim: &SimCluster) -> PendingPage {
         let scan = self.next.take().unwrap_or_else(|| self.random_scan(sim));
-        let store = SimItemStore::new(0, sim.options.n);
+        let store = SimItemStore::new(0);
         let has_values = sim.options.bug == Some(SimBug::ScanOmitsDisputed) || self.rng.chance(700_000);
         let result = read_page(scan.clone(), store.clone(), has_values).boxed();
         let earliest_clock = sim.clock_range().earliest.as_millis();

@@ -46,7 +46,8 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
         Panel::new("Ring", vec![Element::Ring(Ring::new(metadata.layout(), &view.roster, &progress))])
             .with_class("side"),
         Panel::new("Nodes", nodes).with_class("primary"),
-        Panel::new("Rebalancing", moves).with_class("primary moves"),
+        Panel::new(if metadata.layout().is_automatic() { "Healing" } else { "Rebalancing" }, moves)
+            .with_class("primary moves"),
     ];
     let (replicas, r, w) = (view.layout.parameters().replicas, view.read_quorum, view.write_quorum);
     let subtitle = format!("{}, r={r} w={w}, layout {}", plural(replicas, "replica"), view.layout.id());

@@ -57,6 +57,11 @@ impl Ring {
             Sector { degrees: 360.0 * index as f64 / count as f64, title, classes: classes.collect() }
         });
         let mut nodes = layout.nodes().to_vec();
+        nodes.extend(roster.members().iter().map(|member| member.id).filter(|node| layout.is_out(*node)));
+        let label = |node| match layout.is_out(node) {
+            true => Cell::new(format!("{} is out", roster.name_of(node))),
+            false => node_cell(roster, node),
+        };
         nodes.sort_by_cached_key(|node| roster.name_of(*node));
         let width = BAND_WIDTH / layout.replica_set_size() as f64;
         let radii = (0..layout.replica_set_size()).map(|circle| OUTER_RADIUS - width * circle as f64);
@@ -66,7 +71,7 @@ impl Ring {
             has_unresponsive: !progress.unresponsive.is_empty(),
             outlines: radii.map(|outer| outline(outer, outer - width + GAP, count)).collect(),
             sectors: sectors.collect(),
-            legend: nodes.into_iter().map(|node| node_cell(roster, node)).collect(),
+            legend: nodes.into_iter().map(label).collect(),
         }
     }
 }

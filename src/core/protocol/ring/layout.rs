@@ -1,10 +1,15 @@
 //! Layouts: assignments of partitions to nodes, identified by a sequence number and a content hash.
 
-use super::layout_record::{LayoutError, LayoutId, LayoutRecord, RingParameters};
+use super::healing::HealingState;
+use super::layout_record::{LayoutError, LayoutId, LayoutRecord, MAJOR_STEP, RingParameters};
 use super::plan::{Scatter, plan};
 use super::replan::rearrange;
 use super::{LayoutNode, Member, Roster};
+use crate::formats::FormatLevel;
 use crate::types::{NodeId, PartitionId};
+
+/// The author of automatic layouts. No administrator's name has a space.
+const HEALING_AUTHOR: &str = "automatic healing";
 
 /// A versioned assignment of every partition to the nodes that should own it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +42,7 @@ impl Layout {
             leaving: Vec::new(),
             paused: false,
             author: String::new(),
+            healing: HealingState::default(),
         }))
     }
 
@@ -74,8 +80,14 @@ impl Layout {
     ///
     /// `leaving` lists all members that must drain and leave, including those from earlier layouts that have not been
     /// removed yet. `author` is the administrator who makes the change. Fails if the result is not a valid layout.
-    pub fn next(
+    pub fn next(&self, layout_nodes: Vec<LayoutNode>, leaving: Vec<NodeId>, author: &str) -> Result<Self, LayoutError> {
+        self.next_with_replicas(self.parameters().replicas, layout_nodes, leaving, author)
+    }
+
+    /// Plans the next layout like [`Layout::next`], with the replication factor `replicas`.
+    pub fn next_with_replicas(
         &self,
+        replicas: u8,
         mut layout_nodes: Vec<LayoutNode>,
         mut leaving: Vec<NodeId>,
         author: &str,
@@ -85,9 +97,21 @@ impl Layout {
         if layout_nodes.is_empty() {
             return Err(LayoutError::Nodes { owning: 0, leaving: leaving.len() });
         }
-        let owners = replan(self, &layout_nodes);
+        let parameters = RingParameters { replicas, ..self.parameters() };
+        parameters.validate()?;
+        let owners = replan_with_replicas(self, &layout_nodes, replicas);
+        let mut healing = self.record.healing.clone();
+        healing.out.retain(|node, _| !leaving.contains(node) && layout_nodes.iter().all(|it| it.node != *node));
         self.successor(
-            LayoutRecord { nodes: layout_nodes, owners, leaving, paused: false, ..self.record.clone() },
+            LayoutRecord {
+                parameters,
+                nodes: layout_nodes,
+                owners,
+                leaving,
+                paused: false,
+                healing,
+                ..self.record.clone()
+            },
             author,
         )
     }
@@ -102,6 +126,32 @@ impl Layout {
         self.successor(earlier.record.clone(), author)
     }
 
+    /// Returns an administrator's new layout with the number that it needs at `level`; see [`LayoutId`].
+    pub fn numbered_for(self, level: FormatLevel) -> Result<Self, LayoutError> {
+        if level < FormatLevel::V3 {
+            return Ok(self);
+        }
+        let major = self.record.parent.major() + 1;
+        self.renumbered(major.saturating_mul(MAJOR_STEP))
+    }
+
+    /// Plans the next automatic layout. Fails if the minor part of the number would overflow.
+    pub fn next_automatic(&self, layout_nodes: Vec<LayoutNode>, healing: HealingState) -> Result<Self, LayoutError> {
+        if self.id.minor() + 1 == MAJOR_STEP {
+            return Err(LayoutError::TooManyAutomatic);
+        }
+        let mut next = self.next(layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR)?;
+        next.record.healing = healing;
+        next.renumbered(self.id.major() * MAJOR_STEP + self.id.minor() + 1)
+    }
+
+    fn renumbered(self, number: u32) -> Result<Self, LayoutError> {
+        let record =
+            LayoutRecord { number, parent: LayoutId::new(number - 1, self.record.parent.hash()), ..self.record };
+        record.validate()?;
+        Ok(Self::from(record))
+    }
+
     fn successor(&self, record: LayoutRecord, author: &str) -> Result<Self, LayoutError> {
         let number = self.id.number().saturating_add(1);
         let record = LayoutRecord { number, parent: self.id, author: author.to_owned(), ..record };
@@ -112,7 +162,13 @@ impl Layout {
     /// Encodes the complete partition layout for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        self.record.to_record(self.id)
+        self.to_record_at(FormatLevel::LATEST)
+    }
+
+    /// Encodes the layout without the parts that a client at `level` cannot decode.
+    #[must_use]
+    pub fn to_record_at(&self, level: FormatLevel) -> Vec<u8> {
+        self.record.to_record(self.id, level)
     }
 
     /// Decodes and validates a layout that [`Layout::to_record`] encoded.
@@ -139,16 +195,34 @@ impl Layout {
         self.id
     }
 
-    /// Returns the partition count, replication factor and hash seed, which are fixed when the cluster is created.
+    /// Returns the partition count, replication factor and hash seed.
     #[must_use]
     pub const fn parameters(&self) -> RingParameters {
         self.record.parameters
     }
 
-    /// Returns the ID of the layout that this one replaces. The parent of the first layout has number 0.
+    /// Returns whether this layout replaces the one with the ID `parent`.
     #[must_use]
-    pub const fn parent(&self) -> LayoutId {
-        self.record.parent
+    pub const fn is_child_of(&self, parent: LayoutId) -> bool {
+        self.record.parent.hash() == parent.hash()
+    }
+
+    /// Returns whether healing has committed this layout.
+    #[must_use]
+    pub fn is_automatic(&self) -> bool {
+        self.author() == HEALING_AUTHOR
+    }
+
+    /// Returns the nodes that are out, and those that have recently returned. It can still list a removed node.
+    #[must_use]
+    pub const fn healing(&self) -> &HealingState {
+        &self.record.healing
+    }
+
+    /// Returns whether healing has left `node` without partitions.
+    #[must_use]
+    pub fn is_out(&self, node: NodeId) -> bool {
+        self.record.healing.out.contains_key(&node)
     }
 
     /// Returns the layout's nodes with their zones and weights, in ID order.
@@ -179,8 +253,12 @@ impl Layout {
     /// regardless of the order in which they receive them.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
-        // Two administrators may have committed the same layout, so the author breaks the tie.
-        if (other.id, other.author()) > (self.id, self.author()) { other } else { self }
+        // Two administrators or members may have committed the same layout, so the unhashed fields break the tie.
+        if (other.id, other.author(), other.healing()) > (self.id, self.author(), self.healing()) {
+            other
+        } else {
+            self
+        }
     }
 
     /// Returns the number of owners per partition: N, or the number of nodes if that is smaller.

@@ -1,19 +1,25 @@
 //! The encoding and validation of layouts, on disk and on the wire.
 //!
 //! ```text
-//!   format u8 | hash u128 | number | parent | parameters | nodes | owners | leaving | paused | author
+//!   format u8 | hash u128 | number | parent | parameters | nodes | owners | leaving | paused | author | healing
 //! ```
 //!
 //! The fields are encoded with postcard. A record contains the complete assignment, so the receiver only validates it
 //! and plans nothing. The planner can therefore change between versions without affecting existing layouts.
+//!
+//! The [`HealingState`] needs format level 3, and is omitted if it is empty. The hash does not cover it, so that
+//! clients of release 0.3 can route by the rest.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::healing::HealingState;
+use crate::formats::FormatLevel;
 use crate::types::NodeId;
 use crate::types::limits::{CONTROL_FRAME_BYTES_MAX, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
+use crate::wire::{decode_control, encode_control};
 
 /// A node that may own partitions, with the zone and weight that determine its placement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -46,7 +52,8 @@ const _: () = assert!(RECORD_BYTES_MAX + NODES_MAX * 384 < CONTROL_FRAME_BYTES_M
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LayoutRecord {
     pub(super) number: u32,
-    /// The ID of the layout that this one replaces, or the default ID for the first layout.
+    /// The ID of the layout that this one replaces, or the default ID for the first layout. Its number is always
+    /// `number - 1`, as release 0.3 requires, so only its hash identifies the parent.
     pub(super) parent: LayoutId,
     pub(super) parameters: RingParameters,
     /// The nodes that may own partitions, in ID order.
@@ -57,6 +64,8 @@ pub(super) struct LayoutRecord {
     pub(super) leaving: Vec<NodeId>,
     pub(super) paused: bool,
     pub(super) author: String,
+    #[serde(skip)]
+    pub(super) healing: HealingState,
 }
 
 impl LayoutRecord {
@@ -95,8 +104,12 @@ impl LayoutRecord {
         LayoutId::new(self.number, xxh3_128(&bytes))
     }
 
-    pub(super) fn to_record(&self, id: LayoutId) -> Vec<u8> {
-        postcard::to_allocvec(&(FORMAT, id.hash(), self)).expect("a layout is always serializable")
+    pub(super) fn to_record(&self, id: LayoutId, level: FormatLevel) -> Vec<u8> {
+        let mut record = Vec::from(encode_control(&(FORMAT, id.hash(), self)));
+        if level >= FormatLevel::V3 && !self.healing.is_empty() {
+            record.extend(encode_control(&self.healing));
+        }
+        record
     }
 
     /// Decodes a layout and validates its fields and hash. Allocation is bounded by the record's length, because
@@ -108,9 +121,10 @@ impl LayoutRecord {
             None => return Err(LayoutError::Malformed),
         }
         let read = postcard::take_from_bytes::<(u8, u128, Self)>(record);
-        let ((_, hash, layout_record), rest) = read.map_err(|_| LayoutError::Malformed)?;
+        let ((_, hash, mut layout_record), rest) = read.map_err(|_| LayoutError::Malformed)?;
         if !rest.is_empty() {
-            return Err(LayoutError::Malformed);
+            let healing = decode_control::<HealingState>(rest, "healing state").ok().filter(|it| !it.is_empty());
+            layout_record.healing = healing.ok_or(LayoutError::Malformed)?;
         }
         layout_record.validate()?;
         let (claimed, computed) = (LayoutId::new(layout_record.number, hash), layout_record.id());
@@ -135,7 +149,7 @@ impl LayoutRecord {
             return Err(LayoutError::InvalidNodes);
         }
         let owns = |node: &NodeId| self.nodes.binary_search_by_key(node, |layout_node| layout_node.node).is_ok();
-        if !self.leaving.is_sorted_by(|a, b| a < b) || self.leaving.iter().any(owns) {
+        if !self.leaving.is_sorted_by(|a, b| a < b) || self.leaving.iter().chain(self.healing.out.keys()).any(owns) {
             return Err(LayoutError::Leaving);
         }
         if self.author.len() > AUTHOR_BYTES_MAX {
@@ -160,7 +174,13 @@ impl LayoutRecord {
     }
 }
 
+/// The factor of the major part in a layout's number. A lower number predates format level 3, and is all major part.
+pub(super) const MAJOR_STEP: u32 = 4_096;
+
 /// The identifier of a partition layout: a sequence number and a hash of the layout's content.
+///
+/// From format level 3 on, the number has two parts, as in `7.2`. An administrator raises the major part, and healing
+/// the minor part. An administrator's layout thus beats any number of concurrent automatic ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct LayoutId {
     number: u32,
@@ -180,6 +200,18 @@ impl LayoutId {
         self.number
     }
 
+    /// Returns the number of layouts that administrators have committed, up to this one.
+    #[must_use]
+    pub const fn major(self) -> u32 {
+        if self.number < MAJOR_STEP { self.number } else { self.number / MAJOR_STEP }
+    }
+
+    /// Returns the number of automatic layouts since an administrator's latest one.
+    #[must_use]
+    pub const fn minor(self) -> u32 {
+        if self.number < MAJOR_STEP { 0 } else { self.number % MAJOR_STEP }
+    }
+
     pub(super) const fn hash(self) -> u128 {
         self.hash
     }
@@ -193,7 +225,10 @@ impl LayoutId {
 
 impl fmt::Display for LayoutId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:016x}", self.number, self.hash_prefix())
+        match self.minor() {
+            0 => write!(f, "{}-{:016x}", self.major(), self.hash_prefix()),
+            minor => write!(f, "{}.{minor}-{:016x}", self.major(), self.hash_prefix()),
+        }
     }
 }
 
@@ -203,7 +238,7 @@ impl fmt::Debug for LayoutId {
     }
 }
 
-/// The partition count, replication factor and hash seed, which are fixed when a cluster is created.
+/// The partition count, replication factor and hash seed. Only the replication factor can change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RingParameters {
     /// The number of partitions (Q in Dynamo), a power of two.
@@ -215,6 +250,12 @@ pub struct RingParameters {
 }
 
 impl RingParameters {
+    /// Returns whether both map keys to partitions alike. The hash seed is random, so they then belong to one cluster.
+    #[must_use]
+    pub const fn is_same_ring(self, other: Self) -> bool {
+        self.partitions == other.partitions && self.hash_seed == other.hash_seed
+    }
+
     /// Checks that the partition count and the replication factor are within their limits.
     pub(super) fn validate(self) -> Result<(), LayoutError> {
         let count = self.partitions;
@@ -279,6 +320,9 @@ pub enum LayoutError {
         /// The ID of the layout's parent.
         parent: LayoutId,
     },
+    /// Another automatic layout would have the number of an administrator's.
+    #[error("{} automatic layouts have followed each other; run `quorate cluster pause` and `resume`", MAJOR_STEP - 1)]
+    TooManyAutomatic,
     /// The layout has no node that can own partitions, or has too many nodes.
     #[error("invalid node count in layout: {owning} owning, {leaving} leaving; use 1 to {NODES_MAX} nodes")]
     Nodes {
@@ -290,7 +334,7 @@ pub enum LayoutError {
     /// The layout's nodes are not sorted by ID, or one has an invalid zone or weight.
     #[error("invalid layout: nodes are out of order, or a zone name or weight is outside its limits")]
     InvalidNodes,
-    /// The leaving nodes are not sorted by ID, or one of them may still own partitions.
+    /// The leaving nodes are not sorted by ID, or a leaving or out node may still own partitions.
     #[error("invalid layout: leaving nodes are out of order or also listed as owners")]
     Leaving,
     /// The author's name is too long.

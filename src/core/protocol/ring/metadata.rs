@@ -56,7 +56,7 @@ impl ClusterMetadata {
     /// Returns the metadata with a new `layout` and with `registry` merged in. Fails if `layout` refers to an unknown
     /// node.
     pub fn next(&self, registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
-        let previous = (layout.parent() == self.layout.id()).then(|| self.layout.clone());
+        let previous = layout.is_child_of(self.layout.id()).then(|| self.layout.clone());
         let Self { registry, layout, .. } = Self::new(self.registry.clone().join(registry), layout)?;
         Ok(Self { registry, layout, previous_layout: previous, ..self.clone() })
     }
@@ -119,12 +119,6 @@ impl ClusterMetadata {
         Self { access: AccessPolicy::default(), ..self.clone() }
     }
 
-    /// Returns the metadata without any table settings.
-    #[must_use]
-    pub fn without_tables(self) -> Self {
-        Self { tables: Tables::default(), ..self }
-    }
-
     /// Returns the grants, bearer tokens and S3 access keys.
     #[must_use]
     pub const fn access(&self) -> &AccessPolicy {
@@ -163,7 +157,8 @@ impl ClusterMetadata {
             .previous_layout
             .into_iter()
             .chain(other.previous_layout)
-            .find(|previous| previous.id() == layout.parent());
+            .filter(|previous| layout.is_child_of(previous.id()))
+            .reduce(Layout::join);
         Self {
             registry: self.registry.join(other.registry),
             layout,
@@ -185,7 +180,7 @@ impl ClusterMetadata {
         Roster::with_unique_names(self.registry.all_members().filter(is_active).cloned().collect())
     }
 
-    /// Returns the two digests that gossip compares: one of everything but the layout, and one of the layout.
+    /// Returns the two digests that gossip compares: one of everything but the layout's ID, and one of that ID.
     #[must_use]
     pub fn digests(&self) -> (u64, u64) {
         (
@@ -196,6 +191,7 @@ impl ClusterMetadata {
                 ^ self.access.digest()
                 ^ self.access.quotas().digest()
                 ^ self.settings.digest()
+                ^ self.layout.healing().digest()
                 ^ self.formats.digest(),
             self.layout.id().hash_prefix(),
         )

@@ -13,6 +13,7 @@
 mod announcer;
 mod balance;
 mod hash;
+mod healing;
 mod layout;
 mod layout_record;
 mod member_registry;
@@ -30,6 +31,7 @@ mod tables;
 
 pub use announcer::AddressAnnouncer;
 pub use hash::{KeyHash, partition_of};
+pub use healing::{DiskUsage, HealingGuard, HealingInput, HealingReport, HealingState, OutNode, ReadyTimes};
 pub use layout::{Layout, replan, replan_with_replicas};
 pub use layout_record::{DEFAULT_WEIGHT, LayoutError, LayoutId, LayoutNode, RingParameters};
 pub use member_registry::{MemberRegistry, RegistryError, Removal, RemovedBy};

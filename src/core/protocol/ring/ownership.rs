@@ -35,6 +35,7 @@
 
 use std::collections::BTreeSet;
 
+use super::replica_config::PENDING_MAX;
 use super::{MemberRegistry, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
@@ -101,8 +102,6 @@ pub struct PeerView<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Ownership {
     me: NodeId,
-    /// The default read and write quorum within one replica set.
-    quorum: u8,
     /// The partition's current and incoming replica sets, as persisted and in effect on this node.
     config: ReplicaConfig,
     /// The newest known replica sets of the partition, which may not be persisted or in effect yet. This is `config`
@@ -115,6 +114,8 @@ pub struct Ownership {
     unverified: bool,
     /// Whether rebalancing is paused, so that no new move starts.
     paused: bool,
+    /// The owners in `desired` that are down, if it is smaller than the current set.
+    down_in_smaller_set: Vec<NodeId>,
     // Progress under `config`, which is reset when the configuration changes.
     compared: BTreeSet<NodeId>,
     warm: BTreeSet<NodeId>,
@@ -123,19 +124,18 @@ pub struct Ownership {
 
 impl Ownership {
     /// Creates the state machine that tracks the role of node `me` in a partition whose replica sets are `config`.
-    /// `quorum` is a majority of the owners per partition, regardless of any request's R or W.
     #[must_use]
-    pub fn new(me: NodeId, quorum: u8, config: ReplicaConfig, has_copy: bool) -> Self {
+    pub fn new(me: NodeId, config: ReplicaConfig, has_copy: bool) -> Self {
         let desired = config.replica_sets().last().unwrap_or(config.current()).clone();
         Self {
             me,
-            quorum,
             latest_config: config.clone(),
             config,
             desired,
             has_copy,
             unverified: false,
             paused: false,
+            down_in_smaller_set: Vec::new(),
             compared: BTreeSet::new(),
             warm: BTreeSet::new(),
             ready: BTreeSet::new(),
@@ -223,6 +223,15 @@ impl Ownership {
     /// because every operation depends on that set.
     pub fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
+    }
+
+    /// Sets the nodes that this node does not reach. A smaller set waits for all of its owners: it could not be
+    /// promoted without them, and might lack the quorum that the current set still has.
+    pub fn set_down(&mut self, is_down: impl Fn(NodeId) -> bool) {
+        self.down_in_smaller_set.clear();
+        if self.config.replica_sets().any(|it| self.desired.owners().len() < it.owners().len()) {
+            self.down_in_smaller_set.extend(self.desired.owners().iter().filter(|node| is_down(**node)));
+        }
     }
 
     /// Records that local storage for the partition was created, so this node may hold data from now on.
@@ -332,6 +341,7 @@ impl Ownership {
         let learners = self.desired.owners().iter().filter(|owner| !self.config.owners().contains(owner));
         match new_owners.is_empty() {
             true if self.paused => Vec::new(),
+            true if !self.down_in_smaller_set.is_empty() => self.down_in_smaller_set.clone(),
             true => learners.copied().filter(|learner| !self.warm.contains(learner)).collect(),
             false => new_owners.into_iter().filter(|node| !self.ready.contains(node)).collect(),
         }
@@ -369,16 +379,25 @@ impl Ownership {
         }
         let owners = self.config.owners();
         let mut learners = self.desired.owners().iter().filter(|owner| !owners.contains(owner));
-        let next = match self.incoming_owners(peers).next() {
-            // A newest set whose nodes were all removed is never promoted, so bypass the limit on pending sets.
-            None if self.desired > *self.newest() => ReplicaConfig::new(self.config.current().clone())
+        let next = if self.desired > *self.newest() && self.is_dead_end(peers) {
+            ReplicaConfig::new(self.config.current().clone())
                 .with_pending(self.desired.clone())?
-                .join(self.config.clone()),
-            _ => self.config.with_pending(self.desired.clone())?,
+                .join(self.config.clone())
+        } else {
+            self.config.with_pending(self.desired.clone())?
         };
         // An orphaned partition has no owner left that a learner could catch up with.
         let all_warm = is_orphan || learners.all(|learner| self.warm.contains(learner));
-        (all_warm && next.owners().len() <= OWNERS_MAX).then_some(next)
+        (all_warm && self.down_in_smaller_set.is_empty() && next.owners().len() <= OWNERS_MAX).then_some(next)
+    }
+
+    /// Returns whether only the desired set can end the move, which exempts it from the limit on pending sets: the
+    /// nodes of the newest set were all removed, or it waits for an absent node that the desired set replaces.
+    fn is_dead_end(&self, peers: PeerView<'_>) -> bool {
+        let awaited = self.new_owners(peers);
+        let is_replaced = |node| peers.absent.contains(node) && !self.desired.owners().contains(node);
+        // Requests tolerate one set beyond the limit.
+        awaited.is_empty() || self.config.pending().len() == PENDING_MAX && awaited.iter().any(is_replaced)
     }
 
     /// Returns whether the partition has lost its owners, so that this node, as an intended owner, must start the
@@ -451,15 +470,14 @@ impl Ownership {
     #[must_use]
     pub fn needs_all_members(&self, peers: PeerView<'_>) -> bool {
         let is_short = |replica_set: &ReplicaSet| {
-            self.required_comparisons(replica_set, peers)
-                .is_some_and(|needed| needed < self.blocking_quorum(replica_set))
+            Self::required_comparisons(replica_set, peers).is_some_and(|needed| needed < replica_set.majority())
         };
         self.config.replica_sets().any(is_short) && self.new_owners(peers).contains(&self.me)
     }
 
     fn can_promote(&self, peers: PeerView<'_>) -> bool {
         let is_ready = |node: NodeId| self.ready.contains(&node);
-        let has_survivors = |replica_set: &ReplicaSet| self.required_comparisons(replica_set, peers).is_some();
+        let has_survivors = |replica_set: &ReplicaSet| Self::required_comparisons(replica_set, peers).is_some();
         // At least one node must be ready even if none lacks writes; see the module documentation. This also prevents
         // the promotion of a set whose nodes were all removed, which the node that added the set may not have known.
         // The old owners would otherwise drop the data.
@@ -474,25 +492,19 @@ impl Ownership {
         let has_all = |node: &NodeId| if *node == self.me { !self.unverified } else { self.compared.contains(node) };
         let was_compared = |node: &&NodeId| has_all(node) && peers.registry.removal(**node).is_none();
         let count = replica_set.owners().iter().filter(was_compared).count();
-        self.required_comparisons(replica_set, peers).is_some_and(|needed| count >= needed)
-    }
-
-    /// Returns the smallest number of owners that is a majority of `replica_set` and overlaps every quorum of that set.
-    fn blocking_quorum(&self, replica_set: &ReplicaSet) -> usize {
-        let size = replica_set.owners().len();
-        (size - usize::from(self.quorum).min(size) + 1).max(size / 2 + 1)
+        Self::required_comparisons(replica_set, peers).is_some_and(|needed| count >= needed)
     }
 
     /// Returns the number of owners in `replica_set` with which a new owner must complete anti-entropy. Returns `None`
     /// if so many owners were declared dead that writes may be lost, and no administrator has accepted the loss.
-    fn required_comparisons(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> Option<usize> {
+    fn required_comparisons(replica_set: &ReplicaSet, peers: PeerView<'_>) -> Option<usize> {
         let remaining = replica_set.owners().iter().filter(|node| peers.registry.removal(**node).is_none()).count();
         // A node that removed itself owned nothing by then. Either an administrator who was unaware of that put it in
         // this set, where it never served a request, or this configuration is outdated, which `needs_all_members`
         // detects.
-        let needed = self.blocking_quorum(replica_set).min(remaining);
+        let needed = replica_set.majority().min(remaining);
         // Unverified owners hold up the move anyway, because no exchange with them counts toward `needed`.
-        (!replica_set.has_unaccepted_loss(self.quorum, peers.registry, |_| false)).then_some(needed)
+        (!replica_set.has_unaccepted_loss(peers.registry, |_| false)).then_some(needed)
     }
 }
 

@@ -35,6 +35,12 @@ impl ReplicaSet {
         Self { layout: layout.id(), owners: layout.owners(partition).collect() }
     }
 
+    /// Returns a set whose layout is unknown, as a node reports it in its status.
+    #[must_use]
+    pub fn reported(owners: Vec<NodeId>) -> Self {
+        Self { layout: LayoutId::default(), owners }
+    }
+
     /// Returns the ID of the layout that defined this replica set.
     #[must_use]
     pub const fn layout(&self) -> LayoutId {
@@ -47,22 +53,22 @@ impl ReplicaSet {
         &self.owners
     }
 
+    /// Returns the smallest number of owners that is more than half of them.
+    #[must_use]
+    pub const fn majority(&self) -> usize {
+        self.owners.len() / 2 + 1
+    }
+
     /// Returns whether an acknowledged write may have existed only on owners that were declared dead, and no
     /// administrator has accepted that loss. While this holds, the partition must not finish moving, and an owner that
     /// is recovering from data loss must not be declared complete.
     ///
     /// `is_unverified` identifies the owners that may have lost writes. They count as missing too, because they may
-    /// have lost the same writes that the dead owners held. `quorum` is a majority of the owners per partition.
-    pub fn has_unaccepted_loss(
-        &self,
-        quorum: u8,
-        registry: &MemberRegistry,
-        is_unverified: impl Fn(NodeId) -> bool,
-    ) -> bool {
+    /// have lost the same writes that the dead owners held.
+    pub fn has_unaccepted_loss(&self, registry: &MemberRegistry, is_unverified: impl Fn(NodeId) -> bool) -> bool {
         let death = |node: &NodeId| registry.removal(*node).filter(|removal| removal.by != RemovedBy::Itself);
         let missing = self.owners.iter().filter(|node| death(node).is_some() || is_unverified(**node)).count();
-        (missing * 2 >= self.owners.len() || missing >= usize::from(quorum))
-            && self.owners.iter().filter_map(death).any(|removal| !removal.accept_loss)
+        missing * 2 >= self.owners.len() && self.owners.iter().filter_map(death).any(|removal| !removal.accept_loss)
     }
 
     fn is_valid(&self) -> bool {
@@ -100,7 +106,7 @@ pub enum ReplicaConfigError {
 
 /// Maximum number of incoming replica sets per partition that `with_pending` allows. A merge can exceed it, because
 /// each side of a network partition may add a set.
-const PENDING_MAX: usize = 2;
+pub(super) const PENDING_MAX: usize = 2;
 /// The format version, stored in the first byte of an encoded replica configuration.
 const FORMAT: u8 = 1;
 

@@ -18,7 +18,12 @@ pub enum ReplicaState {
 ///
 /// An impaired owner gets no exemption, because it may have the last intact copy of an item. So the result also says
 /// whether the cluster can spare the disk of a node that is already down.
-pub fn can_stop(owners: &[NodeId], quorum: u8, stopping: &[NodeId], state_of: impl Fn(NodeId) -> ReplicaState) -> bool {
+pub fn can_stop(
+    owners: &[NodeId],
+    quorum: usize,
+    stopping: &[NodeId],
+    state_of: impl Fn(NodeId) -> ReplicaState,
+) -> bool {
     let mut stopped = owners.iter().filter(|node| stopping.contains(node)).peekable();
     if stopped.peek().is_none() {
         return true;
@@ -27,6 +32,6 @@ pub fn can_stop(owners: &[NodeId], quorum: u8, stopping: &[NodeId], state_of: im
     let majority = owners.len() / 2 + 1;
     // After a majority loss, a node must be able to stop to get its original disk back.
     let takes_no_vote = stopped.all(|node| state_of(*node) == ReplicaState::MajorityLost);
-    remaining(ReplicaState::MajorityLost) >= majority.max(quorum.into())
+    remaining(ReplicaState::MajorityLost) >= majority.max(quorum)
         && (takes_no_vote || remaining(ReplicaState::Healthy) >= majority)
 }

@@ -23,7 +23,7 @@ pub use host_port::{HostPort, HostPortError};
 pub use id::{ActorId, BootGeneration, ClusterId, DiskId, IdError, NodeId, PartitionId, WriteId};
 pub use plural::plural;
 pub use policy::ConflictPolicy;
-pub use quorum::{Consistency, Quorum, QuorumError, Strictness};
+pub use quorum::{Consistency, QuorumSize, Strictness};
 pub use table_class::{
     AUDIT_TABLE, BACKUPS_TABLE, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, BackupRule, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE,
     DYNAMODB_TOTAL_TABLE, DYNAMODB_TRANSACTIONS_TABLE, OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, TableClass,

@@ -1,68 +1,46 @@
-//! The replication factor N and the read and write quorums R and W.
+//! The read and write quorums R and W.
 
 use serde::{Deserialize, Serialize};
 
-use super::limits::REPLICAS_MAX;
-
-/// A read quorum (`r`) and a write quorum (`w`), each between 1 and the replication factor.
+/// The number of replicas that a request needs in each replica set of its partition.
+///
+/// A majority is that of the set, never of N. While N changes, a partition has sets of both sizes, and the nodes
+/// disagree on N: H14 (quorums fit the replica set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quorum {
-    r: u8,
-    w: u8,
-}
-
-/// An out-of-range replication factor or quorum. Nothing was changed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum QuorumError {
-    /// The replication factor is zero or exceeds [`REPLICAS_MAX`].
-    #[error("replication factor n = {0} is out of range; use 1 to {REPLICAS_MAX}")]
-    ReplicaCount(u8),
-    /// The read quorum is zero or exceeds N.
-    #[error("read quorum r = {r} is out of range; use 1 to n = {n}, the replication factor")]
-    Read {
-        /// The requested read quorum.
-        r: u8,
-        /// The replication factor.
-        n: u8,
-    },
-    /// The write quorum is zero or exceeds N.
-    #[error("write quorum w = {w} is out of range; use 1 to n = {n}, the replication factor")]
-    Write {
-        /// The requested write quorum.
-        w: u8,
-        /// The replication factor.
-        n: u8,
+pub enum QuorumSize {
+    /// This number of replicas.
+    Count(u8),
+    /// More than half of the set.
+    Majority {
+        /// The number of replicas that is needed even if fewer are a majority.
+        at_least: u8,
     },
 }
 
-impl Quorum {
-    /// Validates N, R and W.
-    ///
-    /// # Errors
-    /// Fails unless `n` is between 1 and [`REPLICAS_MAX`], and `r` and `w` are between 1 and `n`.
-    pub fn new(n: u8, r: u8, w: u8) -> Result<Self, QuorumError> {
-        if n == 0 || usize::from(n) > REPLICAS_MAX {
-            return Err(QuorumError::ReplicaCount(n));
-        }
-        if r == 0 || r > n {
-            return Err(QuorumError::Read { r, n });
-        }
-        if w == 0 || w > n {
-            return Err(QuorumError::Write { w, n });
-        }
-        Ok(Self { r, w })
+impl QuorumSize {
+    /// The smallest majority.
+    pub const MAJORITY: Self = Self::Majority { at_least: 1 };
+
+    /// Interprets the number in a request. A majority of `n` stays one in a larger set, which a lower N leaves behind.
+    #[must_use]
+    pub const fn requested(count: u8, n: u8) -> Self {
+        if count > n / 2 { Self::Majority { at_least: count } } else { Self::Count(count) }
     }
 
-    /// Returns the number of replies that a read needs.
+    /// Interprets a number that follows from the cluster settings. The smallest majority of `n` is that of any set.
     #[must_use]
-    pub const fn r(self) -> u8 {
-        self.r
+    pub const fn configured(count: u8, n: u8) -> Self {
+        if count == n / 2 + 1 { Self::MAJORITY } else { Self::requested(count, n) }
     }
 
-    /// Returns the number of acknowledgments that a write needs.
+    /// Returns the number of replicas that a set with this many `owners` needs. It never exceeds them.
     #[must_use]
-    pub const fn w(self) -> u8 {
-        self.w
+    pub fn of(self, owners: usize) -> usize {
+        let count = match self {
+            Self::Count(count) => count.into(),
+            Self::Majority { at_least } => (owners / 2 + 1).max(at_least.into()),
+        };
+        count.min(owners)
     }
 }
 
@@ -89,24 +67,40 @@ impl Strictness {
 }
 
 /// The quorum that one read or write needs, like a consistency level in Cassandra.
+///
+/// A request carries a byte, which its coordinator turns into a [`QuorumSize`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Consistency {
+pub struct Consistency<Size = u8> {
     /// R for a read, and W for a write. In a request, 0 selects the node's default.
-    pub required: u8,
+    pub required: Size,
     /// Whether fallbacks count toward `required`.
     pub strictness: Strictness,
 }
 
 impl Consistency {
+    /// The value of `required` that names a majority, since format level 3.
+    pub const MAJORITY: u8 = 128;
+    /// The value of `required` that names the [`overlapping_read_quorum`](crate::replica::overlapping_read_quorum),
+    /// since format level 3.
+    pub const OVERLAPPING: u8 = 129;
+}
+
+impl<Size: Copy> Consistency<Size> {
+    /// Returns the same strictness with another quorum.
+    #[must_use]
+    pub const fn with_required<Other>(self, required: Other) -> Consistency<Other> {
+        Consistency { required, strictness: self.strictness }
+    }
+
     /// Requires this number of owners.
     #[must_use]
-    pub const fn strict(required: u8) -> Self {
+    pub const fn strict(required: Size) -> Self {
         Self { required, strictness: Strictness::Strict }
     }
 
     /// Requires this number of owners or fallbacks.
     #[must_use]
-    pub const fn sloppy(required: u8) -> Self {
+    pub const fn sloppy(required: Size) -> Self {
         Self { required, strictness: Strictness::Sloppy }
     }
 

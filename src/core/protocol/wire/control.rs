@@ -507,6 +507,12 @@ pub struct NodeHealth {
     /// Whether the node has seeds, but none of them is another member. It is also appended.
     #[serde(skip)]
     pub has_stale_seeds: bool,
+    /// The used bytes of the data directory's file system, once they are measured. They are also appended.
+    #[serde(skip)]
+    pub disk_used: Option<u64>,
+    /// The time of the report by the node's corrected clock, in Unix milliseconds. It is also appended.
+    #[serde(skip)]
+    pub reported_at_ms: u64,
 }
 
 /// The speed of a node's disk and links during the last ten seconds.
@@ -607,9 +613,19 @@ impl NodeStatus {
         if level < FormatLevel::V3 {
             return encode_control(&self);
         }
-        let NodeHealth { replicas, faults, performance, has_stale_seeds, .. } = &self.health;
+        let NodeHealth { replicas, faults, performance, has_stale_seeds, disk_used, reported_at_ms, .. } = &self.health;
         let interval = self.settings.as_ref().and_then(|it| it.effective?.backup_interval);
-        encode_control(&(&self, replicas, faults, self.table_defaults(), performance, has_stale_seeds, interval))
+        let healing = (self.settings.as_ref().and_then(|it| it.effective?.heal_after), disk_used, reported_at_ms);
+        encode_control(&(
+            &self,
+            replicas,
+            faults,
+            self.table_defaults(),
+            performance,
+            has_stale_seeds,
+            interval,
+            healing,
+        ))
     }
 
     /// Returns the time between two scheduled backups, unless the node has no cluster.
@@ -633,12 +649,16 @@ impl NodeStatus {
         if !appended.is_empty() {
             let tables;
             let interval;
+            let healing;
+            let heal_after;
             let health = &mut status.health;
-            (health.replicas, health.faults, tables, health.performance, health.has_stale_seeds, interval) =
+            (health.replicas, health.faults, tables, health.performance, health.has_stale_seeds, interval, healing) =
                 decode_control(appended, "status")?;
+            (heal_after, health.disk_used, health.reported_at_ms) = healing;
             if let Some(effective) = status.settings.as_mut().and_then(|it| it.effective.as_mut()) {
                 effective.tables = tables;
                 effective.backup_interval = interval;
+                effective.heal_after = heal_after;
             }
         }
         Ok(status)

@@ -270,11 +270,17 @@ pub enum InjectedBug {
     UnlinkPinnedFile,
     /// Violates I44 (pins keep their data): a shard drops a pinned partition as soon as it has moved.
     DropPinnedPartition,
+    /// Violates H14 (quorums fit the replica set): a request needs a majority of its coordinator's N in every set.
+    MajorityOfReplicationFactor,
+    /// Violates H6 (promotion needs ready owners): a smaller set is promoted before its owners have caught up.
+    ShrinkWithoutCatchUp,
+    /// Violates I10 (failures never weaken quorums): a move counts an out node as compared, as if it had no data.
+    OutMeansDead,
 }
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 117] = [
+    pub const ALL: [Self; 120] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -392,5 +398,8 @@ impl InjectedBug {
         Self::PinUnverifiedCopy,
         Self::UnlinkPinnedFile,
         Self::DropPinnedPartition,
+        Self::MajorityOfReplicationFactor,
+        Self::ShrinkWithoutCatchUp,
+        Self::OutMeansDead,
     ];
 }

@@ -45,7 +45,7 @@ use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
 use quorate_protocol::types::{
-    Address, ConflictPolicy, Durability, Hlc, Instant, NodeId, PartitionId, TableName, WallTime,
+    Address, ConflictPolicy, Durability, Hlc, Instant, NodeId, PartitionId, QuorumSize, TableName, WallTime,
 };
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
@@ -640,15 +640,11 @@ impl ShardEnv {
         self.partition_table.fallbacks(partition, &self.view)
     }
 
-    /// Returns a majority of N, which is the quorum for linearizable items.
-    pub(crate) fn majority(&self) -> u8 {
-        self.view.layout.parameters().replicas / 2 + 1
-    }
-
     /// Returns the number of copies whose loss can lose an acknowledged write. A W above a majority does not count,
     /// because objects, and the writes from before W was raised, had only a majority.
-    pub(crate) fn lowest_write_quorum(&self) -> u8 {
-        self.view.write_quorum.min(self.majority())
+    pub(crate) fn lowest_write_quorum(&self) -> QuorumSize {
+        let n = self.view.replicas();
+        QuorumSize::configured(self.view.write_quorum.min(n / 2 + 1), n)
     }
 
     /// Returns whether a recovery of `partition` may proceed although no owner may have some of the votes.

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_protocol::ring::{LayoutId, PreferenceList, ReplicaConfig, ReplicaRole, ReplicaSet};
-use quorate_protocol::types::PartitionId;
+use quorate_protocol::types::{PartitionId, QuorumSize};
 use quorate_protocol::view::{PeerIndex, View};
 
 use crate::quorum::{JointQuorum, SLOTS_MAX, SetQuorum, Slot, SlotSet};
@@ -110,9 +110,14 @@ impl Owners {
 
     /// Returns the quorum rule for a request: `required` replicas must respond in the partition's current replica set
     /// and in each set that the partition is moving to.
-    pub(crate) fn quorums(&self, required: u8) -> JointQuorum {
+    pub(crate) fn quorums(&self, required: QuorumSize) -> JointQuorum {
         let pending = self.pending().map(|set| SetQuorum::new(set, required));
         JointQuorum::new(SetQuorum::new(self.current(), required), pending.collect())
+    }
+
+    /// Returns the number of replicas that `quorum` needs in the largest replica set.
+    pub(crate) fn required(&self, quorum: QuorumSize) -> usize {
+        quorum.of(self.pending().map(SlotSet::count).fold(self.current.count(), usize::max))
     }
 
     /// Returns the positions of the owners in the current replica set, which have all of the partition's data.

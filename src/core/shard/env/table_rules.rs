@@ -7,7 +7,7 @@
 //! always overlaps a majority.
 
 use quorate_protocol::register::Change;
-use quorate_protocol::types::{Consistency, Quorum, TableName};
+use quorate_protocol::types::{Consistency, QuorumSize, TableName};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest, UpdateRequest, WriteMode};
 
 use super::{InjectedBug, ShardEnv};
@@ -22,7 +22,7 @@ impl ShardEnv {
             return Ok(requested);
         }
         let required = requested.required;
-        let majority = self.majority();
+        let majority = self.view.replicas() / 2 + 1;
         if (1..majority).contains(&required) {
             let message = format!(
                 "table {table:?} is strict, and a quorum of {required} does not overlap every other quorum; use an r \
@@ -57,15 +57,49 @@ impl ShardEnv {
         }
     }
 
-    /// Validates a request's R and W. Zero selects the cluster's default, but at least a majority in a strict table.
-    pub(crate) fn quorum(&self, table: &TableName, r: u8, w: u8) -> Result<Quorum, Failure> {
-        let or = |requested: u8, default: u8| match requested {
-            0 if default < self.majority() && self.view.is_strict(table) => self.majority(),
-            0 => default,
-            _ => requested,
+    /// Validates and interprets a request's R.
+    pub(crate) fn read_quorum(
+        &self,
+        table: &TableName,
+        requested: Consistency,
+    ) -> Result<Consistency<QuorumSize>, Failure> {
+        self.quorum(table, requested, self.view.read_quorum, "read quorum r")
+    }
+
+    /// Validates and interprets a request's W.
+    pub(crate) fn write_quorum(
+        &self,
+        table: &TableName,
+        requested: Consistency,
+    ) -> Result<Consistency<QuorumSize>, Failure> {
+        self.quorum(table, requested, self.view.write_quorum, "write quorum w")
+    }
+
+    /// Zero selects the cluster's `default`, but at least a majority in a strict table.
+    fn quorum(
+        &self,
+        table: &TableName,
+        requested: Consistency,
+        default: u8,
+        name: &str,
+    ) -> Result<Consistency<QuorumSize>, Failure> {
+        let n = self.view.replicas();
+        if self.has_bug(InjectedBug::MajorityOfReplicationFactor) && requested.required == 0 {
+            return Ok(requested.with_required(QuorumSize::Count(default)));
+        }
+        let size = match requested.required {
+            0 if default <= n / 2 && self.view.is_strict(table) => QuorumSize::MAJORITY,
+            0 => QuorumSize::configured(default, n),
+            Consistency::MAJORITY => QuorumSize::MAJORITY,
+            Consistency::OVERLAPPING => self.view.overlapping_read_quorum(),
+            // A client that knows only format level 2 computes the majority for chunks from an N that may have changed.
+            count if !requested.is_sloppy() && table.is_model_table() => QuorumSize::Majority { at_least: count },
+            count if count <= n => QuorumSize::requested(count, n),
+            count => {
+                let message = format!("{name} = {count} is out of range; use 1 to n = {n}, the replication factor");
+                return Err(Failure::new(FailureCode::BadInput, message));
+            }
         };
-        let n = self.view.layout.parameters().replicas;
-        Quorum::new(n, or(r, self.view.read_quorum), or(w, self.view.write_quorum))
-            .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
+        Ok(requested.with_required(size))
     }
 }

@@ -429,9 +429,8 @@ impl LocalState {
             let pair = view.peer_of(node).map(|peer| ExchangePair { partition, peer: peer.as_u16() });
             node == view.me || pair.is_some_and(|pair| self.readiness.is_partner_unverified(pair))
         };
-        let quorum = env.majority();
         let mut sets = env.replica_config(partition).replica_sets();
-        let has_unaccepted_loss = sets.any(|set| set.has_unaccepted_loss(quorum, &view.registry, is_unverified));
+        let has_unaccepted_loss = sets.any(|set| set.has_unaccepted_loss(&view.registry, is_unverified));
         if !has_no_source && !has_unaccepted_loss && self.finish_vote_recovery(env, partition) {
             self.readiness.mark_verified(partition, |verified| {
                 self.batch.mutations.push(transfer_cursor_mutation(verified, Bytes::from_static(TRANSFER_COMPLETE)));

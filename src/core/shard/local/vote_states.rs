@@ -122,7 +122,7 @@ impl LocalState {
             }
             let is_majority = |set: &ReplicaSet| {
                 let count = set.owners().iter().filter(|node| report_of(**node) >= Some(least)).count();
-                set.owners().contains(&view.me) && count >= set.owners().len().min(env.majority().into())
+                set.owners().contains(&view.me) && count >= set.majority()
             };
             !env.accepts_lost_votes(partition) && env.replica_config(partition).replica_sets().any(is_majority)
         };

@@ -9,6 +9,8 @@
 //!   pending   a  b     m     acks from a and c: the pending set has 1, so the write waits for b or m
 //! ```
 
+use quorate_protocol::types::QuorumSize;
+
 use quorate_protocol::types::limits::REPLICAS_MAX;
 
 /// The progress of a read or write toward its quorum.
@@ -118,10 +120,11 @@ pub(crate) struct SetQuorum {
 
 impl SetQuorum {
     /// Requires `required` of `owners`, or all of them if there are fewer, as in a one-node cluster.
-    pub(crate) fn new(owners: SlotSet, required: u8) -> Self {
-        assert!(required >= 1, "a quorum must be at least 1");
+    pub(crate) fn new(owners: SlotSet, required: QuorumSize) -> Self {
         assert!(owners.count() > 0, "a replica set must not be empty");
-        Self { owners, required: usize::from(required).min(owners.count()) }
+        let required = required.of(owners.count());
+        assert!(required >= 1, "a quorum must be at least 1");
+        Self { owners, required }
     }
 
     /// Returns the number of replies that this set needs in addition to those in `counted`.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_protocol::types::{ActorId, Hlc, Strictness, WriteId};
+use quorate_protocol::types::{ActorId, Hlc, QuorumSize, Strictness, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 
 use super::*;
@@ -24,7 +24,7 @@ fn copy(item: Siblings) -> ReplicaRead {
 }
 
 fn set_quorum(owners: &[usize], required: u8) -> SetQuorum {
-    SetQuorum::new(owners.iter().copied().map(slot).collect(), required)
+    SetQuorum::new(owners.iter().copied().map(slot).collect(), QuorumSize::Count(required))
 }
 
 /// Returns a quorum of `required` owners in each of `sets`, of which the first is the current one.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::latency::Congestion;
-use quorate_protocol::types::{ActorId, Instant, NodeId, PartitionId};
+use quorate_protocol::types::{ActorId, Instant, NodeId, PartitionId, QuorumSize};
 use quorate_protocol::view::PeerIndex;
 
 use crate::env::{Correlation, InjectedBug, Output, Owners, ShardEnv};
@@ -44,7 +44,7 @@ impl VoteCollector {
         let (env, now) = (cx.env(), cx.now().instant);
         let (owners, me) = (*env.owners(partition), env.view.my_index());
         let is_down = |slot: &Slot| owners.peer(*slot) != me && !env.peers.is_up(owners.peer(*slot));
-        let mut quorum = owners.quorums(env.majority());
+        let mut quorum = owners.quorums(QuorumSize::MAJORITY);
         if env.has_bug(InjectedBug::VoteCurrentSetOnly) {
             quorum.ignore_pending_sets();
         }

@@ -32,8 +32,8 @@ use bytes::Bytes;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::{ListedItem, index_order};
 use quorate_protocol::register::ProposalSummary;
-use quorate_protocol::replica::{self, ItemKey, RANGE_ROWS_MAX, ReadError, ReadId, ScanPage, ScanRange};
-use quorate_protocol::types::{ActorId, Hlc, Instant, PartitionId, TableName};
+use quorate_protocol::replica::{ItemKey, RANGE_ROWS_MAX, ReadError, ReadId, ScanPage, ScanRange};
+use quorate_protocol::types::{ActorId, Hlc, Instant, PartitionId, QuorumSize, TableName};
 use quorate_protocol::version::Tombstone;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -487,7 +487,7 @@ impl CoordinatedScan {
         let pages = std::mem::take(&mut self.pages).into_iter();
         let mut page = pages.reduce(|a, b| merge_pair(cx.env(), a, b)).expect("a quorum has at least one owner");
         // The quorum of a scan of all tables can be smaller.
-        let is_majority = self.owners.quorums(cx.env().majority()).missing(self.counted).0 == 0;
+        let is_majority = self.owners.quorums(QuorumSize::MAJORITY).missing(self.counted).0 == 0;
         let cursor = if page.more { page.items.pop() } else { None };
         if cx.env().has_bug(InjectedBug::OmitDisputedTombstone) {
             page.items.retain(|item| self.local.items.iter().all(|deleted| deleted.key != item.key));
@@ -518,7 +518,7 @@ impl CoordinatedScan {
         let message = format!(
             "read quorum not met: a complete scan needs {} of the owners of partition {} ({} did not reply or may \
              lack acknowledged writes); retry when more nodes are up",
-            usize::from(scan_quorum(env, &self.request)).min(self.owners.count()),
+            self.owners.required(scan_quorum(env, &self.request)),
             self.request.partition,
             names.join(", ")
         );
@@ -531,15 +531,14 @@ impl CoordinatedScan {
 
 /// Returns the number of owners that a scan needs. It uses the cluster's default W, because the scanning client's own W
 /// does not apply to other clients' writes.
-fn scan_quorum(env: &ShardEnv, request: &ScanRequest) -> u8 {
+fn scan_quorum(env: &ShardEnv, request: &ScanRequest) -> QuorumSize {
     if env.has_bug(InjectedBug::ScanWithoutQuorum) {
-        return 1;
+        return QuorumSize::Count(1);
     }
-    let view = &env.view;
     // Linearizable items are written to a majority, whatever W is.
     match TableName::new(request.table.clone()) {
-        Ok(table) if table.is_linearizable() => env.majority(),
-        _ => replica::scan_quorum(view.layout.parameters().replicas, view.read_quorum, view.write_quorum),
+        Ok(table) if table.is_linearizable() => QuorumSize::MAJORITY,
+        _ => env.view.scan_quorum(),
     }
 }
 

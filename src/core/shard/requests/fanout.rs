@@ -139,7 +139,7 @@ fn waits_for_own_disk(cx: &ShardContext<'_>, operation: &Operation) -> bool {
     }
     let is_behind = read.owners_answered.count() > 0 && cx.is_unsynced(operation.key.as_bytes());
     let has_files = cx.uses_files(operation.address.table().as_bytes());
-    is_behind || has_files && cx.should_avoid_chunk_disk(operation.partition, operation.consistency.required)
+    is_behind || has_files && cx.should_avoid_chunk_disk(operation.partition, operation.required())
 }
 
 /// Returns whether a read has asked for large values over a link that is delivering a backlog of such replies.

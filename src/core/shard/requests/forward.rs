@@ -167,7 +167,7 @@ impl Forwarder {
         if !may_forward_after(cx, operation.source, &operation.header, partition, FailureCode::Unreadable) {
             return;
         }
-        if cx.should_avoid_chunk_disk(partition, operation.consistency.required) {
+        if cx.should_avoid_chunk_disk(partition, operation.required()) {
             let reason = "its chunk disk is slow, and no other owner has accepted the chunk; see `quorate status`";
             self.forward_operation(replicator, cx, id, reason);
         } else {
@@ -492,9 +492,11 @@ pub(super) fn forward_of_frame(
 
 /// Prepares the forwarding of a get or put that this node has begun to coordinate.
 pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) -> ForwardedRequest {
-    let Operation { source, header, partition, consistency, .. } = operation;
+    let Operation { source, header, partition, .. } = operation;
     let (body, is_minted) = match operation.request {
-        ClientRequest::Get { .. } => (GetRequest { address: operation.address, consistency }.to_body(), false),
+        ClientRequest::Get { requested, .. } => {
+            (GetRequest { address: operation.address, consistency: requested }.to_body(), false)
+        }
         ClientRequest::Put(put) => (put.request.to_body(), put.stage.is_minted()),
     };
     let mut forward = forward_of_frame(cx, source, Frame::new(header, body), partition);

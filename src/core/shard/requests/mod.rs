@@ -152,7 +152,7 @@ pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::timeline::Span;
-use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId, TableClass};
+use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId, QuorumSize, TableClass};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -255,9 +255,11 @@ impl RequestCoordinator {
         hash: KeyHash,
     ) -> Result<(), Failure> {
         // Zero selects the default. A get needs W only for a write-back.
-        let quorum = cx.env().quorum(request.address.table(), request.consistency.required, 0)?;
-        let get = ClientRequest::Get { write_back: Consistency::strict(quorum.w()) };
-        let consistency = Consistency { required: quorum.r(), ..request.consistency };
+        let get = ClientRequest::Get {
+            requested: request.consistency,
+            write_back: cx.env().write_quorum(request.address.table(), Consistency::strict(0))?,
+        };
+        let consistency = cx.env().read_quorum(request.address.table(), request.consistency)?;
         let operation = Operation::new(cx.env(), source, header, request.address, placement, hash, consistency, get);
         let id = self.replicator.register(cx, operation)?;
         cx.env_mut().counters.gets += 1;
@@ -283,15 +285,15 @@ impl RequestCoordinator {
             cx.check_space_for_file(request.address.table().as_bytes(), request.value.len())?;
         }
         // Zero selects the default. A put needs R only for a pre-read.
-        let quorum = cx.env().quorum(request.address.table(), 0, request.consistency.required)?;
+        let read_quorum = cx.env().read_quorum(request.address.table(), request.consistency.with_required(0))?;
+        let consistency = cx.env().write_quorum(request.address.table(), request.consistency)?;
         let context = validate_put(cx, &request)?;
         let address = request.address.clone();
-        let consistency = Consistency { required: quorum.w(), ..request.consistency };
         let put = PutState {
             skips_values: request.mode.is_delete() && cx.uses_files(address.table().as_bytes()),
             request,
             context,
-            read_quorum: Consistency { required: quorum.r(), ..consistency },
+            read_quorum,
             pre_read_epoch: cx.env().purge.epoch,
             is_repeat: header.is_repeat(),
             stage: PutStage::Unread,
@@ -315,7 +317,7 @@ impl RequestCoordinator {
         put.pre_read_epoch = cx.env().purge.epoch;
         let mut pre_read = put.read_quorum;
         if cx.env().has_bug(InjectedBug::OverwriteWithoutQuorum) {
-            pre_read.required = 1;
+            pre_read.required = QuorumSize::Count(1);
         }
         if let Some(reason) = clock_skew_error(cx)
             && needs_clock(cx, &put.request)
@@ -405,7 +407,7 @@ impl RequestCoordinator {
         let has_fetched = put.stage.reads().is_some_and(|reads| reads.fetched_context);
         if lacks_context && policy == ConflictPolicy::Siblings && !has_fetched {
             cx.env_mut().counters.fetches += 1;
-            let all_owners = Consistency { required: u8::MAX, ..put.read_quorum };
+            let all_owners = put.read_quorum.with_required(QuorumSize::Count(u8::MAX));
             // Use a new operation ID so that a late reply to the pre-read cannot be mistaken for a reply to the fetch.
             let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
             let next = self.reads.start_read(replicator, cx, id, all_owners, ReadPurpose::FetchContext);

@@ -17,7 +17,9 @@ use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::timeline::Component;
 use quorate_protocol::types::limits::REPLICAS_MAX;
-use quorate_protocol::types::{Address, ConflictPolicy, Consistency, Hlc, Instant, PartitionId, Strictness, WallTime};
+use quorate_protocol::types::{
+    Address, ConflictPolicy, Consistency, Hlc, Instant, PartitionId, QuorumSize, Strictness, WallTime,
+};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, Step, WriteMode};
@@ -48,7 +50,7 @@ pub(crate) struct Operation {
     pub(crate) local_slot: Slot,
     pub(crate) role: CoordinatorRole,
     /// The read quorum of a get or the write quorum of a put, with the node's default filled in.
-    pub(crate) consistency: Consistency,
+    pub(crate) consistency: Consistency<QuorumSize>,
     /// The header of the request's frame, which decides whether the request may be forwarded.
     pub(super) header: Header,
     /// The purge epoch in which the request started, lowered whenever the request reads data from an older epoch. The
@@ -90,7 +92,7 @@ impl Operation {
         address: Address,
         (partition, role): (PartitionId, CoordinatorRole),
         hash: KeyHash,
-        consistency: Consistency,
+        consistency: Consistency<QuorumSize>,
         request: ClientRequest,
     ) -> Self {
         let purge_epoch = request_epoch(env, &header);
@@ -162,6 +164,11 @@ impl Operation {
             ClientRequest::Put(put) if put.skips_values => ReadNeed::Header,
             ClientRequest::Put(_) | ClientRequest::Get { .. } => ReadNeed::Record,
         }
+    }
+
+    /// Returns the number of replicas that the request needs in the largest replica set.
+    pub(super) fn required(&self) -> usize {
+        self.owners.required(self.consistency.required)
     }
 
     /// Starts counting the acknowledgments of a put toward its quorum.
@@ -238,7 +245,7 @@ pub(crate) enum OperationStage {
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
     /// A read, with the quorum of its write-back in case it needs one.
-    Get { write_back: Consistency },
+    Get { requested: Consistency, write_back: Consistency<QuorumSize> },
     /// A write or a delete.
     Put(Box<PutState>),
 }
@@ -275,7 +282,7 @@ pub(crate) struct PutState {
     /// The context that the client sent.
     pub(crate) context: CausalContext,
     /// The quorum of the pre-read.
-    pub(crate) read_quorum: Consistency,
+    pub(crate) read_quorum: Consistency<QuorumSize>,
     /// The node's purge epoch when the put began its latest pre-read.
     pub(super) pre_read_epoch: PurgeEpoch,
     /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.

@@ -117,7 +117,7 @@ pub(super) fn has_enough_answers(cx: &ShardContext<'_>, operation: &Operation) -
     if cx.env().has_bug(InjectedBug::WriteAlone) {
         return true;
     }
-    operation.read.as_ref().is_some_and(|read| read.answers() >= usize::from(operation.consistency.required))
+    operation.read.as_ref().is_some_and(|read| read.answers() >= operation.required())
 }
 
 /// Returns whether a put must run its pre-read, or run it again, before it is applied.

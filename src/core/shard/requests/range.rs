@@ -56,7 +56,8 @@ use quorate_protocol::replica::{
 };
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{
-    ActorId, Address, Grouping, Hlc, Instant, PartitionId, SortKey, TableName, WallTime, end_of_prefix, plural,
+    ActorId, Address, Grouping, Hlc, Instant, PartitionId, QuorumSize, SortKey, TableName, WallTime, end_of_prefix,
+    plural,
 };
 use quorate_protocol::version::{Siblings, SingleValue, TokenSigner, Tombstone};
 use quorate_protocol::view::PeerIndex;
@@ -126,7 +127,7 @@ struct RangeQuery {
     request: RangeRequest,
     owners: Owners,
     local_slot: Slot,
-    r: u8,
+    r: QuorumSize,
     started_at: Instant,
     deadline: Instant,
     /// The storage keys and limits that the request translates to.
@@ -223,8 +224,8 @@ impl RangeCoordinator {
         (partition, hash): (PartitionId, KeyHash),
     ) -> Result<(), Failure> {
         let r = match request.first.table().is_linearizable() {
-            true => cx.env().majority(),
-            false => cx.env().quorum(request.first.table(), request.consistency.required, 0)?.r(),
+            true => QuorumSize::MAJORITY,
+            false => cx.env().read_quorum(request.first.table(), request.consistency)?.required,
         };
         let owners = *cx.env().owners(partition);
         let local_slot = owners.slot_of(cx.env().view.my_index());
@@ -364,7 +365,7 @@ impl RangeCoordinator {
         let now = cx.now();
         let Some(query) = self.queries.get_mut(&query_id) else { return };
         if cx.env().has_bug(InjectedBug::RangeWithoutQuorum) {
-            query.r = 1;
+            query.r = QuorumSize::Count(1);
         }
         let owners = query.owners;
         let quorums = owners.quorums(query.r);
@@ -542,7 +543,7 @@ impl RangeCoordinator {
             "read quorum not met: {} of {} to the range read in {elapsed_ms} ms ({} did not reply or may \
              lack acknowledged writes); retry with the same cursor",
             query.counted.count(),
-            plural(query.r, "reply"),
+            plural(query.owners.required(query.r), "reply"),
             names.join(", ")
         );
         cx.env_mut().counters.ranges_failed += 1;

@@ -37,7 +37,7 @@ use core::time::Duration;
 use quorate_protocol::latency::POSTPONEMENT;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::Consistency;
+use quorate_protocol::types::{Consistency, QuorumSize};
 use quorate_protocol::version::{ItemHeader, Siblings};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -101,7 +101,7 @@ impl ReadCoordinator {
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
         id: u64,
-        consistency: Consistency,
+        consistency: Consistency<QuorumSize>,
         purpose: ReadPurpose,
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
@@ -610,7 +610,7 @@ impl ReadCoordinator {
     /// monotonic).
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
-        let (ClientRequest::Get { write_back }, Some(read)) = (&operation.request, &operation.read) else { return };
+        let (ClientRequest::Get { write_back, .. }, Some(read)) = (&operation.request, &operation.read) else { return };
         let latency = cx.now().instant.since(operation.sent_at);
         cx.env_mut().stats.record_quorum(Verb::Get, latency);
         let up_to_date = match read.quorum.response() {

@@ -446,8 +446,7 @@ fn record_chunk_quorum(cx: &mut ShardContext<'_>, operation: &Operation, latency
     if let ClientRequest::Put(put) = &operation.request
         && is_chunk_write(cx, &put.request)
         && let Some(write) = &operation.write
-        && operation.remote_slots().filter(|slot| write.is_stored(*slot)).count()
-            == usize::from(operation.consistency.required)
+        && operation.remote_slots().filter(|slot| write.is_stored(*slot)).count() == operation.required()
     {
         cx.write_times_mut().record_remote(latency);
     }

@@ -99,7 +99,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
                     0 => "no copy was acknowledged, but the write may still take effect".to_owned(),
                     _ => format!("the write is stored on {stored_on} and may still take effect"),
                 };
-                let required = plural(operation.consistency.required, "copy");
+                let required = plural(operation.required(), "copy");
                 let cause =
                     operation.disk_full.as_ref().map(|it| format!("; a replica said: {it}")).unwrap_or_default();
                 let message = format!(
@@ -108,8 +108,8 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
                 );
                 Failure { stored, ..Failure::new(FailureCode::QuorumNotMet, message) }
             }
-            ClientRequest::Get { write_back } => {
-                let required = plural(write_back.required, "owner");
+            ClientRequest::Get { write_back, .. } => {
+                let required = plural(operation.owners.required(write_back.required), "owner");
                 let message = format!(
                     "read quorum not met: the replicas differ, and the merged item was written back to only \
                      {ack_count} of {required} in {elapsed_ms} ms ({missing} did not acknowledge); retry the read"
@@ -134,7 +134,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         let silent =
             node_names(cx, operation, operation.remote_slots().filter(|it| !read.owners_answered.contains(*it)));
         let answers = read.answers();
-        let required = plural(operation.consistency.required, "node");
+        let required = plural(operation.required(), "node");
         let message = format!(
             "write quorum not met: {answers} of {required} answered in {elapsed_ms} ms ({silent} did not); {outcome}"
         );
@@ -167,7 +167,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         reasons.push(format!("failed to fetch a value found only on {missing_values}"));
     }
     let reasons = reasons.join("; ");
-    let required = plural(operation.consistency.required, "reply");
+    let required = plural(operation.required(), "reply");
     let message = format!("read quorum not met: {reply_count} of {required} in {elapsed_ms} ms ({reasons})");
     Failure::new(FailureCode::QuorumNotMet, message)
 }

@@ -13,7 +13,6 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::replica::overlapping_read_quorum;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Instant, NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
@@ -118,8 +117,7 @@ fn partition_count(view: &View) -> usize {
 
 /// Returns the number of holders that a replica set needs. They overlap every write quorum and every majority.
 fn quorum_of(view: &View, set: &[NodeId]) -> u8 {
-    let quorum = overlapping_read_quorum(view.layout.parameters().replicas, view.read_quorum, view.write_quorum);
-    quorum.min(u8::try_from(set.len()).unwrap_or(u8::MAX))
+    u8::try_from(view.overlapping_read_quorum().of(set.len())).unwrap_or(u8::MAX)
 }
 
 impl SnapshotCoordinator {

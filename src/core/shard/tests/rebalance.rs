@@ -102,8 +102,7 @@ fn move_transfers_all_items_and_drops_old_copy() {
     assert!(shard(&cluster, 3).counters().transfer_received_items >= 40, "the items must arrive by partition transfer");
 }
 
-/// I10 (failures do not move data): only an administrator changes ownership, so an unreachable node keeps its
-/// partitions indefinitely.
+/// I10 (failures never weaken quorums): without a new layout, an unreachable node keeps its partitions indefinitely.
 #[test]
 fn i10_unreachable_node_keeps_its_partitions() {
     let mut cluster = three_owners_of(4);

@@ -337,10 +337,6 @@ impl ItemStore for TestStore {
         self.execute(fault, |state| state.range(&request)).await
     }
 
-    fn replicas(&self) -> u8 {
-        3
-    }
-
     fn now(&self) -> WallTime {
         self.shared.lock().wall_time()
     }

@@ -119,7 +119,7 @@ pub(super) struct Logs {
     lost: Option<NodeId>,
     /// Whether the watch is still collecting its first positions. Until then it has promised nothing.
     is_starting: bool,
-    replicas: u8,
+    pub(super) replicas: u8,
     write_time_max: Duration,
     polls: u64,
     pub(super) poll_wait: Duration,

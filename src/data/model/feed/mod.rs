@@ -93,7 +93,9 @@ pub struct FeedCluster {
     pub id: ClusterId,
     /// Some or all of the members. Their replies name the others.
     pub members: Vec<NodeId>,
-    /// The result of [`quorate_protocol::replica::overlapping_read_quorum`].
+    /// The replication factor.
+    pub replicas: u8,
+    /// The result of [`quorate_protocol::formats::FormatLevel::overlapping_read_quorum`].
     pub read_quorum: u8,
 }
 
@@ -255,7 +257,7 @@ impl<S: FeedStore> Watch<S> {
             table,
             prefix,
             order: store.scan_order().map_err(WatchError::Store)?,
-            replicas: store.replicas(),
+            replicas: cluster.replicas,
             write_time_max: store.write_time_max(),
         };
         let mut reader = Reader::new(scope, start, store.instant())?;
@@ -325,10 +327,11 @@ impl<S: FeedStore> Watch<S> {
         }
     }
 
-    /// Follows changes of the default quorums, and finds the cluster even if every member in the cursor has left.
+    /// Follows changes of N and the quorums, and finds the cluster even if every member in the cursor has left.
     fn refresh_cluster(&mut self) -> Result<(), WatchError<S::Error>> {
         let cluster = self.store.feed_cluster().map_err(WatchError::Store)?;
         self.read_quorum = cluster.read_quorum;
+        self.reader.set_replicas(cluster.replicas);
         self.reader.set_poll_wait(self.store.poll_wait());
         Ok(self.reader.add_members(&cluster.members)?)
     }

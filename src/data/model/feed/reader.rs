@@ -130,6 +130,10 @@ impl Reader {
         self.checkpoint_at = None;
     }
 
+    pub(super) const fn set_replicas(&mut self, replicas: u8) {
+        self.logs.replicas = replicas;
+    }
+
     pub(super) const fn set_poll_wait(&mut self, wait: Duration) {
         self.logs.poll_wait = wait;
     }

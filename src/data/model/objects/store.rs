@@ -60,7 +60,7 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Returns strict majority quorums, so that any two quorums overlap.
     pub(super) fn quorum(&self) -> QuorumOptions {
-        let majority = self.items.replicas() / 2 + 1;
+        let majority = self.items.majority();
         QuorumOptions { r: majority, w: majority, strictness: Strictness::Strict }
     }
 

@@ -119,10 +119,6 @@ impl ItemStore for FakeStore {
         Ok(reply)
     }
 
-    fn replicas(&self) -> u8 {
-        3
-    }
-
     fn now(&self) -> WallTime {
         WallTime::from_millis(0)
     }

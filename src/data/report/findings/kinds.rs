@@ -65,6 +65,12 @@ kinds! {
             "unless it is restarting, read `journalctl -u quorate -n 100` on it and start it; it catches up by itself",
             "if it is running, check its certificate, and that its UDP ports can be reached",
         ];
+    HealingBlocked = "healing_blocked", Critical,
+        "the missing copies are not rebuilt, so another failure can make their partitions unavailable",
+        ["bring back the nodes that are down, or end the cause that is named; see deploy/README.md#healing"];
+    NodeOut = "node_out", Warning,
+        "until it returns or is removed, no tombstone is purged, and it counts toward the quarter that may be absent",
+        ["start it with its old disk; it takes its share back by itself"];
     NodeUnhealthy = "node_unhealthy", Critical,
         "the node fails its readiness probes, requests through it can fail, and its partitions have one replica less",
         ["check the disk with `dmesg` and `iostat -xz 5 3`; the node recovers by itself once the disk works"];
@@ -168,7 +174,7 @@ kinds! {
         "while that zone is down, requests for those partitions can fail",
         ["spread the nodes over at least three zones, with `quorate cluster change --add NAME=ADDR --zone NAME=ZONE`"];
     TooFewNodes = "too_few_nodes", Warning,
-        "data has fewer copies than the cluster was created for",
+        "data has fewer copies than the replication factor",
         ["add nodes with `quorate cluster change --add NAME=ADDR`"];
     TooFewPartitions = "too_few_partitions", Warning,
         "some nodes store more data and serve more requests than their weights ask for",
@@ -192,8 +198,20 @@ kinds! {
     NodeWaiting = "node_waiting", Warning,
         "the node serves no data",
         ["if it is a new node, add it with `quorate cluster change --add NAME=ADDR`"];
+    Healing = "healing", Info,
+        "some partitions have one replica less until their copies are rebuilt",
+        [];
+    NodeReturning = "node_returning", Info,
+        "the node owns no partitions, so the others store and serve its share",
+        [];
     FailureTolerance = "failure_tolerance", Info,
         "requests keep working through a failure that it survives, if the other nodes are healthy",
+        [];
+    HealingReady = "healing_ready", Info,
+        "the failure of one node needs no immediate action",
+        [];
+    HealingUnavailable = "healing_unavailable", Info,
+        "the data of such a node has one copy fewer until a person acts",
         [];
     NoBackup = "no_backup", Info,
         "replication does not protect against a mistaken delete or the loss of a site",

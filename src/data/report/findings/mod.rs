@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::ring::{Layout, Roster};
-use quorate_protocol::types::{HostPort, NodeId};
+use quorate_protocol::types::{HostPort, NodeId, QuorumSize};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{NodeStatus, ViewReply};
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,7 @@ use crate::cell::TextStyle;
 use crate::member_report::MemberReport;
 use crate::member_status::MemberStatus;
 
+mod healing;
 mod kinds;
 mod maintenance;
 mod nodes;
@@ -30,6 +31,7 @@ mod performance;
 mod settings;
 mod stops;
 
+pub use healing::healing_input;
 pub use kinds::FindingKind;
 pub use maintenance::{backup_finding, expiring_credentials};
 pub(crate) use nodes::removal_advice;
@@ -136,6 +138,11 @@ impl<'a> Placement<'a> {
         Self { layout: &view.layout, read_quorum: view.read_quorum, write_quorum: view.write_quorum }
     }
 
+    /// Returns the number of `owners` that a default quorum of this size needs.
+    fn required(&self, quorum: u8, owners: usize) -> usize {
+        QuorumSize::configured(quorum, self.layout.parameters().replicas).of(owners)
+    }
+
     /// Returns `layout` with the quorums that a node has reported.
     #[must_use]
     pub const fn of_reply(view: &ViewReply, layout: &'a Layout) -> Self {
@@ -198,7 +205,8 @@ impl<'a> Observation<'a> {
     /// Returns the report of a node that responds as a member of this cluster.
     fn serving(&self, member: &'a MemberStatus) -> Option<&'a NodeStatus> {
         let theirs = self.reports.get(&member.node?).and_then(|report| report.parameters);
-        let is_foreign = self.cluster.zip(theirs).is_some_and(|((_, ours), theirs)| ours.layout.parameters() != theirs);
+        let is_foreign =
+            self.cluster.zip(theirs).is_some_and(|((_, ours), theirs)| !ours.layout.parameters().is_same_ring(theirs));
         member.status.as_ref().ok().filter(|status| status.cluster.is_some() && !is_foreign)
     }
 
@@ -220,6 +228,7 @@ pub fn findings(observation: &Observation<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     partitions::check(observation, &mut found);
     nodes::check(observation, &mut found);
+    healing::check(observation, &mut found);
     performance::check(observation, &mut found);
     maintenance::check(observation, &mut found);
     settings::check(observation, &mut found);

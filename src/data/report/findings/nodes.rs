@@ -126,7 +126,7 @@ fn not_serving(observation: &Observation<'_>, member: &MemberStatus, status: &No
     }
     if report.zip(observation.cluster).is_some_and(|(report, (_, ours))| report.has_conflicting_parameters(ours.layout))
     {
-        return finding("has another partition or replica count, so those of one side are forged", &[COMPARE_MEMBERS]);
+        return finding("has another partition count, so that of one side is forged", &[COMPARE_MEMBERS]);
     }
     finding("belongs to another cluster", &["check that it was started with the right data directory", ADD_AGAIN])
 }

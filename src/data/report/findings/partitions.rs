@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_protocol::replica::scan_quorum;
 use quorate_protocol::ring::{Layout, is_too_coarse};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
@@ -43,8 +44,8 @@ struct Quorums {
 impl Quorums {
     fn new(placement: Placement<'_>, owners: usize) -> Self {
         Self {
-            read: usize::from(placement.read_quorum).min(owners),
-            write: usize::from(placement.write_quorum).min(owners),
+            read: placement.required(placement.read_quorum, owners),
+            write: placement.required(placement.write_quorum, owners),
             majority: owners / 2 + 1,
         }
     }
@@ -68,7 +69,7 @@ struct PartitionState {
     moving_from: Option<usize>,
 }
 
-fn is_admitted(status: &NodeStatus) -> bool {
+pub(super) fn is_admitted(status: &NodeStatus) -> bool {
     status.purge.as_ref().is_none_or(|purge| purge.admitted)
 }
 
@@ -313,8 +314,18 @@ fn check_tolerance(observation: &Observation<'_>, placement: Placement<'_>, foun
         return found.push(Finding::new(FindingKind::NodeFailureNotSurvived, summary));
     }
     let when = if moving_owners(observation, placement).is_empty() { "" } else { "after rebalancing, " };
-    let about_zones = describe_zones(layout, spare);
-    let condition = if observation.members.iter().all(|it| it.status.is_ok()) { "" } else { "once all nodes are up, " };
+    let mut about_zones = describe_zones(layout, spare);
+    let scans = scan_quorum(layout.parameters().replicas, placement.read_quorum, placement.write_quorum);
+    let scans = placement.required(scans, size);
+    if scans > size - spare {
+        about_zones = format!("{about_zones}; but scans, watches and backups need {scans} of {size} owners");
+    }
+    let condition =
+        if observation.members.iter().all(|it| it.status.is_ok() || it.node.is_some_and(|node| layout.is_out(node))) {
+            ""
+        } else {
+            "once all nodes are up, "
+        };
     let summary =
         format!("{when}{condition}the layout survives the loss of any {}{about_zones}", plural(spare, "node"));
     found.push(Finding::new(FindingKind::FailureTolerance, summary));

@@ -39,7 +39,8 @@ fn name<'a>(member: &'a MemberStatus, status: &'a NodeStatus) -> &'a str {
 fn overlap(placement: Placement<'_>, nodes: &[(&MemberStatus, &NodeStatus)]) -> Option<Finding> {
     let replicas = placement.layout.parameters().replicas;
     let settings = || nodes.iter().filter_map(|(_, status)| status.settings.as_ref());
-    let effective = || settings().filter_map(|it| it.effective);
+    // A node that knows another replication factor reports the majorities of that one.
+    let effective = || settings().filter_map(|it| it.effective).filter(|it| it.replicas() == replicas);
     let r = effective().map(|it| it.read_quorum()).fold(placement.read_quorum, u8::min);
     let w = effective().map(|it| it.write_quorum()).fold(placement.write_quorum, u8::min);
     if r.saturating_add(w) > replicas {

@@ -92,7 +92,7 @@ pub fn stop_obstacles(observation: &Observation<'_>, stopping: &[NodeId]) -> Vec
             Some(Err(problem)) => (ReplicaState::Impaired, problem.as_str()),
             None => (ReplicaState::Impaired, "it was removed, and its partitions are still moving"),
         };
-        if !can_stop(set, quorum, stopping, |node| state_of(node).0) {
+        if !can_stop(set, placement.required(quorum, set.len()), stopping, |node| state_of(node).0) {
             at_risk.insert(partition);
             let others = set.iter().filter(|node| !stopping.contains(node)).map(|node| (*node, state_of(*node)));
             causes.extend(others.filter(|(_, (state, _))| *state != ReplicaState::Healthy));

@@ -2,7 +2,7 @@
 
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::ring::{Member, RingParameters};
+use quorate_protocol::ring::{Member, OutNode, RingParameters};
 use quorate_protocol::settings::{ClusterSettings, NodeSettings, Setting, SettingValues};
 use quorate_protocol::types::{PartitionId, WallTime};
 use quorate_protocol::wire::{ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
@@ -475,4 +475,34 @@ fn stale_seeds_name_their_node() {
     let mut sample = Sample::new("---", 3);
     sample.status(2).health.has_stale_seeds = true;
     assert_eq!(sample.summaries(FindingKind::StaleSeeds), ["no seed of n2 is the address of another member"]);
+}
+
+#[test]
+fn out_node_is_critical_only_after_three_days_or_if_a_repair_needs_it() {
+    let mut sample = Sample::new("-----", 3);
+    let first = sample.layout.clone();
+    let dead = NodeId::new(5);
+    let copies = first.owned_by(dead).count() as u64;
+    let mut state = first.healing().clone();
+    state.out.insert(dead, OutNode { since_ms: 0, copies });
+    sample.layout = first.next_automatic(first.layout_nodes()[..4].to_vec(), state).unwrap();
+    sample.stop(5);
+    assert_eq!(
+        sample.summaries(FindingKind::NodeOut),
+        [format!("n5 is out since 1970-01-01 00:00 UTC; 0 of {copies} copies rebuilt")]
+    );
+    assert_eq!(sample.findings(FindingKind::Healing).len(), 1);
+    assert!(findings(&sample.observation()).iter().all(|finding| finding.severity < Severity::Critical));
+
+    sample.status(1).health.replicas.corrupt_partitions.extend(first.owned_by(dead));
+    assert!(sample.findings(FindingKind::HealingBlocked)[0].remedies[1].contains("--remove n5 --dead"));
+    let partition = first.owned_by(dead).next().unwrap();
+    for node in 1..5 {
+        let replicas = &mut sample.status(node).health.replicas;
+        replicas.moving_sets.insert(partition, vec![first.owners(partition).collect()]);
+        replicas.recovering_partitions.insert(partition);
+    }
+    assert!(sample.findings(FindingKind::HealingBlocked)[0].remedies[0].contains("with their old disks"));
+    (1..5).for_each(|node| sample.status(node).health.reported_at_ms = 3 * 86_400_000);
+    assert_eq!(sample.findings(FindingKind::NodeOut)[0].severity, Severity::Critical);
 }

@@ -290,3 +290,19 @@ fn text_promises_no_progress_without_a_required_member() {
         );
     }
 }
+
+#[test]
+fn loss_check_finds_the_owners_of_a_displaced_layout() {
+    let current = grown();
+    let partition = current.layout().partitions().next().unwrap();
+    let former = [8, 9].map(NodeId::new);
+    let roster = Roster::new((8..10).map(member).collect()).unwrap();
+    let dead = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
+    let registry = current.registry().clone().with_roster(current.layout().id(), &roster);
+    let registry = registry.with_removal(former[0], dead.clone()).with_removal(former[1], dead);
+    let mut reports = reports_for(current.layout(), 1..5);
+    data_loss::check_data_loss(&current, &registry, &BTreeSet::new(), &reports).unwrap();
+    let status = reports.get_mut(&NodeId::new(1)).unwrap().status.insert(crate::test_util::status());
+    status.health.replicas.moving_sets.insert(partition, vec![vec![NodeId::new(1), former[0], former[1]]]);
+    data_loss::check_data_loss(&current, &registry, &BTreeSet::new(), &reports).unwrap_err();
+}

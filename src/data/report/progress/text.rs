@@ -162,6 +162,7 @@ impl ChangeProgress {
         let down_for = self.down_for.get(&node).copied();
         let since = down_for.filter(|since| since.as_secs() > 0);
         let when = match since.map(|since| ABSENT_AFTER.saturating_sub(since)) {
+            _ if metadata.layout().is_out(node) => String::new(),
             None => " after a minute".to_owned(),
             Some(left) if left.as_secs() > 0 => format!(" in about {}", units::age(left)),
             Some(_) => String::new(),
@@ -174,7 +175,8 @@ impl ChangeProgress {
         };
         let removal = removal_advice(&name, down_for).map(|advice| format!("; {}", with_stop_check(&advice, &name)));
         let removal = removal.unwrap_or_default();
-        format!("{name} is not responding{since}{waits}; start it again{removal}")
+        let out = if metadata.layout().is_out(node) { "out and " } else { "" };
+        format!("{name} is {out}not responding{since}{waits}; start it again{removal}")
     }
 }
 

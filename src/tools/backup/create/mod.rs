@@ -23,6 +23,7 @@ use quorate_dynamodb::CommittedTransactions;
 use quorate_dynamodb::tables::{TableDefinition, TableStatus, list_table_names, read_definition};
 use quorate_model::objects::{BucketName, ObjectError};
 use quorate_protocol::ring::Tables;
+use quorate_protocol::settings::KEYWORD;
 use quorate_protocol::types::{TableOwner, plural};
 use quorate_protocol::wire::SnapshotClass;
 use xxhash_rust::xxh3::xxh3_64;
@@ -446,8 +447,10 @@ impl<'a> BackupJob<'a> {
             session => {
                 let session = session?;
                 let mut access = AccessSnapshot::of(session.policy());
-                access.settings =
-                    (!session.settings().is_empty()).then(|| (session.replicas(), session.settings().values()));
+                let mut values = session.settings().values();
+                // A majority is the default of any cluster.
+                values.retain(|setting, value| !setting.is_quorum() || *value != KEYWORD);
+                access.settings = (!values.is_empty()).then(|| (session.replicas(), values));
                 access
             }
         };

@@ -196,7 +196,11 @@ impl<'a> Source<'a> {
 
     /// Returns the quorum at which a live read sees every write that a write quorum of owners has.
     fn consistency(&self, address: &Address) -> Consistency {
-        Consistency::strict(if address.table().is_linearizable() { 0 } else { self.cluster.read_quorum })
+        Consistency::strict(if address.table().is_linearizable() {
+            0
+        } else {
+            self.cluster.client.overlapping_read_quorum()
+        })
     }
 }
 

@@ -128,6 +128,8 @@ impl<'a> RestorePlan<'a> {
             };
             let is_safer = match setting {
                 Setting::BackupInterval => current > Some(value),
+                // The right time depends on the machines, not on the data.
+                Setting::HealAfter => false,
                 _ => current < Some(value),
             };
             if is_applicable && !stored.contains_key(&setting) && is_safer {

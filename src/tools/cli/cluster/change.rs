@@ -34,7 +34,7 @@ use super::name_value::NameValue;
 use super::plan::{newly_dead, render_findings, render_plan};
 use super::{data_loss, desired, reachability, settings};
 
-/// Add, remove or reweight nodes while the cluster is running.
+/// Add, remove or reweight nodes, or change the replication factor, while the cluster is running.
 ///
 /// Without --commit, prints the plan and changes nothing. After a commit, partitions move incrementally, and an old
 /// replica is deleted only when the new owners have its data. Follow the rebalance with `quorate cluster progress`. The
@@ -53,7 +53,7 @@ pub(super) struct ChangeArgs {
     member: MemberArgs,
 }
 
-/// Pause rebalancing.
+/// Pause rebalancing and healing.
 ///
 /// No new partition moves start. Ownership changes that have already started are completed, which takes seconds.
 #[derive(Debug, Args)]
@@ -72,7 +72,8 @@ pub(super) struct ResumeArgs {
 /// Revert the last layout change.
 ///
 /// Partitions return to their previous owners. Nodes that the change added remain members without partitions. A change
-/// cannot be undone after a pause, resume or address change, or once a previous owner has been removed.
+/// cannot be undone after a pause, resume, address change or automatic layout, or once
+/// a previous owner has been removed.
 #[derive(Debug, Args)]
 pub(super) struct UndoArgs {
     #[command(flatten)]
@@ -89,7 +90,9 @@ impl FromStr for LayoutIdArg {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_name = text.split_once('-').is_some_and(|(number, hash)| {
-            number.parse::<u32>().is_ok() && hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+            number.splitn(2, '.').all(|part| part.parse::<u32>().is_ok())
+                && hash.len() == 16
+                && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
         });
         if is_name {
             Ok(Self(text.to_owned()))
@@ -320,11 +323,20 @@ async fn preview(
         MemberStatus::of_member(member, status.ok_or_else(|| "no reply".to_owned()))
     });
     let mut members: Vec<_> = members.collect();
-    let replicas = current.layout().parameters().replicas;
-    settings::plan_joins(&mut members, current.settings(), replicas, current.effective_settings())?;
+    settings::plan_joins(
+        &mut members,
+        next.settings(),
+        next.layout().parameters().replicas,
+        current.effective_settings(),
+    )?;
+    let mut planned = Placement::of_reply(&view, next.layout());
+    if next.layout().parameters() != current.layout().parameters() {
+        planned.read_quorum = next.effective_settings().read_quorum();
+        planned.write_quorum = next.effective_settings().write_quorum();
+    }
     let observation = Observation {
         cluster: Some((&before, Placement::of_reply(&view, current.layout()))),
-        planned: Some(Placement::of_reply(&view, next.layout())),
+        planned: Some(planned),
         ..Observation::new(&members, &reports)
     };
     render_plan(current, next, &reports, &render_findings(observation, credentials))
@@ -334,8 +346,11 @@ async fn preview(
 /// `--commit`.
 fn check_commit_id(confirmed: &LayoutIdArg, current: &ClusterMetadata, next: &ClusterMetadata) -> anyhow::Result<()> {
     let wanted = next.layout().id();
-    let reason = match confirmed.number() <= current.layout().id().number() {
+    let reason = match confirmed.number() <= current.layout().id().major() {
         true => format!("layout {} was committed first", describe_latest_change(current)),
+        false if current.layout().is_automatic() => {
+            format!("the arguments differ, or layout {} was committed first", describe_latest_change(current))
+        }
         false => format!("{} was planned with different arguments", confirmed.0),
     };
     ensure!(

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{
     ClusterMetadata, DEFAULT_WEIGHT, Layout, LayoutError, LayoutNode, Member, MemberRegistry, Removal, RemovedBy,
     Roster,
@@ -18,9 +19,10 @@ use super::name_value::NameValue;
 
 /// A requested membership change: nodes to add or remove, and new weights, zones or addresses.
 #[derive(Debug, Clone, Default, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub(crate) struct DesiredChange {
     /// Add an uninitialized node, by name and control address. Its default weight is the median weight of the members.
-    /// May be repeated.
+    /// A node that is out takes its share back. May be repeated.
     #[arg(long = "add", value_name = "NAME=ADDR")]
     pub(super) add: Vec<NameValue<HostPort>>,
     /// Drain and remove a member. May be repeated.
@@ -36,6 +38,12 @@ pub(crate) struct DesiredChange {
     /// a member nor a seed. No data moves. May be repeated.
     #[arg(long = "address", value_name = "NAME=ADDR")]
     pub(super) addresses: Vec<NameValue<HostPort>>,
+    /// Set the replication factor: the number of copies of each item.
+    #[arg(long, value_name = "N", value_parser = crate::request::replica_count_parser())]
+    pub(super) replicas: Option<u8>,
+    /// Allow a lower replication factor, which survives fewer failures.
+    #[arg(long, requires = "replicas")]
+    pub(super) allow_fewer_copies: bool,
     /// Treat the removed members as permanently lost, and do not wait for them to drain.
     #[arg(long, requires = "remove")]
     pub(super) dead: bool,
@@ -55,6 +63,7 @@ struct MetadataDraft {
     nodes: BTreeMap<NodeId, LayoutNode>,
     leaving: BTreeSet<NodeId>,
     registry: MemberRegistry,
+    replicas: u8,
 }
 
 impl DesiredChange {
@@ -128,6 +137,22 @@ impl DesiredChange {
         if self.accept_loss {
             draft.registry = data_loss::accept_all(draft.registry);
         }
+        if let Some(replicas) = self.replicas.filter(|replicas| *replicas != draft.replicas) {
+            current.formats().require(FormatLevel::V3, "a change of the replication factor")?;
+            ensure!(
+                replicas > draft.replicas || self.allow_fewer_copies,
+                "{replicas} instead of {} replicas survive fewer failures; nothing was changed; pass \
+                 --allow-fewer-copies to accept that",
+                draft.replicas
+            );
+            ensure!(
+                replicas < draft.replicas || usize::from(replicas) <= draft.nodes.len(),
+                "{replicas} replicas need {replicas} nodes, but the layout would have {}; nothing was changed; add \
+                 nodes with --add",
+                draft.nodes.len()
+            );
+            draft.replicas = replicas;
+        }
         draft.build(current, author)
     }
 }
@@ -144,6 +169,7 @@ impl MetadataDraft {
             nodes: layout_nodes.map(|layout_node| (layout_node.node, layout_node.clone())).collect(),
             leaving: current.layout().leaving().iter().filter(is_member).copied().collect(),
             registry: current.registry().clone(),
+            replicas: current.layout().parameters().replicas,
         }
     }
 
@@ -174,7 +200,8 @@ impl MetadataDraft {
             );
         }
         // Several clusters may share a CA by mistake. Their random hash seeds distinguish them.
-        if let Some(spec) = state.spec.as_ref().filter(|it| it.parameters != current.layout().parameters()) {
+        if let Some(spec) = state.spec.as_ref().filter(|it| !it.parameters.is_same_ring(current.layout().parameters()))
+        {
             bail!(
                 "the node at {address} belongs to another cluster with layout {}; nothing was changed; if its data \
                  is not needed, which `quorate cluster can-stop` checks in that cluster, stop it, \
@@ -217,9 +244,13 @@ impl MetadataDraft {
             (self.nodes.into_values().collect(), self.leaving.into_iter().collect());
         let layout_unchanged = layout_nodes == layout.layout_nodes()
             && leaving.iter().all(|node| layout.leaving().contains(node))
-            && layout.is_even_across_zones();
+            && layout.is_even_across_zones()
+            && self.replicas == layout.parameters().replicas;
+        // Only a new layout beats an automatic one in which the node returns.
+        let removes_out_node =
+            current_roster.members().iter().any(|it| layout.is_out(it.id) && roster.member(it.id).is_none());
         let is_known = |member: &Member| current_roster.member(member.id) == Some(member);
-        if layout_unchanged && roster.members().iter().all(is_known) {
+        if layout_unchanged && !removes_out_node && roster.members().iter().all(is_known) {
             // Removals and accepted losses are recorded in the registry. A new layout would only displace the previous
             // one.
             let registry_changed = self.registry != *current.registry();
@@ -228,14 +259,29 @@ impl MetadataDraft {
         }
         let next = match layout_unchanged {
             true => layout.with_pause(layout.is_paused(), author),
-            false => {
-                layout.next(layout_nodes, leaving, author).and_then(|next| keep_pause_state(layout, &next, author))
-            }
+            false => layout
+                .next_with_replicas(self.replicas, layout_nodes, leaving, author)
+                .and_then(|next| keep_pause_state(layout, &next, author)),
         };
         let next = next.context("cannot compute a layout for the given nodes")?;
-        let registry = self.registry.with_roster(next.id(), &roster);
-        Ok(Some(current.next(registry, next)?))
+        commit(current, self.registry, &roster, next).map(Some)
     }
+}
+
+/// Returns the metadata with the layout `next` and its `roster`. The default quorums follow a new replication factor.
+fn commit(
+    current: &ClusterMetadata,
+    registry: MemberRegistry,
+    roster: &Roster,
+    next: Layout,
+) -> anyhow::Result<ClusterMetadata> {
+    let next = next.numbered_for(current.formats().prepared())?;
+    let next = current.next(registry.with_roster(next.id(), roster), next)?;
+    let replicas = current.layout().parameters().replicas;
+    if next.layout().parameters().replicas == replicas {
+        return Ok(next);
+    }
+    Ok(next.with_settings(current.settings().majority_quorums(replicas)?))
 }
 
 /// Builds the next partition assignment after `layout`, with the replica placement copied from `other`. Rebalancing
@@ -254,18 +300,25 @@ pub(super) fn set_paused(
     if current.layout().is_paused() == paused {
         return Ok(None);
     }
-    let next = current.layout().with_pause(paused, author)?;
+    let next = current.layout().with_pause(paused, author)?.numbered_for(current.formats().prepared())?;
     Ok(Some(current.next(current.registry().clone(), next)?))
 }
 
 /// Returns cluster metadata that reverts to the previous partition assignment, including its node weights and zones.
 pub(super) fn undo(current: &ClusterMetadata, author: &str) -> anyhow::Result<ClusterMetadata> {
     let layout = current.layout();
+    ensure!(
+        !layout.is_automatic(),
+        "cannot undo layout {}: healing has committed it; nothing was changed; a node that is out returns by itself, \
+         or at once with `quorate cluster change --add NAME=ADDR`",
+        layout.id()
+    );
     let before = current.previous_layout().context("nothing to undo: no previous layout is recorded")?;
     let is_same = |partition| before.owners(partition).eq(layout.owners(partition));
     // Reverting to a layout with the same owners would undo nothing.
     ensure!(
         before.layout_nodes() != layout.layout_nodes()
+            || before.parameters() != layout.parameters()
             || before.leaving() != layout.leaving()
             || !layout.partitions().all(is_same),
         "cannot undo layout {}: it is only a pause, resume or address change, and earlier layouts are not kept; \
@@ -286,8 +339,7 @@ pub(super) fn undo(current: &ClusterMetadata, author: &str) -> anyhow::Result<Cl
         None => member.clone(),
     };
     let roster = Roster::new(current.roster().members().iter().map(as_before).collect())?;
-    let registry = current.registry().clone().with_roster(next.id(), &roster);
-    Ok(current.next(registry, next)?)
+    commit(current, current.registry().clone(), &roster, next)
 }
 
 #[cfg(test)]

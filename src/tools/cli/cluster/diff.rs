@@ -35,7 +35,12 @@ fn describe_changes(current: &ClusterMetadata, before: &Layout) -> Vec<String> {
         }
     }
     let removed = before.nodes().iter().filter(|node| !layout.nodes().contains(node));
-    changes.extend(removed.map(|node| format!("{} removed", label(*node))));
+    changes.extend(
+        removed.map(|node| format!("{} {}", label(*node), if layout.is_out(*node) { "out" } else { "removed" })),
+    );
+    if before.parameters() != layout.parameters() {
+        changes.push(format!("replication factor {}", layout.parameters().replicas));
+    }
     match (before.is_paused(), layout.is_paused()) {
         (false, true) => changes.push("paused".to_owned()),
         (true, false) => changes.push("resumed".to_owned()),

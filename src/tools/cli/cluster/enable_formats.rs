@@ -75,6 +75,12 @@ pub(super) fn run(args: EnableFormatsArgs, connector: &Connector) -> anyhow::Res
         let verb = if summary.changed { "is now" } else { "was already" };
         let members = plural(summary.members.len(), "member");
         output::print(format!("format level {LEVEL} {verb} enabled on {members}\n").as_bytes())?;
+        if summary.changed {
+            output::print_stderr(
+                "note: healing begins now: the copies of a node that is down for heal_after (15m by default) are \
+                 rebuilt on the others; `quorate cluster set heal_after=never` turns that off",
+            );
+        }
         for principal in &summary.need_dynamodb_grant {
             output::print_stderr(&format!(
                 "note: once a DynamoDB table exists, backups and exports of all tables by {principal} fail until you \
@@ -142,7 +148,10 @@ async fn raise(members: &[&Member], sessions: &[AdminClient], cluster: &ClusterM
 /// Returns a node's metadata. Fails if the node knows of a member that `cluster` lacks, and that is thus unchecked.
 async fn check_members(session: &AdminClient, cluster: &ClusterMetadata) -> anyhow::Result<ClusterMetadata> {
     let theirs = session.metadata().await?;
-    ensure!(theirs.layout().parameters() == cluster.layout().parameters(), "the node belongs to another cluster");
+    ensure!(
+        theirs.layout().parameters().is_same_ring(cluster.layout().parameters()),
+        "the node belongs to another cluster"
+    );
     let ours = cluster.registry();
     for Member { id, name, .. } in theirs.registry().members() {
         let is_checked = ours.member(*id).is_some() && ours.removal(*id).is_none();

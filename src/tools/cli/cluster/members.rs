@@ -80,7 +80,8 @@ pub(super) fn propagation_summary(
     if responses.values().all(Option::is_none) {
         return Ok("committed and spreads by gossip; no member is reachable at its advertised address".to_owned());
     }
-    let is_same_cluster = |metadata: &&ClusterMetadata| metadata.layout().parameters() == layout.parameters();
+    let is_same_cluster =
+        |metadata: &&ClusterMetadata| metadata.layout().parameters().is_same_ring(layout.parameters());
     let newest = responses
         .values()
         .flatten()
@@ -89,7 +90,7 @@ pub(super) fn propagation_summary(
         .max_by_key(|layout| layout.id());
     if let Some(newest) = newest {
         ensure!(
-            newest.id() <= layout.id() || newest.parent() == layout.id(),
+            newest.id() <= layout.id() || newest.is_child_of(layout.id()),
             "layout {} was superseded by {} from {}; plan the change again",
             layout.id(),
             newest.id(),

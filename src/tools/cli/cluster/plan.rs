@@ -85,6 +85,7 @@ pub(super) fn render_plan(
         let label = match current.registry().member(member.id) {
             None => format!("{} (new)", member.name),
             Some(_) if after.leaving().contains(&member.id) => format!("{} (leaving)", member.name),
+            Some(_) if after.is_out(member.id) => format!("{} (out)", member.name),
             Some(_) => member.name.clone(),
         };
         let outgoing = impact.before + impact.incoming - impact.after;
@@ -111,6 +112,11 @@ pub(super) fn render_plan(
         units::bytes(ESTIMATED_TRANSFER_RATE)
     )?;
     writeln!(text, "{}", verified_copies(before, next, reports))?;
+    if before.parameters() != after.parameters() {
+        let [old, new] = [before, after].map(|layout| layout.parameters().replicas);
+        let [spare_before, spare_after] = [before, after].map(|layout| (layout.replica_set_size() - 1) / 2);
+        writeln!(text, "replication factor: {old} -> {new}; node failures survived: {spare_before} -> {spare_after}")?;
+    }
     // The warnings come last, next to the request for confirmation.
     text.push_str(findings);
     text.push_str(&warnings(current, next, reports));
@@ -163,6 +169,21 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
             "warning: {} is not responding, so its replicas and disk space were not checked",
             label_of(next.registry(), *node)
         ));
+    }
+    let [old, new] = [current, next].map(|it| it.layout().parameters().replicas);
+    let majority = old / 2 + 1;
+    if new / 2 >= majority {
+        add(format!(
+            "warning: an application's explicit r={majority}&w={majority} no longer overlaps, and strict tables refuse \
+             it; first remove such quorums, since the defaults follow by themselves"
+        ));
+    } else if new < old {
+        add(format!("warning: requests with an explicit r or w above {new} will be refused"));
+    }
+    let can_heal = |layout: &Layout| (3..layout.nodes().len()).contains(&layout.parameters().replicas.into());
+    if can_heal(current.layout()) && !can_heal(next.layout()) {
+        add("warning: a dead node's copies will not be rebuilt; that needs 3 or more replicas and a spare node"
+            .to_owned());
     }
     for name in newly_dead(current, next) {
         add(format!("warning: {name} will be declared dead and permanently removed; this cannot be undone"));

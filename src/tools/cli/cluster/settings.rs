@@ -7,9 +7,10 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_config::ByteSize;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::settings::{
-    ClusterSettings, Consequence, EffectiveSettings, Setting, SettingValues, SettingsChange,
+    ClusterSettings, Consequence, EffectiveSettings, KEYWORD, Setting, SettingValues, SettingsChange,
 };
 use quorate_protocol::types::{TableName, WallTime};
 use quorate_report::cell::{TableCell, TableColumn};
@@ -46,8 +47,8 @@ pub(super) struct SettingsArgs {
 /// A change that weakens a guarantee is refused without the flag that names its consequence.
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
-    /// Setting and its value, or default: `read_quorum=3`, `write_quorum=3`, `value_bytes_max=4MiB`,
-    /// `purge_after=6h`, `table_quorum=strict`, `implicit_tables=off` or `backup_interval=5m`.
+    /// Setting and its value, or default: `read_quorum=3`, `write_quorum=majority`, `value_bytes_max=4MiB`,
+    /// `purge_after=6h`, `table_quorum=strict`, `implicit_tables=off`, `backup_interval=5m` or `heal_after=never`.
     #[arg(required = true, value_name = "NAME=VALUE")]
     settings: Vec<Assignment>,
     #[command(flatten)]
@@ -102,10 +103,15 @@ impl FromStr for Assignment {
 
 /// Parses a value of `setting`, and checks its range.
 pub(crate) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
+    if setting.keyword() == Some(text) {
+        return Ok(KEYWORD);
+    }
     let value = match setting {
-        Setting::ReadQuorum | Setting::WriteQuorum => text.parse().context("expected a number of replicas")?,
+        Setting::ReadQuorum | Setting::WriteQuorum => {
+            text.parse().context("expected a number of replicas, or majority")?
+        }
         Setting::ValueBytesMax => text.parse::<ByteSize>()?.as_bytes(),
-        Setting::PurgeAfter | Setting::BackupInterval => {
+        Setting::PurgeAfter | Setting::BackupInterval | Setting::HealAfter => {
             humantime::parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX)
         }
         Setting::TableQuorum | Setting::ImplicitTables => (0..=1)
@@ -119,6 +125,8 @@ pub(crate) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
 pub(super) fn resolve(assignments: &[Assignment], replicas: u8) -> Result<SettingValues, UsageError> {
     let mut values = SettingValues::new();
     for &Assignment { setting, value } in assignments {
+        // Every format level can store a majority as a number.
+        let value = value.filter(|value| !setting.is_quorum() || *value != KEYWORD);
         if values.insert(setting, value.unwrap_or_else(|| setting.default_value(replicas))).is_some() {
             return Err(UsageError(format!("{setting} is given twice")));
         }
@@ -165,9 +173,18 @@ impl SetArgs {
         let allowed = self.consequences.allowed();
         ensure_tables_stay_writable(&self.settings, &self.member, connector)?;
         session::run(self.member, connector, async |session| {
-            let values = resolve(&self.settings, session.replicas())?;
+            let mut values = resolve(&self.settings, session.replicas())?;
+            let statuses = session.statuses().await?;
+            // A number would no longer be a majority if the replication factor rose at the same time.
+            if statuses.iter().all(|(_, status)| status.formats.cluster.enabled() >= FormatLevel::V3) {
+                for (setting, value) in &mut values {
+                    if setting.is_quorum() && *value == setting.default_value(session.replicas()) {
+                        *value = KEYWORD;
+                    }
+                }
+            }
             // A member of release 0.3 may apply a value from its configuration, which the others do not know.
-            for (name, status) in session.statuses().await? {
+            for (name, status) in statuses {
                 let Some(effective) = status.settings.and_then(|it| it.effective) else { continue };
                 let checked = effective.check_change(&values, &allowed);
                 checked.with_context(|| format!("cannot change the settings of {name}; nothing was changed"))?;
@@ -260,7 +277,7 @@ impl InitialSettings {
     ) -> anyhow::Result<Self> {
         for (setting, value) in stored.values() {
             ensure!(
-                given.remove(&setting).is_none_or(|wanted| wanted == value),
+                given.remove(&setting).is_none_or(|wanted| wanted == setting.resolve(value, replicas)),
                 "the cluster already has {setting}={}; use `quorate cluster set`",
                 setting.format(value)
             );

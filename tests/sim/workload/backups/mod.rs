@@ -127,7 +127,7 @@ impl BackupWorkload {
 
 impl BackupClient {
     fn new(sim: &SimCluster, seed: u64) -> Self {
-        let store = SimItemStore::new(seed, sim.options.n);
+        let store = SimItemStore::new(seed);
         store.state().scan_order = Some(ScanOrder::of(sim.layout()));
         let mut this = Self {
             rng: SimRng::new(seed, "backup client"),

@@ -38,7 +38,8 @@ pub struct BackupOptions {
 
 /// Returns whether a run takes snapshots.
 pub(crate) fn is_enabled(seed: u64, overrides: &Overrides) -> bool {
-    let has_no_overrides = *overrides == Overrides { trace: overrides.trace, ..Overrides::default() };
+    let has_no_overrides =
+        *overrides == Overrides { trace: overrides.trace, healing: overrides.healing, ..Overrides::default() };
     // These residues include no older regression seed, so those runs are unchanged.
     let is_selected = matches!(seed % 43, 1 | 10 | 21 | 26 | 30 | 40) && has_no_overrides;
     is_selected || overrides.snapshots || overrides.dynamodb_scenario == Some(DynamoDbScenario::Transfers)

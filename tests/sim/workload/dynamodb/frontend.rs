@@ -93,7 +93,7 @@ impl Frontend {
         if let Some(SimBug::DynamoDb(bug)) = sim.options.bug {
             database.inject_bug(bug);
         }
-        let store = SimItemStore::new(rng.next_u64(), sim.options.n);
+        let store = SimItemStore::new(rng.next_u64());
         store.state().scan_order = Some(ScanOrder::of(&node.view.layout));
         let view = Arc::new(Mutex::new(node.view.clone()));
         let options = &sim.options.load.dynamodb;

@@ -76,7 +76,7 @@ impl DynamoDbWorkload {
     pub(crate) fn new(seed: u64, options: &DynamoDbOptions) -> Self {
         Self {
             rng: SimRng::new(seed, "DynamoDB clients"),
-            clock: SimItemStore::new(seed, 0),
+            clock: SimItemStore::new(seed),
             scenario: match options.scenario {
                 DynamoDbScenario::Items => Box::new(items::Items::default()),
                 DynamoDbScenario::Transactions => Box::new(transactions::Transactions::default()),

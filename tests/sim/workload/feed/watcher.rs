@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use quorate_model::feed::{FeedCluster, FeedError, Watch, WatchCheckpoint, WatchError, WatchEvent, WatchStart};
-use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
-use quorate_protocol::types::{Address, ClusterId, Instant, TableName, WallTime};
+use quorate_protocol::replica::ScanOrder;
+use quorate_protocol::types::{Address, ClusterId, Consistency, Instant, TableName, WallTime};
 use quorate_protocol::wire::{GetReply, LogStatus};
 
 use super::faults;
@@ -244,7 +244,7 @@ impl Watcher {
         self.runs += 1;
         let is_late_quorum = sim.options.feed.script == Some(FeedScript::LateQuorum);
         let node = if is_late_quorum { faults::C } else { random_member(sim) };
-        let store = SimItemStore::new(self.rng.next_u64(), sim.options.n);
+        let store = SimItemStore::new(self.rng.next_u64());
         store.set_time(Instant::from_nanos(sim.now), WallTime::default());
         store.state().scan_order = Some(ScanOrder::of(sim.layout()));
         store.state().feed_cluster = Some(feed_cluster(sim, node));
@@ -314,6 +314,7 @@ pub(super) fn feed_cluster(sim: &SimCluster, node: u16) -> FeedCluster {
     FeedCluster {
         id: ClusterId::new(options.seed.into()),
         members: requests::visible_members(sim, node).active.into_iter().collect(),
-        read_quorum: overlapping_read_quorum(options.n, options.r, options.w),
+        replicas: sim.nodes[usize::from(node)].view.replicas(),
+        read_quorum: Consistency::OVERLAPPING,
     }
 }

@@ -186,7 +186,7 @@ impl JobScript {
         task: impl FnOnce(SimItemStore) -> LocalBoxFuture<'static, ()>,
     ) {
         let session = sim.workload.add_session(SessionKind::Gateway, node);
-        let store = SimItemStore::new(sim.workload.rng.next_u64(), sim.options.n);
+        let store = SimItemStore::new(sim.workload.rng.next_u64());
         store.state().scan_order = Some(ScanOrder::of(sim.layout()));
         self.processes.insert(session, (store.clone(), vec![task(store)]));
         sim.events.push(sim.now + 1_000 * MS, SimEvent::SessionStep { session });

@@ -331,7 +331,7 @@ impl ModelWorkload {
             http: http.map(|client| HttpSender::new(client, timeout)),
             gateway: None,
             key,
-            store: SimItemStore::new(self.rng.next_u64(), sim.options.n),
+            store: SimItemStore::new(self.rng.next_u64()),
             call: None,
             tasks: Vec::new(),
             clock_offset: self.rng.between(0, skew).cast_signed() - (skew / 2).cast_signed(),

@@ -25,7 +25,7 @@ fn second_record() -> LayoutRecord {
 fn error_after(change: impl FnOnce(&mut LayoutRecord)) -> String {
     let mut layout_record = second_record();
     change(&mut layout_record);
-    Layout::from_record(&layout_record.to_record(layout_record.id())).unwrap_err().to_string()
+    Layout::from_record(&layout_record.to_record(layout_record.id(), FormatLevel::LATEST)).unwrap_err().to_string()
 }
 
 #[test]
@@ -39,7 +39,10 @@ fn layout_round_trips() {
 #[test]
 fn golden_bytes_pin_the_record() {
     let hex = |layout_record: LayoutRecord| {
-        let digits = layout_record.to_record(layout_record.id()).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        let digits = layout_record
+            .to_record(layout_record.id(), FormatLevel::LATEST)
+            .into_iter()
+            .flat_map(|byte| [byte >> 4, byte & 15]);
         digits.map(|digit| char::from_digit(u32::from(digit), 16).unwrap()).collect::<String>()
     };
     assert_eq!(hex(first_record()), GOLDEN_FIRST);
@@ -93,7 +96,7 @@ fn invalid_layout_is_rejected_with_the_reason() {
         let refused = error_after(change);
         assert!(refused.contains(expected), "expected {expected:?} in {refused:?}");
     }
-    let corrupt = second_record().to_record(first_record().id());
+    let corrupt = second_record().to_record(first_record().id(), FormatLevel::LATEST);
     assert!(matches!(Layout::from_record(&corrupt), Err(LayoutError::Corrupt { .. })));
     assert_eq!(Layout::from_record(&[2, 0]), Err(LayoutError::Format(2)));
     assert_eq!(Layout::from_record(&[]), Err(LayoutError::Malformed));
@@ -125,11 +128,11 @@ fn pause_resume_and_undo_each_create_a_successor_layout() {
     let layout_nodes = first.layout_nodes()[..2].to_vec();
     let removal = first.nodes()[2];
     let change = first.next(layout_nodes.clone(), vec![removal], "alice").unwrap();
-    assert_eq!((change.id().number(), change.parent(), change.author()), (2, first.id(), "alice"));
+    assert_eq!((change.id().number(), change.record.parent, change.author()), (2, first.id(), "alice"));
     assert_eq!((change.layout_nodes(), change.leaving()), (&layout_nodes[..], &[removal][..]));
     let paused = change.with_pause(true, "bob").unwrap();
     let resumed = paused.with_pause(false, "bob").unwrap();
-    assert!(paused.is_paused() && !resumed.is_paused() && resumed.parent() == paused.id());
+    assert!(paused.is_paused() && !resumed.is_paused() && resumed.is_child_of(paused.id()));
     let undone = resumed.revert_to(&first, "bob").unwrap();
     assert_eq!((undone.id().number(), undone.leaving()), (5, &[][..]));
     for at in first.partitions() {
@@ -168,7 +171,7 @@ proptest! {
         byte in any::<u8>(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let record = second_record().to_record(second_record().id());
+        let record = second_record().to_record(second_record().id(), FormatLevel::LATEST);
         let mut changed = record.clone();
         changed[at.index(record.len())] = byte;
         // The author's name is not in the hash.

@@ -80,8 +80,10 @@ impl ClusterMetadata {
     #[must_use]
     pub fn to_record_at(&self, level: FormatLevel) -> Vec<u8> {
         let registry = self.registry.to_record();
-        let layout = self.layout.to_record();
-        let previous_layout = self.previous_layout.as_ref().map(Layout::to_record);
+        let layout = self.layout.to_record_at(level);
+        // Release 0.3 requires consecutive numbers.
+        let is_decodable = |it: &&Layout| level >= FormatLevel::V3 || it.id().number() == self.layout.id().number() - 1;
+        let previous_layout = self.previous_layout.as_ref().filter(is_decodable).map(|it| it.to_record_at(level));
         let tables = self.tables.to_record_at(level);
         let settings = self.settings.at(level);
         let mut sections = BTreeMap::from([
@@ -115,7 +117,7 @@ impl ClusterMetadata {
         let tables = Tables::from_record(tables)?;
         let metadata = Self::new(MemberRegistry::from_record(registry)?, Layout::from_record(layout)?)?;
         let previous_layout = previous_layout.map(Layout::from_record).transpose()?;
-        if previous_layout.as_ref().is_some_and(|previous| previous.id() != metadata.layout.parent()) {
+        if previous_layout.as_ref().is_some_and(|previous| !metadata.layout.is_child_of(previous.id())) {
             return Err(MetadataError::Malformed);
         }
         Ok(Self { previous_layout, tables, access, formats, settings, ..metadata })

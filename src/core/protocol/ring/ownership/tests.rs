@@ -29,7 +29,7 @@ struct TestCluster {
 impl TestCluster {
     fn new(nodes: u128, first: &ReplicaSet) -> Self {
         let config = ReplicaConfig::new(first.clone());
-        let role = |me| (me, Ownership::new(me, 2, config.clone(), first.owners().contains(&me)));
+        let role = |me| (me, Ownership::new(me, config.clone(), first.owners().contains(&me)));
         let nodes = (1..=nodes).map(|number| role(node(number))).collect();
         Self { nodes, offline: BTreeSet::new(), absent: false, registry: MemberRegistry::default() }
     }
@@ -294,6 +294,38 @@ fn reordering_owners_does_not_wait_for_an_unreachable_one() {
     cluster.set_desired(&set_of(2, &[2, 1, 3]));
     cluster.run_until_stable();
     assert_eq!(cluster.config(1), &ReplicaConfig::new(set_of(2, &[2, 1, 3])));
+}
+
+#[test]
+fn third_pending_set_replaces_an_absent_node_that_both_others_wait_for() {
+    let mut cluster = TestCluster::new(6, &set_of(1, &[1, 2, 3]));
+    let first = ReplicaConfig::new(set_of(1, &[1, 2, 3])).with_pending(set_of(2, &[1, 2, 4])).unwrap();
+    let stuck = first.with_pending(set_of(3, &[1, 4, 5])).unwrap();
+    cluster.nodes.values_mut().for_each(|it| it.adopt(stuck.clone()));
+    cluster.offline.insert(node(4));
+    cluster.set_desired(&set_of(4, &[1, 5, 6]));
+    cluster.run_until_stable();
+    assert_eq!(*cluster.nodes[&node(1)].config(), stuck);
+
+    cluster.absent = true;
+    cluster.run_until_stable();
+    assert_eq!(*cluster.nodes[&node(1)].config(), ReplicaConfig::new(set_of(4, &[1, 5, 6])));
+}
+
+#[test]
+fn set_that_is_smaller_than_any_other_waits_for_its_nodes() {
+    let (three, five) = ([1, 2, 3], set_of(2, &[1, 2, 3, 4, 5]));
+    let growing = ReplicaConfig::new(set_of(1, &three)).with_pending(five.clone()).unwrap();
+    for config in [growing, ReplicaConfig::new(five)] {
+        let mut cluster = TestCluster::new(5, config.current());
+        cluster.set_desired(&set_of(3, &three));
+        for is_down in [true, false] {
+            let owner = cluster.nodes.get_mut(&node(1)).unwrap();
+            owner.adopt(config.clone());
+            owner.set_down(|it| is_down && it == node(3));
+            assert_eq!(cluster.actions(node(1)).iter().any(|it| matches!(it, Action::Adopt(_))), !is_down);
+        }
+    }
 }
 
 /// The limit of two pending sets must not apply when neither of them can ever be promoted.

@@ -74,8 +74,11 @@ fn zone_count(layout_nodes: &[LayoutNode]) -> usize {
     zones_of(layout_nodes).into_iter().collect::<BTreeSet<_>>().len()
 }
 
+/// The nodes and the replication factor after a change.
+type Change = (Vec<Node>, u8);
+
 /// Generates the nodes and the replication factor, at first and after each change.
-fn changes() -> impl Strategy<Value = (Vec<Node>, Vec<(Vec<Node>, u8)>, u8)> {
+fn changes() -> impl Strategy<Value = (Vec<Node>, Vec<Change>, u8)> {
     let nodes = |least| {
         prop::collection::btree_map(0_u16..14, (1_u32..6, 0_u8..4), least..12)
             .prop_map(|nodes| nodes.into_iter().map(|(id, (weight, zone))| (id, weight, zone)).collect::<Vec<_>>())

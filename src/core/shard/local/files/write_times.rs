@@ -53,9 +53,9 @@ impl ShardContext<'_> {
     }
 
     /// Returns whether the chunk disk is slow, and `required` other owners of `partition` are up to take its place.
-    pub(crate) fn should_avoid_chunk_disk(&self, partition: PartitionId, required: u8) -> bool {
+    pub(crate) fn should_avoid_chunk_disk(&self, partition: PartitionId, required: usize) -> bool {
         let files = &self.local.files;
         let others = self.env.coordinators(partition).filter(|peer| self.env.peers.is_up(*peer));
-        files.write_times.is_slow(files.busy_for(self.now.instant)) && others.count() >= usize::from(required)
+        files.write_times.is_slow(files.busy_for(self.now.instant)) && others.count() >= required
     }
 }

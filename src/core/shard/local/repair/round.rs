@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use quorate_protocol::merkle::item_hash;
 use quorate_protocol::replica::{ItemKey, Mutation, Placeholder, decode_verified};
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, QuorumSize};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Frame, Kind, ReadReply, ReadRequest, ReadResult};
 
@@ -145,7 +145,7 @@ impl ShardContext<'_> {
         let repairs = &mut self.local.repairs;
         let Some((round, item)) = repairs.rounds.get(key).zip(repairs.items.get_mut(key)) else { return };
         let is_register = round.address.table().is_linearizable();
-        let quorum = if is_register { self.env.majority() } else { self.env.lowest_write_quorum() };
+        let quorum = if is_register { QuorumSize::MAJORITY } else { self.env.lowest_write_quorum() };
         let Some(mut verdict) = round.sources.verdict(self.env, quorum) else {
             return drop(repairs.rounds.remove(key));
         };

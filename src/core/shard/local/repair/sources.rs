@@ -8,7 +8,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use quorate_protocol::ring::RemovedBy;
-use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::types::{Instant, PartitionId, QuorumSize};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Body, CompareReply, CompareRequest, Frame, Kind, ReplicaVotes};
 
@@ -120,7 +120,7 @@ impl Sources {
 
     /// Returns the verdict without this node's copy, or `None` if a remaining owner has not replied. No owner that was
     /// removed is awaited, because the move that replaces it may be waiting for the repair.
-    pub(super) fn verdict(&self, env: &ShardEnv, quorum: u8) -> Option<Verdict> {
+    pub(super) fn verdict(&self, env: &ShardEnv, quorum: QuorumSize) -> Option<Verdict> {
         let config = env.replica_config(self.partition);
         if !config.is_known() || !env.remaining_owners(self.partition).all(|peer| self.states.contains_key(&peer)) {
             return None;
@@ -134,6 +134,6 @@ impl Sources {
             reply.copied().unwrap_or(SourceState::Missing)
         };
         let states: Vec<_> = config.current().owners().iter().map(state_of).collect();
-        Some(Verdict::of(&states, quorum.into()))
+        Some(Verdict::of(&states, quorum.of(states.len())))
     }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability, Expiry, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{FailureCode, GetReply, Kind, LogStart, LoggedState, PutRequest, WriteMode};
+use quorate_protocol::wire::{
+    Body as _, FailureCode, GetReply, GetRequest, Kind, LogStart, LoggedState, PutRequest, WriteMode,
+};
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
@@ -196,7 +198,11 @@ fn owner_that_missed_a_touch_gets_the_dropped_value_back() {
         }
         cluster.deliver_all();
         isolate(&mut cluster, 2);
-        assert!(values(&cluster.get(2, &k, 1).unwrap_get()) == [value], "{k:?}, {bytes} bytes, {reader:?}");
+        let mut body = Vec::new();
+        GetRequest { address: k.clone(), consistency: Consistency::sloppy(1) }.encode(&mut body);
+        let id = cluster.send_request(2, Kind::Get, body);
+        cluster.deliver_all();
+        assert!(values(&cluster.wait_response(id).unwrap_get()) == [value], "{k:?}, {bytes} bytes, {reader:?}");
         assert_eq!(cluster.nodes[2].disk.files.files.is_empty(), table != CHUNKS_TABLE);
     }
 }

@@ -360,10 +360,6 @@ impl ItemStore for MemoryStore {
         self.state().undecodable.push(address.clone());
     }
 
-    fn replicas(&self) -> u8 {
-        3
-    }
-
     fn now(&self) -> WallTime {
         WallTime::from_millis(self.state().now)
     }

@@ -195,10 +195,6 @@ impl ItemStore for TestStore {
         unreachable!("registers are read with gets")
     }
 
-    fn replicas(&self) -> u8 {
-        3
-    }
-
     fn now(&self) -> WallTime {
         WallTime::from_millis(self.server().now().as_millis() + self.link().clock_ahead_ms)
     }

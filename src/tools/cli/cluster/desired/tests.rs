@@ -136,7 +136,7 @@ fn change_and_undo_on_a_paused_cluster_leave_it_paused() {
     let add = DesiredChange { add: vec![named("n4", address(4))], ..DesiredChange::default() };
     let after = add.apply(&halted, &[waiting(4)], "ann").unwrap().unwrap();
     assert!(after.layout().is_paused() && after.layout().owned_by(NodeId::new(4)).count() == 48);
-    assert_eq!(after.layout().parent(), halted.layout().id());
+    assert!(after.layout().is_child_of(halted.layout().id()));
     let back = undo(&after, "ann").unwrap();
     assert!(back.layout().is_paused() && back.layout().owned_by(NodeId::new(4)).count() == 0);
 }

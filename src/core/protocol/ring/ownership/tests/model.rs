@@ -28,6 +28,8 @@ enum ModelBug {
     ReadyUncompared,
     /// A reply counts regardless of its configuration ID.
     IgnoreConfigId,
+    /// A request needs a majority of the old N in every set.
+    MajorityOfFirstSet,
     /// A read needs a quorum only in the current set.
     ReadOldSetOnly,
     /// A write needs a quorum only in the current set.
@@ -44,7 +46,6 @@ struct Case {
     bug: ModelBug,
     /// The initial replica set, followed by the desired set of each later layout.
     replica_sets: Vec<ReplicaSet>,
-    quorum: u8,
     /// The number of disks that may be lost.
     losses: u8,
     /// A node that may be declared dead at any time. Its loss is never accepted.
@@ -115,7 +116,7 @@ impl Case {
         members.dedup();
         let first = ReplicaConfig::new(self.replica_sets[0].clone());
         let model_node = |me: &NodeId| {
-            let ownership = Ownership::new(*me, self.quorum, first.clone(), self.replica_sets[0].owners().contains(me));
+            let ownership = Ownership::new(*me, first.clone(), self.replica_sets[0].owners().contains(me));
             Rc::new(ModelNode { ownership, has_write: false, unverified: false })
         };
         ModelState {
@@ -131,7 +132,10 @@ impl Case {
 
     fn is_met(&self, sender_config: &ReplicaConfig, nodes: &BTreeSet<NodeId>, old_set_only: bool) -> bool {
         let met = |replica_set: &ReplicaSet| {
-            let desired = usize::from(self.quorum).min(replica_set.owners().len());
+            let desired = match self.bug {
+                ModelBug::MajorityOfFirstSet => self.replica_sets[0].majority(),
+                _ => replica_set.majority(),
+            };
             replica_set.owners().iter().filter(|owner| nodes.contains(owner)).count() >= desired
         };
         if old_set_only { met(sender_config.current()) } else { sender_config.replica_sets().all(met) }
@@ -249,7 +253,7 @@ impl Case {
     fn can_verify(&self, ownership: &Ownership, state: &ModelState) -> bool {
         let (me, config) = (ownership.me, ownership.config());
         let is_done = |owner: &NodeId| *owner == me || Some(*owner) == state.dead || ownership.compared.contains(owner);
-        let has_loss = |set: &ReplicaSet| set.has_unaccepted_loss(self.quorum, &state.registry(), |node| node == me);
+        let has_loss = |set: &ReplicaSet| set.has_unaccepted_loss(&state.registry(), |node| node == me);
         config.owners().iter().all(is_done)
             && (self.bug == ModelBug::VerifyWithoutDeadOwner || !config.replica_sets().any(has_loss))
     }
@@ -416,9 +420,9 @@ fn lose_disk(state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>)
     next.push((("loses its disk", me, LayoutId::default()), then));
 }
 
-fn case(quorum: u8, replica_sets: &[&[u128]]) -> Case {
+fn case(replica_sets: &[&[u128]]) -> Case {
     let replica_sets = (1..).zip(replica_sets).map(|(layout, owners)| set_of(layout, owners)).collect();
-    Case { bug: ModelBug::NoBug, replica_sets, quorum, losses: 0, may_die: None }
+    Case { bug: ModelBug::NoBug, replica_sets, losses: 0, may_die: None }
 }
 
 /// Checks each case up to its state limit. A limit of 0 means an exhaustive search.
@@ -435,11 +439,11 @@ fn search_all(cases: &[(&str, Case, usize)]) {
 #[ignore = "check"]
 fn no_interleaving_of_a_move_loses_a_write() {
     search_all(&[
-        ("one of two replaced", case(2, &[&[1, 2], &[2, 3]]), 0),
-        ("from one to three", case(2, &[&[1], &[1, 2, 3]]), 0),
-        ("one owner, two concurrent layouts", case(1, &[&[1], &[2], &[3]]), 30_000),
-        ("one of two replaced, and a disk lost", Case { losses: 1, ..case(2, &[&[1, 2], &[2, 3]]) }, 30_000),
-        ("one of three replaced", case(2, &[&[1, 2, 3], &[2, 3, 4]]), 30_000),
+        ("one of two replaced", case(&[&[1, 2], &[2, 3]]), 0),
+        ("from one to three", case(&[&[1], &[1, 2, 3]]), 0),
+        ("one owner, two concurrent layouts", case(&[&[1], &[2], &[3]]), 30_000),
+        ("one of two replaced, and a disk lost", Case { losses: 1, ..case(&[&[1, 2], &[2, 3]]) }, 30_000),
+        ("one of three replaced", case(&[&[1, 2, 3], &[2, 3, 4]]), 30_000),
     ]);
 }
 
@@ -447,12 +451,12 @@ fn no_interleaving_of_a_move_loses_a_write() {
 #[ignore = "manual: needs minutes and gigabytes of memory; run it after changing the ownership rules"]
 fn no_write_is_lost_in_millions_of_interleavings() {
     search_all(&[
-        ("both of two replaced", case(2, &[&[1, 2], &[3, 4]]), 4_000_000),
-        ("one owner, two concurrent layouts", case(1, &[&[1], &[2], &[3]]), 4_000_000),
-        ("two concurrent layouts", case(2, &[&[1, 2], &[2, 3], &[1, 3]]), 4_000_000),
-        ("one of two replaced, and a disk lost", Case { losses: 1, ..case(2, &[&[1, 2], &[2, 3]]) }, 4_000_000),
-        ("one of three replaced", case(2, &[&[1, 2, 3], &[2, 3, 4]]), 4_000_000),
-        ("from three to one", case(2, &[&[1, 2, 3], &[1]]), 4_000_000),
+        ("both of two replaced", case(&[&[1, 2], &[3, 4]]), 4_000_000),
+        ("one owner, two concurrent layouts", case(&[&[1], &[2], &[3]]), 4_000_000),
+        ("two concurrent layouts", case(&[&[1, 2], &[2, 3], &[1, 3]]), 4_000_000),
+        ("one of two replaced, and a disk lost", Case { losses: 1, ..case(&[&[1, 2], &[2, 3]]) }, 4_000_000),
+        ("one of three replaced", case(&[&[1, 2, 3], &[2, 3, 4]]), 4_000_000),
+        ("from three to one", case(&[&[1, 2, 3], &[1]]), 4_000_000),
     ]);
 }
 
@@ -470,7 +474,7 @@ fn each_injected_model_bug_loses_a_write() {
         // The choice of exchange partners matters only if two sets are pending concurrently.
         let replica_sets: &[&[u128]] =
             if bug == ModelBug::CompareCurrentSetOnly { &[&[1], &[2], &[3]] } else { &[&[1], &[2]] };
-        let result = Case { bug, ..case(1, replica_sets) }.search(400_000);
+        let result = Case { bug, ..case(replica_sets) }.search(400_000);
         let lost = result.lost.unwrap_or_else(|| panic!("{bug:?} was not found in {} states", result.states));
         println!("{bug:?}: {} states, {} steps", result.states, lost.len());
     }
@@ -479,11 +483,23 @@ fn each_injected_model_bug_loses_a_write() {
 #[test]
 #[ignore = "check"]
 fn lost_disk_and_dead_owner_never_hide_an_acknowledged_write() {
-    let with_faults = |sets: &[&[u128]]| Case { losses: 1, may_die: Some(NodeId::new(1)), ..case(2, sets) };
+    let with_faults = |sets: &[&[u128]]| Case { losses: 1, may_die: Some(NodeId::new(1)), ..case(sets) };
     search_all(&[
         ("no move", with_faults(&[&[1, 2, 3]]), 0),
         ("the dead owner is replaced", with_faults(&[&[1, 2, 3], &[2, 3, 4]]), 30_000),
     ]);
     let broken = Case { bug: ModelBug::VerifyWithoutDeadOwner, ..with_faults(&[&[1, 2, 3]]) };
     assert!(broken.search(400_000).lost.is_some());
+}
+
+#[test]
+#[ignore = "check"]
+fn h14_sets_of_different_sizes_lose_no_write_with_a_lost_disk() {
+    let with_loss = |sets: &[&[u128]]| Case { losses: 1, ..case(sets) };
+    search_all(&[
+        ("from two to three", with_loss(&[&[1, 2], &[1, 2, 3]]), 30_000),
+        ("from three to two", with_loss(&[&[1, 2, 3], &[1, 2]]), 30_000),
+        ("from three to five", with_loss(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 30_000),
+    ]);
+    assert!(Case { bug: ModelBug::MajorityOfFirstSet, ..case(&[&[1], &[1, 2]]) }.search(400_000).lost.is_some());
 }

@@ -1,0 +1,153 @@
+use super::*;
+use crate::formats::{ClusterFormats, FormatLevel};
+use crate::ring::{ClusterMetadata, MemberRegistry, RingParameters, Roster};
+
+const WAIT: Duration = Duration::from_mins(15);
+const DISK: DiskUsage = DiskUsage { used: 3_000, free: 7_000, reserve: 100, share_percent: 100 };
+
+/// Returns a healthy cluster with a node for each character of `zones`. A space is a node without a zone.
+fn cluster(zones: &str, replicas: u8) -> HealingInput {
+    let member = |(id, zone): (u16, char)| Member {
+        id: NodeId::new(id.into()),
+        name: format!("n{id}"),
+        zone: zone.to_string().trim().to_owned(),
+        weight: 1,
+        address: ([127, 0, 0, 1], id).into(),
+    };
+    let members: Vec<_> = (1..).zip(zones.chars()).map(member).collect();
+    let parameters = RingParameters { partitions: 64, replicas, hash_seed: 1 };
+    let layout = Layout::initial(&Roster::new(members.clone()).unwrap(), parameters).unwrap();
+    HealingInput { layout, members, reports: BTreeMap::new(), heal_after: Ok(WAIT), now: WallTime::default() }
+        .with_down(&[])
+}
+
+impl HealingInput {
+    /// Replaces the reports with those of a cluster at rest, in which the nodes `down` are due.
+    fn with_down(mut self, down: &[u128]) -> Self {
+        let report = |node| HealingReport {
+            layout: self.layout.id(),
+            down_for: down.iter().map(|id| (NodeId::new(*id), WAIT)).collect(),
+            serving_for: Some(Duration::MAX),
+            is_moving: false,
+            copies: self.layout.owned_by(node).map(|partition| (partition, 100)).collect(),
+            disks: vec![DISK],
+        };
+        let up = self.members.iter().filter(|member| !down.contains(&member.id.as_u128()));
+        self.reports = up.map(|member| (member.id, report(member.id))).collect();
+        self
+    }
+
+    fn with_report(&self, id: u128, edit: impl FnOnce(&mut HealingReport)) -> Self {
+        let mut edited = self.clone();
+        edit(edited.reports.get_mut(&NodeId::new(id)).unwrap());
+        edited
+    }
+
+    /// Returns the second of two decisions that are `time` apart.
+    fn after(&self, time: Duration) -> Result<Option<Layout>, HealingGuard> {
+        let mut ready_times = ReadyTimes::default();
+        self.decide(&mut ready_times, Instant::default())?;
+        self.decide(&mut ready_times, Instant::default().after(time))
+    }
+
+    fn committed(self, time: Duration) -> Self {
+        Self { layout: self.after(time).unwrap().unwrap(), ..self }.with_down(&[])
+    }
+
+    fn out(&self) -> Vec<u128> {
+        self.layout.healing().out.keys().map(|node| node.as_u128()).collect()
+    }
+}
+
+fn five_with_one_out() -> HealingInput {
+    cluster("     ", 3).with_down(&[5]).committed(Duration::ZERO)
+}
+
+#[test]
+fn node_goes_out_once_a_majority_has_waited_and_none_reaches_it() {
+    let due = cluster("     ", 3).with_down(&[5]);
+    let restart = |report: &mut HealingReport| report.down_for = [(NodeId::new(5), WAIT / 2)].into();
+    assert_eq!(due.with_report(1, |report| report.down_for.clear()).after(WAIT), Ok(None));
+    assert_eq!(due.with_report(1, restart).with_report(2, restart).after(WAIT), Ok(None));
+    assert_eq!(due.with_report(1, restart).committed(WAIT).out(), [5]);
+    assert_eq!(cluster("        ", 3).with_down(&[2, 7]).committed(WAIT).out(), [2, 7]);
+}
+
+#[test]
+fn each_guard_blocks_the_decision_and_the_forecast() {
+    let pairs = cluster("aabbcc", 3).with_down(&[1]);
+    let with_disk = |disk| pairs.with_report(2, |report| report.disks.push(disk));
+    let receiver = NodeId::new(2);
+    for (input, guard) in [
+        (cluster("    ", 2).with_down(&[1]), HealingGuard::TooFewReplicas),
+        (cluster("     ", 5).with_down(&[1]), HealingGuard::TooFewNodes),
+        (cluster("aabbcc", 3).with_down(&[1, 2]), HealingGuard::TooManyAbsent(2)),
+        (five_with_one_out().with_down(&[4, 5]), HealingGuard::TooManyAbsent(2)),
+        (cluster("abbcc", 3).with_down(&[1]), HealingGuard::Zones),
+        (cluster("aabbbc", 5).with_down(&[1]), HealingGuard::Zones),
+        (with_disk(DiskUsage { used: 5_000, free: 5_000, ..DISK }), HealingGuard::DiskSpace(receiver)),
+        (with_disk(DiskUsage { reserve: 4_000, ..DISK }), HealingGuard::DiskSpace(receiver)),
+        (pairs.with_report(2, |report| report.disks.clear()), HealingGuard::UnknownDisk(receiver)),
+        (HealingInput { layout: pairs.layout.with_pause(true, "ann").unwrap(), ..pairs.clone() }, HealingGuard::Paused),
+    ] {
+        assert_eq!(input.after(WAIT), Err(guard.clone()));
+        assert_eq!(input.forecast(&input.down()), Err(guard));
+    }
+    let receiving = pairs.with_report(2, |report| report.copies.clear());
+    assert_eq!(receiving.check_down(), Err(HealingGuard::DiskSpace(receiver)), "moves in progress count");
+    assert_eq!(cluster("      ", 3).with_down(&[1, 2, 3]).after(WAIT), Ok(None), "a half decides nothing");
+    assert_eq!(pairs.committed(WAIT).out(), [1]);
+}
+
+#[test]
+fn ready_node_returns_at_rest_with_room_and_waits_longer_each_time() {
+    let out = five_with_one_out();
+    assert_eq!(out.after(WAIT / 2), Ok(None));
+    assert_eq!(out.with_report(1, |report| report.is_moving = true).after(WAIT), Ok(None));
+    assert_eq!(out.with_report(5, |report| report.serving_for = Some(WAIT / 2)).after(WAIT), Ok(None));
+    let small = out.with_report(5, |report| report.disks[0].free = 4_000);
+    assert_eq!(small.after(WAIT), Err(HealingGuard::DiskSpace(NodeId::new(5))));
+
+    let again = out.committed(WAIT).with_down(&[5]).committed(WAIT);
+    assert_eq!(again.after(WAIT), Ok(None));
+    assert!(again.clone().committed(2 * WAIT).layout.owned_by(NodeId::new(5)).count() >= 38);
+    assert_eq!(HealingInput { now: WallTime::from_millis(86_400_000), ..again }.committed(WAIT).out(), []);
+}
+
+#[test]
+fn ready_node_returns_at_once_if_that_lets_another_go_out() {
+    let stalled = five_with_one_out().with_down(&[4]).with_report(1, |report| report.is_moving = true);
+    assert_eq!(stalled.committed(Duration::ZERO).out(), [4]);
+}
+
+#[test]
+fn removed_node_leaves_the_layout_and_never_returns() {
+    let mut named = cluster("     ", 3);
+    named.members.pop();
+    let healed = named.with_down(&[]).committed(Duration::ZERO);
+    assert!(healed.layout.nodes().len() == 4 && healed.out().is_empty());
+    assert_eq!(healed.after(WAIT), Ok(None));
+}
+
+#[test]
+fn administrator_beats_automatic_layouts_and_keeps_nodes_out() {
+    let out = five_with_one_out();
+    let change = out.layout.next(out.layout.layout_nodes().to_vec(), Vec::new(), "ann").unwrap();
+    let change = change.numbered_for(FormatLevel::V3).unwrap();
+    assert!(change.is_child_of(out.layout.id()) && change.is_out(NodeId::new(5)));
+    let rival = out.committed(WAIT).with_down(&[4]).committed(WAIT).layout;
+    assert!(rival.id().to_string().starts_with("1.3-") && change.id().to_string().starts_with("2-"));
+    assert_eq!(rival.join(change.clone()), change);
+}
+
+#[test]
+fn out_nodes_are_encoded_only_from_format_level_3() {
+    let first = cluster("     ", 3);
+    let metadata = ClusterMetadata::initial(&Roster::new(first.members).unwrap(), first.layout).unwrap();
+    let metadata = metadata.with_formats(ClusterFormats::at(FormatLevel::V3));
+    let metadata = metadata.next(MemberRegistry::default(), five_with_one_out().layout).unwrap();
+    assert_eq!(ClusterMetadata::from_record(&metadata.to_record()).as_ref(), Ok(&metadata));
+    let older = ClusterMetadata::from_record(&metadata.to_record_at(FormatLevel::V2)).unwrap();
+    assert!(older.layout().healing().is_empty() && older.previous_layout().is_none());
+    assert_eq!(older.join(metadata.clone()), metadata);
+}

@@ -1,0 +1,280 @@
+//! Findings about healing: whether it could happen, its stages, and the guard that blocks it.
+//!
+//! They follow from the same [`HealingInput`] as the decision, so a node that is down is critical unless it is healed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_model::json::format_time;
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::ring::{DiskUsage, HealingGuard, HealingInput, HealingReport, OutNode, Roster};
+use quorate_protocol::types::{NodeId, PartitionId, WallTime, plural};
+use quorate_protocol::wire::{NodeMoves, NodeStatus};
+
+use super::partitions::is_admitted;
+use super::{Finding, FindingKind, Observation, Severity};
+use crate::member_status::down_for;
+use crate::units;
+
+/// The time after which an absent out node is critical. It outlasts a weekend.
+const OUT_TIME_MAX: Duration = Duration::from_hours(3 * 24);
+/// The time for a few polls. A decision can also wait another `heal_after` for a second node that is down.
+const DECISION_TIME_MAX: Duration = Duration::from_mins(2);
+/// Maximum number of nodes that a summary names.
+const NAMES_MAX: usize = 4;
+
+/// Returns the input of the decision on healing, or `None` if no member has reported.
+#[must_use]
+pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
+    let (roster, placement) = observation.cluster?;
+    let statuses = || reporting(observation).map(|(status, _)| status);
+    let stored: u128 = statuses().map(|status| u128::from(status.stored_bytes)).sum();
+    let chunks: u128 = statuses().flat_map(|status| &status.health.chunks).map(|it| u128::from(it.bytes)).sum();
+    let percent = |part: u128| u64::try_from((part * 100).div_ceil(stored.max(1)).min(100)).unwrap_or(100);
+    let report = |status: &NodeStatus, moves: &NodeMoves| {
+        let health = &status.health;
+        let can_serve = is_admitted(status) && !health.is_unhealthy() && !health.replicas.is_stopping;
+        let copies = moves.copies.iter().filter(|copy| copy.role != "not_owner");
+        HealingReport {
+            layout: moves.layout,
+            down_for: health.down_for.iter().copied().collect(),
+            serving_for: if can_serve { health.member_for } else { None },
+            is_moving: copies.clone().any(|copy| copy.is_moving),
+            copies: copies.map(|copy| (copy.partition, copy.bytes)).collect(),
+            disks: disks(status, percent(stored.saturating_sub(chunks)), percent(chunks)).unwrap_or_default(),
+        }
+    };
+    // While a change of the setting spreads, the most cautious value applies.
+    let heal_after = statuses().try_fold(Duration::ZERO, |longest, status| {
+        if status.formats.cluster.enabled() < FormatLevel::V3 {
+            return Err(HealingGuard::FormatLevel);
+        }
+        let own = status.settings.as_ref().and_then(|it| it.effective?.heal_after());
+        Ok(longest.max(own.ok_or(HealingGuard::TurnedOff)?))
+    });
+    let mut times: Vec<_> = statuses().map(|status| status.health.reported_at_ms).collect();
+    times.sort_unstable();
+    Some(HealingInput {
+        layout: placement.layout.clone(),
+        members: roster.members().to_vec(),
+        reports: reporting(observation).map(|(status, moves)| (status.node, report(status, moves))).collect(),
+        heal_after,
+        now: WallTime::from_millis(*times.get(times.len() / 2)?),
+    })
+}
+
+/// Returns the reports of the members that have answered.
+fn reporting<'a>(observation: &Observation<'a>) -> impl Iterator<Item = (&'a NodeStatus, &'a NodeMoves)> {
+    let members = observation.members.iter().filter(|member| !observation.is_outsider(member));
+    members.filter_map(|it| Some((observation.serving(it)?, observation.reports.get(&it.node?)?.moves.as_ref()?)))
+}
+
+/// Returns a node's file systems, given the percentages of the cluster's bytes that are in databases and chunk files.
+fn disks(status: &NodeStatus, data_percent: u64, chunk_percent: u64) -> Option<Vec<DiskUsage>> {
+    let chunks = status.health.chunks.as_ref()?;
+    let is_separate = chunks.separate_file_system.is_some();
+    let data = DiskUsage {
+        used: status.health.disk_used?,
+        free: status.disk_free,
+        reserve: status.disk_reserve,
+        share_percent: if is_separate { data_percent } else { 100 },
+    };
+    // A file system can also be full for lack of inodes.
+    let free = if chunks.is_full { 0 } else { chunks.free };
+    Some(vec![data, DiskUsage { used: chunks.used, free, reserve: chunks.reserve, share_percent: chunk_percent }])
+}
+
+/// Adds the findings about healing, and lowers `node_down` in `found` for the nodes that need no immediate action.
+pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
+    let Some(((roster, _), input)) = observation.cluster.zip(healing_input(observation)) else { return };
+    let down = input.down();
+    let statuses = || reporting(observation).map(|(status, _)| status);
+    if !down.is_empty() {
+        match input.check_down().and(input.heal_after.clone()) {
+            // The decider may see another cluster than this observer does, or fail to commit.
+            Ok(wait) if down.iter().any(|node| down_for(statuses(), *node) > Some(2 * wait + DECISION_TIME_MAX)) => {
+                let summary = format!("the decision to rebuild the copies of {} is overdue", names(roster, &down));
+                found.push(Finding::new(FindingKind::HealingBlocked, summary));
+            }
+            Ok(wait) => {
+                let effect = format!(
+                    "its partitions have one replica less; they are rebuilt once it has been down for {}",
+                    units::age(wait)
+                );
+                for node in &down {
+                    lower_node_down(observation, found, *node, &effect);
+                }
+            }
+            Err(guard) => {
+                let summary = format!(
+                    "the copies of {} are not rebuilt: {}",
+                    names(roster, &down),
+                    describe(&input, roster, &guard)
+                );
+                found.push(Finding::new(FindingKind::HealingBlocked, summary));
+            }
+        }
+    } else if observation.planned.is_none() && input.layout.nodes().iter().all(|it| input.reports.contains_key(it))
+        // The ends of a broken link lack a report, and all observers must agree.
+        && found.iter().all(|it| it.kind != FindingKind::LinkDown)
+    {
+        found.extend(forecast(&input, roster));
+    }
+    for member in observation.members.iter().filter(|member| !observation.is_outsider(member)) {
+        let Some((&node, out)) = member.node.and_then(|it| input.layout.healing().out.get_key_value(&it)) else {
+            continue;
+        };
+        lower_node_down(observation, found, node, "it is out, so its partitions are assigned to the other nodes");
+        found.extend(about_out_node(observation, &input, roster, node, *out).into_iter().map(|it| it.about(member)));
+    }
+}
+
+fn lower_node_down(observation: &Observation<'_>, found: &mut [Finding], node: NodeId, effect: &str) {
+    let Some(member) = observation.members.iter().find(|member| member.node == Some(node)) else { return };
+    for finding in found.iter_mut().filter(|it| it.kind == FindingKind::NodeDown && it.node == member.name) {
+        finding.severity = Severity::Warning;
+        effect.clone_into(&mut finding.effect);
+        finding.stop = None;
+    }
+}
+
+/// Says for each node whether its copies would be rebuilt.
+fn forecast(input: &HealingInput, roster: &Roster) -> Vec<Finding> {
+    let mut blocked = BTreeMap::<_, BTreeSet<_>>::new();
+    for &node in input.layout.nodes() {
+        if let Err(guard) = input.forecast(&[node].into()) {
+            blocked.entry(describe(input, roster, &guard)).or_default().insert(node);
+        }
+    }
+    if let Ok(wait) = input.heal_after
+        && blocked.is_empty()
+    {
+        let summary = format!("the copies of a node that is down for {} are rebuilt on the others", units::age(wait));
+        return vec![Finding::new(FindingKind::HealingReady, summary)];
+    }
+    let finding = |(reason, nodes): (String, BTreeSet<_>)| {
+        let nodes =
+            if nodes.len() == input.layout.nodes().len() { "a dead node".to_owned() } else { names(roster, &nodes) };
+        Finding::new(FindingKind::HealingUnavailable, format!("the copies of {nodes} would not be rebuilt: {reason}"))
+    };
+    blocked.into_iter().map(finding).collect()
+}
+
+fn about_out_node(
+    observation: &Observation<'_>,
+    input: &HealingInput,
+    roster: &Roster,
+    node: NodeId,
+    out: OutNode,
+) -> Vec<Finding> {
+    let name = roster.name_of(node);
+    let since = format_time(WallTime::from_millis(out.since_ms)).replace('T', " ");
+    let subject = format!("{name} is out since {since:.16} UTC");
+    if input.reports.contains_key(&node) {
+        return vec![match input.check_return(node).and(input.return_wait(node)) {
+            Ok(wait) => {
+                let when = format!("once it has been ready for {} and nothing moves", units::age(wait));
+                Finding::new(FindingKind::NodeReturning, format!("{subject}, and takes its share back {when}"))
+            }
+            Err(guard) => {
+                let summary = format!("{subject}, and cannot take its share back: {}", describe(input, roster, &guard));
+                Finding { severity: Severity::Warning, ..Finding::new(FindingKind::NodeReturning, summary) }
+                    .with_remedies(&["end that cause, or run `quorate cluster change --add NAME=ADDR`"])
+            }
+        }];
+    }
+    let missing = missing_copies(observation, input, node);
+    let rebuilt = out.copies.saturating_sub(missing.len() as u64);
+    let removal = format!("only if it will never return, run `quorate cluster change --remove {name} --dead`");
+    let summary = format!("{subject}; {rebuilt} of {} rebuilt", plural(out.copies, "copy"));
+    let mut absent = Finding::new(FindingKind::NodeOut, summary).with_stop(node, removal);
+    if Duration::from_millis(input.now.as_millis().saturating_sub(out.since_ms)) >= OUT_TIME_MAX {
+        absent.severity = Severity::Critical;
+    }
+    if missing.is_empty() {
+        return vec![absent];
+    }
+    let corrupt = reporting(observation).find_map(|(status, _)| {
+        Some((&status.name, status.health.replicas.corrupt_partitions.intersection(&missing).next()?))
+    });
+    let copies = format!("{} of {name}", plural(missing.len(), "copy"));
+    let stage = if input.layout.is_paused() {
+        Finding::new(FindingKind::HealingBlocked, format!("cannot rebuild {copies}: rebalancing is paused"))
+    } else if let stuck @ 1.. = missing.iter().filter(|it| lacks_sources(observation, **it)).count() {
+        let summary = format!("cannot rebuild {stuck} of {copies}: another owner is down or unverified");
+        Finding::new(FindingKind::HealingBlocked, summary).with_remedies(&[
+            "start the nodes that are down with their old disks, which can have the only copies of writes",
+        ])
+    } else if let Some((owner, partition)) = corrupt {
+        let summary = format!("cannot rebuild {partition}: an item on {owner} is corrupt, and its repair needs {name}");
+        Finding::new(FindingKind::HealingBlocked, summary).with_remedies(&[
+            &format!("start {name} with its old disk"),
+            &format!(
+                "only if that disk is gone, run `quorate cluster change --remove {name} --dead`; \
+                 `quorate cluster losses` then names the item"
+            ),
+        ])
+    } else {
+        Finding::new(FindingKind::Healing, format!("rebuilding {copies}; `quorate cluster progress` shows the moves"))
+    };
+    vec![absent, stage]
+}
+
+/// Returns the partitions that still count on `node`, and those whose new owners have not even begun to copy them.
+fn missing_copies(observation: &Observation<'_>, input: &HealingInput, node: NodeId) -> BTreeSet<PartitionId> {
+    let mut missing = BTreeSet::new();
+    for (status, _) in reporting(observation) {
+        let stored = &input.reports[&status.node].copies;
+        let sets = &status.health.replicas.moving_sets;
+        let names_node =
+            |partition: &_| sets.get(partition).is_some_and(|sets| sets.iter().flatten().any(|it| *it == node));
+        missing.extend(
+            input
+                .layout
+                .owned_by(status.node)
+                .filter(|it| input.layout.is_automatic() && !stored.contains_key(it) || names_node(it)),
+        );
+    }
+    missing
+}
+
+/// Returns whether the verified owners that respond are no majority of a moving partition's current replica set.
+fn lacks_sources(observation: &Observation<'_>, partition: PartitionId) -> bool {
+    let statuses = || reporting(observation).map(|(status, _)| status);
+    let is_source = |node: &&NodeId| {
+        statuses().any(|it| it.node == **node && !it.health.replicas.recovering_partitions.contains(&partition))
+    };
+    statuses().any(|status| {
+        let current = status.health.replicas.moving_sets.get(&partition).and_then(|sets| sets.first());
+        current.is_some_and(|set| set.contains(&status.node) && 2 * set.iter().filter(is_source).count() <= set.len())
+    })
+}
+
+fn names(roster: &Roster, nodes: &BTreeSet<NodeId>) -> String {
+    let mut names: Vec<_> = nodes.iter().map(|node| roster.name_of(*node)).collect();
+    names.sort_unstable();
+    if names.len() > NAMES_MAX {
+        names.splice(NAMES_MAX.., [format!("and {} more", nodes.len() - NAMES_MAX)]);
+    }
+    names.join(", ")
+}
+
+fn describe(input: &HealingInput, roster: &Roster, guard: &HealingGuard) -> String {
+    match guard {
+        HealingGuard::FormatLevel => "that needs `quorate cluster enable-formats`".to_owned(),
+        HealingGuard::TurnedOff => "heal_after is never".to_owned(),
+        HealingGuard::Paused => "rebalancing is paused".to_owned(),
+        HealingGuard::TooFewReplicas => "that needs at least 3 replicas".to_owned(),
+        HealingGuard::TooFewNodes => format!("fewer than {} nodes would remain", input.layout.parameters().replicas),
+        HealingGuard::TooManyAbsent(absent) => {
+            format!("{absent} of {} members would be down or out, which is over a quarter", input.members.len())
+        }
+        HealingGuard::Zones => "partitions would be in fewer zones, or have more copies in one".to_owned(),
+        HealingGuard::DiskSpace(node) => {
+            format!("a disk of {} would be over 80% full or within its reserve", roster.name_of(*node))
+        }
+        HealingGuard::UnknownDisk(node) => format!("{} is not ready to receive copies", roster.name_of(*node)),
+        HealingGuard::UnknownSize(partition) => format!("no owner of {partition} responds"),
+        HealingGuard::Layout(error) => error.to_string(),
+    }
+}

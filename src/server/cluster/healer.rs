@@ -1,0 +1,68 @@
+//! Commits the layouts on which [`HealingInput::decide`] decides. The findings report why there is none.
+
+use std::sync::Arc;
+
+use quorate_protocol::ring::{HealingInput, MemberRegistry, ReadyTimes};
+use tokio::sync::{mpsc, oneshot};
+
+use super::gossip::send_metadata;
+use super::rpc::ControlCommand;
+use crate::audit::{self, Action, AuditOutcome};
+use crate::state::NodeShared;
+
+/// The state that a member keeps between its decisions on healing.
+#[derive(Debug)]
+pub(crate) struct Healer {
+    commands: mpsc::Sender<ControlCommand>,
+    ready_times: ReadyTimes,
+}
+
+impl Healer {
+    pub(crate) fn new(commands: mpsc::Sender<ControlCommand>) -> Self {
+        Self { commands, ready_times: ReadyTimes::default() }
+    }
+
+    /// Forgets the earlier polls, because another member polls now.
+    pub(crate) fn reset(&mut self) {
+        self.ready_times = ReadyTimes::default();
+    }
+
+    /// Decides on the reports of one poll, and commits the result unless the layout has changed since.
+    pub(crate) async fn step(&mut self, shared: &Arc<NodeShared>, mut input: HealingInput) {
+        let Some(metadata) = shared.metadata() else { return };
+        if metadata.layout().id() != input.layout.id() {
+            return;
+        }
+        input.members.retain(|member| metadata.registry().is_member(member.id));
+        input.reports.retain(|node, _| metadata.registry().is_member(*node));
+        let now = shared.clock.instant();
+        let mut ready_times = std::mem::take(&mut self.ready_times);
+        let planner = tokio::task::spawn_blocking(move || (input.decide(&mut ready_times, now), ready_times));
+        let Ok((decision, ready_times)) = planner.await else { return };
+        self.ready_times = ready_times;
+        let Ok(Some(layout)) = decision else { return };
+
+        let mut changes = vec![format!("layout {}", layout.id())];
+        for member in metadata.roster().members() {
+            match [metadata.layout(), &layout].map(|it| it.nodes().contains(&member.id)) {
+                [true, false] => changes.push(format!("{} out", member.name)),
+                [false, true] => changes.push(format!("{} back", member.name)),
+                _ => {}
+            }
+        }
+        let change = changes.join(", ");
+        let next = metadata.next(MemberRegistry::default(), layout).expect("healing plans only with members");
+        let (reply_tx, reply_rx) = oneshot::channel();
+        // If the node is stopping, the reply fails too.
+        drop(self.commands.send(ControlCommand::ChangeLayout(metadata.layout().id(), Box::new(next), reply_tx)).await);
+        match reply_rx.await {
+            Ok(Ok(())) => {
+                tracing::warn!(change, "healing has changed the layout");
+                audit::record_local(shared, Action::new("cluster.heal", change), AuditOutcome::Ok);
+                shared.links().keys().for_each(|member| send_metadata(shared, *member));
+            }
+            Ok(Err(error)) => tracing::warn!(change, %error, "failed to commit an automatic layout; will decide again"),
+            Err(_) => {}
+        }
+    }
+}

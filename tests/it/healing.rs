@@ -1,0 +1,279 @@
+//! Healing and changes of the replication factor, under checked load on all APIs.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use quorate_client::{Client, WatchEvent};
+use quorate_protocol::types::Consistency;
+use quorate_protocol::wire::{Body as _, GetReply, GetRequest, Kind};
+use quorate_report::findings::FindingKind::{self, *};
+use serde_json::json;
+
+use crate::findings::wait_for_agreement;
+use crate::formats::{connect, request};
+use crate::full_disk::SmallDisk;
+use crate::rebalance::{change, progress};
+use crate::snapshots::StopOnDrop;
+use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, random_bytes};
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::raw_frames::frame;
+use crate::support::strict_workload::StrictWorkload;
+use crate::support::workload::address;
+use crate::{DEADLINE, wait_for, wait_for_slowly};
+
+/// The findings that one death and return go through.
+pub(crate) const STAGES: [FindingKind; 4] = [HealingReady, NodeOut, HealingUnavailable, NodeReturning];
+const PARTITIONS: u32 = 16;
+/// The pause that keeps the load from using a whole core.
+const ROUND_PAUSE: Duration = Duration::from_millis(250);
+
+/// Starts five nodes with data. They have a file system of their own, because that of the host may be over 80% full.
+fn five_nodes(disk: &SmallDisk) -> Site {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 5, ..ClusterOptions::SMALL });
+    for (number, node) in (1..).zip(&mut cluster.nodes) {
+        node.set_env("QUORATE_DATA_DIR", path_string(&disk.path(&format!("n{number}"))));
+    }
+    cluster.enable_dynamodb();
+    let site = Site::launch(cluster, PARTITIONS);
+    site.fill("t", 0..500, 0);
+    site
+}
+
+fn mount() -> Option<SmallDisk> {
+    SmallDisk::mount_with("size=2g")
+}
+
+fn wait_for_findings(site: &Site, kinds: &[FindingKind]) -> String {
+    wait_for_agreement(&site.cluster, "admin.toml", &[0], kinds)
+}
+
+/// Waits until the `nodes` alone have `replicas` copies of every partition, in even shares.
+fn wait_for_copies(site: &Site, nodes: &[usize], replicas: u32) {
+    let share = f64::from(PARTITIONS * replicas) / nodes.len() as f64;
+    wait_for_slowly("all copies are in place", || {
+        let counts: Vec<_> = nodes.iter().map(|node| site.cluster.http(*node).metric("quorate_partitions")).collect();
+        let is_done = || site.command("cluster progress --json --timeout 1s").run().json()["done"] == true;
+        if counts.iter().all(|count| (count - share).abs() < 1.0) && is_done() {
+            Ok(())
+        } else {
+            Err(format!("{counts:?}"))
+        }
+    });
+}
+
+/// Runs `steps` while every kind of client writes and reads its writes. No request may fail, and a watch must see each
+/// round. `steps` gets a function that makes a backup and waits for more rounds.
+fn with_load(site: &mut Site, steps: impl FnOnce(&mut Site, &dyn Fn(&Site))) {
+    let runtime = runtime();
+    let client = site.cluster.client(&runtime);
+    let dynamodb = site.cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
+    let s3 = site.s3.clone();
+    let strict = StrictWorkload::new();
+    let repository = Repository::local();
+    let shard = (site.cluster.address(0).ip(), site.cluster.address(0).port() + 1).into();
+    let mut old_client = runtime.block_on(connect(&site.cluster, "app", shard, 8)).expect("failed to connect");
+    dynamodb.create_table("Rounds");
+    site.put_object("photos/cat", b"");
+    site.run("table create rounds --quorum strict");
+    let stop = AtomicBool::new(false);
+    let rounds = AtomicU64::new(0);
+    let load = async {
+        let mut watch = client.watch(address("rounds", "k").table()).start().expect("the table is valid");
+        watch.next().await.expect("the watch did not begin");
+        while !stop.load(Ordering::Relaxed) {
+            let round = rounds.fetch_add(1, Ordering::Relaxed);
+            let key = round.to_string();
+            strict.run_operation(&client).await.expect("a strict request failed");
+            write_and_read(&client, "counts.cas", &key).await;
+            write_and_read(&client, "rounds", &key).await;
+            let item = address("rounds", &key);
+            while !matches!(watch.next().await.expect("the watch failed"), WatchEvent::Change(it) if it.address == item)
+            {
+            }
+
+            // A client of release 0.3 still takes two for a majority.
+            let get =
+                frame(Kind::Get, round, GetRequest { address: item, consistency: Consistency::strict(2) }.to_body());
+            let reply = request(&mut old_client, get).await.expect("the connection failed");
+            assert!(GetReply::decode(reply.body.clone()).is_ok_and(|it| it.versions.len() == 1), "{reply:?}");
+
+            let content = random_bytes(round, LARGE_OBJECT_BYTES);
+            s3.request("PUT", "/photos/cat", None, &content).expect(200);
+            assert!(s3.request("GET", "/photos/cat", None, b"").expect(200).body == content);
+            let item = json!({ "id": { "S": key } });
+            dynamodb.call("PutItem", json!({ "TableName": "Rounds", "Item": item })).expect("PutItem failed");
+            let read = dynamodb.call("GetItem", json!({ "TableName": "Rounds", "Key": item })).expect("GetItem failed");
+            assert_eq!(read["Item"], item);
+            tokio::time::sleep(ROUND_PAUSE).await;
+        }
+    };
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        let worker = scope.spawn(|| runtime.block_on(load));
+        let advance = |site: &Site| {
+            let goal = rounds.load(Ordering::Relaxed) + 3;
+            assert_eq!(site.create(&repository)["snapshot"], true);
+            wait_for("the load advances", || {
+                assert!(!worker.is_finished(), "the load has failed");
+                (rounds.load(Ordering::Relaxed) >= goal).then_some(()).ok_or_else(String::new)
+            });
+        };
+        advance(site);
+        steps(site, &advance);
+        advance(site);
+    });
+    strict.check_all_keys(&client, &runtime);
+    assert_eq!(site.run("export --table t").text().matches("\"key\"").count(), 500);
+    repository.run("verify --read-data");
+}
+
+async fn write_and_read(client: &Client, table: &str, key: &str) {
+    client.put(address(table, key), "v").timeout(DEADLINE / 4).send().await.expect("a put failed");
+    let read = client.get(address(table, key)).timeout(DEADLINE / 4).send().await.expect("a get failed");
+    assert_eq!(read.values.len(), 1, "{key} of {table}");
+}
+
+#[test]
+#[ignore = "system"]
+fn replication_factor_changes_under_load_without_a_failed_request() {
+    let Some(disk) = mount() else { return };
+    let mut site = five_nodes(&disk);
+    let refuses =
+        |site: &Site, line: &str, reason: &str| drop(site.command(line).run().expect_code(1).expect_stderr(&[reason]));
+    refuses(&site, "cluster change --replicas 6", "need 6 nodes");
+    refuses(&site, "cluster change --replicas 1", "--allow-fewer-copies");
+    site.run("cluster set write_quorum=3");
+    refuses(&site, "cluster change --replicas 5", "write_quorum=majority");
+    site.run("cluster set write_quorum=2 heal_after=never");
+    let plan = site.run("cluster change --replicas 5").text();
+    assert!(
+        plan.contains("survived: 1 -> 2")
+            && plan.contains("r=2&w=2")
+            && plan.contains("not be rebuilt")
+            && !plan.contains("do_not_overlap"),
+        "{plan}"
+    );
+
+    let all = [0, 1, 2, 3, 4];
+    with_load(&mut site, |site, advance| {
+        for replicas in [1, 3, 5] {
+            change(&site.cluster, &["--replicas", &replicas.to_string(), "--allow-fewer-copies"]);
+            advance(site);
+            wait_for_copies(site, &all, replicas);
+        }
+        assert_eq!(site.cluster.status(0)["write_quorum"], 3);
+        (3..5).for_each(|node| site.cluster.nodes[node].kill());
+        advance(site);
+        // Regression test: the sets of three with both of these nodes became pending, and had no quorum.
+        wait_for("the others have noticed", || {
+            let status = |node| site.cluster.http(node).metric("quorate_members{state=\"unreachable\"}");
+            (0..3).all(|node| status(node) > 1.0).then_some(()).ok_or_else(String::new)
+        });
+        site.run("cluster undo --timeout 1s");
+        advance(site);
+        (3..5).for_each(|node| site.cluster.start_node(node));
+        wait_for_copies(site, &all, 3);
+    });
+}
+
+#[test]
+#[ignore = "system"]
+fn dead_node_is_healed_so_that_a_second_death_fails_no_request() {
+    let Some(disk) = mount() else { return };
+    let mut site = five_nodes(&disk);
+    site.run("cluster set heal_after=5s");
+    wait_for_findings(&site, &[HealingReady]);
+    with_load(&mut site, |site, advance| {
+        site.cluster.nodes[4].kill();
+        advance(site);
+        wait_for_copies(site, &[0, 1, 2, 3], 3);
+        let status = wait_for_findings(site, &[NodeOut, HealingUnavailable]);
+        assert!(status.contains("n5 is out since ") && !status.contains("critical"), "{status}");
+        site.command("cluster undo").run().expect_code(1).expect_stderr(&["healing has committed it"]);
+        wait_for_slowly("the fallbacks have delivered the hints for n5", || {
+            let hints: Vec<_> = (0..4).map(|node| site.cluster.http(node).metric("quorate_hints_pending")).collect();
+            if hints.iter().sum::<f64>() == 0.0 { Ok(()) } else { Err(format!("{hints:?}")) }
+        });
+
+        site.cluster.nodes[3].kill();
+        advance(site);
+        let status = wait_for_findings(site, &[HealingBlocked]);
+        assert!(status.contains("over a quarter") && !status.contains("no_quorum"), "{status}");
+        for name in ["n4", "n5"] {
+            let removal = site.command(&format!("cluster change --remove {name} --dead --timeout 1s")).run();
+            removal.expect_code(1).expect_stderr(&["sloppy"]);
+        }
+
+        site.run("cluster pause --timeout 1s");
+        (3..5).for_each(|node| site.cluster.start_node(node));
+        wait_for_findings(site, &[NodeReturning]);
+        site.run("cluster resume");
+        wait_for_copies(site, &[0, 1, 2, 3, 4], 3);
+    });
+    let audit = site.run("audit").text();
+    assert!(audit.contains("n5 out") && audit.contains("n5 back"), "{audit}");
+}
+
+#[test]
+#[ignore = "system"]
+fn first_node_returns_in_place_of_a_dead_receiver() {
+    let Some(disk) = mount() else { return };
+    let mut site = five_nodes(&disk);
+    let expected = site.contents();
+    site.run("cluster set heal_after=5s");
+    site.cluster.nodes[4].kill();
+    site.cluster.nodes[3].wait_for_log("automatic healing");
+    site.cluster.nodes[3].kill();
+    site.cluster.start_node(4);
+    wait_for_copies(&site, &[0, 1, 2, 4], 3);
+    assert_eq!(site.contents(), expected);
+
+    change(&site.cluster, &["--remove", "n4", "--dead", "--timeout", "1s"]);
+    let now = progress(&site.cluster);
+    assert!(now["layout"].as_str().unwrap().starts_with("2-") && now["out"] == json!([]), "{now}");
+}
+
+#[test]
+#[ignore = "system"]
+fn restarts_and_guards_start_no_move() {
+    let Some(disk) = SmallDisk::mount_with("size=1g") else { return };
+    let mut site = five_nodes(&disk);
+    for node in 0..5 {
+        site.cluster.nodes[node].kill();
+        site.cluster.start_node(node);
+        site.cluster.wait_all_ready();
+    }
+    let wait_for_guard = |site: &Site, guard: &str| {
+        wait_for_slowly(guard, || {
+            let status = wait_for_findings(site, &[HealingBlocked]);
+            if status.contains(guard) && status.contains("critical (node_down)") { Ok(()) } else { Err(status) }
+        });
+    };
+    site.run("cluster set heal_after=never");
+    site.cluster.nodes[4].kill();
+    wait_for_guard(&site, "heal_after is never");
+    site.run("cluster pause --timeout 1s");
+    site.command("cluster set heal_after=5s --timeout 1s").run();
+    let space = rustix::fs::statvfs(disk.path("")).unwrap();
+    let ballast = fs::File::create(disk.path("ballast")).unwrap();
+    rustix::fs::fallocate(
+        ballast,
+        rustix::fs::FallocateFlags::empty(),
+        0,
+        space.f_bavail * space.f_frsize - (180 << 20),
+    )
+    .unwrap();
+    wait_for_guard(&site, "rebalancing is paused");
+    wait_for("all nodes have measured the disk", || {
+        let free = (0..4).map(|node| site.cluster.http(node).metric("quorate_disk_free_bytes")).fold(0.0, f64::max);
+        if free < 200e6 { Ok(()) } else { Err(free.to_string()) }
+    });
+    site.run("cluster resume --timeout 1s");
+    wait_for_guard(&site, "over 80% full");
+    assert!(!site.cluster.nodes[0].log().contains("automatic healing"));
+
+    fs::remove_file(disk.path("ballast")).unwrap();
+    wait_for_copies(&site, &[0, 1, 2, 3], 3);
+}
