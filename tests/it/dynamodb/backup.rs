@@ -161,12 +161,12 @@ fn table_deleted_during_a_backup_is_saved_and_an_unfinished_restore_is_not() {
     assert_eq!(scan(&client, "Kept").map(|items| items.len()), Ok(2));
     assert_eq!(scan(&client, "Replaced").map(|items| items.len()), Ok(1));
 
-    // The table is deleted during its restore.
+    // A delete during the restore wins, as for any other data.
     let line = format!("restore {first} --dynamodb-table Kept --as Gone --yes");
     let mut restore = repository.proxied(site.backup(&repository, &line));
     assert!(restore.run_until(0, |request| request.downloads(".data")));
     delete_table(&client, "Gone");
-    restore.expect_code(1);
+    restore.expect_code(0);
     assert_eq!(scan(&client, "Gone"), Err("ResourceNotFoundException".to_owned()));
 }
 
