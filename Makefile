@@ -63,7 +63,7 @@ run: ## start three local nodes; ARGS go to `quorate dev`
 	install -D "$(TARGET)/debug/quorate" target/quorate
 	exec target/quorate dev $(ARGS)
 
-test: ## unit tests, quick process tests and 100 simulated clusters
+test: ## unit tests, quick process tests and 105 simulated clusters
 	@.ci/preflight disk 6
 	.ci/stages $@ deps-run build-shared process seeds build-unit unit
 

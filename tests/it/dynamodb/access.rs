@@ -261,15 +261,15 @@ fn native_routes_read_internal_tables_only_with_a_grant_on_all_and_never_write_t
 
     access(&cluster, "grant carol write dynamodb:*");
     backup().expect_code(0);
-    for listing in listings().into_iter().chain([cluster.http(0).get("/metrics").to_string()]) {
-        assert!(listing.contains(DYNAMODB_TOTAL_TABLE), "{listing}");
-        assert_eq!(listing.matches("quorate.ddb").count(), listing.matches(DYNAMODB_TOTAL_TABLE).count(), "{listing}");
-    }
     for (address, _) in &items {
         for read in reads(address) {
             assert!(quic.call(&read).is_ok(), "{read:?}");
         }
         assert!(quic.expect_denied(&update(address, Change::Delete)).ends_with("carol admin 'dynamodb:*'"));
+    }
+    for listing in listings().into_iter().chain([cluster.http(0).get("/metrics").to_string()]) {
+        assert!(listing.contains(DYNAMODB_TOTAL_TABLE), "{listing}");
+        assert_eq!(listing.matches("quorate.ddb").count(), listing.matches(DYNAMODB_TOTAL_TABLE).count(), "{listing}");
     }
 
     access(&cluster, "grant carol admin dynamodb:*");

@@ -111,8 +111,8 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
 const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
     &[(34, 30_000, "the checker reported pruned history on a stale disk as a false sibling")];
-/// The seeds of `make soak`. `make test` runs the first hundred.
-const FIXED_SEEDS: std::ops::Range<u64> = 100..400;
+/// The seeds of `make soak`. `make test` runs those before them.
+const FIXED_SEEDS: std::ops::Range<u64> = 105..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
@@ -422,9 +422,9 @@ fn each_dynamodb_scenario_has_its_share_of_the_seeds() {
 }
 
 #[test]
-fn first_100_seeds_cover_each_feature() {
-    let reports: Vec<RunReport> = (0..100).map(assert_passes).collect();
-    let reached = |description: &str, count: usize| assert!(count > 5, "only {count} of 100 seeds have {description}");
+fn first_seeds_cover_each_feature() {
+    let reports: Vec<RunReport> = (0..105).map(assert_passes).collect();
+    let reached = |description: &str, count: usize| assert!(count > 5, "only {count} of 105 seeds have {description}");
     let count = |holds: &dyn Fn(&RunReport) -> bool| reports.iter().filter(|report| holds(report)).count();
     reached("acknowledged writes", count(&|report| report.stats.puts > 50));
     reached("successful reads", count(&|report| report.stats.gets > 50));
@@ -455,7 +455,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("purges during the load", count(&|report| report.stats.purged_under_load > 0));
     reached("several losses in turn", count(&|report| report.stats.repaired_nodes > 1));
     let checked = count(&|report| report.stats.black_box_runs > 0);
-    assert!(checked > 70, "only {checked} of 100 seeds stay within the fault tolerance");
+    assert!(checked > 73, "only {checked} of 105 seeds stay within the fault tolerance");
     reached("delivered key hints", count(&|report| report.stats.key_hints_delivered_max > 0));
     reached("dropped key hints", count(&|report| report.stats.key_hints_dropped_max > 0));
     reached("lost key hints", count(&|report| report.stats.key_hints_lost > 0));
