@@ -86,8 +86,10 @@ groups:
           description: "Some partitions still lack a copy."
           runbook: "Run `quorate cluster progress`. See deploy/README.md#stalled-rebalance."
       - alert: QuorateFindingsMissing
-        # A healthy cluster has findings too, of severity `info`.
-        expr: count by (cluster) (up{job="quorate"}) unless count by (cluster) (quorate_findings)
+        # A healthy cluster has findings too, of severity `info`. A node that has not joined reports only on itself.
+        expr: |
+          count by (cluster) (up{job="quorate"})
+          unless count by (cluster) (quorate_findings unless on (cluster, node) quorate_findings{kind="node_waiting"})
         for: 1m
         labels: { severity: page }
         annotations:
@@ -108,11 +110,11 @@ groups:
       - alert: QuorateNodeFlapping
         expr: changes(up{job="quorate"}[1h]) >= 6 and avg_over_time(up{job="quorate"}[1h]) < 0.5
         for: 1m
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} is mostly down, but keeps returning"
-          description: "Each return postpones healing."
-          runbook: "Run `quorate status`. Repair the node, or keep it down so that it is healed. See deploy/README.md#node-down."
+          description: "It goes out once its downtime exceeds its uptime by heal_after."
+          runbook: "Run `quorate status`, and repair the node. See deploy/README.md#node-down."
       - alert: QuorateNodeUnhealthy
         expr: max by (cluster, node, component) (quorate_component_failing{component=~"data_disk|descriptors|threads"}) == 1
         for: 1m

@@ -1464,7 +1464,7 @@ tests:
     exp_samples:
     - labels: '{alertname="QuorateHealingBlocked"}'
       value: 1
-- name: a node that returns too often to be healed pages
+- name: a node that keeps returning is a ticket
   interval: 1m
   input_series:
   - series: up{cluster="c", node="n1", job="quorate"}
@@ -1476,11 +1476,11 @@ tests:
   - eval_time: 40m
     alertname: QuorateNodeFlapping
     exp_alerts:
-    - exp_labels: { cluster: c, node: n1, job: quorate, severity: page }
+    - exp_labels: { cluster: c, node: n1, job: quorate, severity: ticket }
       exp_annotations:
         summary: 'c: n1 is mostly down, but keeps returning'
-        description: Each return postpones healing.
-        runbook: Run `quorate status`. Repair the node, or keep it down so that it is healed. See deploy/README.md#node-down.
+        description: It goes out once its downtime exceeds its uptime by heal_after.
+        runbook: Run `quorate status`, and repair the node. See deploy/README.md#node-down.
 - name: a death pages on release 0.3
   interval: 1m
   input_series:
@@ -1579,6 +1579,8 @@ tests:
     values: '0x15'
   - series: quorate_findings{cluster="c", node="n1", kind="failure_tolerance", severity="info"}
     values: 1x4 stale
+  - series: quorate_findings{cluster="c", node="spare", kind="node_waiting", severity="warning"}
+    values: 1x15
   - series: up{cluster="d", node="n1", job="quorate"}
     values: 1x15
   - series: quorate_findings{cluster="d", node="n1", kind="failure_tolerance", severity="info"}

@@ -123,7 +123,7 @@ async fn fetch_or_poll(shared: &Arc<NodeShared>, view: &Arc<View>, healer: &mut 
         let reply = member_queries::send(shared, *node, MemberQuery::Findings).await;
         match reply.and_then(|reply| decode_control(&reply.body, "findings").map_err(|error| error.to_string())) {
             Ok(counts) => {
-                healer.reset();
+                healer.interrupt();
                 return Some(counts);
             }
             Err(error) => tracing::debug!(member = %node, %error, "failed to fetch the findings"),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{
-    ClusterMetadata, DiskUsage, HealingInput, HealingReport, Layout, LayoutId, MemberRegistry, ReadyTimes, ReplicaRole,
+    ClusterMetadata, DiskUsage, HealingInput, HealingReport, Layout, LayoutId, MemberRegistry, PollHistory, ReplicaRole,
 };
 use quorate_protocol::types::{Durability, Instant};
 use quorate_shard::{InjectedBug, Shard};
@@ -44,7 +44,7 @@ pub(crate) const BUGS: [SimBug; 5] = [
 /// The state of the deciders and of their checker.
 #[derive(Debug, Default)]
 pub(crate) struct Healing {
-    ready_times: BTreeMap<u16, ReadyTimes>,
+    history: BTreeMap<u16, PollHistory>,
     /// The decision that each decider has yet to commit, with the time at which it does.
     decisions: BTreeMap<u16, (u64, Layout)>,
     /// The number of administrators' changes that each layout includes.
@@ -143,7 +143,7 @@ pub(crate) fn tick(sim: &mut SimCluster, admins: &mut AdminWorkload) {
     }
     for decider in 0..sim.options.nodes {
         if (0..=decider).find(|other| answers(sim, decider, *other)) != Some(decider) {
-            sim.healing.ready_times.remove(&decider);
+            sim.healing.history.entry(decider).or_default().interrupt();
         } else if !sim.healing.decisions.contains_key(&decider) {
             decide(sim, decider);
         }
@@ -160,8 +160,8 @@ pub(crate) fn tick(sim: &mut SimCluster, admins: &mut AdminWorkload) {
 
 fn decide(sim: &mut SimCluster, decider: u16) {
     let input = poll(sim, decider);
-    let ready_times = sim.healing.ready_times.entry(decider).or_default();
-    let Ok(Some(layout)) = input.decide(ready_times, Instant::from_nanos(sim.now)) else { return };
+    let history = sim.healing.history.entry(decider).or_default();
+    let Ok(Some(layout)) = input.decide(history, Instant::from_nanos(sim.now)) else { return };
     if layout.replica_set_size() < input.layout.replica_set_size() {
         sim.report_violation(Checker::Healing, format!("automatic layout {} shrinks the replica sets", layout.id()));
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::ring::{HealingInput, MemberRegistry, ReadyTimes};
+use quorate_protocol::ring::{HealingInput, MemberRegistry, PollHistory};
 use tokio::sync::{mpsc, oneshot};
 
 use super::gossip::send_metadata;
@@ -14,17 +14,17 @@ use crate::state::NodeShared;
 #[derive(Debug)]
 pub(crate) struct Healer {
     commands: mpsc::Sender<ControlCommand>,
-    ready_times: ReadyTimes,
+    history: PollHistory,
 }
 
 impl Healer {
     pub(crate) fn new(commands: mpsc::Sender<ControlCommand>) -> Self {
-        Self { commands, ready_times: ReadyTimes::default() }
+        Self { commands, history: PollHistory::default() }
     }
 
-    /// Forgets the earlier polls, because another member polls now.
-    pub(crate) fn reset(&mut self) {
-        self.ready_times = ReadyTimes::default();
+    /// Records that another member polls now.
+    pub(crate) fn interrupt(&mut self) {
+        self.history.interrupt();
     }
 
     /// Decides on the reports of one poll, and commits the result unless the layout has changed since.
@@ -36,10 +36,10 @@ impl Healer {
         input.members.retain(|member| metadata.registry().is_member(member.id));
         input.reports.retain(|node, _| metadata.registry().is_member(*node));
         let now = shared.clock.instant();
-        let mut ready_times = std::mem::take(&mut self.ready_times);
-        let planner = tokio::task::spawn_blocking(move || (input.decide(&mut ready_times, now), ready_times));
-        let Ok((decision, ready_times)) = planner.await else { return };
-        self.ready_times = ready_times;
+        let mut history = std::mem::take(&mut self.history);
+        let planner = tokio::task::spawn_blocking(move || (input.decide(&mut history, now), history));
+        let Ok((decision, history)) = planner.await else { return };
+        self.history = history;
         let Ok(Some(layout)) = decision else { return };
 
         let mut changes = vec![format!("layout {}", layout.id())];

@@ -134,9 +134,36 @@ pub enum HealingGuard {
     Layout(LayoutError),
 }
 
-/// A decider's record of the time since which each out node has been ready in every poll.
+/// A decider's summary of its earlier polls.
 #[derive(Debug, Default)]
-pub struct ReadyTimes(BTreeMap<NodeId, Instant>);
+pub struct PollHistory {
+    /// The time since which each out node has been ready in every poll.
+    ready_since: BTreeMap<NodeId, Instant>,
+    /// A leaky bucket for each node of the layout: its downtime minus its uptime, between zero and `heal_after`.
+    net_downtime: BTreeMap<NodeId, Duration>,
+    latest_poll: Option<Instant>,
+}
+
+impl PollHistory {
+    /// Records that another member polls now. The downtimes stay, because that member may be the one that flaps.
+    pub fn interrupt(&mut self) {
+        self.ready_since.clear();
+    }
+
+    fn record(&mut self, input: &HealingInput, now: Instant) {
+        let ready_since = |node| (node, self.ready_since.get(&node).copied().unwrap_or(now));
+        self.ready_since = input.ready().into_iter().map(ready_since).collect();
+
+        let elapsed = self.latest_poll.replace(now).map_or(Duration::MAX, |then| now.since(then));
+        let limit = input.wait().unwrap_or_default();
+        let net_downtime = |node: &NodeId| {
+            let down = input.downtime(*node).min(elapsed);
+            let before = self.net_downtime.get(node).copied().unwrap_or_default();
+            (*node, before.saturating_sub(elapsed.saturating_sub(down)).saturating_add(down).min(limit))
+        };
+        self.net_downtime = input.layout.nodes().iter().map(net_downtime).collect();
+    }
+}
 
 /// The knowledge from which a member decides on healing.
 #[derive(Debug, Clone)]
@@ -155,18 +182,20 @@ pub struct HealingInput {
 
 impl HealingInput {
     /// Returns the layout that is to be committed now, if any, or the guard that prevents it.
-    pub fn decide(&self, ready_times: &mut ReadyTimes, now: Instant) -> Result<Option<Layout>, HealingGuard> {
-        let ready = self.ready();
-        ready_times.0 = ready.iter().map(|node| (*node, ready_times.0.get(node).copied().unwrap_or(now))).collect();
+    pub fn decide(&self, history: &mut PollHistory, now: Instant) -> Result<Option<Layout>, HealingGuard> {
+        history.record(self, now);
         if self.reports.values().any(|report| report.layout > self.layout.id()) {
             return Ok(None);
         }
-        let due = self.due()?;
+        let wait = self.wait()?;
+        let mut due = self.due()?;
+        // Otherwise, a node that answers briefly once in each `heal_after` would never go out.
+        due.extend(self.down().into_iter().filter(|node| history.net_downtime[node] >= wait));
         if !due.is_empty() {
             return self.or_with_ready(|returning| self.plan(&due, returning)).map(Some);
         }
         let mut returning = BTreeSet::new();
-        for (node, since) in &ready_times.0 {
+        for (node, since) in &history.ready_since {
             // A node can restart between two polls.
             if self.reports[node].serving_for.min(Some(now.since(*since))) >= Some(self.return_wait(*node)?) {
                 returning.insert(*node);
@@ -257,10 +286,16 @@ impl HealingInput {
     /// Returns the nodes that are down, and that were removed or that a majority has not reached for `heal_after`.
     fn due(&self) -> Result<BTreeSet<NodeId>, HealingGuard> {
         let wait = self.wait()?;
-        let witnesses = |node: &NodeId| self.reports.values().filter(|it| it.down_for.get(node) >= Some(&wait)).count();
         let mut due = self.down();
-        due.retain(|node| !self.is_member(*node) || 2 * witnesses(node) > self.members.len());
+        due.retain(|node| !self.is_member(*node) || self.downtime(*node) >= wait);
         Ok(due)
+    }
+
+    /// Returns the time for which a majority of the members has not reached `node`.
+    fn downtime(&self, node: NodeId) -> Duration {
+        let mut times: Vec<_> = self.reports.values().filter_map(|it| it.down_for.get(&node).copied()).collect();
+        times.sort_unstable();
+        times.into_iter().nth_back(self.members.len() / 2).unwrap_or_default()
     }
 
     /// Returns the out nodes that serve, and that every answering member reaches.

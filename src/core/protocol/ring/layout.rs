@@ -3,7 +3,7 @@
 use super::healing::HealingState;
 use super::layout_record::{LayoutError, LayoutId, LayoutRecord, MAJOR_STEP, RingParameters};
 use super::plan::{Scatter, plan};
-use super::replan::rearrange;
+use super::replan::{Priority, rearrange};
 use super::{LayoutNode, Member, Roster};
 use crate::formats::FormatLevel;
 use crate::types::{NodeId, PartitionId};
@@ -88,9 +88,20 @@ impl Layout {
     pub fn next_with_replicas(
         &self,
         replicas: u8,
+        layout_nodes: Vec<LayoutNode>,
+        leaving: Vec<NodeId>,
+        author: &str,
+    ) -> Result<Self, LayoutError> {
+        self.plan_next(replicas, layout_nodes, leaving, author, Priority::FairShares)
+    }
+
+    fn plan_next(
+        &self,
+        replicas: u8,
         mut layout_nodes: Vec<LayoutNode>,
         mut leaving: Vec<NodeId>,
         author: &str,
+        priority: Priority,
     ) -> Result<Self, LayoutError> {
         layout_nodes.sort();
         leaving.sort();
@@ -99,7 +110,7 @@ impl Layout {
         }
         let parameters = RingParameters { replicas, ..self.parameters() };
         parameters.validate()?;
-        let owners = replan_with_replicas(self, &layout_nodes, replicas);
+        let owners = plan_owners(self, &layout_nodes, replicas, priority);
         let mut healing = self.record.healing.clone();
         healing.out.retain(|node, _| !leaving.contains(node) && layout_nodes.iter().all(|it| it.node != *node));
         self.successor(
@@ -140,7 +151,10 @@ impl Layout {
         if self.id.minor() + 1 == MAJOR_STEP {
             return Err(LayoutError::TooManyAutomatic);
         }
-        let mut next = self.next(layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR)?;
+        let has_return = layout_nodes.iter().any(|it| !self.nodes.contains(&it.node));
+        let priority = if has_return { Priority::FairShares } else { Priority::FewMoves };
+        let replicas = self.parameters().replicas;
+        let mut next = self.plan_next(replicas, layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR, priority)?;
         next.record.healing = healing;
         next.renumbered(self.id.major() * MAJOR_STEP + self.id.minor() + 1)
     }
@@ -340,6 +354,10 @@ pub fn replan(current: &Layout, layout_nodes: &[LayoutNode]) -> Vec<u16> {
 /// Panics if `layout_nodes` is empty or `replicas` is 0.
 #[must_use]
 pub fn replan_with_replicas(current: &Layout, layout_nodes: &[LayoutNode], replicas: u8) -> Vec<u16> {
+    plan_owners(current, layout_nodes, replicas, Priority::FairShares)
+}
+
+fn plan_owners(current: &Layout, layout_nodes: &[LayoutNode], replicas: u8, priority: Priority) -> Vec<u16> {
     assert!(replicas > 0, "a partition needs at least one replica");
     assert!(!layout_nodes.is_empty(), "a layout needs at least one node");
     let index_of = |node: NodeId| {
@@ -348,7 +366,7 @@ pub fn replan_with_replicas(current: &Layout, layout_nodes: &[LayoutNode], repli
     };
     let before: Vec<Vec<u16>> =
         current.partitions().map(|at| current.owners(at).filter_map(index_of).collect()).collect();
-    rearrange(&before, layout_nodes, RingParameters { replicas, ..current.parameters() })
+    rearrange(&before, layout_nodes, RingParameters { replicas, ..current.parameters() }, priority)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 use core::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::replan::rearrange;
+use super::replan::{Priority, rearrange};
 use super::{LayoutNode, RingParameters};
 
 /// The scatter width of a first layout: the number of nodes with which each node shares partitions.
@@ -75,7 +75,7 @@ pub(super) fn plan(members: &[LayoutNode], parameters: RingParameters, scatter: 
     match scatter {
         Scatter::Narrow => owners.concat(),
         // The quotas ignore zones if there are fewer than replicas. The first rebuild would have to correct that.
-        Scatter::Wide => rearrange(&owners, members, parameters),
+        Scatter::Wide => rearrange(&owners, members, parameters, Priority::FairShares),
     }
 }
 

@@ -10,15 +10,47 @@ use super::balance::{Balancer, PlacementRule};
 use super::share::{FairShare, ZoneCopies, shares, zones_of};
 use super::{Layout, LayoutNode, RingParameters};
 
+/// The steps in which [`Priority::FewMoves`] widens the shares, and the limit beyond which a node would be a hot spot.
+const SLACK_PERCENT_STEP: u32 = 5;
+const SLACK_PERCENT_MAX: u32 = 25;
+
+/// The goal that prevails if fair shares need more moves than the missing copies do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Priority {
+    FairShares,
+    /// The shares are widened until at most a tenth more moves than is missing, which shortens a rebuild.
+    FewMoves,
+}
+
 /// Returns the concatenated new owners of all partitions. `before` lists each partition's previous owners that remain
 /// in the layout. Both use indices into `layout_nodes`.
-pub(super) fn rearrange(before: &[Vec<u16>], layout_nodes: &[LayoutNode], parameters: RingParameters) -> Vec<u16> {
+pub(super) fn rearrange(
+    before: &[Vec<u16>],
+    layout_nodes: &[LayoutNode],
+    parameters: RingParameters,
+    priority: Priority,
+) -> Vec<u16> {
     let zones = zones_of(layout_nodes);
     let size = usize::from(parameters.replicas).min(layout_nodes.len());
     let shares = shares(layout_nodes, &zones, parameters.partitions, size);
     let rule = ZoneSpread::new(zones, size);
-    let kept = before.iter().map(|owners| rule.keep(owners, size)).collect();
-    let mut assignment = Balancer::new(rule, shares, size, before.to_vec(), kept).solve();
+    let kept: Vec<_> = before.iter().map(|owners| rule.keep(owners, size)).collect();
+    let missing: usize = kept.iter().map(|owners| size - owners.len()).sum();
+    let mut slack = 0;
+    let mut assignment = loop {
+        let widen = |share: &FairShare| {
+            let margin = (share.max * slack).div_ceil(100);
+            FairShare { min: share.min.saturating_sub(margin), max: share.max + margin }
+        };
+        let shares = shares.iter().map(widen).collect();
+        let assignment = Balancer::new(rule.clone(), shares, size, before.to_vec(), kept.clone()).solve();
+        let gained = |(after, before): (&Vec<u16>, &Vec<u16>)| after.iter().filter(|it| !before.contains(it)).count();
+        let moved: usize = assignment.iter().zip(before).map(gained).sum();
+        if priority == Priority::FairShares || moved <= missing + missing / 10 || slack == SLACK_PERCENT_MAX {
+            break assignment;
+        }
+        slack += SLACK_PERCENT_STEP;
+    };
     for (owners, before) in assignment.iter_mut().zip(before) {
         // Owners that already have the data stay first, in their previous order.
         owners.sort_by_key(|node| (before.iter().position(|other| other == node).unwrap_or(usize::MAX), *node));
@@ -54,6 +86,7 @@ impl Layout {
 }
 
 /// The placement rule that spreads a partition's owners evenly over the zones, whatever the weights are.
+#[derive(Clone)]
 struct ZoneSpread {
     zones: Vec<usize>,
     copies: ZoneCopies,

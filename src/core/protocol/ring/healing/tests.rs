@@ -1,6 +1,6 @@
 use super::*;
 use crate::formats::{ClusterFormats, FormatLevel};
-use crate::ring::{ClusterMetadata, MemberRegistry, RingParameters, Roster};
+use crate::ring::{ClusterMetadata, MemberRegistry, RingParameters, Roster, Scatter};
 
 const WAIT: Duration = Duration::from_mins(15);
 const DISK: DiskUsage = DiskUsage { used: 3_000, free: 7_000, reserve: 100, share_percent: 100 };
@@ -45,9 +45,9 @@ impl HealingInput {
 
     /// Returns the second of two decisions that are `time` apart.
     fn after(&self, time: Duration) -> Result<Option<Layout>, HealingGuard> {
-        let mut ready_times = ReadyTimes::default();
-        self.decide(&mut ready_times, Instant::default())?;
-        self.decide(&mut ready_times, Instant::default().after(time))
+        let mut history = PollHistory::default();
+        self.decide(&mut history, Instant::default())?;
+        self.decide(&mut history, Instant::default().after(time))
     }
 
     fn committed(self, time: Duration) -> Self {
@@ -71,6 +71,41 @@ fn node_goes_out_once_a_majority_has_waited_and_none_reaches_it() {
     assert_eq!(due.with_report(1, restart).with_report(2, restart).after(WAIT), Ok(None));
     assert_eq!(due.with_report(1, restart).committed(WAIT).out(), [5]);
     assert_eq!(cluster("        ", 3).with_down(&[2, 7]).committed(WAIT).out(), [2, 7]);
+}
+
+#[test]
+fn flapping_node_goes_out_only_if_it_is_mostly_down() {
+    // Returns the minute of the first decision. The node itself polls while it is up.
+    let out_at = |up: u64, down: u64| {
+        let mut history = PollHistory::default();
+        let mut input = cluster("     ", 3).with_down(&[1]);
+        (1..600).filter(|minute| (minute - 1) % (up + down) >= up).find(|minute| {
+            let down_for = Duration::from_mins((minute - 1) % (up + down) + 1 - up);
+            input.reports.values_mut().for_each(|report| report.down_for = [(NodeId::new(1), down_for)].into());
+            history.interrupt();
+            input.decide(&mut history, Instant::default().after(Duration::from_mins(*minute))).unwrap().is_some()
+        })
+    };
+    assert_eq!(out_at(1, 10), Some(18));
+    assert_eq!(out_at(10, 10), None);
+    assert_eq!(out_at(60, 14), None);
+}
+
+/// Release 0.3 gave six nodes two fixed replica sets. Even shares after a death would take 44 moves for 32 copies.
+#[test]
+fn healing_moves_few_copies_beyond_the_missing_ones() {
+    for zones in ["      ", "         "] {
+        let mut input = cluster(zones, 3);
+        let roster = Roster::new(input.members.clone()).unwrap();
+        input.layout = Layout::initial_with(&roster, input.layout.parameters(), Scatter::Narrow).unwrap();
+        let before = input.layout.clone();
+        let after = input.with_down(&[1]).committed(WAIT).layout;
+        let gained = |node: &NodeId| after.owned_by(*node).filter(|it| !before.is_owner(*it, *node)).count();
+        let moved: usize = after.nodes().iter().map(gained).sum();
+        assert!(moved * 10 <= before.owned_by(NodeId::new(1)).count() * 11, "{moved} copies move");
+        let largest = after.nodes().iter().map(|node| after.owned_by(*node).count()).max().unwrap();
+        assert!(largest * after.nodes().len() * 10 <= 64 * 3 * 12, "a node has {largest} copies");
+    }
 }
 
 #[test]

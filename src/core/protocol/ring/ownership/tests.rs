@@ -314,7 +314,8 @@ fn third_pending_set_replaces_an_absent_node_that_both_others_wait_for() {
 
 #[test]
 fn set_that_is_smaller_than_any_other_waits_for_its_nodes() {
-    let (three, five) = ([1, 2, 3], set_of(2, &[1, 2, 3, 4, 5]));
+    let three = [1, 2, 3];
+    let five = set_of(2, &[1, 2, 3, 4, 5]);
     let growing = ReplicaConfig::new(set_of(1, &three)).with_pending(five.clone()).unwrap();
     for config in [growing, ReplicaConfig::new(five)] {
         let mut cluster = TestCluster::new(5, config.current());

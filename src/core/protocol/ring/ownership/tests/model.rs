@@ -46,6 +46,8 @@ struct Case {
     bug: ModelBug,
     /// The initial replica set, followed by the desired set of each later layout.
     replica_sets: Vec<ReplicaSet>,
+    /// The number of those later sets that are pending from the start.
+    pending: usize,
     /// The number of disks that may be lost.
     losses: u8,
     /// A node that may be declared dead at any time. Its loss is never accepted.
@@ -114,9 +116,12 @@ impl Case {
         let mut members: Vec<NodeId> = self.replica_sets.iter().flat_map(ReplicaSet::owners).copied().collect();
         members.sort_unstable();
         members.dedup();
-        let first = ReplicaConfig::new(self.replica_sets[0].clone());
+        let mut first = ReplicaConfig::new(self.replica_sets[0].clone());
+        for set in self.replica_sets.iter().skip(1).take(self.pending) {
+            first = first.with_pending(set.clone()).unwrap();
+        }
         let model_node = |me: &NodeId| {
-            let ownership = Ownership::new(*me, first.clone(), self.replica_sets[0].owners().contains(me));
+            let ownership = Ownership::new(*me, first.clone(), first.owners().contains(me));
             Rc::new(ModelNode { ownership, has_write: false, unverified: false })
         };
         ModelState {
@@ -171,7 +176,7 @@ impl Case {
     fn change(&self, state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
         let me = state.nodes[at].ownership.me;
         let from_peers = state.reached.iter().map(|config| (Some(config), None));
-        let from_layouts = self.replica_sets.iter().skip(1).map(|desired| (None, Some(desired)));
+        let from_layouts = self.replica_sets.iter().skip(1 + self.pending).map(|desired| (None, Some(desired)));
         let inputs = from_peers.chain(from_layouts).chain([(None, None)]);
         // The `Ready` announcements may arrive now or later.
         let inputs =
@@ -422,7 +427,7 @@ fn lose_disk(state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>)
 
 fn case(replica_sets: &[&[u128]]) -> Case {
     let replica_sets = (1..).zip(replica_sets).map(|(layout, owners)| set_of(layout, owners)).collect();
-    Case { bug: ModelBug::NoBug, replica_sets, losses: 0, may_die: None }
+    Case { bug: ModelBug::NoBug, replica_sets, pending: 0, losses: 0, may_die: None }
 }
 
 /// Checks each case up to its state limit. A limit of 0 means an exhaustive search.
@@ -502,4 +507,16 @@ fn h14_sets_of_different_sizes_lose_no_write_with_a_lost_disk() {
         ("from three to five", with_loss(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 30_000),
     ]);
     assert!(Case { bug: ModelBug::MajorityOfFirstSet, ..case(&[&[1], &[1, 2]]) }.search(400_000).lost.is_some());
+}
+
+#[test]
+#[ignore = "check"]
+fn third_pending_set_that_replaces_an_absent_node_loses_no_write() {
+    let stalled = || Case { pending: 2, ..case(&[&[1], &[1, 2], &[2], &[3]]) };
+    let successors = stalled().next(&stalled().initial_state()).unwrap();
+    assert!(successors.iter().any(|(_, state)| state.reached.iter().any(|config| config.pending().len() == 3)));
+    // The absent node can promote its set concurrently, so the new owner must catch up with that one too.
+    let broken = Case { bug: ModelBug::CompareCurrentSetOnly, ..stalled() }.search(400_000);
+    assert!(broken.lost.is_some());
+    search_all(&[("a third pending set", stalled(), broken.states * 3 / 2)]);
 }
