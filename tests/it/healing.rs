@@ -14,10 +14,11 @@ use serde_json::json;
 use crate::findings::wait_for_agreement;
 use crate::formats::{connect, request};
 use crate::full_disk::SmallDisk;
-use crate::rebalance::{change, progress};
+use crate::rebalance::{change, cluster_command, progress};
 use crate::snapshots::StopOnDrop;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::raw_frames::frame;
 use crate::support::strict_workload::StrictWorkload;
 use crate::support::workload::address;
@@ -171,7 +172,7 @@ fn replication_factor_changes_under_load_without_a_failed_request() {
             let status = |node| site.cluster.http(node).metric("quorate_members{state=\"unreachable\"}");
             (0..3).all(|node| status(node) > 1.0).then_some(()).ok_or_else(String::new)
         });
-        site.run("cluster undo --timeout 1s");
+        assert!(site.run("cluster undo --timeout 1s").text().contains("from 5 replicas to 3"));
         advance(site);
         (3..5).for_each(|node| site.cluster.start_node(node));
         wait_for_copies(site, &all, 3);
@@ -230,6 +231,10 @@ fn first_node_returns_in_place_of_a_dead_receiver() {
     wait_for_copies(&site, &[0, 1, 2, 4], 3);
     assert_eq!(site.contents(), expected);
 
+    // The layout is the same in both plans.
+    let plan = site.run("cluster change --weight n4=7 --timeout 1s").text();
+    let removal = site.command("cluster change --remove n4 --dead --timeout 1s --commit");
+    removal.arg(plan.split_whitespace().last().unwrap()).run().expect_code(1).expect_stderr(&["does not match"]);
     change(&site.cluster, &["--remove", "n4", "--dead", "--timeout", "1s"]);
     let now = progress(&site.cluster);
     assert!(now["layout"].as_str().unwrap().starts_with("2-") && now["out"] == json!([]), "{now}");
@@ -276,4 +281,29 @@ fn restarts_and_guards_start_no_move() {
 
     fs::remove_file(disk.path("ballast")).unwrap();
     wait_for_copies(&site, &[0, 1, 2, 3], 3);
+}
+
+#[test]
+#[ignore = "system"]
+fn lost_site_and_partition_in_halves_start_no_move() {
+    /// The duration of each fault, once it is noticed: `heal_after` and two polls.
+    const FAULT_DURATION: Duration = Duration::from_secs(11);
+    let mut cluster = ProxiedCluster::prepare();
+    (0..4).for_each(|node| cluster.start_node(node));
+    let zones = ["n1=a", "n2=a", "n3=b", "n4=c"].map(|zone| ["--zone", zone]);
+    cluster.create_with_nodes(4, zones.as_flattened()).expect_code(0);
+    cluster.wait_ready(&[0, 1, 2, 3]);
+    cluster_command(&cluster, &["set", "heal_after=5s"]).expect_code(0);
+    let peers = ProxiedCluster::peers(&[0, 1, 2, 3]);
+    for (split, guard) in [(3, "partitions would be in fewer zones"), (2, "fewer than 3 nodes would remain")] {
+        cluster.proxy.cut(&peers[..split], &peers[split..]);
+        wait_for_slowly(guard, || {
+            let console = cluster.http(0).get("/console").to_string();
+            if console.contains(&format!("are not rebuilt: {guard}")) { Ok(()) } else { Err(console) }
+        });
+        thread::sleep(FAULT_DURATION);
+        cluster.proxy.heal();
+        cluster.wait_ready(&[0, 1, 2, 3]);
+    }
+    assert!(cluster.nodes[..4].iter().all(|node| !node.log().contains("automatic healing")));
 }

@@ -1,4 +1,5 @@
-//! Measures the speed of partition transfers to a new node and to a replaced disk, and their effect on request latency.
+//! Measures the speed of partition transfers and their effect on request latency: to a new node, to a replaced disk,
+//! during healing, and from three replicas to five.
 //!
 //! The figures are not asserted. `make bench SUITE=moves` prints them, and `src/docs/benchmarks.md` has the results for
 //! one machine.
@@ -11,7 +12,7 @@ use quorate_client::Client;
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::rebalance::{ITEMS, REBALANCE_TIMEOUT, TABLE, VALUE_BYTES, change, for_each_key};
+use crate::rebalance::{ITEMS, REBALANCE_TIMEOUT, TABLE, VALUE_BYTES, change, cluster_command, for_each_key};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::workload::address;
 
@@ -21,6 +22,8 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Duration of the latency measurement without a rebalance.
 const BASELINE_DURATION: Duration = Duration::from_secs(15);
+/// Number of requests from which the full load is determined.
+const FULL_LOAD_REQUESTS: u32 = 40_000;
 
 /// Returns an incompressible value that is determined by `key`.
 fn noise(key: &str) -> Vec<u8> {
@@ -54,17 +57,40 @@ fn measure_transfer(what: &str, cluster: &TestCluster, node: usize) {
     );
 }
 
+/// Runs `action`, waits until the first `nodes` nodes have `copies` settled copies, and returns the bytes moved.
+fn bytes_moved(cluster: &mut TestCluster, nodes: usize, copies: f64, action: impl FnOnce(&mut TestCluster)) -> f64 {
+    let before = total(cluster, nodes, "quorate_transfer_received_bytes_total");
+    let started = Instant::now();
+    action(cluster);
+    while (total(cluster, nodes, "quorate_partitions") - copies).abs() > 0.5
+        || total(cluster, nodes, "quorate_partitions_moving") > 0.0
+    {
+        assert!(started.elapsed() < REBALANCE_TIMEOUT, "{}", cluster.status(0));
+        std::thread::sleep(10 * POLL_INTERVAL);
+    }
+    total(cluster, nodes, "quorate_transfer_received_bytes_total") - before
+}
+
+fn total(cluster: &TestCluster, nodes: usize, metric: &str) -> f64 {
+    (0..nodes).map(|node| cluster.http(node).metric(metric)).sum()
+}
+
+/// Sends a read or a write, depending on `number`, and returns whether it has succeeded.
+async fn send_request(client: &Client, number: usize) -> bool {
+    let key = format!("item {}", number * 7_919 % ITEMS);
+    match number % 2 {
+        0 => client.get(address(TABLE, &key)).send().await.is_ok(),
+        _ => client.put(address(TABLE, &key), noise(&key)).send().await.is_ok(),
+    }
+}
+
 /// Sends requests at a fixed rate without waiting for replies. Latency is measured from each request's scheduled time.
-async fn send_requests(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>) {
-    let mut ticker = tokio::time::interval(REQUEST_INTERVAL);
+async fn send_requests(client: Client, interval: Duration, times: Arc<Mutex<Vec<Option<Duration>>>>) {
+    let mut ticker = tokio::time::interval(interval);
     for number in 0..usize::MAX {
         let (due, client, times) = (ticker.tick().await, client.clone(), times.clone());
         tokio::spawn(async move {
-            let key = format!("item {}", number * 7_919 % ITEMS);
-            let is_done = match number % 2 {
-                0 => client.get(address(TABLE, &key)).send().await.is_ok(),
-                _ => client.put(address(TABLE, &key), noise(&key)).send().await.is_ok(),
-            };
+            let is_done = send_request(&client, number).await;
             times.lock().expect("not poisoned").push(is_done.then(|| due.elapsed()));
         });
     }
@@ -93,7 +119,7 @@ fn measure_transfer_rate_and_request_latency() {
     measure_transfer("a fourth node", &cluster, 3);
 
     let times = Arc::new(Mutex::new(Vec::new()));
-    runtime.spawn(send_requests(client, times.clone()));
+    let load = runtime.spawn(send_requests(client.clone(), REQUEST_INTERVAL, times.clone()));
     let report = |what: &str| {
         let all = std::mem::take(&mut *times.lock().expect("not poisoned"));
         let mut all: Vec<Duration> = all.into_iter().collect::<Option<_>>().expect("no request fails");
@@ -112,4 +138,33 @@ fn measure_transfer_rate_and_request_latency() {
     change(&cluster, &["--add", &format!("n5={}", cluster.address(4))]);
     measure_transfer("a fifth node, under load", &cluster, 4);
     report("during the rebalance");
+    load.abort();
+
+    let numbers: Vec<_> = (0..FULL_LOAD_REQUESTS).map(|number| number.to_string()).collect();
+    let started = Instant::now();
+    let sender = client.clone();
+    for_each_key(&runtime, &numbers, async move |number: &str| {
+        assert!(send_request(&sender, number.parse().expect("it is a number")).await);
+    });
+    let interval = 3 * started.elapsed() / FULL_LOAD_REQUESTS;
+    runtime.spawn(send_requests(client, interval, times.clone()));
+    let report_at_rest = |what: &str| {
+        std::thread::sleep(BASELINE_DURATION);
+        report(what);
+    };
+    cluster_command(&cluster, &["set", "heal_after=5s"]).expect_code(0);
+    report_at_rest(&format!("a third of full load, one request in {interval:.0?}"));
+    let missing = cluster.http(4).metric("quorate_live_bytes");
+    let moved = bytes_moved(&mut cluster, 4, 64.0 * 3.0, |cluster| cluster.nodes[4].kill());
+    report(&format!("during healing, with {:.2} bytes per missing byte", moved / missing));
+
+    cluster.start_node(4);
+    cluster.nodes[4].wait_for_log("3.2-");
+    bytes_moved(&mut cluster, 5, 64.0 * 3.0, |_| std::thread::sleep(BASELINE_DURATION));
+    report("during its return");
+    report_at_rest("with three replicas");
+    let missing = total(&cluster, 5, "quorate_live_bytes") * 2.0 / 3.0;
+    let moved = bytes_moved(&mut cluster, 5, 64.0 * 5.0, |cluster| change(cluster, &["--replicas", "5"]));
+    report(&format!("from three to five, with {:.2} bytes per missing byte", moved / missing));
+    report_at_rest("with five replicas");
 }

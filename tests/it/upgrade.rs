@@ -305,6 +305,31 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
 
 #[test]
 #[ignore = "soak"]
+fn old_client_reads_its_writes_while_the_replication_factor_changes() {
+    let mut site = launch_old_cluster();
+    for node in 0..3 {
+        site.cluster.nodes[node].kill();
+        start(&mut site.cluster, node, PROGRAM);
+        site.cluster.wait_all_ready();
+    }
+    admin(&site.cluster, "cluster enable-formats").run().expect_code(0);
+    let mut round = 0;
+    for replicas in ["1", "3"] {
+        change(&site.cluster, &["--replicas", replicas, "--allow-fewer-copies"]);
+        wait_for("the change is done", || {
+            let progress = progress(&site.cluster);
+            round += 1;
+            for table in ["plain", "counts.cas"] {
+                site.run(&format!("put k {round} --table {table} --strict"));
+                assert_eq!(site.run(&format!("get k --table {table} --strict")).text().trim(), round.to_string());
+            }
+            if progress["done"] == true { Ok(()) } else { Err(progress.to_string()) }
+        });
+    }
+}
+
+#[test]
+#[ignore = "soak"]
 fn upgraded_node_repairs_itself_from_old_owners_and_rolls_back() {
     let mut cluster = launch_old_cluster().cluster;
     write_rows(&cluster);

@@ -16,12 +16,13 @@ use clap::Args;
 use futures_util::future::join_all;
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::{Credentials, Role};
-use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::ring::{ClusterMetadata, LayoutId};
 use quorate_protocol::types::HostPort;
-use quorate_protocol::wire::NodeState;
+use quorate_protocol::wire::{NodeState, encode_control};
 use quorate_report::findings::{Observation, Placement};
 use quorate_report::member_status::MemberStatus;
 use quorate_report::progress::settled_partitions;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
@@ -71,9 +72,9 @@ pub(super) struct ResumeArgs {
 
 /// Revert the last layout change.
 ///
-/// Partitions return to their previous owners. Nodes that the change added remain members without partitions. A change
-/// cannot be undone after a pause, resume, address change or automatic layout, or once
-/// a previous owner has been removed.
+/// Partitions return to their previous owners, and the replication factor to its previous value. Nodes that the change
+/// added remain members without partitions. A change cannot be undone after a pause, resume, address change or
+/// automatic layout, or once a previous owner has been removed.
 #[derive(Debug, Args)]
 pub(super) struct UndoArgs {
     #[command(flatten)]
@@ -154,7 +155,12 @@ fn apply_change(
                     &committed,
                     &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
                 )?;
-                format!("{summary}: layout {} is {propagation}; follow it with `{progress}`\n", committed.layout().id())
+                let replicas = match [&current, &next].map(|it| it.layout().parameters().replicas) {
+                    [before, after] if before != after => format!(", from {before} replicas to {after}"),
+                    _ => String::new(),
+                };
+                let layout = committed.layout().id();
+                format!("{summary}{replicas}: layout {layout} is {propagation}; follow it with `{progress}`\n")
             }
         };
         control.close().await;
@@ -240,7 +246,7 @@ async fn change(
     let joining: Vec<&JoiningNode> = new_nodes.iter().filter(|new_node| new_node.state.spec.is_none()).collect();
     if *confirmation == Confirmation::None {
         if next.is_some() || !joining.is_empty() {
-            let wanted = next.as_ref().unwrap_or(&current).layout().id();
+            let wanted = plan_id(&current, next.as_ref().unwrap_or(&current));
             writeln!(text, "nothing was changed; to apply this plan, repeat the command with --commit {wanted}")?;
         }
         output::print(text.as_bytes())?;
@@ -342,10 +348,24 @@ async fn preview(
     render_plan(current, next, &reports, &render_findings(observation, credentials))
 }
 
+/// Returns the ID for `--commit`. It is that of the planned layout, unless the plan changes a member without
+/// partitions, such as an out node, about which the layout says too little.
+fn plan_id(current: &ClusterMetadata, next: &ClusterMetadata) -> LayoutId {
+    let layout = next.layout().id();
+    let idle = current.registry().members().filter(|member| !current.layout().nodes().contains(&member.id));
+    let planned = |node| next.registry().members().find(|member| member.id == node);
+    let changes: Vec<_> = idle.filter(|it| planned(it.id) != Some(it)).map(|it| (it.id, planned(it.id))).collect();
+    if changes.is_empty() {
+        layout
+    } else {
+        LayoutId::new(layout.number(), xxh3_128(&encode_control(&(layout, changes))))
+    }
+}
+
 /// Checks that a membership change still produces the partition assignment whose ID the administrator passed to
 /// `--commit`.
 fn check_commit_id(confirmed: &LayoutIdArg, current: &ClusterMetadata, next: &ClusterMetadata) -> anyhow::Result<()> {
-    let wanted = next.layout().id();
+    let wanted = plan_id(current, next);
     let reason = match confirmed.number() <= current.layout().id().major() {
         true => format!("layout {} was committed first", describe_latest_change(current)),
         false if current.layout().is_automatic() => {
