@@ -21,6 +21,9 @@ mod swarm;
 
 use swarm::{SwarmPlan, SwarmSummary};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The commit that this binary was built from. A seed replays only on the commit that ran it.
 const COMMIT: &str = env!("QUORATE_COMMIT");
 

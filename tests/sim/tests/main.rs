@@ -28,6 +28,9 @@ use quorate_sim::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The commit under test. A seed replays only on the commit that ran it.
 const COMMIT: &str = env!("QUORATE_COMMIT");
 
