@@ -396,6 +396,11 @@ impl ShardContext<'_> {
             || self.local.durability.is_sync() && self.local.items.written.contains_key(key)
     }
 
+    /// Reports a client's request that ends now to the throttle of background work.
+    pub(crate) fn observe_latency(&mut self, source: Source) {
+        self.env.throttle.observe(self.now.instant, source.arrived);
+    }
+
     /// Fails with `DiskFull` if there is too little disk space for new values or hints. `what` names them in the error.
     pub(crate) fn check_space_for_new(&self, what: &str) -> Result<(), Failure> {
         match self.local.disk_level {

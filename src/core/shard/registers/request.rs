@@ -179,6 +179,7 @@ impl RegisterRequest {
     }
 
     fn succeed(&self, cx: &mut ShardContext<'_>, result: RegisterResult, reply: bytes::Bytes) {
+        cx.observe_latency(self.source);
         let latency = cx.now().instant.since(self.source.arrived);
         cx.env_mut().stats.record_success(self.verb(), latency);
         cx.env_mut().stats.registers.latency.record_time(latency);
@@ -204,6 +205,7 @@ impl RegisterRequest {
     /// Sends `failure`, unless this node has to try the other owners first.
     pub(super) fn fail(self, cx: &mut ShardContext<'_>, failure: Failure) {
         let Err(failure) = forward_after(cx, self.source, &self.frame, self.partition, failure) else { return };
+        cx.observe_latency(self.source);
         cx.env_mut().stats.record_failure(self.verb(), failure.code);
         cx.env_mut().stats.registers.record_result(match self.update {
             None => RegisterResult::ReadFailed,

@@ -562,6 +562,7 @@ impl RangeCoordinator {
         *(if point_reads == 0 { &mut counters.ranges_matching } else { &mut counters.ranges_differing }) += 1;
         let header = cx.env().response_header(Kind::RangeReply, query.frame.header.correlation);
         let bytes = Frame::encode(header, &EncodedPage { end: is_last, last_sort_key, items });
+        cx.observe_latency(query.source);
         cx.env_mut().reply(query.source, bytes);
     }
 
@@ -677,6 +678,7 @@ struct ClientPage {
 impl RangeQuery {
     fn fail(&self, cx: &mut ShardContext<'_>, failure: Failure) {
         if let Err(failure) = forward_after(cx, self.source, &self.frame, self.range.partition, failure) {
+            cx.observe_latency(self.source);
             cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
         }
     }

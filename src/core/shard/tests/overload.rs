@@ -10,7 +10,7 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind, PageRequest, PutRequest, WriteMode};
 
 use super::anti_entropy::locate;
-use super::cluster::{Packet, Response, TestCluster, address, put_request, values};
+use super::cluster::{Packet, Response, TestCluster, address, put_request, table_address, values};
 use crate::requests::{InFlightRequests, OPERATIONS_MAX};
 use crate::{DiskLevel, DiskSpace, Shard, Source, SourceId};
 
@@ -398,6 +398,21 @@ fn background_work_is_throttled_under_high_latency_but_completes() {
 /// node has no clients.
 #[test]
 fn busy_owner_throttles_outgoing_transfer_pages() {
+    assert_load_throttles_transfers(run_slow_second);
+}
+
+/// Regression test: the throttle saw no requests for `.cas` tables, so moves ran at full speed under a DynamoDB load.
+#[test]
+fn linearizable_requests_throttle_outgoing_transfer_pages() {
+    assert_load_throttles_transfers(|cluster| {
+        for tick in 0..400 {
+            cluster.get(0, &table_address("t.cas", &tick.to_string()), 2).unwrap_get();
+            cluster.advance(ms(3));
+        }
+    });
+}
+
+fn assert_load_throttles_transfers(run_second: impl Fn(&mut TestCluster)) {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
     let large = address("large");
     cluster.put(0, &put_request(&large, 1, &"v".repeat(10_000), &Bytes::new())).unwrap_put();
@@ -413,6 +428,6 @@ fn busy_owner_throttles_outgoing_transfer_pages() {
         })
     };
     assert_eq!(pages_after(&mut cluster), [3, 3, 3]);
-    (0..2).for_each(|_| run_slow_second(&mut cluster));
+    (0..2).for_each(|_| run_second(&mut cluster));
     assert_eq!(pages_after(&mut cluster), [1, 2, 3]);
 }
