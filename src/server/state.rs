@@ -71,6 +71,7 @@ const PUBLIC_SETTINGS: &[&str] = &[
     "storage.item_cache",
     "storage.write_buffers",
     "storage.read_threads",
+    "storage.compaction_threads",
     "storage.hint_bytes_max",
     "storage.disk_reserve",
     "storage.stream_bytes_max",

@@ -413,6 +413,7 @@ fn forget_kernel_boot(directory: &Path) {
         durability: Durability::Os,
         interval: Duration::from_secs(1),
         read_threads: 1,
+        compaction_threads: 1,
         table_files_max: None,
     };
     let store = Store::open(options).expect("failed to open the store");

@@ -18,7 +18,9 @@ use crate::support::http::item_path;
 use crate::support::process::{Process, Signal};
 use crate::{wait_for, wait_for_within};
 
-/// Number of idle connections. It exceeds both the listener's connection limit and [`OPEN_FILES_LIMIT`].
+/// The connection limit of the listeners, which would otherwise depend on the machine's memory.
+pub(crate) const CONNECTIONS_MAX: usize = 1_024;
+/// Number of idle connections. It exceeds both [`CONNECTIONS_MAX`] and [`OPEN_FILES_LIMIT`].
 const IDLE_CONNECTIONS: usize = 1_100;
 /// The usual default limit on open files.
 const OPEN_FILES_LIMIT: u32 = 1_024;
@@ -30,6 +32,21 @@ pub(crate) fn raise_open_files_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     raised.expect("raise the soft limit to the hard limit");
+}
+
+/// Prepares a cluster whose listeners keep [`CONNECTIONS_MAX`] connections.
+pub(crate) fn prepare(options: ClusterOptions) -> TestCluster {
+    let mut cluster = TestCluster::prepare(options);
+    for node in &mut cluster.nodes {
+        node.set_env("QUORATE_HTTP_CONNECTIONS_MAX", CONNECTIONS_MAX.to_string());
+    }
+    cluster
+}
+
+fn start(options: ClusterOptions) -> TestCluster {
+    let mut cluster = prepare(options);
+    cluster.launch();
+    cluster
 }
 
 /// Opens [`IDLE_CONNECTIONS`] connections that send nothing.
@@ -128,7 +145,7 @@ fn startup_fails_if_the_open_file_limit_is_too_low() {
 #[test]
 #[ignore = "system"]
 fn put_succeeds_despite_a_thousand_idle_connections() {
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let cluster = start(ClusterOptions::SMALL);
     let connections = open_idle_connections(cluster.ports.http(0));
     let started = Instant::now();
     put_with_timeout(cluster.ports.http(0), &item_path("flood", "key"), b"value")
@@ -140,7 +157,7 @@ fn put_succeeds_despite_a_thousand_idle_connections() {
 #[test]
 #[ignore = "system"]
 fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
-    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let mut cluster = prepare(ClusterOptions::SMALL);
     let listen = cluster.ports.http(5);
     let config = format!("{}[http.data]\nlisten = \"{listen}\"\n", cluster.config(0));
     std::fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
@@ -170,7 +187,7 @@ fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
 fn stalled_uploads_do_not_block_other_writes() {
     const UPLOADS: usize = 66;
     const BYTES: usize = 1024 * 1024;
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let cluster = start(ClusterOptions::SMALL);
     let address = cluster.ports.http(0);
     let value = vec![7; BYTES - 1];
     let stopped = (0..UPLOADS).map(|upload| {
@@ -279,7 +296,7 @@ fn try_read(stream: &mut TcpStream) -> Option<usize> {
 #[ignore = "system"]
 fn node_stays_reachable_during_a_flood_of_metrics_requests() {
     const FLOOD_DURATION: Duration = Duration::from_secs(12);
-    let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
+    let mut cluster = start(ClusterOptions::DEFAULT_RING);
     let address = cluster.ports.http(0);
     let connections = ConnectionFlood::start(200, Duration::from_millis(100), move |connection| {
         let stream = match connection {
@@ -325,7 +342,7 @@ fn node_stays_reachable_during_a_flood_of_metrics_requests() {
 #[ignore = "system"]
 fn slow_uploads_of_one_client_do_not_block_other_writes() {
     const BYTES: usize = 1024 * 1024;
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let cluster = start(ClusterOptions::SMALL);
     let address = cluster.ports.http(0);
     let before = cluster.http(0).metric("quorate_requests_rejected_total");
     // Both clients have the same address, so only their principals distinguish them.
@@ -376,7 +393,7 @@ fn incomplete_headers_on_many_connections_use_bounded_memory() {
     const UNAUTHENTICATED_CLIENTS: usize = 900;
     const BYTES: usize = 190_000;
     const MEMORY_GROWTH_MAX: u64 = 120 * 1024 * 1024;
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let cluster = start(ClusterOptions::SMALL);
     let address = cluster.ports.http(0);
     raise_open_files_limit();
     let before = cluster.nodes[0].resident_bytes();

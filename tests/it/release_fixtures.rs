@@ -89,6 +89,7 @@ fn adopt_copy(path: PathBuf) {
         durability: Durability::Sync,
         interval: Duration::from_secs(1),
         read_threads: 1,
+        compaction_threads: 1,
         table_files_max: None,
     };
     let mut store = Store::open(options).expect("failed to open the store");

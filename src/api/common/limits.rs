@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub use quorate_config::memory_plan::CONNECTIONS_MAX;
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX, VECTOR_ENTRIES_MAX};
 
 /// The maximum size of a request's target and headers together, in bytes.
@@ -22,13 +23,6 @@ const _: () = assert!(HEADER_BYTES_MAX < BUFFER_BYTES_MAX);
 
 /// The maximum number of headers in a request. A browser sends about twenty.
 pub(crate) const HEADERS_MAX: usize = 100;
-
-/// The maximum number of open connections per listener, if the node has enough memory and may open enough files
-/// ([`ListenerOptions::connections_max`]). Health and metrics have a separate listener whenever data is served to other
-/// machines.
-///
-/// [`ListenerOptions::connections_max`]: crate::ListenerOptions::connections_max
-pub const CONNECTIONS_MAX: usize = 1024;
 
 /// The time limits for each phase of an HTTP connection. A client that exceeds one is disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,6 +19,14 @@ const MIB: usize = 1 << 20;
 /// The most that an HTTP connection holds outside the pools: TLS and read buffers, and a small body or a piece of a
 /// download.
 const CONNECTION_BYTES: usize = 128 * KIB;
+/// The lowest limit on the connections of an HTTP listener.
+pub(crate) const CONNECTIONS_MIN: usize = 64;
+/// The highest limit on the connections of an HTTP listener. A full one searches them all for each new connection.
+pub const CONNECTIONS_MAX: usize = 16_384;
+/// The memory of a running disk read: a value or page of 1 MiB, and the copy that the database makes.
+const READ_THREAD_BYTES: usize = 2 * MIB;
+/// The buffers of a running compaction. Those of the first one are part of the idle process.
+const COMPACTION_THREAD_BYTES: usize = 32 * MIB;
 /// The memory of a pending QUIC handshake.
 const HANDSHAKE_BYTES: usize = 48 * KIB;
 /// The most that a client's QUIC session holds outside the pools: its state and two windows of 128 KiB.
@@ -103,7 +111,10 @@ struct PlanInput {
     memory: usize,
     caches: usize,
     shards: usize,
+    storage_thread_bytes: usize,
     listeners: usize,
+    /// `http.connections_max`.
+    connections: Option<usize>,
     /// `s3.transfer_memory`, or 0 without the S3 API.
     transfer_bytes: usize,
     has_dynamodb: bool,
@@ -145,7 +156,11 @@ impl PlanInput {
     fn divide(self, spare: usize) -> MemoryPlan {
         let Self { shards, listeners, .. } = self;
         let port_count = shards + 1;
-        let mut parts = vec![("caches and write buffers", self.caches), ("idle process", (48 + 8 * shards) * MIB)];
+        let mut parts = vec![
+            ("caches and write buffers", self.caches),
+            ("idle process", (48 + 8 * shards) * MIB),
+            ("disk reads and compactions", self.storage_thread_bytes),
+        ];
         // Returns a limit from `min` to `max`, each unit of which can take `unit_bytes`.
         let mut limit = |name, percent: usize, unit_bytes: usize, min: usize, max: usize| {
             let units = (min + spare / 100 * percent / unit_bytes).min(max);
@@ -176,7 +191,13 @@ impl PlanInput {
                 (128 * MIB / shards).max(16 * MIB),
             ),
             inbox_bytes: limit("inboxes of shards", 2, 4 * shards, 2 * MIB, 32 * MIB),
-            connections: limit("HTTP connections", 14, listeners * CONNECTION_BYTES, 64, 1024),
+            connections: limit(
+                "HTTP connections",
+                14,
+                listeners * CONNECTION_BYTES,
+                self.connections.unwrap_or(CONNECTIONS_MIN),
+                self.connections.unwrap_or(CONNECTIONS_MAX),
+            ),
             sessions: limit("QUIC sessions", 14, SESSION_BYTES, 32 * port_count, 2048 * port_count),
             large_window_sessions: limit("large QUIC windows", 4, LARGE_WINDOW_BYTES, 2 * port_count, 256 * port_count),
             handshakes: limit("QUIC handshakes", 1, port_count * HANDSHAKE_BYTES, 128, 1024),
@@ -198,6 +219,9 @@ impl ServerConfig {
             memory: bytes(storage.memory),
             caches: bytes(storage.block_cache) + bytes(storage.item_cache) + bytes(storage.write_buffers),
             shards: self.shard_count().into(),
+            storage_thread_bytes: storage.read_threads * READ_THREAD_BYTES
+                + usize::from(storage.compaction_threads - 1) * COMPACTION_THREAD_BYTES,
+            connections: self.http.connections_max,
             listeners: 1 + optional.into_iter().filter(|is_on| *is_on).count(),
             transfer_bytes: self.s3.as_ref().map_or(0, |s3| bytes(s3.transfer_memory)),
             has_dynamodb: self.dynamodb.is_some(),
@@ -211,7 +235,17 @@ impl MemoryPlan {
     #[must_use]
     pub fn largest() -> Self {
         let transfer_bytes = 768 * MIB;
-        PlanInput { memory: usize::MAX, caches: 0, shards: 1, listeners: 3, transfer_bytes, has_dynamodb: true }.plan()
+        PlanInput {
+            memory: usize::MAX,
+            caches: 0,
+            shards: 1,
+            storage_thread_bytes: 0,
+            listeners: 3,
+            connections: None,
+            transfer_bytes,
+            has_dynamodb: true,
+        }
+        .plan()
     }
 
     fn total(&self) -> usize {
@@ -250,7 +284,16 @@ mod tests {
 
     fn input(memory: usize, shards: usize) -> PlanInput {
         let caches = memory / 32 * 11;
-        PlanInput { memory, caches, shards, listeners: 3, transfer_bytes: memory / 4, has_dynamodb: true }
+        PlanInput {
+            memory,
+            caches,
+            shards,
+            storage_thread_bytes: memory / 16,
+            listeners: 3,
+            connections: None,
+            transfer_bytes: memory / 4,
+            has_dynamodb: true,
+        }
     }
 
     /// Adds up the limits that a node applies, independently of `MemoryPlan::parts`.
@@ -260,7 +303,14 @@ mod tests {
         let sessions = plan.sessions * SESSION_BYTES + plan.large_window_sessions * LARGE_WINDOW_BYTES;
         let handshakes = (input.shards + 1) * plan.handshakes * HANDSHAKE_BYTES;
         let connections = input.listeners * plan.connections * CONNECTION_BYTES;
-        input.caches + pools + plan.overdraft_bytes + work + sessions + handshakes + connections
+        input.caches
+            + input.storage_thread_bytes
+            + pools
+            + plan.overdraft_bytes
+            + work
+            + sessions
+            + handshakes
+            + connections
     }
 
     #[test]
@@ -272,6 +322,7 @@ mod tests {
                     usual,
                     PlanInput { listeners: 1, transfer_bytes: 0, has_dynamodb: false, ..usual },
                     PlanInput { listeners: 5, transfer_bytes: memory, caches: 25 * MIB, ..usual },
+                    PlanInput { connections: Some(4_096), ..usual },
                     PlanInput { caches: 2 * memory, ..usual },
                 ] {
                     let plan = input.plan();

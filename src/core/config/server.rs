@@ -53,6 +53,11 @@ pub struct LoadedConfig {
     pub overridden: Vec<String>,
 }
 
+/// Returns the number of cores that the process may use, given its CPU affinity and its cgroup's quota.
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, NonZeroUsize::get)
+}
+
 impl ServerConfig {
     /// Reads and validates a configuration file, applying overrides such as `QUORATE_LISTEN` from `variables`.
     /// Without a file, the variables are the only source, and paths are relative to the working directory.
@@ -89,8 +94,6 @@ impl ServerConfig {
     /// Returns the configured shard count, or else the one that a new node derives from the cores that it may use.
     #[must_use]
     pub fn shard_count(&self) -> u16 {
-        // The standard library considers the CPU affinity and the cgroup's quota.
-        let cores = || std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         self.shards.unwrap_or_else(|| self.derive_shards(cores()))
     }
 

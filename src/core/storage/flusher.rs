@@ -277,7 +277,7 @@ const ROUNDS_PER_SAMPLE: u32 = 8;
 /// Excess files cost restart time and file descriptors. One file per column family is normal under even load, because
 /// every flush starts a new one; flushing at that level would create more files than it removes.
 const WAL_FILES_SLACK: usize = 32;
-/// Maximum number of flushes started in one tick. RocksDB runs one at a time, so more would only wait in its queue.
+/// Maximum number of flushes started in one tick. More would only wait in RocksDB's queue.
 const FLUSHES_PER_TICK_MAX: usize = 8;
 
 #[cfg(test)]

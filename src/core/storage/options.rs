@@ -28,8 +28,10 @@ pub struct StoreOptions {
     pub durability: Durability,
     /// Time between fsyncs with `interval` durability, which bounds the writes that a power loss can destroy.
     pub interval: Duration,
-    /// Number of threads that perform blocking reads for the shards, which limits the concurrent disk reads.
+    /// Maximum number of threads that perform blocking reads for the shards, which limits the concurrent disk reads.
     pub read_threads: usize,
+    /// Maximum number of concurrent compactions. There is one flush thread for every three, and at least one.
+    pub compaction_threads: u16,
     /// Maximum number of open table and blob files, or `None` for no limit. With a limit, some reads must reopen their
     /// file. The process's file descriptor limit must allow this many, plus a few dozen.
     pub table_files_max: Option<usize>,

@@ -61,7 +61,7 @@ impl ReadTask {
     }
 }
 
-/// Returns the limits of a read pool with `threads` threads, clamped to `1..=THREADS_MAX`.
+/// Returns the limits of a read pool with up to `threads` threads, clamped to `1..=THREADS_MAX`.
 pub(crate) fn limits(threads: usize) -> PoolLimits {
     PoolLimits { name: "read", threads: threads.clamp(1, THREADS_MAX), jobs_max: JOBS_MAX }
 }
@@ -112,6 +112,10 @@ impl Job for ReadJob {
                 (callbacks.completed)(ReadCompletion::Scrub { id, result });
             }
         }
+    }
+
+    fn is_bulk(&self) -> bool {
+        !matches!(self.task, ReadTask::Read { .. } | ReadTask::Range(_) | ReadTask::Feed(_))
     }
 
     fn reject(self, error: ReadError) {

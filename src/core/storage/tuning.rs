@@ -1,4 +1,4 @@
-//! RocksDB options for one process with few cores and 20 to 200 partitions, each in its own column family.
+//! RocksDB options for one process with 20 to 200 partitions, each in its own column family.
 //!
 //! RocksDB's defaults suit one busy column family on a large machine. Here, many column families share one write-ahead
 //! log, one write buffer budget and one block cache. With the defaults, two things would grow without bound: the log,
@@ -42,6 +42,7 @@ pub(crate) struct Tuning {
     cache: Cache,
     buffers: WriteBufferManager,
     write_buffer_bytes: usize,
+    compaction_threads: u16,
     table_files_max: Option<usize>,
 }
 
@@ -54,6 +55,7 @@ impl Tuning {
             // At the budget, flush the oldest memtable without stalling writes. A stall would stop every shard.
             buffers: WriteBufferManager::new_write_buffer_manager(options.write_buffer_bytes, false),
             write_buffer_bytes: options.write_buffer_bytes,
+            compaction_threads: options.compaction_threads,
             table_files_max: options.table_files_max,
         }
     }
@@ -80,7 +82,7 @@ impl Tuning {
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&self.buffers);
         self.set_wal(&mut options);
-        set_threads(&mut options);
+        set_threads(&mut options, self.compaction_threads.into());
         set_files(&mut options, self.table_files_max);
         options
     }
@@ -241,9 +243,9 @@ fn has_prefix_filter(key: &[u8]) -> bool {
     key.first() != Some(&(KeyKind::Digest as u8))
 }
 
-fn set_threads(options: &mut Options) {
-    // Run one flush and one compaction at a time, because the shards need the cores.
-    options.set_max_background_jobs(2);
+fn set_threads(options: &mut Options, compactions: i32) {
+    // RocksDB gives a quarter of the jobs to flushes. It runs several compactions only while one does not keep up.
+    options.set_max_background_jobs(compactions + (compactions / 3).max(1));
     // Hash memtables support only one writer, and commits are serialized anyway (see `database`). Pipelined and
     // unordered writes help only with dozens of writers.
     options.set_allow_concurrent_memtable_write(false);

@@ -161,6 +161,7 @@ mod tests {
             durability: Durability::Os,
             interval: Duration::from_millis(10),
             read_threads: 1,
+            compaction_threads: 1,
             table_files_max: None,
         }
     }

@@ -503,7 +503,13 @@ fn open_store(
     accept_loss: bool,
 ) -> Result<Store, NodeError> {
     let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
-    tracing::info!(%memory, %block_cache, %item_cache, %write_buffers, "opening the store");
+    let threads_max = fd_limits.storage_threads();
+    let read_threads = config.storage.read_threads.min(threads_max.into());
+    let compaction_threads =
+        config.storage.compaction_threads.min(threads_max).min(super::disk_space::compactions_max(config));
+    tracing::info!(
+        %memory, %block_cache, %item_cache, %write_buffers, read_threads, compaction_threads, "opening the store"
+    );
     let options = StoreOptions {
         path: config.data_dir.clone(),
         chunk_dir: config.storage.chunk_dir.clone(),
@@ -513,7 +519,8 @@ fn open_store(
         write_buffer_bytes: to_usize(write_buffers),
         durability: config.durability,
         interval: config.interval,
-        read_threads: config.storage.read_threads,
+        read_threads,
+        compaction_threads,
         table_files_max: Some(fd_limits.table_files - fd_limits.held_files()),
     };
     bootstrap::check_directory(&options, &config.moved)?;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_config::ByteSize;
+use quorate_config::{ByteSize, ServerConfig};
 use quorate_protocol::wire::InodeUsage;
 use quorate_shard::{DiskLevel, DiskSpace};
 
@@ -140,6 +140,18 @@ pub(crate) fn map_disk_full(error: NodeError, data_dir: &Path) -> NodeError {
     }
     let free = rustix::fs::statvfs(data_dir).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
     NodeError::DiskFull { path: data_dir.to_owned(), free, text }
+}
+
+/// Returns the number of concurrent compactions whose output fits the reserve of the data disk, but at least one.
+pub(super) fn compactions_max(config: &ServerConfig) -> u16 {
+    /// A compaction writes up to 384 MiB, and replication may use half of the reserve.
+    const RESERVE_PER_COMPACTION: u64 = 768 << 20;
+    // A new node has no data directory yet.
+    let path = std::path::absolute(&config.data_dir).unwrap_or_default();
+    let stat = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    let total = stat.map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
+    let reserve = config.storage.disk_reserve.map_or_else(|| default_reserve(total, RESERVE_MIN), ByteSize::as_bytes);
+    u16::try_from(reserve / RESERVE_PER_COMPACTION).unwrap_or(u16::MAX).max(1)
 }
 
 /// Returns the default number of bytes or inodes to keep free on a disk that has `total`.

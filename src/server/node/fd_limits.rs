@@ -55,6 +55,11 @@ impl FdLimits {
         self.table_files / 4
     }
 
+    /// Returns the most threads that may read, and that may compact. Each keeps files open that RocksDB cannot close.
+    pub(crate) fn storage_threads(self) -> u16 {
+        u16::try_from(self.table_files / 32).unwrap_or(u16::MAX)
+    }
+
     /// Divides `limit` file descriptors evenly among `nodes` nodes, and returns how many SST files and HTTP connections
     /// each may keep open. Returns `None` if either number is below its minimum.
     fn divide(limit: u64, nodes: u16, shards: u16) -> Option<Self> {

@@ -4,11 +4,9 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::ops::RangeInclusive;
 
-use quorate_frontend::CONNECTIONS_MAX;
-
 use super::{S3Cluster, TIMEOUT};
-use crate::http_fairness::raise_open_files_limit;
-use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::http_fairness::{CONNECTIONS_MAX, prepare, raise_open_files_limit};
+use crate::support::cluster::ClusterOptions;
 use crate::support::http::HttpClient;
 use crate::support::s3::S3Client;
 use crate::wait_for;
@@ -25,7 +23,7 @@ struct Fixture {
 impl Fixture {
     fn start() -> Self {
         raise_open_files_limit();
-        let cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+        let cluster = prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
         let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"\ntransfer_memory = \"32 MiB\"");
         let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
         let client = S3Client::new(s3.cluster.s3_address(0), &key);

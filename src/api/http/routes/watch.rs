@@ -130,9 +130,11 @@ pub(crate) struct WatchLimits {
 }
 
 impl WatchLimits {
-    /// Creates limits that let watches have half of a listener's connections.
+    /// Creates limits that let watches have up to half of a listener's connections.
     pub(crate) fn new(backend: &dyn Backend) -> Self {
-        let slots = HttpMemoryBudget::new(backend.memory().plan().connections / 2, Arc::default());
+        /// Each watch polls every shard of the cluster, and the open file limit can lower the connections of the plan.
+        const WATCHES_MAX: usize = 512;
+        let slots = HttpMemoryBudget::new(WATCHES_MAX.min(backend.memory().plan().connections / 2), Arc::default());
         Self { slots, memory: backend.memory_budget(BufferKind::Watches) }
     }
 

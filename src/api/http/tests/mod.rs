@@ -26,9 +26,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use quorate_frontend::fake_node::FakeBackend;
-use quorate_frontend::{
-    Backend as _, BindError, CONNECTIONS_MAX, HttpTimeouts, Listener, ListenerOptions, Service, WorkerThreads,
-};
+use quorate_frontend::{Backend as _, BindError, HttpTimeouts, Listener, ListenerOptions, Service, WorkerThreads};
 use quorate_pki::Role;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch::Sender;
@@ -38,6 +36,8 @@ use self::client::{DEADLINE, TestRequest, TestResponse};
 use self::fake_monitor::FakeMonitor;
 use crate::ListenerConfig;
 
+/// The connection limit of a test server.
+const CONNECTIONS_MAX: usize = 1_024;
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const WORKERS: usize = 2;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

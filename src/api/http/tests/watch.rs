@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quorate_frontend::fake_node::{FakeBackend, TOKEN, VALUE_BYTES_MAX};
-use quorate_frontend::{Backend as _, BufferKind, CONNECTIONS_MAX, HttpTimeouts};
+use quorate_frontend::{Backend as _, BufferKind, HttpTimeouts};
 use serde_json::{Value as Json, json};
 
 use super::client::{DEADLINE, TestRequest, TestResponse, call, connect, delete, get, put};
 use super::openapi::assert_documented;
-use super::{TestServer, open_config, wait_for};
+use super::{CONNECTIONS_MAX, TestServer, open_config, wait_for};
 use crate::ListenerConfig;
 
 const WATCH: &str = "/v1/watch/t";

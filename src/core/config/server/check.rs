@@ -20,6 +20,7 @@ use super::checked::{
 use super::raw::{self, Bytes, Text, Time};
 use crate::document::ConfigDocument;
 use crate::error::ConfigError;
+use crate::memory_plan::{CONNECTIONS_MAX, CONNECTIONS_MIN};
 use crate::profile::NODES_MAX;
 use crate::units::ByteSize;
 use crate::{memory, suggest};
@@ -30,8 +31,10 @@ const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 const SLOW_REQUESTS_DEFAULT: Duration = Duration::from_millis(500);
 /// The lowest `storage.memory`. An idle node needs about this much.
 const MEMORY_MIN: ByteSize = ByteSize::new(128 << 20);
-/// The highest default of `write_buffers`. More would lengthen recovery, and could exceed the disk reserve.
-const WRITE_BUFFERS_DEFAULT_MAX: ByteSize = ByteSize::new(256 << 20);
+/// The size from which the default of `write_buffers` grows more slowly with the memory, because it lengthens recovery.
+const WRITE_BUFFERS_USUAL: ByteSize = ByteSize::new(256 << 20);
+/// The highest default of `write_buffers`. More could exceed the disk reserve.
+const WRITE_BUFFERS_DEFAULT_MAX: ByteSize = ByteSize::new(1 << 30);
 const ITEM_CACHE_MIN: ByteSize = ByteSize::new(1 << 20);
 /// The lowest `s3.transfer_memory`. One principal can still run ten uploads, as the AWS CLI does.
 const TRANSFER_MEMORY_MIN: ByteSize = ByteSize::new(32 << 20);
@@ -45,7 +48,11 @@ const FEED_RETENTION_MAX: Duration = Duration::from_hours(30 * 24);
 const FEED_BYTES_DEFAULT: ByteSize = ByteSize::new(1 << 30);
 /// The lowest `feed.bytes_max` other than 0. Smaller logs would be trimmed in nearly every turn.
 const FEED_BYTES_MIN: ByteSize = ByteSize::new(1 << 20);
-const READ_THREADS_DEFAULT: usize = 2;
+/// The memory for each read thread of the default, of which the memory plan gives the thread 1/32.
+const MEMORY_PER_READ_THREAD: u64 = 64 << 20;
+/// The memory for each compaction thread of the default.
+const MEMORY_PER_COMPACTION_THREAD: u64 = 1 << 30;
+const COMPACTION_THREADS_MAX: u16 = 64;
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// Maximum length of `dynamodb.region`, in bytes. AWS's longest name has half as many.
 const REGION_BYTES_MAX: usize = 32;
@@ -309,7 +316,9 @@ fn http(document: &ConfigDocument, http: &raw::Http) -> Result<HttpConfig, Confi
         return Err(document.reject(text.span(), reason));
     }
     let hosts = http.hosts.iter().flatten().map(|host| host_name(document, host)).collect::<Result<_, _>>()?;
-    Ok(HttpConfig { listen, expose, hosts, data })
+    let connections = |it| document.int_in_range(Some(it), 0, CONNECTIONS_MIN..=CONNECTIONS_MAX);
+    let connections_max = http.connections_max.as_ref().map(connections).transpose()?;
+    Ok(HttpConfig { listen, expose, hosts, connections_max, data })
 }
 
 fn host_name(document: &ConfigDocument, host: &Spanned<String>) -> Result<String, ConfigError> {
@@ -487,15 +496,22 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -
     let size = |field, divisor, min, default_max| {
         size_in_range(document, field, memory::share(memory, divisor).clamp(min, default_max), min, MEMORY_MAX)
     };
+    let write_buffers_max = memory::share(memory, 128).clamp(WRITE_BUFFERS_USUAL, WRITE_BUFFERS_DEFAULT_MAX);
+    let read_threads = usize::try_from(memory.as_bytes() / MEMORY_PER_READ_THREAD).unwrap_or(usize::MAX);
     Ok(StorageConfig {
         memory,
         block_cache: size(&storage.block_cache, 4, BLOCK_CACHE_MIN, MEMORY_MAX)?,
         item_cache: size(&storage.item_cache, 32, ITEM_CACHE_MIN, MEMORY_MAX)?,
-        write_buffers: size(&storage.write_buffers, 16, WRITE_BUFFERS_MIN, WRITE_BUFFERS_DEFAULT_MAX)?,
+        write_buffers: size(&storage.write_buffers, 16, WRITE_BUFFERS_MIN, write_buffers_max)?,
         read_threads: document.int_in_range(
             storage.read_threads.as_ref(),
-            READ_THREADS_DEFAULT,
+            read_threads.min(READ_THREADS_MAX),
             1..=READ_THREADS_MAX,
+        )?,
+        compaction_threads: document.int_in_range(
+            storage.compaction_threads.as_ref(),
+            default_compaction_threads(super::cores(), memory),
+            1..=COMPACTION_THREADS_MAX,
         )?,
         hint_bytes_max: size_in_range(document, &storage.hint_bytes_max, HINTS_DEFAULT, HINTS_MIN, MEMORY_MAX)?,
         chunk_dir: storage.chunk_dir.as_ref().map(|text| chunk_dir(document, text, data_dir)).transpose()?,
@@ -511,6 +527,11 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -
         },
         encrypted: storage.encrypted.as_ref().is_some_and(|encrypted| *encrypted.get_ref()),
     })
+}
+
+pub(super) fn default_compaction_threads(cores: usize, memory: ByteSize) -> u16 {
+    let threads = (cores as u64 / 2).min(memory.as_bytes() / MEMORY_PER_COMPACTION_THREAD);
+    u16::try_from(threads).unwrap_or(u16::MAX).clamp(1, COMPACTION_THREADS_MAX)
 }
 
 fn feed(document: &ConfigDocument, feed: &raw::Feed) -> Result<FeedLogConfig, ConfigError> {

@@ -98,6 +98,8 @@ pub struct HttpConfig {
     /// `hosts`: names, without a port, accepted in the `Host` header like `localhost` and IP addresses. Empty by
     /// default. Keep the list short, because a web page could try to reach the API under any listed name.
     pub hosts: Vec<String>,
+    /// `connections_max`: the connections of each listener of any API. By default, the memory plan decides.
+    pub connections_max: Option<usize>,
     /// `[http.data]`: further listeners, which require credentials.
     pub data: HttpData,
 }
@@ -186,12 +188,14 @@ pub struct StorageConfig {
     /// `memory`. A hit avoids the `RocksDB` lookup, which is most of the cost of a read. Each item has about 300 bytes
     /// of overhead.
     pub item_cache: ByteSize,
-    /// `write_buffers`: the total size of the memtables, 16 MiB to 1 TiB. Default 1/16 of `memory`, at most 256 MiB.
+    /// `write_buffers`: the total size of the memtables, 16 MiB to 1 TiB. The default grows with `memory`.
     /// Larger buffers mean fewer SST files and less compaction, but a longer log replay after an unclean shutdown.
     pub write_buffers: ByteSize,
-    /// `read_threads`: the number of threads for reads that miss the cache, 1 to 64. Default 2. Each thread allows one
-    /// more concurrent disk read, at the cost of its stack.
+    /// `read_threads`: the most concurrent reads that miss the cache, 1 to 64. Default one per 64 MiB of `memory`.
     pub read_threads: usize,
+    /// `compaction_threads`: the most concurrent compactions, 1 to 64. Default half of the cores, but at most one per
+    /// GiB of `memory`.
+    pub compaction_threads: u16,
     /// `hint_bytes_max`: the disk space for hints per unreachable node, 0 to 1 TiB. Default 1 GiB. Hints beyond the
     /// limit are rejected and do not count toward W. A higher limit covers a longer outage without anti-entropy.
     pub hint_bytes_max: ByteSize,

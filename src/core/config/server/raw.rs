@@ -178,6 +178,10 @@ section! {
         /// Host names, without a port, to accept in the Host header in addition to localhost and IP addresses.
         hosts: List = Default "[]",
 
+        /// Maximum number of connections of each listener, including those of S3 and DynamoDB, 64 to 16384. The default
+        /// follows from storage.memory, of which each connection takes 128 KiB. The open file limit can lower it.
+        connections_max: Number = Example "4096",
+
         + data: Data,
     }
 }
@@ -265,12 +269,18 @@ section! {
         /// a read to about a third.
         item_cache: Bytes = Example "\"128 MiB\"",
 
-        /// Total size of the RocksDB memtables, at least 16 MiB. Defaults to 1/16 of memory, but at most 256 MiB.
+        /// Total size of the RocksDB memtables, at least 16 MiB. Defaults to 1/16 of memory up to 256 MiB, and to 1/128
+        /// of memory from there up to 1 GiB.
         /// Larger buffers produce fewer files, but recovery after a crash or power loss takes longer.
         write_buffers: Bytes = Example "\"256 MiB\"",
 
-        /// Number of threads for reads that miss the cache, 1 to 64.
-        read_threads: Number = Default "2",
+        /// Maximum number of threads for reads that miss the cache, 1 to 64. They are started while reads wait.
+        /// Defaults to one per 64 MiB of memory.
+        read_threads: Number = Example "64",
+
+        /// Maximum number of concurrent compactions, 1 to 64. Defaults to half of the cores, but at most one per GiB of
+        /// memory. A node runs at most one per 768 MiB of disk_reserve, because each needs free space.
+        compaction_threads: Number = Example "4",
 
         /// Disk space for hinted handoff, per unreachable node. Further hints for that node are rejected.
         /// The same limit applies separately to key hints. With "0 B", only anti-entropy repairs missed writes.

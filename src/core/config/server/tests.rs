@@ -48,6 +48,7 @@ crl = "ca.crl"
 listen = "10.0.0.2:7480"
 expose = true
 hosts = ["KV2.example.org", "[fd00::2]"]
+connections_max = 2000
 
 [http.data]
 socket = "/run/q.sock"
@@ -77,6 +78,7 @@ block_cache = "1 GiB"
 item_cache = "128 MiB"
 write_buffers = 67108864
 read_threads = 8
+compaction_threads = 5
 hint_bytes_max = "2 GiB"
 chunk_dir = "/srv/chunks"
 disk_reserve = "3 GiB"
@@ -143,13 +145,13 @@ fn minimal_file_uses_all_defaults() {
             listen: "127.0.0.1:7480".parse().unwrap(),
             expose: false,
             hosts: vec![],
+            connections_max: None,
             data: HttpData::default(),
         },
         s3: None,
         dynamodb: None,
         storage: StorageConfig {
             memory: crate::memory::detect().unwrap().min(MEMORY_MAX),
-            read_threads: 2,
             chunk_dir: None,
             disk_reserve: None,
             encrypted: false,
@@ -192,6 +194,7 @@ fn full_file_sets_every_field() {
             listen: "10.0.0.2:7480".parse().unwrap(),
             expose: true,
             hosts: vec!["kv2.example.org".to_owned(), "[fd00::2]".to_owned()],
+            connections_max: Some(2_000),
             data: HttpData { listen: "10.0.0.2:7443".parse().ok(), socket: Some("/run/q.sock".into()) },
         },
         s3: Some(S3Config {
@@ -217,6 +220,7 @@ fn full_file_sets_every_field() {
             item_cache: ByteSize::new(128 << 20),
             write_buffers: ByteSize::new(64 << 20),
             read_threads: 8,
+            compaction_threads: 5,
             chunk_dir: Some("/srv/chunks".into()),
             disk_reserve: Some(ByteSize::new(3 << 30)),
             stream_bytes_max: Some(ByteSize::new(4 << 30)),
@@ -550,8 +554,21 @@ fn s3_rejects_invalid_and_unused_fields() {
 }
 
 #[test]
+fn threads_and_connections_follow_the_machine() {
+    for (cores, memory, reads, compactions, connections) in
+        [(1, "128 MiB", 2, 1, 64), (32, "2 GiB", 32, 2, 500), (32, "256 GiB", 64, 16, 16_384)]
+    {
+        let config = parse(&with_section(&format!("[storage]\nmemory = \"{memory}\""))).unwrap();
+        assert_eq!(config.storage.read_threads, reads, "{memory}");
+        assert_eq!(super::check::default_compaction_threads(cores, config.storage.memory), compactions, "{memory}");
+        assert!(config.memory_plan().connections >= connections, "{}", config.memory_plan());
+    }
+    assert_eq!(parse(FULL).unwrap().memory_plan().connections, 2_000);
+}
+
+#[test]
 fn default_cache_sizes_follow_the_memory() {
-    for (memory, mebibytes) in [("128 MiB", [32, 4, 16]), ("1000 MiB", [250, 31, 62]), ("64 GiB", [16_384, 2048, 256])]
+    for (memory, mebibytes) in [("128 MiB", [32, 4, 16]), ("1000 MiB", [250, 31, 62]), ("64 GiB", [16_384, 2048, 512])]
     {
         let storage = parse(&with_section(&format!("[storage]\nmemory = \"{memory}\""))).unwrap().storage;
         let sizes = [storage.block_cache, storage.item_cache, storage.write_buffers];

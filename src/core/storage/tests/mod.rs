@@ -76,6 +76,7 @@ fn options(path: &Path, durability: Durability) -> StoreOptions {
         durability,
         interval: Duration::from_millis(10),
         read_threads: 2,
+        compaction_threads: 1,
         table_files_max: None,
     }
 }
