@@ -26,6 +26,7 @@ use quorate_transport::Link;
 use crate::cluster::membership::state_name;
 use crate::findings::is_write_stall_local;
 use crate::node::startup_phase::NodePhase;
+use crate::shard::links::mesh_to;
 use crate::state::NodeShared;
 
 /// Maximum time for which a starting node waits for a running member to connect, so that one faulty member cannot keep
@@ -193,8 +194,8 @@ pub(crate) fn check_quorum(view: &View, peers: &[PeerStatus]) -> Result<(), Stri
 fn is_connecting(shared: &NodeShared, member: &PeerStatus) -> bool {
     let inbound = shared.reachability.inbound_sessions(member.node);
     match shared.links().get(&member.node).and_then(Link::peer) {
-        // A member opens one control link, and one link from each of its shards to each of this node's.
-        Some(peer) => !member.connected || inbound <= peer.hello().shard_ports.len() * shared.inboxes.len(),
+        // A member opens one control link, in addition to those of its shards.
+        Some(peer) => !member.connected || inbound <= mesh_to(shared, &peer).targets(0).count() * shared.inboxes.len(),
         None => inbound > 0 || member.liveness.is_empty() || member.liveness == state_name(MemberState::Alive),
     }
 }

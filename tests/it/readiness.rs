@@ -135,3 +135,23 @@ fn rolling_restart_that_waits_for_readyz_fails_no_request() {
     assert!(sum > 0);
     assert_eq!(sum, added.into_inner());
 }
+
+#[test]
+#[ignore = "system"]
+fn only_shards_that_share_partitions_are_connected() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 2, ..ClusterOptions::MULTI_SHARD });
+    cluster.launch();
+    for (shards, links) in [("2", 6.0), ("3", 3.0), ("1", 3.0), ("3", 3.0)] {
+        cluster.nodes[1].kill();
+        cluster.nodes[1].set_env("QUORATE_SHARDS", shards);
+        cluster.start_node(1);
+        cluster.wait_all_ready();
+        wait_for("the node has these links and a control link, each way", || {
+            let count = cluster.http(0).metric("quorate_quic_connections");
+            if (count / 2.0 - links - 1.0).abs() < 0.1 { Ok(()) } else { Err(format!("{count} with {shards} shards")) }
+        });
+        for key in 0..20 {
+            cluster.http(0).request("PUT", &format!("/v1/kv/t/{key}?quorum=strict"), &[], b"v").expect(200);
+        }
+    }
+}

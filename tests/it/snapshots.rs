@@ -329,7 +329,7 @@ fn backup_takes_new_snapshots_while_all_nodes_restart_and_another_backup_runs() 
 fn hold_ends_without_its_coordinator_and_clients_cannot_request_one() {
     let site = Site::start(2, 2);
     let cluster = &site.cluster;
-    let request = HoldRequest { attempt: 1, step: HoldStep::Hold(SnapshotClass::Admin) };
+    let request = HoldRequest { attempt: 1, shard: 0, step: HoldStep::Hold(SnapshotClass::Admin) };
     let mut hold = frame(Kind::Hold, 1, encode_control(&request));
     hold.header = hold.header.with_purge_epoch(UNFENCED);
     let shard = (cluster.address(0).ip(), cluster.address(0).port() + 1).into();

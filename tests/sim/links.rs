@@ -11,6 +11,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     Failure, FailureCode, Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, decode_any, encode_control,
 };
+use quorate_shard::LinkMesh;
 
 use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
@@ -56,8 +57,12 @@ pub(crate) fn send(
 ) -> bool {
     let to = u16::try_from(peer.as_index()).expect("at most 50 nodes");
     let shards = sim.nodes[usize::from(to)].shards.len();
-    let to_shard = u16::try_from(partition.as_index() % shards).expect("at most 4 shards");
-    if to == sim.identity(shard_id.node) {
+    let is_local = to == sim.identity(shard_id.node);
+    let own_shards = sim.nodes[usize::from(shard_id.node)].shards.len();
+    let mesh = if is_local { LinkMesh::full(shards) } else { LinkMesh::new(own_shards, shards) };
+    let to_shard = mesh.route(shard_id.shard.into(), partition).expect("a node has a shard");
+    let to_shard = u16::try_from(to_shard).expect("at most 4 shards");
+    if is_local {
         let requester = Requester::Shard(shard_id.shard);
         let request =
             ShardInput::Request { requester, frame: parse_frame(&bytes), arrived: Instant::from_nanos(sim.now) };

@@ -67,8 +67,8 @@ mod snapshots;
 mod transfer;
 
 pub use env::{
-    CounterMetric, Counters, InjectedBug, Now, Output, PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, ShardConfig,
-    Source, SourceId, Verb, VerbStats, deadline_of,
+    CounterMetric, Counters, InjectedBug, LinkMesh, Now, Output, PEERS_MAX, REQUEST_KIND_LABELS, RequestStats,
+    ShardConfig, Source, SourceId, Verb, VerbStats, deadline_of,
 };
 pub use feed_polls::{FeedStats, POLLS_MAX as FEED_POLLS_MAX};
 pub use local::{ChunkFileConfig, DiskLevel, DiskSpace, FeedConfig, FileTables, OrphanHint, OrphanReason, VoteState};

@@ -640,9 +640,10 @@ impl LinkOwner for ControlLink {
         if let Some(gossip) = self.cx.shared.gossip() {
             gossip.handle_link(self.node, true);
         }
+        let mesh = crate::shard::links::mesh_to(&self.cx.shared, remote);
         for inbox in &self.cx.shared.inboxes {
             let ports = hello.shard_ports.iter().map(|port| (ip, *port).into()).collect();
-            inbox.push(ShardInput::Ports { peer: self.peer, ports, process: hello.process_id() });
+            inbox.push(ShardInput::Ports { peer: self.peer, ports, mesh, process: hello.process_id() });
         }
         super::seeds::send_address_unless_connected(&self.cx, remote);
         let link = self.cx.shared.links().get(&self.node).cloned();

@@ -409,8 +409,8 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Reachable { peer, reachable } => {
                 self.shard.handle_reachability(now, peer, reachable, &mut self.storage);
             }
-            ShardInput::Ports { peer, ports, process } => {
-                if let Some(up) = self.links.open(peer, &ports, process) {
+            ShardInput::Ports { peer, ports, mesh, process } => {
+                if let Some(up) = self.links.open(peer, &ports, mesh, process) {
                     self.shard.handle_peer(now, peer, up, &mut self.storage);
                 }
             }

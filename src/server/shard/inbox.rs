@@ -14,7 +14,7 @@ use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
-use quorate_shard::{DiskLevel, DiskSpace};
+use quorate_shard::{DiskLevel, DiskSpace, LinkMesh};
 use quorate_storage::ReadCompletion;
 use quorate_transport::{FrameSender, Peer, ReadGate};
 use tokio::sync::{Notify, oneshot};
@@ -81,6 +81,7 @@ pub(crate) enum ShardInput {
         /// The addresses of the peer's shards, by shard number. They have the IP address that the gossip connection
         /// reached, so a shard never resolves a name.
         ports: Vec<SocketAddr>,
+        mesh: LinkMesh,
         /// The peer process that listens on the ports.
         process: ProcessId,
     },

@@ -1,5 +1,6 @@
 //! A shard's links to the shards of its peers.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -8,10 +9,12 @@ use quorate_frontend::spawn_transient;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
+use quorate_shard::LinkMesh;
 use quorate_transport::memory_budget::ClientQuota;
 use quorate_transport::{
     ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, SendError, SessionOptions, StreamClass,
@@ -35,17 +38,44 @@ pub(crate) struct LinkContext {
     pub(crate) reachability: Arc<Reachability>,
 }
 
-/// The reconnecting QUIC connections from one local shard to each shard of one peer.
+/// The reconnecting QUIC connections from one local shard to the shards of one peer.
 #[derive(Debug)]
 struct PeerLinks {
     id: NodeId,
-    links: Vec<Link>,
-    link_up: Vec<bool>,
+    mesh: LinkMesh,
+    /// The links, by the number of the peer's shard.
+    links: BTreeMap<usize, Link>,
+    /// The shards whose links have last reported that they are up.
+    connected: BTreeSet<usize>,
     was_up: bool,
 }
 
-/// The outgoing connections of one shard to all peers. A peer counts as up only if the connections to all its shards
-/// are up.
+impl PeerLinks {
+    fn is_up(&self) -> bool {
+        !self.links.is_empty() && self.connected.len() == self.links.len()
+    }
+
+    /// Changes the mesh, and stops the links that the local `shard` does not have in the new one.
+    fn set_mesh(&mut self, mesh: LinkMesh, shard: usize) {
+        self.mesh = mesh;
+        for (target, link) in self.links.extract_if(.., |target, _| mesh.targets(shard).all(|it| it != *target)) {
+            link.stop();
+            self.connected.remove(&target);
+        }
+    }
+}
+
+/// Returns the links from the shards of this node to those of a member. As many lead the other way.
+pub(crate) fn mesh_to(shared: &NodeShared, member: &Peer) -> LinkMesh {
+    let peer_shards = member.hello().shard_ports.len();
+    // A node of release 0.3 waits for all of them before it becomes ready.
+    if member.hello().supported_level() < FormatLevel::V3 {
+        return LinkMesh::full(peer_shards);
+    }
+    LinkMesh::new(shared.inboxes.len(), peer_shards)
+}
+
+/// The outgoing connections of one shard to all peers. A peer counts as up only if all of those to it are up.
 #[derive(Debug)]
 pub(crate) struct ShardLinks {
     cx: LinkContext,
@@ -65,36 +95,45 @@ impl ShardLinks {
         for (index, id) in view.nodes().iter().enumerate() {
             match self.peers.get_mut(index) {
                 Some(peer) if !view.registry.is_member(*id) => {
-                    peer.links.drain(..).for_each(|link| link.stop());
+                    std::mem::take(&mut peer.links).values().for_each(Link::stop);
                     self.cx.reachability.set_links(*id, self.cx.shard, Vec::new());
                 }
                 Some(_) => {}
-                None => self.peers.push(PeerLinks { id: *id, links: Vec::new(), link_up: Vec::new(), was_up: false }),
+                None => self.peers.push(PeerLinks {
+                    id: *id,
+                    mesh: LinkMesh::full(0),
+                    links: BTreeMap::new(),
+                    connected: BTreeSet::new(),
+                    was_up: false,
+                }),
             }
         }
     }
 
-    /// Opens a reconnecting QUIC connection to each shard of a peer, keeping existing connections to the same
+    /// Opens a reconnecting QUIC connection to each target in `mesh`, keeping existing connections to the same
     /// process. Requires a Tokio runtime. Returns whether the peer is up, if a new shard count has changed that.
-    pub(crate) fn open(&mut self, peer: PeerIndex, ports: &[SocketAddr], process: ProcessId) -> Option<bool> {
+    pub(crate) fn open(
+        &mut self,
+        peer: PeerIndex,
+        ports: &[SocketAddr],
+        mesh: LinkMesh,
+        process: ProcessId,
+    ) -> Option<bool> {
         let cx = self.cx.clone();
         let state = self.peers.get_mut(peer.as_index())?;
-        for link in state.links.drain(ports.len().min(state.links.len())..) {
-            link.stop();
-        }
-        state.link_up.resize(ports.len(), false);
-        for (shard, &address) in ports.iter().enumerate() {
-            match state.links.get(shard) {
+        state.set_mesh(mesh, cx.shard);
+        for (shard, &address) in mesh.targets(cx.shard).filter_map(|shard| Some((shard, ports.get(shard)?))) {
+            match state.links.get(&shard) {
                 Some(link) => {
                     link.set_address(address.into());
                     link.on_inbound_session(process);
                 }
-                None => state.links.push(start_link(&cx, state.id, address, peer, shard)),
+                None => drop(state.links.insert(shard, start_link(&cx, state.id, address, peer, shard))),
             }
         }
-        cx.reachability.set_links(state.id, cx.shard, state.links.clone());
+        cx.reachability.set_links(state.id, cx.shard, state.links.values().cloned().collect());
         // The remaining links may have reconnected already, and then report nothing more.
-        let now_up = !ports.is_empty() && state.link_up.iter().all(|up| *up);
+        let now_up = state.is_up();
         cx.reachability.set(state.id, cx.shard, now_up);
         (std::mem::replace(&mut state.was_up, now_up) != now_up).then_some(now_up)
     }
@@ -102,16 +141,21 @@ impl ShardLinks {
     /// Replaces the connections to a member that were opened before it changed to the certificate of `inbound`.
     pub(crate) fn on_inbound_certificate(&self, inbound: &Peer) {
         let member = self.peers.iter().filter(|peer| Some(peer.id) == inbound.node());
-        member.flat_map(|peer| &peer.links).for_each(|link| link.on_inbound_certificate(inbound));
+        member.flat_map(|peer| peer.links.values()).for_each(|link| link.on_inbound_certificate(inbound));
     }
 
     /// Records that the connection to one shard of a peer went up or down. Returns `Some(false)` for every disconnect,
-    /// and `Some(true)` when all of the peer's shards have become connected. Returns `None` if the local shard needs no
+    /// and `Some(true)` when all connections to the peer have come up. Returns `None` if the local shard needs no
     /// notification.
     pub(crate) fn set_link_state(&mut self, peer: PeerIndex, shard: usize, up: bool) -> Option<bool> {
         let state = self.peers.get_mut(peer.as_index())?;
-        *state.link_up.get_mut(shard)? = up;
-        let now_up = state.link_up.iter().all(|up| *up);
+        state.mesh.targets(self.cx.shard).find(|target| *target == shard)?;
+        if up {
+            state.connected.insert(shard);
+        } else {
+            state.connected.remove(&shard);
+        }
+        let now_up = state.is_up();
         // Report every disconnect, even if the link is already up again, because frames in flight were lost.
         let changed = now_up != state.was_up || (!up && !now_up);
         state.was_up = now_up;
@@ -123,7 +167,7 @@ impl ShardLinks {
     /// is their shortest round trip and their highest rate.
     pub(crate) fn link_stats(&self, peer: PeerIndex) -> Option<LinkStats> {
         let links = &self.peers.get(peer.as_index())?.links;
-        links.iter().filter_map(Link::link_stats).reduce(|one, other| LinkStats {
+        links.values().filter_map(Link::link_stats).reduce(|one, other| LinkStats {
             min_rtt: one.min_rtt.min(other.min_rtt),
             bytes_per_second: one.bytes_per_second.max(other.bytes_per_second),
         })
@@ -143,10 +187,9 @@ impl ShardLinks {
         class: StreamClass,
         frame: Bytes,
     ) -> Result<(), SendError> {
-        let links = self.peers.get(peer.as_index()).map(|state| &state.links).filter(|links| !links.is_empty());
-        let links = links.ok_or(SendError::Closed)?;
-        let shard = partition.as_index() % links.len();
-        links.get(shard).ok_or(SendError::Closed)?.send(class, frame)
+        let state = self.peers.get(peer.as_index()).ok_or(SendError::Closed)?;
+        let link = state.mesh.route(self.cx.shard, partition).and_then(|shard| state.links.get(&shard));
+        link.ok_or(SendError::Closed)?.send(class, frame)
     }
 }
 

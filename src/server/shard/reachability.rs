@@ -19,8 +19,8 @@ pub(crate) struct LinkFailure {
     pub(crate) error: String,
 }
 
-/// A node-wide table of which local shards are fully connected to which members, meaning that the connections to all of
-/// the member's shards are up. It also counts the sessions that each member has opened to this node.
+/// A node-wide table of which local shards are fully connected to which members, meaning that all of their connections
+/// to the member are up. It also counts the sessions that each member has opened to this node.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
     outbound: Mutex<BTreeSet<(NodeId, usize)>>,
@@ -31,7 +31,7 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    /// Records whether a local shard is connected to all shards of a member.
+    /// Records whether a local shard has all of its connections to a member.
     pub(crate) fn set(&self, member: NodeId, shard: usize, up: bool) {
         if up {
             self.lock().insert((member, shard));

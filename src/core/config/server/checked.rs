@@ -16,8 +16,8 @@ pub const NODE_NAME_BYTES_MAX: usize = 32;
 /// Maximum number of shards per node. Each shard is a thread, so more shards than cores only add contention.
 pub const SHARDS_MAX: u16 = 64;
 
-/// Maximum number of shards that a new node derives. Each shard connects to every shard of every peer, so connections
-/// grow with the square of the count. The ports of nodes that are ten apart never collide.
+/// Maximum number of shards that a new node derives. The shards share one commit lock, and the gain from more is
+/// unmeasured. The ports of nodes that are ten apart never collide.
 pub const DERIVED_SHARDS_MAX: u16 = 8;
 
 /// Maximum time between fsyncs with `interval` durability. A longer interval is equivalent to `os` durability.

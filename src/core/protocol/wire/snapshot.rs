@@ -117,6 +117,8 @@ pub struct HolderSet {
 pub struct HoldRequest {
     /// The random ID of the attempt.
     pub attempt: u64,
+    /// The shard that is to take the step. The coordinator may have a link only to another one.
+    pub shard: u16,
     /// The step of the attempt.
     pub step: HoldStep,
 }

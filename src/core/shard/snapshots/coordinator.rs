@@ -213,7 +213,7 @@ impl Attempt {
         let budget = if matches!(step, HoldStep::Hold(_)) { hold_timeout(env) } else { ROUND_TIMEOUT };
         let budget = u32::try_from(budget.as_millis()).expect("both timeouts are a few seconds at most");
         let header = Header::new(Kind::Hold, correlation, budget, env.view.layout.id());
-        let body = encode_control(&HoldRequest { attempt: self.id, step });
+        let body = encode_control(&HoldRequest { attempt: self.id, shard: to.shard, step });
         let bytes = Frame::new(header.with_purge_epoch(env.purge.epoch), body).to_bytes();
         // Shard `s` has partition `s`.
         env.hold_outbox.push(Output::Send { peer: to.peer, partition: PartitionId::new(to.shard), correlation, bytes });

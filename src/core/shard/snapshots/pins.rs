@@ -118,7 +118,12 @@ impl Pins {
         source: Source,
         frame: &Frame,
     ) -> Result<(), Failure> {
-        let HoldRequest { attempt, step } = decode_control(&frame.body, "hold").map_err(|it| decode_failure(&it))?;
+        let HoldRequest { attempt, shard, step } =
+            decode_control(&frame.body, "hold").map_err(|it| decode_failure(&it))?;
+        if let Some(shard) = cx.env().other_shard(PartitionId::new(shard)) {
+            cx.env_mut().hold_outbox.push(Output::Forward { shard, source, frame: frame.clone() });
+            return Ok(());
+        }
         let own = self.active.iter().find(|(_, pin)| pin.attempt == attempt).map(|(id, _)| *id);
         let outcome = match (step, own) {
             (HoldStep::Survey(class), None) => self.check_room(cx, class).map(|_| HoldOutcome::Available(copies(cx))),

@@ -44,7 +44,7 @@ fn pins(cluster: &TestCluster) -> Vec<usize> {
 
 /// Makes the first node hold for a coordinator that never releases it.
 fn hold(cluster: &mut TestCluster, attempt: u64) {
-    let request = HoldRequest { attempt, step: HoldStep::Hold(SnapshotClass::Reader) };
+    let request = HoldRequest { attempt, shard: 0, step: HoldStep::Hold(SnapshotClass::Reader) };
     cluster.send_request(0, Kind::Hold, encode_control(&request).into());
 }
 
