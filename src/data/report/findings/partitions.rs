@@ -106,7 +106,10 @@ fn partition_states(
             }
             state.is_joining |= copy.role == "joining";
             if copy.role == "owner" && copy.is_moving {
-                state.moving_from = status.health.moving_replica_set_size.map(usize::from).or(state.moving_from);
+                let current = status.health.replicas.moving_sets.get(&copy.partition).and_then(|sets| sets.first());
+                // Release 0.3 reports only the largest size among its partitions.
+                let size = current.map(Vec::len).or(status.health.moving_replica_set_size.map(usize::from));
+                state.moving_from = size.or(state.moving_from);
             }
         }
     }

@@ -211,6 +211,10 @@ fn moving_partition_needs_a_quorum_of_its_current_replica_set() {
         sample.status(1).health.moving_replica_set_size = Some(size);
         assert_eq!(sample.findings(FindingKind::NoQuorum).len(), expected);
     }
+    // Regression test: while N rose, the partitions that had grown set the quorum of those that had not.
+    let sets = sample.copies(1).iter().map(|copy| (copy.partition, vec![vec![NodeId::new(1)]])).collect();
+    sample.status(1).health.replicas.moving_sets = sets;
+    assert!(sample.findings(FindingKind::NoQuorum).is_empty());
 }
 
 #[test]
