@@ -218,6 +218,8 @@ fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
     load.dynamodb.retried_writes = 0;
     match bug {
         DynamoDbBug::RepeatWithoutReceipt | DynamoDbBug::DeleteDropsReceipts => {
+            // A real node refuses a signature that is 15 minutes off, and receipts expire by the nodes' clocks.
+            options.nemesis.clock_skew_ms_max = 0;
             load.dynamodb.retried_writes = 900_000;
             load.dynamodb.restarts = 20_000;
         }
