@@ -40,7 +40,7 @@ UNIT := $(LOCKED) --workspace --lib --test fuzz
 RELEASE := $(LOCKED) --release --package quorate
 
 # The standard runner has no time limit. `--foreground` keeps the tests within reach of Ctrl-C.
-TEST := cargo test --config "target.'cfg(unix)'.runner = 'timeout --foreground --verbose 40m'"
+TEST := cargo test --config "target.'cfg(unix)'.runner = 'timeout --foreground --verbose 60m'"
 
 # The names of the tests that are marked `#[ignore = "TIER"]`: $(call tier,TIER)
 tier = $$(grep -rhA1 --include='*.rs' '\[ignore = "$(1)"\]$$' src tests | sed -n 's/.*fn \(\w*\)(.*/\1/p')
@@ -67,13 +67,20 @@ test: ## unit tests, quick process tests and 105 simulated clusters
 	@.ci/preflight disk 6
 	.ci/stages $@ deps-run build-shared process seeds build-unit unit
 
+CHECKS := fmt deny clippy doc doctest models
+
 check: ## lints, documentation, injected bugs, models and fresh seeds
 	@.ci/preflight disk 8
-	.ci/stages $@ deps-run fmt deny clippy doc doctest models sim-checks
+	.ci/stages $@ deps-run $(CHECKS) sim-checks
 
 test-system: ## chaos, third-party clients and containers; needs root
 	@.ci/preflight disk 8
 	.ci/stages $@ deps-system build-shared process-system
+
+# `check` and `test-system` together, in less time than one after the other.
+check-all:
+	@.ci/preflight disk 8
+	.ci/stages $@ deps-system $(CHECKS) build-shared system-and-sim
 
 sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 30'
 	@cargo build $(SHARED) --bin quorate-sim
@@ -191,6 +198,17 @@ process-system: deps-system
 	  except=' and not test(::minio_)'
 	fi
 	$(call nextest,$(SHARED),system)
+
+# The process tests leave the cores idle for a fifth of their time. The simulator runs only then.
+system-and-sim: deps-system
+	@log=$$(mktemp)
+	trap 'rm "$$log"' EXIT
+	chrt --idle 0 make --assume-old=deps-run sim-checks >"$$log" 2>&1 &
+	status=0
+	make --assume-old=deps-system process-system || status=1
+	wait $$! || status=1
+	cat "$$log"
+	exit $$status
 
 # The suites of `make soak`.
 

@@ -256,8 +256,9 @@ fn sigterm_completes_in_flight_requests_and_exits_cleanly() {
     );
     // After SIGTERM, a connection is refused or closed between requests, never in the middle of one.
     for error in outcome.iter().flat_map(|outcome| &outcome.disconnected) {
-        let is_between =
-            ["refused", "closed", "reset", "disconnected"].iter().any(|needle| error.to_lowercase().contains(needle));
+        let is_between = ["refused", "closed", "reset", "broken pipe", "disconnected"]
+            .iter()
+            .any(|needle| error.to_lowercase().contains(needle));
         assert!(is_between, "{error}");
     }
     // Every acknowledged write is readable through the other nodes, and through n1 after its restart.

@@ -223,7 +223,8 @@ pub(crate) fn wait_for_within<T>(deadline: Duration, what: &str, mut check: impl
             Ok(found) => return found,
             Err(reason) => assert!(started.elapsed() < deadline, "timeout after {deadline:?}: {what}; last: {reason}"),
         }
-        std::thread::sleep(POLL_INTERVAL);
+        // A long wait must not keep a core busy with its checks.
+        std::thread::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, SLOW_POLL_INTERVAL));
     }
 }
 

@@ -167,6 +167,16 @@ fn table_bytes(directory: &Path) -> u64 {
 #[test]
 #[ignore = "system"]
 fn cluster_grows_and_shrinks_under_load_despite_crashes() {
+    grow_and_shrink(ITEMS / 4);
+}
+
+#[test]
+#[ignore = "soak"]
+fn cluster_with_more_data_grows_and_shrinks_despite_crashes() {
+    grow_and_shrink(ITEMS);
+}
+
+fn grow_and_shrink(items: usize) {
     let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create_with_nodes(3, &[]).expect_code(0);
@@ -174,7 +184,7 @@ fn cluster_grows_and_shrinks_under_load_despite_crashes() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("create a runtime");
     let client = cluster.client(&runtime);
-    let mut keys: Vec<String> = (0..ITEMS).map(|at| format!("item {at}")).collect();
+    let mut keys: Vec<String> = (0..items).map(|at| format!("item {at}")).collect();
     let writing = client.clone();
     for_each_key(&runtime, &keys, async move |key: &str| {
         writing.put(address(TABLE, key), value(key)).send().await.expect("the write succeeds");
@@ -209,7 +219,7 @@ fn cluster_grows_and_shrinks_under_load_despite_crashes() {
     assert!(empty * 10 < full, "n4 has left, but still stores {empty} of {full} bytes");
 
     keys.extend(writers.stop(&runtime));
-    eprintln!("  {} items, {} written during the changes", keys.len(), keys.len() - ITEMS);
+    eprintln!("  {} items, {} written during the changes", keys.len(), keys.len() - items);
     let wrong = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
     let found = wrong.clone();
     for_each_key(&runtime, &keys, async move |key: &str| {

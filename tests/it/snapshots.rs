@@ -119,10 +119,20 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// A node is frozen, then dead, and returns with a clock that is an hour ahead. Another crashes, and partitions move.
 #[test]
 #[ignore = "system"]
+fn backups_after_each_fault_show_one_instant_of_the_transfers() {
+    back_up_during_faults([0, 1, 10, 11, 13, 14, 17, 18, 25, 26, 35, 36, 37, 38]);
+}
+
+#[test]
+#[ignore = "soak"]
 fn fifty_backups_during_transfers_and_faults_each_show_one_instant() {
+    back_up_during_faults(0..50);
+}
+
+/// A node is frozen, then dead, and returns with a clock that is an hour ahead. Another crashes, and partitions move.
+fn back_up_during_faults(rounds: impl IntoIterator<Item = u32>) {
     let (mut source, clients) = six_nodes();
     let repository = Repository::local();
     let runtime = runtime();
@@ -143,7 +153,7 @@ fn fifty_backups_during_transfers_and_faults_each_show_one_instant() {
             scope.spawn(move || transfer_until(stop, clients, worker, transfers));
         }
         scope.spawn(|| runtime.block_on(write_chain_until(stop, &client, &keys, &chain)));
-        for round in 0..50 {
+        for round in rounds {
             let cluster = &mut source.cluster;
             match round {
                 10 => cluster.nodes[5].signal(Signal::STOP),
