@@ -573,11 +573,10 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
     repository.run("verify --read-data");
     source.run("cluster enable-formats");
     old_backup.run().expect_code(1).expect_stderr(&["too old to scan all tables", "upgrade it to quorate 0.4"]);
-    for line in
-        ["status", "export --table default", "table create t", "access grant shop read table:t", "cluster pause"]
-    {
+    for line in ["status", "export --table default", "table create t", "access grant shop read table:t"] {
         source.command(line).program(&old).run().expect_code(0);
     }
+    source.command("cluster pause").program(&old).run().expect_code(1).expect_stderr(&["with quorate 0.4"]);
     for line in ["put session ann", "touch session --ttl 1h", "get session", "key inspect session"] {
         source.command(line).program(&old).run().expect_code(0);
     }
