@@ -177,7 +177,7 @@ fn back_up_during_faults(rounds: impl IntoIterator<Item = u32>) {
             let acknowledged = chain.load(Ordering::SeqCst);
             let backup = source.create(&repository);
             if (10..17).contains(&round) {
-                assert!(backup["absent_nodes"].as_array().unwrap().contains(&json!("n6")), "{backup}");
+                assert!(backup["absent_nodes"].as_array().expect("a list").contains(&json!("n6")), "{backup}");
             }
             backups.push((backup, acknowledged..=chain.load(Ordering::SeqCst) + 1));
         }
