@@ -223,12 +223,8 @@ impl HealingInput {
 
     /// Checks that the nodes that are [down](Self::down) will go out if they stay so.
     pub fn check_down(&self) -> Result<(), HealingGuard> {
-        let down = self.down();
-        if self.due()? == down {
-            self.or_with_ready(|returning| self.plan(&down, returning)).map(drop)
-        } else {
-            self.forecast(&down)
-        }
+        self.wait()?;
+        self.or_with_ready(|returning| self.plan(&self.down(), returning)).map(drop)
     }
 
     /// Checks that the out node `node` will return once it has waited, and the cluster is at rest.

@@ -130,6 +130,8 @@ fn each_guard_blocks_the_decision_and_the_forecast() {
     }
     let receiving = pairs.with_report(2, |report| report.copies.clear());
     assert_eq!(receiving.check_down(), Err(HealingGuard::DiskSpace(receiver)), "moves in progress count");
+    let not_yet_due = HealingInput { heal_after: Ok(WAIT * 100), ..receiving };
+    assert_eq!(not_yet_due.check_down(), Err(HealingGuard::DiskSpace(receiver)), "a flapping node is never due");
     assert_eq!(cluster("      ", 3).with_down(&[1, 2, 3]).after(WAIT), Ok(None), "a half decides nothing");
     assert_eq!(pairs.committed(WAIT).out(), [1]);
 }
