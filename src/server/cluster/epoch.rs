@@ -22,6 +22,7 @@ pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
         EpochRecordKind::Verification => "verification",
         EpochRecordKind::History => "disk-epochs",
         EpochRecordKind::Members => "peer-disk-epochs",
+        EpochRecordKind::MemberHistories => "peer-disk-histories",
     }
 }
 
@@ -38,6 +39,7 @@ pub(crate) fn open(
         verification: record(EpochRecordKind::Verification)?,
         history: record(EpochRecordKind::History)?,
         members: record(EpochRecordKind::Members)?,
+        member_histories: record(EpochRecordKind::MemberHistories)?,
     };
     let BootInfo { clean, same_kernel_boot, unsynced, moved, previous_durability: durability, .. } = boot;
     let status = DiskStatus {

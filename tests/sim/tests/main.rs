@@ -37,6 +37,7 @@ const COMMIT: &str = env!("QUORATE_COMMIT");
 /// Seeds that once found a bug, each with a description of that bug.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_808_594_380, "a read that had started before a file became corrupt cleared the finding of a scrub"),
+    (1_798_865_314_093, "an old copy of one node remembered a disk epoch that another node's new disk lacked"),
     (17, "a client's own write that no replica had replaced an unseen sibling"),
     (59_324_255_082, "the checker blamed a refusal that a watch had provoked before the feed was enabled"),
     (102, "the sibling count checker did not allow for siblings caused by stale reads"),

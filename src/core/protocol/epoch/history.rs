@@ -49,11 +49,32 @@ impl EpochHistory {
             self.current.counter = self.current.counter.max(epoch.counter);
             return;
         }
+        // A snapshot from before this moment has not recorded the loss, and must not inherit the epoch unnoticed.
+        self.current.counter = self.current.counter.saturating_add(1);
         self.previous.retain(|known| known.process != epoch.process);
         self.previous.push(DiskEpoch { counter: u32::MAX, ..epoch });
         // Apply the limit of the persisted history, so that a peer cannot grow the list without bound.
         self.previous.drain(..self.previous.len().saturating_sub(EPOCH_HISTORY_MAX));
     }
+
+    /// Adds the epochs of the node's earlier directories as far as there is room. Returns whether any was new.
+    pub(super) fn inherit(&mut self, older: &[DiskEpoch]) -> bool {
+        let merged = inherit(&self.previous, older, EPOCH_HISTORY_MAX);
+        std::mem::replace(&mut self.previous, merged) != self.previous
+    }
+}
+
+/// Returns the last `limit` epochs of `older` followed by `history`, with the highest counter of each process.
+pub(super) fn inherit(history: &[DiskEpoch], older: &[DiskEpoch], limit: usize) -> Vec<DiskEpoch> {
+    let mut merged = history[history.len().saturating_sub(limit)..].to_vec();
+    for epoch in older.iter().rev().take(limit) {
+        if let Some(known) = merged.iter_mut().find(|known| known.process == epoch.process) {
+            known.counter = known.counter.max(epoch.counter);
+        } else if merged.len() < limit {
+            merged.insert(0, *epoch);
+        }
+    }
+    merged
 }
 
 /// Returns whether a data directory's history accounts for the write progress marker `epoch`, by listing the same

@@ -26,6 +26,13 @@
 //! Members share the epochs that they remember for disconnected nodes, so that any running member can detect a
 //! rollback.
 //!
+//! # Inherited epochs
+//!
+//! A member that was down, or was restored from a copy, remembers an older epoch than the others. A replaced disk must
+//! not take that for another loss. Members therefore also keep the end of each peer's history, and return the epochs
+//! that a check lacks. These are no evidence: they precede an epoch that the directory has reached or recorded as lost.
+//! The directory adds them to its history.
+//!
 //! # Invariants
 //!
 //! An epoch is persisted just before it is first sent to a peer. A start that reaches no peer therefore leaves no
@@ -49,7 +56,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 pub use self::history::EPOCH_HISTORY_MAX;
-use self::history::{EpochHistory, covers_epoch};
+use self::history::{EpochHistory, covers_epoch, inherit};
 pub use self::verification::{DiskStatus, UnverifiedReason, Verification};
 use crate::types::{Instant, NodeId};
 use crate::wire::{AbsentMember, DiskEpoch, EpochCheck, EpochCheckReply, WireError, decode_control, encode_control};
@@ -67,6 +74,9 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of write progress markers remembered per peer to detect a rollback of the peer's disk. The peer
 /// itself supplies one marker. Other members can report more while the peer is disconnected.
 const PEER_EPOCHS_MAX: usize = 16;
+/// Maximum number of earlier epochs kept per peer, in under 1 KiB. A member that has missed more starts of a node, and
+/// the replacement of its disk, causes a needless verification.
+const PEER_HISTORY_MAX: usize = 64;
 
 /// The kinds of record that an [`EpochTracker`] persists to detect a rolled-back or replaced data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,6 +87,8 @@ pub enum EpochRecordKind {
     History,
     /// The write progress markers remembered for the other members, to detect a rollback of their disks.
     Members,
+    /// The earlier epochs of the other members, which their next disks inherit.
+    MemberHistories,
 }
 
 /// The persisted state of disk rollback detection ([`EpochTracker`]), as read from disk at startup.
@@ -88,6 +100,8 @@ pub struct EpochRecords {
     pub history: Option<Bytes>,
     /// The encoded write progress markers of the other members' data directories, if they were ever stored.
     pub members: Option<Bytes>,
+    /// The encoded earlier epochs of the other members, if they were ever stored.
+    pub member_histories: Option<Bytes>,
 }
 
 impl EpochRecords {
@@ -97,6 +111,7 @@ impl EpochRecords {
             EpochRecordKind::Verification => &mut self.verification,
             EpochRecordKind::History => &mut self.history,
             EpochRecordKind::Members => &mut self.members,
+            EpochRecordKind::MemberHistories => &mut self.member_histories,
         };
         *field = Some(bytes);
     }
@@ -131,7 +146,7 @@ struct PeerEpochState {
 
 /// A state machine that compares disk epochs (write progress markers) with peers to detect a rolled-back or replaced
 /// data directory.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct EpochTracker {
     verification: Verification,
     /// The state that follows [`Verification::Resumed`] if no peer reports a rollback.
@@ -141,6 +156,10 @@ pub struct EpochTracker {
     announced: bool,
     peers: BTreeMap<NodeId, PeerEpochState>,
     peer_epochs: BTreeMap<NodeId, Vec<DiskEpoch>>,
+    /// The epochs that preceded each peer's last confirmed epoch, oldest first.
+    peer_histories: BTreeMap<NodeId, Vec<DiskEpoch>>,
+    /// Whether the next tick must persist `peer_histories`. One write then covers many peers that start together.
+    has_new_histories: bool,
     renewed_at: Instant,
     /// The baseline for detecting new disk writes: the write count at the time that this node last advanced its write
     /// progress marker. The rollback detector adds its own writes, so that they do not count as progress.
@@ -156,6 +175,7 @@ impl EpochTracker {
     pub fn new(now: Instant, disk_status: &DiskStatus, records: &EpochRecords) -> Result<Self, WireError> {
         let previous = records.history.as_ref().map(|record| decode_control(record, "disk epochs")).transpose()?;
         let members = records.members.as_ref().map(|record| decode_control(record, "peer disk epochs")).transpose()?;
+        let histories = records.member_histories.as_ref().map(|record| decode_control(record, "peer disk histories"));
         let mut tracker = Self {
             verification: Verification::from_record(records.verification.as_deref()),
             after_confirmation: Verification::Verified,
@@ -163,6 +183,8 @@ impl EpochTracker {
             announced: false,
             peers: BTreeMap::new(),
             peer_epochs: members.unwrap_or_default(),
+            peer_histories: histories.transpose()?.unwrap_or_default(),
+            has_new_histories: false,
             renewed_at: now,
             written: 0,
             outputs: VecDeque::new(),
@@ -239,9 +261,15 @@ impl EpochTracker {
     /// The caller must complete all [`EpochOutput::Persist`] outputs before it sends the returned reply.
     pub fn handle_check(&mut self, now: Instant, from: NodeId, check: &EpochCheck) -> EpochCheckReply {
         let peer_epochs = self.peer_epochs.get(&from).map(Vec::as_slice).unwrap_or_default();
-        let unknown: Vec<DiskEpoch> =
-            peer_epochs.iter().copied().filter(|epoch| !covers_epoch(check.current, &check.previous, *epoch)).collect();
+        let is_missing = |epoch: &DiskEpoch| !covers_epoch(check.current, &check.previous, *epoch);
+        let unknown: Vec<DiskEpoch> = peer_epochs.iter().copied().filter(is_missing).collect();
+        let history = self.peer_histories.entry(from).or_default();
+        let inherited: Vec<DiskEpoch> = history.iter().copied().filter(is_missing).collect();
         if unknown.is_empty() {
+            // The reply can be lost, so the inherited epochs are kept too.
+            let merged = inherit(&check.previous, &inherited, PEER_HISTORY_MAX);
+            self.has_new_histories |= *history != merged;
+            *history = merged;
             // A higher counter is persisted only with this node's next renewal. If it is lost, the peer's history still
             // covers the older value.
             let known = matches!(peer_epochs, [epoch] if epoch.process == check.current.process);
@@ -250,7 +278,11 @@ impl EpochTracker {
                 self.persist_peer_epochs();
             }
         }
-        EpochCheckReply { unknown, absent: self.absent_members(now, from) }
+        let mut absent = self.absent_members(now, from);
+        if !inherited.is_empty() {
+            absent.push(AbsentMember { node: AbsentMember::REQUESTER, timed_out: false, epochs: inherited });
+        }
+        EpochCheckReply { unknown, absent }
     }
 
     fn absent_members(&self, now: Instant, requester: NodeId) -> Vec<AbsentMember> {
@@ -273,7 +305,12 @@ impl EpochTracker {
         self.merge_absent(&reply.absent);
         let unknown: Vec<DiskEpoch> =
             reply.unknown.iter().copied().filter(|epoch| !self.history.covers(*epoch)).collect();
+        let inherited = reply.absent.iter().find(|member| member.node == AbsentMember::REQUESTER);
+        let has_inherited = inherited.is_some_and(|member| self.history.inherit(&member.epochs));
         if unknown.is_empty() {
+            if has_inherited {
+                self.persist_history();
+            }
             // A reply to an earlier check can list epochs that the history covers by now. Check again, because no
             // further reply may be on its way.
             if !confirmed {
@@ -337,6 +374,11 @@ impl EpochTracker {
             self.send_check(now, node);
         }
         self.try_verify(now);
+        if std::mem::take(&mut self.has_new_histories) {
+            // A history is valid only with the counter of the check that listed it.
+            self.persist_peer_epochs();
+            self.persist(EpochRecordKind::MemberHistories, encode_control(&self.peer_histories));
+        }
         // An epoch that no peer has seen needs no renewal.
         if self.announced && written > self.written && now.since(self.renewed_at) >= RENEW_INTERVAL {
             (self.renewed_at, self.written) = (now, written);

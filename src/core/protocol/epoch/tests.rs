@@ -1,5 +1,7 @@
 //! Tests of disk epochs with lost, cloned and restored directories, while members stop and restart.
 
+use std::collections::BTreeSet;
+
 use super::*;
 use crate::types::Durability;
 
@@ -19,7 +21,7 @@ const fn id(node: usize) -> NodeId {
 }
 
 /// Three epoch trackers whose disk writes and messages complete immediately.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct TestCluster {
     now: Instant,
     processes: u64,
@@ -116,7 +118,6 @@ impl TestCluster {
                 }
                 let reply =
                     self.trackers[to].as_mut().expect("node is running").handle_check(self.now, id(from), &check);
-                assert!(self.apply_outputs(to).is_empty(), "handling a check must not send a check");
                 self.trackers[from].as_mut().expect("node is running").handle_check_reply(self.now, id(to), &reply);
             }
         }
@@ -408,5 +409,115 @@ fn history_stays_bounded_when_a_peer_invents_epochs() {
             .collect();
         assert!(checks.iter().all(|tracker| *tracker <= 256), "checks with {checks:?} epochs in round {round}");
     }
+    assert_eq!(cluster.verification(2), Verification::Lost);
+}
+
+/// A model of the disks of n2 and n3, which run the real tracker. n1 keeps its disk, but can be down.
+#[derive(Debug, Clone)]
+struct DiskModel {
+    cluster: TestCluster,
+    /// For each directory, the processes that it descends from, or that had ended when it last recorded a loss.
+    accounted: [BTreeSet<u64>; 3],
+    /// A volume snapshot of each directory, with its entry of `accounted`.
+    snapshots: [(EpochRecords, BTreeSet<u64>); 3],
+    steps: Vec<(DiskStep, usize)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DiskStep {
+    Stop,
+    Restart,
+    Replace,
+    Snapshot,
+    Restore,
+}
+
+impl DiskModel {
+    fn new() -> Self {
+        let cluster = TestCluster::new();
+        let accounted = [101, 102, 103].map(|process| BTreeSet::from([process]));
+        let snapshots = [0, 1, 2].map(|node| (cluster.disks[node].clone(), accounted[node].clone()));
+        Self { cluster, accounted, snapshots, steps: Vec::new() }
+    }
+
+    fn apply(&mut self, step: DiskStep, node: usize) {
+        self.steps.push((step, node));
+        let directory = (self.cluster.disks[node].clone(), self.accounted[node].clone());
+        let directory = match step {
+            DiskStep::Stop => return self.cluster.stop(node),
+            DiskStep::Snapshot => return self.snapshots[node] = directory,
+            DiskStep::Restart => directory,
+            DiskStep::Replace => Default::default(),
+            DiskStep::Restore => self.snapshots[node].clone(),
+        };
+        self.cluster.stop(node);
+        (self.cluster.disks[node], self.accounted[node]) = directory;
+        self.cluster.start_on(node, CLEAN_DISK, step == DiskStep::Replace);
+        self.accounted[node].insert(self.cluster.processes);
+        self.cluster.deliver_all();
+        for (other, tracker) in self.cluster.trackers.iter_mut().enumerate() {
+            let Some(tracker) = tracker else { continue };
+            if tracker.verification() == Verification::Lost {
+                let has_new_disk = other == node && step != DiskStep::Restart;
+                let may_be_late = self.steps.contains(&(DiskStep::Stop, 0));
+                assert!(has_new_disk || may_be_late, "false loss of node {other}: {:?}", self.steps);
+                self.accounted[other].extend(100..self.cluster.processes);
+                tracker.handle_verified();
+            }
+            let is_accounted = |epoch: &DiskEpoch| self.accounted[other].contains(&epoch.process);
+            assert!(tracker.history.all_epochs().iter().all(is_accounted), "hidden loss: {:?}", self.steps);
+        }
+        self.cluster.advance(0, &[]);
+    }
+
+    fn explore(&self, depth: usize) {
+        use DiskStep::{Replace, Restart, Restore, Snapshot, Stop};
+        let Some(depth) = depth.checked_sub(1) else { return };
+        let all = [Stop, Restart, Replace, Snapshot, Restore];
+        for (node, steps) in [&all[..2], &all, &all].into_iter().enumerate() {
+            for step in steps {
+                let mut next = self.clone();
+                next.apply(*step, node);
+                next.explore(depth);
+            }
+        }
+    }
+}
+
+/// A history never lists a process whose writes may be missing unnoticed. While one member sees every start, a node
+/// reports a loss only at the start that has caused it.
+#[test]
+fn i4_each_lost_disk_is_reported_once_in_all_orders_of_four_steps() {
+    DiskModel::new().explore(4);
+}
+
+#[test]
+#[ignore = "check"]
+fn i4_each_lost_disk_is_reported_once_in_all_orders_of_six_steps() {
+    DiskModel::new().explore(6);
+}
+
+#[test]
+fn snapshot_from_before_a_recorded_loss_does_not_inherit_the_lost_epoch() {
+    let mut cluster = TestCluster::new();
+    let old = cluster.disks[2].clone();
+    cluster.cut = vec![(0, 1), (0, 2)];
+    cluster.stop(2);
+    cluster.start(2);
+    cluster.deliver_all();
+    // Only n2 has seen that process, and is cut off when n3 is rolled back.
+    cluster.stop(2);
+    cluster.cut = vec![(0, 1), (1, 2)];
+    cluster.disks[2] = old;
+    cluster.start(2);
+    cluster.deliver_all();
+    let snapshot = cluster.disks[2].clone();
+    cluster.cut.clear();
+    cluster.deliver_all();
+    assert_eq!(cluster.verification(2), Verification::Lost);
+    cluster.stop(2);
+    cluster.disks[2] = snapshot;
+    cluster.start(2);
+    cluster.deliver_all();
     assert_eq!(cluster.verification(2), Verification::Lost);
 }

@@ -281,6 +281,12 @@ pub struct AbsentMember {
     pub epochs: Vec<DiskEpoch>,
 }
 
+impl AbsentMember {
+    /// The ID of the entry that lists the epochs of the requester's own earlier directories. No member has this ID, so
+    /// release 0.3 skips the entry.
+    pub const REQUESTER: NodeId = NodeId::new(0);
+}
+
 /// The status of one node's copy of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionCopy {
