@@ -68,6 +68,8 @@ pub(crate) struct Simulation {
     pub(crate) hash: u64,
     /// The stats at the start of the quiet phase, after the replicas have converged.
     stats_at_convergence: SimStats,
+    /// The number of copies with a TTL at the same time.
+    expiring_copies: usize,
     heal_deadline: u64,
 }
 
@@ -87,6 +89,7 @@ impl Simulation {
             probes: LivenessProbes::default(),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
+            expiring_copies: 0,
             heal_deadline: 0,
             sim: SimCluster::new(options),
         }
@@ -319,7 +322,13 @@ impl Simulation {
             RunPhase::Cooldown => {
                 sim.phase = RunPhase::Quiet;
                 self.stats_at_convergence = sim.stats;
+                self.expiring_copies = convergence::expiring_copies(sim);
                 QUIET_NS
+            }
+            // A cluster that has deleted expired values was not idle, so measure again (seed 1798875535201).
+            RunPhase::Quiet if self.expiring_copies > 0 && convergence::expiring_copies(sim) < self.expiring_copies => {
+                sim.phase = RunPhase::Cooldown;
+                COOLDOWN_NS
             }
             RunPhase::Quiet => {
                 convergence::check_quiet(sim, &self.stats_at_convergence);

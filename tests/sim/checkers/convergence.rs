@@ -267,6 +267,16 @@ fn is_due(sim: &SimCluster, end: WallTime) -> bool {
         && end.as_millis() < sim.required_horizon.wall_time().as_millis() + 15_000
 }
 
+/// Returns the number of stored copies that have a value with a TTL.
+pub(crate) fn expiring_copies(sim: &SimCluster) -> usize {
+    let copies = sim.oracle.items.iter().flat_map(|item| item.owners.iter().map(move |owner| (item, *owner)));
+    let expiries = copies.filter_map(|(item, owner)| {
+        let record = sim.nodes[usize::from(owner)].disk.stored(item.partition, item.key.as_bytes())?;
+        decode_verified(&item.address, record).ok()?.due_times().expiry
+    });
+    expiries.count()
+}
+
 /// Describes a value with a TTL that an owner has not yet turned into a tombstone, if there is one.
 fn unexpired_value(sim: &SimCluster) -> Option<String> {
     sim.oracle.items.iter().find_map(|item| {
