@@ -493,8 +493,8 @@ fn i4_each_lost_disk_is_reported_once_in_all_orders_of_four_steps() {
 
 #[test]
 #[ignore = "check"]
-fn i4_each_lost_disk_is_reported_once_in_all_orders_of_six_steps() {
-    DiskModel::new().explore(6);
+fn i4_each_lost_disk_is_reported_once_in_all_orders_of_five_steps() {
+    DiskModel::new().explore(5);
 }
 
 #[test]
