@@ -24,6 +24,7 @@ use quorate_protocol::types::PartitionId;
 use rocksdb::FlushOptions;
 use rocksdb::properties::{CUR_SIZE_ACTIVE_MEM_TABLE, NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
+use crate::StorageStats;
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::chunks::ChunkStore;
 use crate::column_family::{CfName, ColumnFamily};
@@ -83,6 +84,7 @@ impl Flusher {
             let mut round = 0_u32;
             let jitter = RandomState::new();
             let mut monitor = CorruptionMonitor::default();
+            let mut database_stats = StorageStats::default();
             let mut next_tick = Instant::now() + TICK;
             loop {
                 match task_rx.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
@@ -103,8 +105,12 @@ impl Flusher {
                 }
                 flush_round(&database, round, write_buffer_bytes);
                 monitor.tick(&database, round);
+                if round % (ROUNDS_PER_SAMPLE * sampling_factor(database.families().len())) == 1 {
+                    database_stats = sample(&database);
+                }
+                // The health check learns from this sample that the chunk disk has stalled.
                 if round % ROUNDS_PER_SAMPLE == 1 {
-                    let mut stats = sample(&database);
+                    let mut stats = database_stats.clone();
                     chunks.add_to_sample(&mut stats);
                     database.stats().set_sample(stats);
                 }
@@ -141,17 +147,22 @@ fn tick_length(round: u32, jitter: &RandomState) -> Duration {
     TICK / 2 + TICK * permille / 1_000
 }
 
+/// Returns the factor by which the checks that visit all column families are less frequent on a node with many.
+fn sampling_factor(families: usize) -> u32 {
+    u32::try_from(families / FAMILIES_PER_SAMPLE).unwrap_or(u32::MAX).clamp(1, SAMPLING_FACTOR_MAX)
+}
+
 /// Starts the memtable flushes for one tick of the flusher thread.
 pub(crate) fn flush_round(database: &Database, round: u32, write_buffer_bytes: usize) {
     // A flush creates files, and the database's path may now lead to another directory.
     if database.check_failure().is_err() {
         return;
     }
+    let families = database.families().len();
     // Check before flushing, because a flush that has just started would look stalled.
-    if round.is_multiple_of(ROUNDS_PER_STALL_CHECK) {
+    if round.is_multiple_of(ROUNDS_PER_STALL_CHECK * sampling_factor(families)) {
         mark_stalled_flushes(database);
     }
-    let families = database.families().len();
     let now = database.tick();
     let unflushed = oldest_unflushed(database);
     let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
@@ -272,6 +283,10 @@ const ROUNDS_PER_WATERMARK_SYNC: u32 = 4;
 const ROUNDS_PER_STALL_CHECK: u32 = 8;
 /// Ticks between two samples of the storage stats (two seconds).
 const ROUNDS_PER_SAMPLE: u32 = 8;
+/// Number of column families that can be visited at those two intervals with a thousandth of a core.
+const FAMILIES_PER_SAMPLE: usize = 128;
+/// The highest [`sampling_factor`], with which every scrape at the usual 15 seconds still gets a new sample.
+const SAMPLING_FACTOR_MAX: u32 = 6;
 /// Number of write-ahead log files, beyond one per column family, above which flushes are accelerated.
 ///
 /// Excess files cost restart time and file descriptors. One file per column family is normal under even load, because

@@ -10,8 +10,8 @@ use crate::cell::{TableCell, TableColumn, TextStyle};
 use crate::units;
 
 /// The time without a completed anti-entropy repair after which a node's status shows a warning. Replicas normally run
-/// anti-entropy about every ten seconds.
-const REPAIR_AGE_WARNING: Duration = Duration::from_secs(2 * 60);
+/// anti-entropy about every ten seconds, or every five minutes if they have a huge, busy key.
+const REPAIR_AGE_WARNING: Duration = Duration::from_secs(10 * 60);
 /// The time without a completed anti-entropy repair after which an alert in `grafana/alerts.yml` fires.
 const REPAIR_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 
@@ -331,7 +331,7 @@ mod tests {
             (cell.text, cell.style)
         };
         assert_eq!(of(Some(9_000), 0), ("9s".to_owned(), Some(TextStyle::Good)));
-        assert_eq!(of(Some(180_000), 0), ("3m".to_owned(), Some(TextStyle::Warn)));
+        assert_eq!(of(Some(660_000), 0), ("11m".to_owned(), Some(TextStyle::Warn)));
         assert_eq!(of(Some(7 * 3_600_000), 0), ("7h".to_owned(), Some(TextStyle::Bad)));
         assert_eq!(of(None, 5), ("5 unrepaired".to_owned(), Some(TextStyle::Warn)));
         let keys = hints_cell(&NodeStatus { key_hints: 12, ..status() });

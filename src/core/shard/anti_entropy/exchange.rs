@@ -93,6 +93,8 @@ pub(crate) struct Exchange {
     in_flight: usize,
     /// The limit on `in_flight`.
     window: usize,
+    /// The number of rows read from the local digest index.
+    listed: u64,
     synced: u64,
     unreadable: u64,
     found_corruption: bool,
@@ -113,6 +115,7 @@ impl Exchange {
             pending: VecDeque::new(),
             in_flight: 0,
             window: NEARBY_WINDOW,
+            listed: 0,
             synced: 0,
             unreadable: 0,
             found_corruption: false,
@@ -124,6 +127,14 @@ impl Exchange {
     #[must_use]
     pub(crate) const fn found_corruption(&self) -> bool {
         self.found_corruption
+    }
+
+    /// Returns the number of listed rows beyond those that the synced items were worth.
+    #[must_use]
+    pub(crate) const fn rows_listed_in_vain(&self) -> u64 {
+        /// Syncing an item costs about as much as listing this many rows.
+        const ROWS_PER_SYNC: u64 = 100;
+        self.listed.saturating_sub(self.synced.saturating_mul(ROWS_PER_SYNC))
     }
 
     /// Sets the number of items that are synced concurrently from the next input on.
@@ -198,6 +209,7 @@ impl Exchange {
     /// Handles the page of the local digest index that [`ExchangeStep::ListLocal`] requested.
     pub(crate) fn handle_page(&mut self, page: ItemPage) {
         if matches!(self.stage, ExchangeStage::LocalPage) {
+            self.listed += page.items.len() as u64;
             self.cursor.set_page(page);
             self.stage = ExchangeStage::Items;
             self.advance();

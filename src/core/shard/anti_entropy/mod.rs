@@ -864,6 +864,8 @@ impl AntiEntropy {
         self.deferred_since.remove(&pair);
         if cx.awaits_exchange(pair) {
             self.handle_completed(cx, &running, outcome);
+        } else if agrees && !running.peer_lags {
+            self.schedule.postpone(pair, running.exchange.rows_listed_in_vain(), cx.now().instant);
         }
     }
 }

@@ -18,6 +18,12 @@ pub(crate) struct ExchangePair {
 /// The mean interval between anti-entropy exchanges of one partition with one peer. Both replicas initiate exchanges,
 /// so they are compared about every ten seconds, which costs two small frames if they agree.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
+/// Periodic exchanges are due at multiples of this, so that those of many partitions share wakeups and packets.
+const BATCH_INTERVAL_NANOS: u64 = 1_000_000_000;
+/// The pause that an exchange earns for each row that it has listed in vain: 50 times the cost of comparing the row.
+const PAUSE_PER_ROW: Duration = Duration::from_micros(200);
+/// The longest such pause, which bounds the life of a difference that neither replica has noticed.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The initial delay before a failed anti-entropy round is retried. It doubles up to [`EXCHANGE_INTERVAL`].
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent anti-entropy rounds per shard. A round spends most of its time waiting.
@@ -165,8 +171,27 @@ impl ExchangeSchedule {
             entry.synced_at = Some(entry.started_at);
         }
         let wait = wait / 2 + wait * jitter.min(1_023) / 1_024;
-        entry.due = if entry.rerun && completed { now } else { now.after(wait) };
+        entry.due = match completed {
+            true if entry.rerun => now,
+            true => Instant::from_nanos(now.after(wait).as_nanos() / BATCH_INTERVAL_NANOS * BATCH_INTERVAL_NANOS),
+            false => now.after(wait),
+        };
         self.waiting.insert((entry.due, pair));
+    }
+
+    /// Postpones the next periodic round in proportion to the `rows` that the last one has listed in vain.
+    ///
+    /// All items of a key are in one Merkle leaf, which differs for as long as writes to the key are in flight. A
+    /// replica that is known to have missed a write does not wait.
+    pub(crate) fn postpone(&mut self, pair: ExchangePair, rows: u64, now: Instant) {
+        let pause = PAUSE_PER_ROW.saturating_mul(u32::try_from(rows).unwrap_or(u32::MAX)).min(PAUSE_MAX);
+        if let Some(entry) = self.pairs.get_mut(&pair)
+            && !entry.dirty
+            && self.waiting.remove(&(entry.due, pair))
+        {
+            entry.due = entry.due.max(now.after(pause));
+            self.waiting.insert((entry.due, pair));
+        }
     }
 
     /// Returns the time up to which the partition is in sync with all peers, or `None` if anti-entropy has never

@@ -259,6 +259,45 @@ fn every_pair_runs_and_dirty_pairs_run_early() {
 }
 
 #[test]
+fn periodic_exchanges_of_many_partitions_share_few_wakeups() {
+    let mut schedule = ExchangeSchedule::default();
+    let start = Instant::from_nanos(5);
+    for partition in 0..1_024 {
+        schedule.add(pair(partition, 1), start, false);
+        schedule.start_next(start, |_| true, |_| false, nearby).unwrap();
+        schedule.finish(pair(partition, 1), true, start, partition.into());
+    }
+    let mut wakeups = 0;
+    while let Some(now) = schedule.next_due(|_| true) {
+        wakeups += 1;
+        while let Some(due) = schedule.start_next(now, |_| true, |_| false, nearby) {
+            schedule.remove(due.partition);
+        }
+    }
+    assert_eq!(wakeups, 20);
+}
+
+#[test]
+fn long_pass_postpones_the_next_unless_a_write_was_missed() {
+    let now = Instant::from_nanos(0);
+    for (rows, is_dirty, seconds) in
+        [(1_000, false, 20), (500_000, false, 100), (1 << 40, false, 300), (1 << 40, true, 0)]
+    {
+        let mut schedule = ExchangeSchedule::default();
+        schedule.add(pair(0, 1), now, false);
+        schedule.start_next(now, |_| true, |_| false, nearby).unwrap();
+        if is_dirty {
+            schedule.mark_dirty(pair(0, 1), now);
+        }
+        schedule.finish(pair(0, 1), true, now, 512);
+        schedule.postpone(pair(0, 1), rows, now);
+        assert_eq!(schedule.next_due(|_| true), Some(now.after(Duration::from_secs(seconds))), "{rows} rows");
+        schedule.mark_dirty(pair(0, 1), now);
+        assert_eq!(schedule.next_due(|_| true), Some(now));
+    }
+}
+
+#[test]
 fn pair_marked_dirty_while_running_reruns_immediately() {
     let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(5);

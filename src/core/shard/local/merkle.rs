@@ -27,6 +27,9 @@ use crate::env::{Now, Throttle};
 /// Pause between pages of 1,024 items while building a tree. It limits the build to about 100,000 items per
 /// second and leaves time for requests.
 const BUILD_PAGE_INTERVAL: Duration = Duration::from_millis(10);
+/// The size up to which the last page of a partition is followed by a shorter pause, and the divisor of that pause.
+const SHORT_PAGE_ITEMS: usize = 32;
+const SHORT_PAGE_DIVISOR: u32 = 32;
 /// Delay before a tree build or scrub continues after a page could not be read.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -258,6 +261,8 @@ impl MerkleTrees {
             self.retry_at.insert(partition, now.instant.after(RETRY_DELAY));
             return TreePageResult::InProgress;
         };
+        // Otherwise a node would take ten seconds to start with a thousand empty partitions.
+        let pause = if page.more || page.items.len() > SHORT_PAGE_ITEMS { pause } else { pause / SHORT_PAGE_DIVISOR };
         tree.finish_page(page.items, page.more, bits);
         self.not_before = Some(now.instant.after(pause));
         if !tree.is_ready() {
