@@ -29,8 +29,8 @@ use crate::support::s3::S3Client;
 use crate::support::workload::address;
 use crate::wait_for;
 
-/// The size of an object, which is too large to be stored in its manifest.
-const OBJECT_BYTES: usize = 8 << 10;
+/// The sizes of objects, which take turns. Only the new release stores the first in its manifest, and none the second.
+const OBJECT_BYTES: [usize; 2] = [8 << 10, 16 << 10];
 
 fn old_program() -> String {
     std::env::var("OLD_QUORATE").expect("set OLD_QUORATE to the previous release's binary, or run `make soak`")
@@ -146,7 +146,13 @@ impl Load {
                 http.request("DELETE", "/v1/kv/load.cas/lock", &[], b"").expect(200);
             }),
             Api::S3 => self.with_backend(round, |_, s3| {
-                s3.request("PUT", &format!("/load/{key}"), None, &random_bytes(round, OBJECT_BYTES)).expect(200);
+                s3.request(
+                    "PUT",
+                    &format!("/load/{key}"),
+                    None,
+                    &random_bytes(round, OBJECT_BYTES[usize::from(round % 2 == 1)]),
+                )
+                .expect(200);
             }),
         }
         self.assert_stored(api, round.saturating_sub(1));
@@ -165,7 +171,7 @@ impl Load {
             }),
             Api::S3 => self.with_backend(round + 1, |_, s3| {
                 let found = s3.request("GET", &format!("/load/{key}"), None, &[]).expect(200);
-                assert!(found.body == random_bytes(round, OBJECT_BYTES), "{key} differs");
+                assert!(found.body == random_bytes(round, OBJECT_BYTES[usize::from(round % 2 == 1)]), "{key} differs");
             }),
         }
     }

@@ -61,7 +61,7 @@ const OBJECT_LOAD_NS: u64 = 60_000_000_000;
 const OBJECT_NAMES: u64 = 60;
 const HOT_OBJECT_NAMES: u64 = 5;
 /// The size of every simulated object. It is too large to be stored inline in a manifest.
-const OBJECT_BYTES: usize = 5_000;
+pub(super) const OBJECT_BYTES: usize = 9 << 10;
 /// The prefix of the objects to which the lifecycle rule applies.
 const EXPIRING: &str = "expiring/";
 /// The maximum pause between two tasks of a simulated object store client or garbage collector, in microseconds.

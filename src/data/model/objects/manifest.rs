@@ -19,8 +19,9 @@ use super::tags::{TAG_BYTES_MAX, TagError, validate_tags};
 
 /// The maximum size of a manifest in bytes. Only unusually large headers and tags come near it.
 pub(super) const MANIFEST_BYTES_MAX: usize = 24 << 10;
-/// The manifest size in bytes up to which a put stores the object inline. A listing reads 1,000 manifests per page.
-pub(super) const INLINE_BYTES_MAX: usize = 4096;
+/// The manifest size in bytes up to which a put stores the object inline: 8 KiB of content, with the usual labels.
+/// A higher limit would slow down listings, which read every manifest, and fill the one partition of the bucket.
+pub(super) const INLINE_BYTES_MAX: usize = 9 << 10;
 /// The maximum total size of the names and values of an object's user metadata in bytes, as in Amazon S3.
 pub const METADATA_BYTES_MAX: usize = 2048;
 /// The maximum total size of the names and values of an object's standard HTTP headers in bytes. Amazon S3 has this
@@ -91,7 +92,7 @@ pub(super) struct Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ManifestContent {
     /// The object is small enough that its bytes are stored with its metadata.
-    Inline(Vec<u8>),
+    Inline(Bytes),
     /// The object's bytes are in one sequence of chunks, stored under the ID of the upload.
     Extent(u128),
     /// The object's bytes are in the parts of a multipart upload. The list of those parts is stored separately and
@@ -228,7 +229,7 @@ mod tests {
     #[test]
     fn manifest_round_trips_and_invalid_values_are_rejected() {
         for content in [
-            ManifestContent::Inline(b"abc".to_vec()),
+            ManifestContent::Inline("abc".into()),
             ManifestContent::Extent(u128::MAX),
             ManifestContent::Multipart { upload: 7, list_hash: 8 },
         ] {
@@ -239,7 +240,7 @@ mod tests {
                 assert!(Manifest::decode(&value[..end]).is_err(), "truncated at {end}");
             }
         }
-        let short = manifest(ManifestContent::Inline(b"ab".to_vec()));
+        let short = manifest(ManifestContent::Inline("ab".into()));
         assert!(Manifest::decode(&short.encode()).is_err(), "the size must match the inline content");
         let huge = Manifest { size: OBJECT_BYTES_MAX + 1, ..manifest(ManifestContent::Extent(7)) };
         assert!(Manifest::decode(&huge.encode()).is_err());

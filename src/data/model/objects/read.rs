@@ -113,7 +113,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<Object<I>, StoreError<I>> {
         let manifest = Manifest::decode(&version.value)?;
         let data = match manifest.content {
-            ManifestContent::Inline(ref data) => ObjectData::Inline(data.clone().into()),
+            ManifestContent::Inline(ref data) => ObjectData::Inline(data.clone()),
             ManifestContent::Extent(upload) => {
                 let parts = PartList { extents: vec![Extent { id: upload, size: manifest.size }], checksums: vec![] };
                 ObjectData::Extents { upload, content_id: upload, parts: parts.into() }

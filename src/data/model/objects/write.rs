@@ -118,7 +118,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         let is_unconditional = *condition == ObjectCondition::None;
         if first.len() < INLINE_BYTES_MAX {
-            let (size, content) = (first.len() as u64, ManifestContent::Inline(first.to_vec()));
+            let size = first.len() as u64;
+            let content = ManifestContent::Inline(first.to_vec().into());
             let manifest = Manifest { size, etag: String::new(), labels: labels.clone(), content, is_unconditional };
             if manifest.encode().len() + DIGEST_BYTES_MAX <= INLINE_BYTES_MAX {
                 let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();

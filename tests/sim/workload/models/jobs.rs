@@ -34,7 +34,7 @@ use crate::node::{node_id, owners_of};
 use crate::workload::dynamodb::client::create_table;
 use crate::workload::dynamodb::frontend::Administrator;
 use crate::workload::item_store::{SimItemStore, WakeFlag};
-use crate::workload::objects::adjust_request;
+use crate::workload::objects::{OBJECT_BYTES, adjust_request};
 use crate::workload::sessions::SessionKind;
 use crate::{links, nemesis, process};
 
@@ -134,7 +134,7 @@ impl ObjectJobHost for Host {
         match event {
             ObjectJobEvent::Collected(stats) => self.work.finish_if(stats.chunks > 0, "gc"),
             ObjectJobEvent::Expired(stats) => self.work.finish_if(stats.expired > 0, "lifecycle"),
-            ObjectJobEvent::Measured(_, bytes) => self.work.finish_if(bytes == 5_000, "quota"),
+            ObjectJobEvent::Measured(_, bytes) => self.work.finish_if(bytes == OBJECT_BYTES as u64, "quota"),
             _ => {}
         }
     }

@@ -2,7 +2,7 @@
 
 use quorate_protocol::types::{BUCKET_CONFIGS_TABLE, WallTime};
 
-use super::races::REQUESTS_MAX;
+use super::races::{REQUESTS_MAX, SIZE};
 use super::*;
 
 const PAST: Expiration = Expiration::Date(WallTime::from_millis(0));
@@ -93,7 +93,7 @@ async fn objects_and_uploads_expire_at_the_midnight_after_their_age() {
     fixture.set_rules(&[LifecycleRule { abort_upload_days: Some(1), ..rule("aged", Expiration::Days(3)) }, dated]);
     fixture.memory.advance(DAY / 2);
     for name in ["aged", "dated", "other"] {
-        fixture.put(name, &bytes(5_000, 1)).unwrap();
+        fixture.put(name, &bytes(SIZE, 1)).unwrap();
         let name = object_name(name);
         fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "").await.unwrap();
     }
@@ -133,7 +133,7 @@ async fn pass_deletes_exactly_what_the_enabled_rules_select() {
 
 #[test]
 fn i21_identical_object_written_during_a_pass_survives() {
-    for size in [9, 5_000] {
+    for size in [9, SIZE] {
         let outcomes = (0..=REQUESTS_MAX).map(|requests| {
             let fixture = Fixture::new();
             let put = || drop(fixture.put("a", &bytes(size, 1)).unwrap());
@@ -141,7 +141,7 @@ fn i21_identical_object_written_during_a_pass_survives() {
             fixture.set_rules(&[rule("", Expiration::Days(1))]);
             fixture.memory.advance(2 * DAY);
             let expired = fixture.stall(fixture.first_step(), requests, put);
-            assert!(fixture.collect_all() == size / 5_000 && fixture.get("a").unwrap() == bytes(size, 1));
+            assert!(fixture.collect_all() == size / SIZE && fixture.get("a").unwrap() == bytes(size, 1));
             expired
         });
         assert_eq!(outcomes.collect::<BTreeSet<_>>(), [0, 1].into());

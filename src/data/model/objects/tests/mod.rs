@@ -98,7 +98,7 @@ fn bytes(count: usize, seed: usize) -> Bytes {
 #[test]
 fn objects_of_all_sizes_support_full_and_range_reads() {
     let fixture = Fixture::new();
-    for size in [0, 1, 3_000, 4_096, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 20 * CHUNK_BYTES + 5] {
+    for size in [0, 1, 8 << 10, 9 << 10, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 20 * CHUNK_BYTES + 5] {
         let content = bytes(size, size);
         let info = fixture.put("a", &content).unwrap();
         assert_eq!((info.size, info.etag), (size as u64, format!("{size:x}")));
@@ -441,7 +441,7 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
         size: 1,
         etag: String::new(),
         labels: ObjectLabels::default(),
-        content: manifest::ManifestContent::Inline(b"x".to_vec()),
+        content: manifest::ManifestContent::Inline("x".into()),
         is_unconditional: true,
     };
     poll_once(fixture.objects.commit((&fixture.bucket, &object_name("late")), ALWAYS, Some(&manifest), None)).unwrap();

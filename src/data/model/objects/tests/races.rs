@@ -3,7 +3,7 @@
 use super::*;
 
 /// A size that needs one chunk.
-pub(super) const SIZE: usize = 5_000;
+pub(super) const SIZE: usize = manifest::INLINE_BYTES_MAX + 1;
 /// An upper bound on the number of requests of one operation.
 pub(super) const REQUESTS_MAX: usize = 12;
 
@@ -217,4 +217,13 @@ fn part_that_outlives_its_upload_leaves_no_chunks() {
     let part = fixture.objects.put_part((&fixture.bucket, &name, id), 2, source(&bytes(9, 1)), || Ok(String::new()));
     fixture.stall(part, 2, || assert_eq!(fixture.collect_all(), 0)).unwrap_err();
     assert_eq!(fixture.collect_all(), 0);
+}
+
+#[test]
+fn object_of_8_kib_needs_no_chunk() {
+    for (size, chunks) in [(4 << 10, 0), (8 << 10, 0), (SIZE, 1)] {
+        let fixture = Fixture::new();
+        fixture.put("a", &bytes(size, 1)).unwrap();
+        assert_eq!(fixture.collect_all(), chunks, "{size} bytes");
+    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use quorate_protocol::types::{Address, Hlc, WallTime};
 
-use super::races::REQUESTS_MAX;
+use super::races::{REQUESTS_MAX, SIZE};
 use super::tags::largest_tags;
 use super::*;
 use crate::item_store::ItemStore as _;
@@ -14,7 +14,7 @@ use crate::objects::upload::part_list_address;
 use crate::registers::RecentDeletes;
 
 /// The sizes and part sizes of an inline, a single-part and a multipart object.
-const SHAPES: [(usize, &[u64]); 3] = [(9, &[]), (5_000, &[]), (9, &[9])];
+const SHAPES: [(usize, &[u64]); 3] = [(9, &[]), (SIZE, &[]), (9, &[9])];
 
 fn snapshot(size: usize, part_sizes: &[u64]) -> ObjectSnapshot {
     ObjectSnapshot {
@@ -102,12 +102,12 @@ fn restore_interrupted_at_any_request_leaves_only_garbage() {
     for (size, parts) in SHAPES {
         let finishes = |requests| {
             let (fixture, content) = (Fixture::new(), bytes(size, 2));
-            fixture.put("a", &bytes(5_000, 1)).unwrap();
+            fixture.put("a", &bytes(SIZE, 1)).unwrap();
             fixture.memory.stall_after(Some(requests));
             let result = fixture.restore(&snapshot(size, parts), source(&content)).now_or_never();
             fixture.memory.stall_after(None);
             assert_eq!(fixture.collect_all(), usize::from(fixture.open().content_id().is_some()));
-            assert!([bytes(5_000, 1), content].contains(&fixture.get("a").unwrap().into()));
+            assert!([bytes(SIZE, 1), content].contains(&fixture.get("a").unwrap().into()));
             result.transpose().unwrap().is_some()
         };
         assert!((0..3 * REQUESTS_MAX).any(finishes));
@@ -118,14 +118,14 @@ fn restore_interrupted_at_any_request_leaves_only_garbage() {
 #[test]
 fn put_that_races_a_restore_of_the_same_object_leaks_no_chunks() {
     for requests in 0..=REQUESTS_MAX {
-        let (fixture, old, new) = (Fixture::new(), bytes(5_000, 1), bytes(5_000, 2));
+        let (fixture, old, new) = (Fixture::new(), bytes(SIZE, 1), bytes(SIZE, 2));
         fixture.put("a", &old).unwrap();
         let (snapshot, mut was_first) = (fixture.open().snapshot(), false);
         let restore = || {
             was_first = fixture.get("a").unwrap() == new;
             poll_once(fixture.restore(&snapshot, source(&old))).unwrap();
         };
-        fixture.stall(fixture.put_if(ObjectCondition::None, 5_000, 2), requests, restore).unwrap();
+        fixture.stall(fixture.put_if(ObjectCondition::None, SIZE, 2), requests, restore).unwrap();
         assert_eq!(fixture.collect_all(), 1);
         assert!(fixture.get("a").unwrap() == if was_first { old } else { new });
     }
