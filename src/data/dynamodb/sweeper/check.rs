@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_protocol::types::{Address, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::page::{Cursor, ItemPage, visit};
+use super::page::{Cursor, ItemPage, PassPace, visit};
 use super::schedule::Slice;
 use super::state::{Counts, SavedState, StateAccess};
 use super::worker::Context;
@@ -81,18 +81,20 @@ impl CheckPass {
         Self { current: Some(table.id.clone()), cursor: Cursor::default(), counts, findings: Findings::default() }
     }
 
-    /// Checks the next page. Returns the error of one of the items that could not be checked, if there are any.
-    async fn advance<S: Store>(&mut self, table: &mut LeasedTable<S>) -> Result<Option<Error>, Error> {
-        let Some(id) = self.current.clone() else { return Ok(None) };
+    /// Checks the next page. Returns its share of the pass, and the error of any item that could not be checked.
+    async fn advance<S: Store>(&mut self, table: &mut LeasedTable<S>) -> Result<(u32, Option<Error>), Error> {
+        let Some(id) = self.current.clone() else { return Ok((0, None)) };
         let definition = table.definition().clone();
         let index = definition.indexes.iter().find(|index| index.id == id);
         let mut sizes = Vec::new();
         let mut errors = Vec::new();
         let mut next = None;
+        let mut share = 0;
         if id == definition.id || index.is_some() {
             let page = ItemPage::read(&table.store, &id, &self.cursor).await?;
             table.renew(0).await?;
             next = page.next;
+            share = page.share / u32::try_from(1 + active_indexes(&definition).count()).unwrap_or(u32::MAX);
             if let Some(index) = index {
                 let checks: Vec<_> = page
                     .items
@@ -129,7 +131,7 @@ impl CheckPass {
             self.current = ids.find(|id| !self.counts.contains_key(id)).cloned();
         }
         self.cursor = next.unwrap_or_default();
-        Ok(errors.pop())
+        Ok((share, errors.pop()))
     }
 }
 
@@ -188,6 +190,7 @@ impl CheckResult {
 pub(super) struct Check {
     state: StateAccess,
     pass: Option<CheckPass>,
+    pace: PassPace,
     result: Option<CheckResult>,
 }
 
@@ -202,7 +205,9 @@ impl Check {
         let mut slice = Slice::after(self.time_to_next(cx, table.definition()));
         if slice.pause == Some(Duration::ZERO) {
             let pass = self.pass.get_or_insert_with(|| CheckPass::new(table.definition()));
-            slice.warning = pass.advance(&mut table).await?;
+            let (share, warning) = pass.advance(&mut table).await?;
+            slice.warning = warning;
+            slice.is_productive = self.pace.advance(share, began);
             if pass.current.is_none() {
                 let result = CheckResult::new(pass.counts.clone(), self.result.as_ref(), cx.store.now());
                 let edit = |state: &mut SavedState| {
@@ -212,6 +217,7 @@ impl Check {
                 self.state.save(&mut table, &edit).await?;
                 slice.pause = Some(cx.scale(result.interval));
                 self.pass = None;
+                self.pace = PassPace::default();
                 self.result = Some(result);
             } else if self.state.is_older(cx.scale(SAVE_INTERVAL), cx.store.instant()) {
                 slice.note(self.state.save(&mut table, &|state| state.check = Some(pass.clone())).await);
@@ -260,7 +266,7 @@ pub async fn verify<S: Store>(
         let finished = pass.counts.keys().filter(|id| *id != current).count() as u64;
         let walks = 1 + active_indexes(table.definition()).count() as u64;
         on_progress(((100 * finished + u64::from(pass.cursor.percent)) / walks).min(100));
-        error = error.or(pass.advance(&mut table).await?);
+        error = error.or(pass.advance(&mut table).await?.1);
     }
     let table = table.definition();
     let indexes = table.indexes.iter().map(|index| (index.name.clone(), pass.counts.get(&index.id).copied())).collect();

@@ -1,10 +1,12 @@
 //! The items that one slice of a pass works on.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_model::registers::Snapshot;
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +22,27 @@ const ITEMS_MAX: usize = 128;
 const BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of batches of a walk in one page, which bounds the time spent on deleted items.
 const BATCHES_MAX: usize = 16;
+/// The time in which a pass should cover a table, however large it is, so that a daily pass ends before the next.
+const PASS_TIME: Duration = Duration::from_secs(20 * 3_600);
+/// The time that a pass has in addition. A small table is thus never hurried, even if all of its items have one key.
+const PASS_SLACK: Duration = Duration::from_secs(600);
+
+/// The schedule of a pass. A pass that is behind it exceeds the share of the time that its kind of job has.
+#[derive(Debug, Default)]
+pub(super) struct PassPace {
+    /// The time at which the pass should have reached its cursor.
+    due: Option<Instant>,
+}
+
+impl PassPace {
+    /// Records that the pass has done another `share` of its work, in units of 2^-32. Returns whether it is behind.
+    pub(super) fn advance(&mut self, share: u32, now: Instant) -> bool {
+        let due = self.due.unwrap_or_else(|| now.after(PASS_SLACK)).after(PASS_TIME * share / u32::MAX);
+        // The time of an outage is not made up for, because the cluster is then busy with recovering.
+        self.due = Some(due.after(now.since(due).saturating_sub(PASS_SLACK)));
+        due < now
+    }
+}
 
 /// The stored key of the last item that a pass has covered. The default is the start of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +60,8 @@ pub(super) struct ItemPage {
     pub(super) unreadable: Vec<Error>,
     /// The start of the next page, or `None` at the end of the table.
     pub(super) next: Option<Cursor>,
+    /// The share of all key hashes that the page covers, in units of 2^-32.
+    pub(super) share: u32,
 }
 
 /// The results of [`visit`].
@@ -55,10 +80,13 @@ impl ItemPage {
         let mut walk = TableWalk::new(store, id.storage()).expecting(ITEMS_MAX);
         let key = Bytes::copy_from_slice(&cursor.key);
         let sort = Bytes::copy_from_slice(&cursor.sort);
+        let position = |address: &Address| (KeyHash::of(address, seed).to_bits() >> 32) as u32;
+        let mut start = 0;
         if let Some(last) =
             Address::new(id.storage().as_bytes().clone(), key, sort).ok().filter(|_| !cursor.key.is_empty())
         {
             walk = walk.after(&last, KeyHash::of(&last, seed));
+            start = position(&last);
         }
         let mut items = Vec::new();
         let mut unreadable = Vec::new();
@@ -72,12 +100,14 @@ impl ItemPage {
                 break;
             }
         }
-        let next = walk.position().filter(|_| !walk.is_finished()).map(|last| Cursor {
+        let last = if walk.is_finished() { None } else { walk.position() };
+        let share = last.map_or(u32::MAX, position).saturating_sub(start);
+        let next = last.map(|last| Cursor {
             key: last.key().to_vec(),
             sort: last.sort().to_vec(),
-            percent: u8::try_from(((KeyHash::of(last, seed).to_bits() >> 32) * 100) >> 32).expect("it is below 100"),
+            percent: u8::try_from((u64::from(position(last)) * 100) >> 32).expect("it is below 100"),
         });
-        Ok(Self { items, unreadable, next })
+        Ok(Self { items, unreadable, next, share })
     }
 }
 
@@ -110,4 +140,25 @@ pub(super) async fn visit<S: Store, T, F: Future<Output = Result<T, Error>>>(
         }
     }
     visits
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A page takes 10 ms, and then waits for 490 ms unless the pass is behind. 780,000 pages are 100 million items.
+    #[test]
+    fn pass_exceeds_its_share_only_as_far_as_it_must_to_end_within_a_day() {
+        for (pages, hours, is_hurried) in [(10, 0, false), (78_000, 10, false), (780_000, 20, true)] {
+            let mut pace = PassPace::default();
+            let mut elapsed = Duration::ZERO;
+            let mut was_behind = false;
+            for _ in 0..pages {
+                let is_behind = pace.advance(u32::MAX / pages, Instant::default().after(elapsed));
+                elapsed += Duration::from_millis(if is_behind { 10 } else { 500 });
+                was_behind |= is_behind;
+            }
+            assert_eq!((elapsed.as_secs() / 3_600, was_behind), (hours, is_hurried), "{pages} pages");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use quorate_protocol::types::{Address, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::is_expired;
-use super::page::{Cursor, ItemPage, visit};
+use super::page::{Cursor, ItemPage, PassPace, visit};
 use super::schedule::Slice;
 use super::state::{SavedState, StateAccess};
 use super::worker::Context;
@@ -67,6 +67,7 @@ pub(super) struct SweepPass {
 pub(super) struct Sweep {
     state: StateAccess,
     pass: Option<SweepPass>,
+    pace: PassPace,
     /// The number of tries of the current page in which an item failed.
     tries: u32,
     /// The number of reads that the deletions of this pass have paid for, and that it has not used yet.
@@ -127,6 +128,7 @@ impl Sweep {
             pass.is_partial = true;
         }
         self.tries = 0;
+        slice.is_productive |= self.pace.advance(page.share, began);
 
         let mut must_save = self.state.is_older(cx.scale(SAVE_INTERVAL), cx.store.instant());
         if let Some(next) = page.next {
@@ -137,6 +139,7 @@ impl Sweep {
                 slice.is_pass_complete &= slice.note(streams::end_pass(&table, start).await).is_some();
             }
             self.pass = None;
+            self.pace = PassPace::default();
             self.credit = 0;
             slice.pause = Some(cx.scale(pause_after_pass(&table)));
             must_save |= slice.is_pass_complete && self.swept_at.replace(cx.store.now()).is_none();

@@ -92,7 +92,7 @@ pub struct Slice<E> {
     pub pause: Option<Duration>,
     /// The time that counts toward the kind's share, unless the slice is productive.
     pub reading: Duration,
-    /// Whether deletions have paid for the slice, or clients wait for its pass, so the job goes on at full speed.
+    /// Whether deletions have paid for the slice, or its pass is awaited or late, so the job goes on at full speed.
     pub is_productive: bool,
     /// Whether the slice has ended a pass that left nothing out.
     pub is_pass_complete: bool,
