@@ -74,6 +74,11 @@ fn value_json_size(value: &Value) -> usize {
 }
 
 fn text_json_size(text: &str) -> usize {
+    // Without an early exit, the compiler checks many bytes per instruction.
+    let is_escaped = |byte: u8| u8::from(byte < b' ') | u8::from(byte == b'"') | u8::from(byte == b'\\');
+    if text.bytes().fold(0, |found, byte| found | is_escaped(byte)) == 0 {
+        return QUOTED_BYTES + text.len();
+    }
     // A control character can take the form `\u0000`.
     let escapes = text.bytes().map(|byte| 5 * usize::from(byte < b' ') + usize::from(byte == b'"' || byte == b'\\'));
     QUOTED_BYTES + text.len() + escapes.sum::<usize>()

@@ -45,7 +45,12 @@ impl AttributeValue {
     pub fn from_json(json: &str) -> Result<Self, AttributeValueError> {
         // `RawValue` checks the syntax without recursion, and does not convert numbers.
         let mut rest = serde_json::from_str::<&RawValue>(json)?.get();
-        let (mut compact, mut depth) = (String::with_capacity(rest.len()), 0);
+        // A scalar without escapes has only one spelling.
+        if !rest.starts_with(['[', '{']) && !rest.contains('\\') {
+            return Ok(Self(rest.into()));
+        }
+        let mut compact = String::with_capacity(rest.len());
+        let mut depth = 0;
         while let Some(next) = rest.chars().next() {
             match next {
                 '[' | '{' if depth == DEPTH_MAX => return Err(AttributeValueError::TooDeep),
