@@ -20,7 +20,7 @@ use quorate_protocol::settings::{ClusterSettings, SettingsChange};
 use quorate_protocol::types::{Address, HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, Kind,
-    LOST_ITEMS_PAGE_MAX, NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget,
+    LOST_ITEMS_PAGE_MAX, NodeDetails, NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget,
     RecordBackupRequest, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange, ViewReply, WireError,
     decode_control, decode_with_layout, encode_control,
 };
@@ -296,6 +296,11 @@ impl AdminClient {
     /// Returns the state of the node's partitions and the progress of its partition moves.
     pub async fn moves(&self) -> Result<NodeMoves, ClientError> {
         self.call_decoded(Kind::Moves, Bytes::new(), Kind::MovesReply, "moves").await
+    }
+
+    /// Returns the node's public settings. Requires an admin certificate, and a node of release 0.4 or later.
+    pub async fn details(&self) -> Result<NodeDetails, ClientError> {
+        self.call_decoded(Kind::Details, Bytes::new(), Kind::DetailsReply, "details").await
     }
 
     /// Returns the settings of the configured tables that this client may read, as known to the node.

@@ -99,3 +99,15 @@ fn many_clusters_created_under_load_all_become_usable() {
         }
     });
 }
+
+#[test]
+#[ignore = "system"]
+fn grow_to_that_the_nodes_cannot_hold_is_refused_with_its_cost() {
+    let cluster = start_nodes(1);
+    let create = |size: &str| {
+        let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
+        admin(&cluster, "cluster create --admin ops --timeout 60s --grow-to").arg(size).args(nodes).run()
+    };
+    create("100").expect_code(1).expect_stderr(&["n1 cannot hold", "1024 partitions take about 256 MiB", "is 64 MiB"]);
+    create("6").expect_code(0);
+}

@@ -25,6 +25,7 @@ pub(super) use name_value::NameValue;
 use name_value::last_value;
 use progress::ProgressArgs;
 use quorate_client::{AdminClient, ClientError};
+use quorate_config::ByteSize;
 use quorate_pki::Credentials;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::PurgeEpoch;
@@ -33,7 +34,7 @@ use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, HostPort, TableName};
 use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{ClusterSpec, NodeState, NodeStatus, TableRecord};
+use quorate_protocol::wire::{ClusterSpec, NodeDetails, NodeState, NodeStatus, TableRecord};
 use quorate_report::findings::Observation;
 use quorate_report::member_status::MemberStatus;
 use quorate_report::{data_loss, label};
@@ -184,6 +185,7 @@ fn parse_partitions(text: &str) -> Result<u32, String> {
 /// The validated arguments of `cluster create`. The node IDs are fetched from the nodes later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct CreatePlan {
+    grow_to: Option<u16>,
     members: Vec<PlannedMember>,
     partitions: u32,
     /// Whether `--partitions` was given, in which case an existing cluster must have that partition count.
@@ -233,6 +235,7 @@ impl CreateArgs {
         };
         let nodes = self.grow_to.map_or(2 * self.nodes.len(), usize::from).max(self.nodes.len());
         Ok(CreatePlan {
+            grow_to: self.grow_to,
             members: self.nodes.iter().map(planned).collect(),
             partitions: self.partitions.unwrap_or(partitions_for(nodes, self.replicas).max(DEFAULT_PARTITIONS_MIN)),
             partitions_explicit: self.partitions.is_some(),
@@ -406,6 +409,20 @@ async fn create(
             level.release()
         )?;
     }
+    // A node of release 0.3 does not report its settings.
+    if let Some(grow_to) = plan.grow_to
+        && metadata.is_none()
+        && level >= FormatLevel::V3
+    {
+        let subject = || "the nodes to report their settings; nothing was changed yet".to_owned();
+        let details = deadline.wait_for(subject, try_join_all(controls.iter().map(AdminClient::details))).await??;
+        let layout = Layout::initial(&spec.roster, spec.parameters)?;
+        for ((state, details), member) in states.iter().zip(&details).zip(&plan.members) {
+            check_capacity(layout.owned_by(state.node).count(), details)
+                .with_context(|| format!("{} cannot hold the partitions for --grow-to {grow_to}", member.name))
+                .map_err(retry::PermanentError)?;
+        }
+    }
     let settings = InitialSettings::for_create(plan, metadata.as_ref())?;
     let findings = plan_findings(plan, &spec, metadata.as_ref(), &settings, &controls, &statuses, credentials)?;
     if plan.dry_run {
@@ -453,6 +470,23 @@ async fn create(
     output::print(report.as_bytes())?;
     join_all(controls.into_iter().map(AdminClient::close)).await;
     Ok(outcome)
+}
+
+/// Checks that the write buffers of a node are large enough for its number of `partitions`.
+fn check_capacity(partitions: usize, details: &NodeDetails) -> anyhow::Result<()> {
+    /// The memory of an empty partition, and the least size of a memtable that is worth a file.
+    const PARTITION_BYTES: u64 = 256 << 10;
+    let setting = details.settings.iter().find(|(name, _)| name == "storage.write_buffers");
+    let buffers = setting.and_then(|(_, value)| value.trim_matches('"').parse::<ByteSize>().ok());
+    let buffers = buffers.context("the node did not report storage.write_buffers")?;
+    let needed = ByteSize::new(partitions as u64 * PARTITION_BYTES);
+    ensure!(
+        needed <= buffers,
+        "its {partitions} partitions take about {needed} of memory while empty, and need as much in \
+         storage.write_buffers, which is {buffers}; lower --grow-to, start with more nodes, or raise that setting; \
+         nothing was changed"
+    );
+    Ok(())
 }
 
 /// Checks that new nodes are reachable. Returns the cluster's metadata, if it exists, and the status of each node.

@@ -321,7 +321,7 @@ impl Kind {
             | Self::ChangeQuotas
             | Self::ChangeSettings
             | Self::Compact => AccessRule::Roles(&[SenderRole::Admin]),
-            Self::Metadata | Self::QuotaUsage | Self::Traces | Self::HotKeys => {
+            Self::Metadata | Self::QuotaUsage | Self::Traces | Self::HotKeys | Self::Details => {
                 AccessRule::Roles(&[SenderRole::Node, SenderRole::Admin])
             }
             Self::Read
@@ -342,7 +342,6 @@ impl Kind {
             | Self::EpochCheck
             | Self::Findings
             | Self::Rejoin
-            | Self::Details
             | Self::Activity
             | Self::PurgeGossip
             | Self::Members => AccessRule::Roles(&[SenderRole::Node]),
