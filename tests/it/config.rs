@@ -23,6 +23,10 @@ fn config_check_validates_without_starting_a_node() {
     for needles in ["n1.toml is valid", "node n1, data in ", "certificate of node ", "storage.read_threads = "] {
         assert!(report.contains(needles), "no {needles:?} in {report}");
     }
+    let many_threads = cluster.config(0).replace("[storage]\n", "[storage]\ncompaction_threads = 32\n");
+    fs::write(&file, many_threads).expect("failed to write the file");
+    let report = check(&["--show"]).expect_code(0).text();
+    assert!(report.contains("storage.compaction_threads = 1\n"), "the disk reserve allows only one: {report}");
     assert!(!cluster.path("n1").exists(), "the check created the data directory");
 
     fs::write(&file, cluster.config(0).replace("durability = \"os\"", "durabilty = \"os\""))

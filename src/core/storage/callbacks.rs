@@ -17,6 +17,9 @@ use quorate_protocol::types::PartitionId;
 pub struct ShardCallbacks {
     /// Called when a pending read, a scan or the creation of a partition completes.
     pub completed: Arc<dyn Fn(ReadCompletion) + Send + Sync>,
+    /// Like `completed`, but called on the shard's own thread, which it must not block. Returns `false` if the shard
+    /// has no room for the result. The read pool then repeats the read.
+    pub try_complete: Arc<dyn Fn(ReadCompletion) -> bool + Send + Sync>,
     /// Called when all commits up to the given sequence number are fsynced. The numbers increase with each call.
     pub durable: Arc<dyn Fn(u64) + Send + Sync>,
     /// Called once, with the reason, when the disk fails. Nothing becomes durable afterward.

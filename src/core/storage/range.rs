@@ -26,7 +26,7 @@ use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use quorate_protocol::replica::{KeyRange, PageBuilder, RANGE_ROWS_MAX, RangePage, ReadError};
-use rocksdb::{DBRawIterator, ReadOptions};
+use rocksdb::{AsColumnFamilyRef, DBRawIterator, ReadOptions, ReadTier};
 
 use crate::column_family::CfName;
 use crate::database::Database;
@@ -37,35 +37,91 @@ use crate::tuning::KIND_AND_HASH_BYTES;
 pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
     let name = CfName::Partition(range.partition);
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
-    let mut options = ReadOptions::default();
-    options.set_iterate_lower_bound(range.from.to_vec());
-    options.set_iterate_upper_bound(range.until.to_vec());
-    let mut iter = database.iter_prefix(&handle, options);
-    let page = match range.reverse {
-        true => read_reverse(&mut iter, range, database.seek_points()),
-        false => read_forward(&mut iter, range),
-    };
-    page.map_err(|error| database.read_error(name, error))
+    read_page(database, &handle, range, ReadOptions::default(), WorkBudget(None)).map_err(|error| match error {
+        PageError::Storage(error) => database.read_error(name, error),
+        PageError::TooLong => unreachable!("the budget is unlimited"),
+    })
 }
 
-fn read_forward(iter: &mut DBRawIterator<'_>, range: &KeyRange) -> Result<RangePage, rocksdb::Error> {
+/// Like [`read_range_page`], but returns `None` unless the page is short and in memory. A shard's thread may call it.
+pub(crate) fn read_cached_page(
+    database: &Database,
+    handle: &impl AsColumnFamilyRef,
+    range: &KeyRange,
+) -> Option<RangePage> {
+    let mut options = ReadOptions::default();
+    options.set_read_tier(ReadTier::BlockCache);
+    options.set_max_skippable_internal_keys(CACHED_SKIPS_MAX);
+    // The read pool meets any error again, and reports it.
+    read_page(database, handle, range, options, WorkBudget(Some(CACHED_WORK_BYTES))).ok()
+}
+
+/// The reason why a page was not read. Nothing changed.
+#[derive(Debug, thiserror::Error)]
+enum PageError {
+    #[error(transparent)]
+    Storage(#[from] rocksdb::Error),
+    #[error("the page exceeds its budget")]
+    TooLong,
+}
+
+/// The number of bytes that a read may still copy, if it is limited.
+struct WorkBudget(Option<usize>);
+
+impl WorkBudget {
+    /// Counts one step or seek of an iterator that has found `bytes`.
+    fn charge(&mut self, bytes: usize) -> Result<(), PageError> {
+        if let Some(left) = &mut self.0 {
+            *left = left.checked_sub(STEP_WORK_BYTES + bytes).ok_or(PageError::TooLong)?;
+        }
+        Ok(())
+    }
+}
+
+fn read_page(
+    database: &Database,
+    handle: &impl AsColumnFamilyRef,
+    range: &KeyRange,
+    mut options: ReadOptions,
+    mut budget: WorkBudget,
+) -> Result<RangePage, PageError> {
+    options.set_iterate_lower_bound(range.from.to_vec());
+    options.set_iterate_upper_bound(range.until.to_vec());
+    let mut iter = database.iter_prefix(handle, options);
+    match range.reverse {
+        true => read_reverse(&mut iter, range, database.seek_points(), &mut budget),
+        false => read_forward(&mut iter, range, &mut budget),
+    }
+}
+
+fn read_forward(
+    iter: &mut DBRawIterator<'_>,
+    range: &KeyRange,
+    budget: &mut WorkBudget,
+) -> Result<RangePage, PageError> {
     let mut builder = PageBuilder::new(range);
     iter.seek(&range.from);
-    while let Some((key, record)) = iter.item().filter(|(key, record)| builder.try_push(key, record)) {
+    while let Some((key, record)) = iter.item() {
+        budget.charge(record.len())?;
+        if !builder.try_push(key, record) {
+            break;
+        }
         match range.seek_target(key, record) {
             Some(target) => iter.seek(target),
             None => iter.next(),
         }
     }
-    // A corrupt block invalidates the iterator just like the end of the range, so check the status.
-    iter.status().map(|()| builder.finish())
+    // A corrupt or uncached block invalidates the iterator just like the end of the range, so check the status.
+    iter.status()?;
+    Ok(builder.finish())
 }
 
 fn read_reverse(
     iter: &mut DBRawIterator<'_>,
     range: &KeyRange,
     cache: &SeekPoints,
-) -> Result<RangePage, rocksdb::Error> {
+    budget: &mut WorkBudget,
+) -> Result<RangePage, PageError> {
     let mut builder = PageBuilder::new(range);
     let mut points = cache.get(range);
     let mut window = Window::default();
@@ -74,8 +130,8 @@ fn read_reverse(
     loop {
         // Deleted items do not count toward the limit, so let the windows grow with the page.
         let rows_max = 2 * range.limit.clamp(builder.row_count(), RANGE_ROWS_MAX) + WINDOW_SPARE_ROWS;
-        if let Some(unread) = window.read(iter, points.last().unwrap_or(&range.from), &end, rows_max)? {
-            search_last_key(iter, unread, &end, &mut points)?;
+        if let Some(unread) = window.read(iter, points.last().unwrap_or(&range.from), &end, rows_max, budget)? {
+            search_last_key(iter, unread, &end, &mut points, budget)?;
             continue;
         }
         if let Some((next, _)) = window.rows().rev().find(|(key, record)| !builder.try_push(key, record)) {
@@ -99,7 +155,8 @@ fn search_last_key(
     mut key: Bytes,
     end: &[u8],
     points: &mut Vec<Bytes>,
-) -> Result<(), rocksdb::Error> {
+    budget: &mut WorkBudget,
+) -> Result<(), PageError> {
     let mask = |bit: usize| 0x80_u8 >> (bit % 8);
     let mut known_bits = 8 * key.iter().zip(end).take_while(|(a, b)| a == b).count().max(KIND_AND_HASH_BYTES);
     let mut failures = 0;
@@ -111,6 +168,7 @@ fn search_last_key(
         let mut target = key.slice(..=bit / 8).to_vec();
         let byte = target.last_mut().expect("the target contains the bit");
         *byte = (*byte | mask(bit)) & !(mask(bit) - 1);
+        budget.charge(0)?;
         iter.seek(&target);
         iter.status()?;
         if let Some(found) = iter.key().filter(|found| *found < end) {
@@ -140,11 +198,13 @@ impl Window {
         start: &[u8],
         end: &[u8],
         rows_max: usize,
-    ) -> Result<Option<Bytes>, rocksdb::Error> {
+        budget: &mut WorkBudget,
+    ) -> Result<Option<Bytes>, PageError> {
         self.bytes.clear();
         self.rows.clear();
         iter.seek(start);
         while let Some((key, record)) = iter.item().filter(|(key, _)| *key < end) {
+            budget.charge(record.len())?;
             let offset = self.bytes.len();
             if self.rows.len() == rows_max || offset >= WINDOW_BYTES {
                 return Ok(Some(Bytes::copy_from_slice(key)));
@@ -154,7 +214,8 @@ impl Window {
             self.rows.push((offset..self.bytes.len(), key.len()));
             iter.next();
         }
-        iter.status().map(|()| None)
+        iter.status()?;
+        Ok(None)
     }
 
     /// Returns the key and the record of each row.
@@ -194,6 +255,12 @@ impl Weighter<Vec<u8>, Vec<Bytes>> for SeekPointBytes {
     }
 }
 
+/// The [`WorkBudget`] on a shard's thread: at most 128 rows, or about a tenth of a millisecond.
+const CACHED_WORK_BYTES: usize = 256 << 10;
+/// The number of bytes that can be copied in the time of one step of an iterator.
+const STEP_WORK_BYTES: usize = 2 << 10;
+/// Number of overwritten or purged rows that one step on a shard's thread may pass.
+const CACHED_SKIPS_MAX: u64 = 64;
 /// Number of rows that a window may have beyond twice the page. Reading them costs less than a search.
 const WINDOW_SPARE_ROWS: usize = 64;
 /// Size at which a window takes no more rows: a few milliseconds of disk time.

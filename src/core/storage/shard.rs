@@ -34,7 +34,7 @@ use quorate_protocol::types::PartitionId;
 use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
 
 use crate::ItemCacheStats;
-use crate::callbacks::ShardCallbacks;
+use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::cf_writer::CfWriter;
 use crate::chunks::{ChunkJob, ChunkQueues};
 use crate::column_family::{CfName, ColumnFamily, family_of};
@@ -45,6 +45,7 @@ use crate::hints::visit_hints;
 use crate::item_cache::ItemCache;
 use crate::job_pool::JobQueue;
 use crate::pin::Pin;
+use crate::range::read_cached_page;
 use crate::read_pool::{ReadJob, ReadTask};
 use crate::rebuild::RebuildError;
 use crate::salvage::bad_sectors::read_at_startup;
@@ -450,6 +451,14 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn read_range(&mut self, id: ReadId, range: KeyRange) {
+        let database = self.database;
+        if !self.is_paused(CfName::Partition(range.partition))
+            && let Some(writer) = self.writer(range.partition)
+            && let Some(page) = read_cached_page(database, &writer.handle, &range)
+            && (self.callbacks.try_complete)(ReadCompletion::Range { id, result: Ok(page) })
+        {
+            return;
+        }
         self.start_read(id, ReadTask::Range(range));
     }
 

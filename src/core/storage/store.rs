@@ -109,7 +109,8 @@ impl Store {
         let chunks = Arc::new(ChunkStore::open(&database, &options, identity)?);
         let spawn_error = |source| OpenError::Thread { path: options.path.clone(), source };
         let pool = JobPool::spawn(&database, read_pool::limits(options.read_threads)).map_err(spawn_error)?;
-        let chunk_threads = ChunkThreads::spawn(&chunks, database.partitions()).map_err(spawn_error)?;
+        let chunk_threads =
+            ChunkThreads::spawn(&chunks, database.partitions(), options.read_threads).map_err(spawn_error)?;
         let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
         let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks), options.write_buffer_bytes)
             .map_err(spawn_error)?;

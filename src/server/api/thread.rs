@@ -30,7 +30,7 @@ use crate::shard::driver::STOP_TIMEOUT;
 /// Maximum time to wait for the HTTP thread to stop: slightly more than its own timeout for draining requests.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(STOP_TIMEOUT.as_secs() + 1);
 /// Maximum number of workers. One thread accepts the connections of all of them.
-const WORKERS_MAX: usize = 8;
+const WORKERS_MAX: usize = 16;
 
 /// A handle to the thread that serves the HTTP, S3 and DynamoDB APIs.
 #[derive(Debug)]

@@ -216,6 +216,7 @@ mod tests {
     fn replica_configs(store: &Store) -> Vec<ReplicaConfig> {
         let (completed, durable, failed) = (|_| (), |_| (), |_: &str| ());
         let callbacks = ShardCallbacks {
+            try_complete: std::sync::Arc::new(|_| false),
             completed: std::sync::Arc::new(completed),
             durable: std::sync::Arc::new(durable),
             failed: std::sync::Arc::new(failed),

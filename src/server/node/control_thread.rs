@@ -392,9 +392,10 @@ impl ControlPlane {
         for (number, thread) in (0_u16..).zip(&mut self.shards) {
             let inbox = self.shared.inboxes.get(usize::from(number)).cloned();
             let inbox = inbox.expect("a node has an inbox per shard");
-            let (completed, durable, failed) = (inbox.clone(), inbox.clone(), inbox);
+            let [completed, cached, durable, failed] = std::array::from_fn(|_| Arc::clone(&inbox));
             let callbacks = ShardCallbacks {
                 completed: Arc::new(move |completion| completed.push_completion(completion)),
+                try_complete: Arc::new(move |completion| cached.try_push_completion(completion)),
                 durable: Arc::new(move |sequence| durable.push(ShardInput::Durable(sequence))),
                 failed: Arc::new(move |reason: &str| failed.push(ShardInput::Failed(reason.to_owned()))),
             };
@@ -502,11 +503,10 @@ fn open_store(
     derived_shards: Option<u16>,
     accept_loss: bool,
 ) -> Result<Store, NodeError> {
-    let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
-    let threads_max = fd_limits.storage_threads();
-    let read_threads = config.storage.read_threads.min(threads_max.into());
-    let compaction_threads =
-        config.storage.compaction_threads.min(threads_max).min(super::disk_space::compactions_max(config));
+    // A reload compares `config` with the file, so it must keep the configured numbers.
+    let storage = fd_limits.cap_threads(config);
+    let StorageConfig { memory, block_cache, item_cache, write_buffers, read_threads, compaction_threads, .. } =
+        storage;
     tracing::info!(
         %memory, %block_cache, %item_cache, %write_buffers, read_threads, compaction_threads, "opening the store"
     );
@@ -521,7 +521,8 @@ fn open_store(
         interval: config.interval,
         read_threads,
         compaction_threads,
-        table_files_max: Some(fd_limits.table_files - fd_limits.held_files()),
+        // The threads for chunk files grow with the read pool, and each has a file open.
+        table_files_max: Some(fd_limits.table_files - fd_limits.held_files() - read_threads),
     };
     bootstrap::check_directory(&options, &config.moved)?;
     let mut store = Store::open(options)?;

@@ -10,6 +10,7 @@
 //! - Two thirds of the rest for SST and blob files, which RocksDB closes and reopens as needed.
 //! - One third of the rest for HTTP connections.
 
+use quorate_config::{ServerConfig, StorageConfig};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::api::thread::worker_count;
@@ -55,9 +56,16 @@ impl FdLimits {
         self.table_files / 4
     }
 
-    /// Returns the most threads that may read, and that may compact. Each keeps files open that RocksDB cannot close.
-    pub(crate) fn storage_threads(self) -> u16 {
-        u16::try_from(self.table_files / 32).unwrap_or(u16::MAX)
+    /// Returns the storage settings with only as many threads as these limits and the disk reserve allow.
+    pub(crate) fn cap_threads(self, config: &ServerConfig) -> StorageConfig {
+        // Each thread keeps files open that RocksDB cannot close.
+        let threads_max = u16::try_from(self.table_files / 32).unwrap_or(u16::MAX);
+        let compactions_max = threads_max.min(super::disk_space::compactions_max(config));
+        StorageConfig {
+            read_threads: config.storage.read_threads.min(threads_max.into()),
+            compaction_threads: config.storage.compaction_threads.min(compactions_max),
+            ..config.storage.clone()
+        }
     }
 
     /// Divides `limit` file descriptors evenly among `nodes` nodes, and returns how many SST files and HTTP connections

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use access_policy::PolicyFetch;
 use control_thread::ControlPlane;
+use quorate_config::ServerConfig;
 use quorate_config::server::SHARDS_MAX;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::DiskOrigin;
@@ -196,6 +197,16 @@ impl Node {
         self.shared.requests.flush();
         result
     }
+}
+
+/// Returns `config` with the numbers of threads that a node would use under this process's open file limit.
+///
+/// # Errors
+/// Returns [`NodeError::FdLimitTooLow`] if the node could not start.
+pub fn with_thread_caps(config: &ServerConfig) -> Result<ServerConfig, NodeError> {
+    let mut capped = config.clone();
+    capped.storage = FdLimits::allocate(1, config.shards.unwrap_or(SHARDS_MAX))?.cap_threads(config);
+    Ok(capped)
 }
 
 fn control_thread(

@@ -173,12 +173,7 @@ impl Inbox {
     /// Queues the result of a storage operation. If it holds records, blocks its thread of the read pool while the
     /// shard has too many to handle, because a small request can read megabytes.
     pub(crate) fn push_completion(&self, completion: ReadCompletion) {
-        let bytes = match &completion {
-            ReadCompletion::Read { result: Ok(Some(record)), .. }
-            | ReadCompletion::File { outcome: FileOutcome::Read(Ok((_, record))), .. } => record.len(),
-            ReadCompletion::Range { result: Ok(page), .. } => page.bytes(),
-            _ => 0,
-        };
+        let bytes = completion_bytes(&completion);
         let mut queue = self.lock();
         if bytes > 0 && queue.read_bytes > self.bytes_max {
             let paused = queue.reads_paused_at.get_or_insert_with(std::time::Instant::now).elapsed();
@@ -190,6 +185,18 @@ impl Inbox {
         queue.read_bytes += bytes;
         queue.inputs.push(ShardInput::Completed(completion));
         self.notify_once(queue);
+    }
+
+    /// Like [`Self::push_completion`], but drops the result and returns `false` instead of blocking.
+    pub(crate) fn try_push_completion(&self, completion: ReadCompletion) -> bool {
+        let mut queue = self.lock();
+        if queue.read_bytes > self.bytes_max {
+            return false;
+        }
+        queue.read_bytes += completion_bytes(&completion);
+        queue.inputs.push(ShardInput::Completed(completion));
+        self.notify_once(queue);
+        true
     }
 
     /// Queues an input without waking the shard, so that more can join its turn. The producer of the first input gets a
@@ -244,6 +251,15 @@ impl Inbox {
 impl Wake for Inbox {
     fn wake(self: Arc<Self>) {
         self.notify_once(self.lock());
+    }
+}
+
+fn completion_bytes(completion: &ReadCompletion) -> usize {
+    match completion {
+        ReadCompletion::Read { result: Ok(Some(record)), .. }
+        | ReadCompletion::File { outcome: FileOutcome::Read(Ok((_, record))), .. } => record.len(),
+        ReadCompletion::Range { result: Ok(page), .. } => page.bytes(),
+        _ => 0,
     }
 }
 

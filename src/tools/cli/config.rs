@@ -74,7 +74,7 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
             let identity = if tls { Some(describe_identity(&loaded.config)?) } else { None };
             let mut report = summary(&loaded, identity.as_deref());
             if show {
-                for (field, value) in loaded.config.effective() {
+                for (field, value) in quorate_server::node::with_thread_caps(&loaded.config)?.effective() {
                     writeln!(report, "{field} = {value}")?;
                 }
                 for line in plan.to_string().lines() {

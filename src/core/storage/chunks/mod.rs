@@ -40,6 +40,8 @@ const READS: PoolLimits = PoolLimits { name: "chunk-read", threads: 4, jobs_max:
 const WRITES: PoolLimits = PoolLimits { name: "chunk-write", threads: 8, jobs_max: 16_384 };
 /// A removal is never rejected. Each queued one stands for a file, and the shards pace scrubs and transfers.
 const BACKGROUND: PoolLimits = PoolLimits { name: "chunk-task", threads: 2, jobs_max: usize::MAX };
+/// `READS` and `WRITES` get their threads once for each this many threads of the read pool, which follow the machine.
+const READ_THREADS_PER_STEP: usize = 16;
 /// The interval between two checks that the directory is still there.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -105,13 +107,22 @@ pub(crate) struct ChunkThreads {
 }
 
 impl ChunkThreads {
-    pub(crate) fn spawn(store: &Arc<ChunkStore>, partitions: Vec<PartitionId>) -> io::Result<Self> {
+    pub(crate) fn spawn(
+        store: &Arc<ChunkStore>,
+        partitions: Vec<PartitionId>,
+        read_threads: usize,
+    ) -> io::Result<Self> {
+        // A network disk reaches its throughput only with many requests in flight.
+        let scaled = |limits: PoolLimits| {
+            let threads = limits.threads * (read_threads / READ_THREADS_PER_STEP).max(1);
+            PoolLimits { threads, ..limits }
+        };
         let (stop, stopped) = mpsc::channel();
         let watched = Arc::clone(store);
         let run = move || watch(&watched, &partitions, &stopped);
         Ok(Self {
-            reads: JobPool::spawn(store, READS)?,
-            writes: JobPool::spawn(store, WRITES)?,
+            reads: JobPool::spawn(store, scaled(READS))?,
+            writes: JobPool::spawn(store, scaled(WRITES))?,
             background: JobPool::spawn(store, BACKGROUND)?,
             watcher: Some((stop, thread::Builder::new().name("chunk-watch".to_owned()).spawn(run)?)),
         })

@@ -41,10 +41,11 @@ enum Event {
 /// Returns callbacks that send every event to one channel, and the channel's receiver.
 fn callbacks() -> (ShardCallbacks, Receiver<Event>) {
     let (tx, rx) = mpsc::channel();
-    let (completed, durable, failed) = (tx.clone(), tx.clone(), tx);
+    let [completed, cached, durable, failed] = std::array::from_fn(|_| tx.clone());
     // Ignore send errors, because a test may drop the receiver early.
     let callbacks = ShardCallbacks {
         completed: Arc::new(move |completion| drop(completed.send(Event::Completed(completion)))),
+        try_complete: Arc::new(move |completion| cached.send(Event::Completed(completion)).is_ok()),
         durable: Arc::new(move |sequence| drop(durable.send(Event::Durable(sequence)))),
         failed: Arc::new(move |message| drop(failed.send(Event::Failed(message.to_owned())))),
     };

@@ -70,6 +70,40 @@ fn neighbor_keys() -> Vec<Mutation> {
     vec![other("key", HASH - 1), other("key", HASH + 1), other("key\0", HASH), other("ke", HASH), other("kez", HASH)]
 }
 
+/// The callback refuses every page, so the read pool must deliver each one, and both results can be compared.
+#[test]
+fn only_short_ranges_in_memory_are_read_on_the_shard_thread() {
+    for (reverse, value_bytes) in [(false, 500), (true, 500), (false, 5_000)] {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = open(temp_dir.path(), Durability::Os);
+        let (mut callbacks, events) = callbacks();
+        let (offer, offered) = mpsc::channel();
+        callbacks.try_complete = Arc::new(move |completion| {
+            offer.send(completion).unwrap();
+            false
+        });
+        let shard_handle = store.shard_handle(callbacks);
+        let mut storage = shard_handle.storage();
+        let value = "v".repeat(value_bytes);
+        let sorts = (0..300).map(|number| format!("{number:05}"));
+        storage.commit(&batch(sorts.map(|sort| put(0, &key(&sort), &record(&sort, Some(&value)))).collect())).unwrap();
+        let mut is_inline = |limit| {
+            let page = read(&mut storage, &events, &KeyRange { reverse, limit, ..full_range() });
+            assert_eq!(page.len(), limit);
+            let expected = ReadCompletion::Range { id: ReadId::new(3), result: Ok(page) };
+            offered.try_recv().inspect(|inline| assert_eq!(*inline, expected)).is_ok()
+        };
+        // A reverse range first has to find its seek points.
+        is_inline(10);
+        assert!(is_inline(10), "in the memtable");
+        flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+        assert!(!is_inline(1), "on the disk");
+        assert!(!is_inline(30), "partly on the disk");
+        assert!(is_inline(30), "in the block cache");
+        assert!(!is_inline(200) && !is_inline(200), "too long");
+    }
+}
+
 /// A prefix iterator that moves backward silently misses the memtable's rows.
 #[test]
 fn reverse_range_equals_the_reversed_forward_range() {

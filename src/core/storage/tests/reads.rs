@@ -367,7 +367,11 @@ fn full_read_queue_fails_reads_without_blocking() {
         }
         forward(completion);
     };
-    let shard_handle = store.shard_handle(ShardCallbacks { completed: Arc::new(completed), ..callbacks });
+    let shard_handle = store.shard_handle(ShardCallbacks {
+        try_complete: Arc::new(|_| false),
+        completed: Arc::new(completed),
+        ..callbacks
+    });
     let mut storage = shard_handle.storage();
     let range = ScanRange::new(Bytes::new(), None, 1);
     storage.scan(ReadId::new(0), ZERO, range.clone());
