@@ -88,7 +88,7 @@ sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 
 
 soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed or manifests
 
-bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, etcd, sites, moves or scale
+bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, cassandra, etcd, sites, moves or scale
 
 soak-% bench-%:
 	@echo 'there is no suite "$*"; `make help` lists them' >&2
@@ -270,6 +270,9 @@ bench-load: $(BUILD_SERVER)
 
 bench-ycsb: deps-plots $(BUILD_SERVER)
 	@exec /usr/bin/python3 -B tests/bench/ycsb.py "$(SERVER)" src/docs
+
+bench-cassandra: deps-cassandra $(BUILD_SERVER)
+	@exec python3 -B tests/bench/cassandra/main.py "$(SERVER)" "$$(.ci/deps cassandra-path)" $(ARGS)
 
 bench-sites: deps-sites $(BUILD_SERVER)
 	@exec python3 -B tests/bench/sites/main.py "$(SERVER)" $(ARGS)

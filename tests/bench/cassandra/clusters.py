@@ -1,0 +1,227 @@
+"""Three local nodes of Quorate or of Cassandra, with three replicas and mutual TLS between the nodes."""
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import socket
+import subprocess
+import time
+from pathlib import Path
+
+# Each node has a loopback address of its own, because all nodes of Cassandra must use the same ports.
+HOSTS = ("127.0.5.1", "127.0.5.2", "127.0.5.3")
+START_SECONDS_MAX = 600
+
+QUORATE_CONFIG = """
+name = "n{node}"
+data_dir = "n{node}"
+listen = "{host}:7400"
+durability = "{durability}"
+tls = {{ certificate = "certs/n{node}.crt", key = "certs/n{node}.key", ca = "certs/ca.crt" }}
+http = {{ listen = "{host}:7480" }}
+dynamodb = {{ listen = "{host}:7491", tls = "off" }}
+storage = {{ memory = "4 GiB", disk_reserve = "1 GiB" }}
+shards = {shards}
+"""
+LOGBACK_CONFIG = """<configuration>
+  <appender name="console" class="ch.qos.logback.core.ConsoleAppender">
+    <encoder><pattern>%date %level %message%n</pattern></encoder>
+  </appender>
+  <root level="WARN"><appender-ref ref="console"/></root>
+</configuration>"""
+# The packages of the JDK whose private members Cassandra accesses.
+OPEN_PACKAGES = [
+    *(f"java.{name}" for name in ("io", "nio", "net", "math", "lang", "lang.ref", "lang.reflect")),
+    *(f"java.util{name}" for name in ("", ".concurrent", ".concurrent.atomic")),
+    *(f"jdk.internal.{name}" for name in ("misc", "ref", "util")),
+    "sun.nio.ch",
+]
+
+
+def cpu_seconds(task):
+    """Returns the CPU time of the process or thread with this directory in /proc."""
+    fields = (task / "stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+class Cluster:
+    """The processes of one store. A subclass provides `create`, `command` and `is_ready`."""
+
+    def __init__(self, directory, waits_for_fsync):
+        directory.mkdir()
+        self.directory = directory
+        self.waits_for_fsync = waits_for_fsync
+        self.processes = {}
+
+    def close(self):
+        for node in list(self.processes):
+            self.kill(node)
+
+    def kill(self, node):
+        process = self.processes.pop(node)
+        process.kill()
+        process.wait()
+
+    def start(self, node):
+        with open(self.directory / f"n{node}.log", "a") as log:
+            self.processes[node] = subprocess.Popen(self.command(node), cwd=self.directory, stdout=log, stderr=log)
+
+    def wait_until_ready(self):
+        deadline = time.monotonic() + START_SECONDS_MAX
+        for node, process in self.processes.items():
+            while process.poll() is None and time.monotonic() < deadline:
+                with contextlib.suppress(OSError):
+                    if self.is_ready(HOSTS[node]):
+                        break
+                time.sleep(0.1)
+            else:
+                log = (self.directory / f"n{node}.log").read_text()
+                raise RuntimeError(f"node {node} of {type(self).__name__} did not start:\n{log[-4000:]}")
+
+    def run(self, *command):
+        result = subprocess.run(command, cwd=self.directory, capture_output=True, text=True)
+        if result.returncode != 0:
+            raise RuntimeError(f"{' '.join(command)} failed: {result.stdout}{result.stderr}")
+        return result.stdout
+
+    def proc_directories(self):
+        return [Path(f"/proc/{process.pid}") for process in self.processes.values()]
+
+    def proc_sum(self, file, field):
+        texts = [(directory / file).read_text() for directory in self.proc_directories()]
+        return sum(int(re.search(rf"(?m)^{field}:\s+(\d+)", text)[1]) for text in texts)
+
+    def compiler_threads(self):
+        threads = []
+        for directory in self.proc_directories():
+            for task in (directory / "task").iterdir():
+                # Other threads come and go.
+                with contextlib.suppress(OSError):
+                    if "Compiler" in (task / "comm").read_text():
+                        threads.append(task)
+        return threads
+
+    def counters(self):
+        """Returns the CPU seconds without those of the JIT compiler, the latter, and the bytes written to the disk."""
+        jit = sum(map(cpu_seconds, self.compiler_threads()))
+        cpu = sum(map(cpu_seconds, self.proc_directories())) - jit
+        return {"cpu": cpu, "jit": jit, "written": self.proc_sum("io", "write_bytes")}
+
+    def memory_mib_per_node(self):
+        return self.proc_sum("status", "RssAnon") / 1024 / len(self.processes)
+
+    def disk_mib_per_node(self):
+        blocks = 0
+        for file in self.directory.glob("n?/**/*"):
+            with contextlib.suppress(FileNotFoundError):
+                blocks += file.stat().st_blocks
+        return blocks / 2048 / len(HOSTS)
+
+
+class Quorate(Cluster):
+    def create(self, program):
+        """Starts the cluster, and returns the credentials of a client as environment variables."""
+        self.program = program
+        self.run(program, "cert", "ca")
+        self.run(program, "cert", "admin", "admin")
+        durability = "sync" if self.waits_for_fsync else "interval"
+        shards = min(max(len(os.sched_getaffinity(0)) // (2 * len(HOSTS)), 1), 8)
+        for node, host in enumerate(HOSTS):
+            self.run(program, "cert", "node", f"n{node}")
+            config = QUORATE_CONFIG.format(node=node, host=host, durability=durability, shards=shards)
+            (self.directory / f"n{node}.toml").write_text(config)
+            self.start(node)
+        members = [f"n{node}={host}:7400" for node, host in enumerate(HOSTS)]
+        self.run(program, "cluster", "create", *members, "--wait=120s")
+        self.wait_until_ready()
+        files = 'certificate = "certs/admin.crt"\nkey = "certs/admin.key"\nca = "certs/ca.crt"\n'
+        (self.directory / "admin.toml").write_text(f'nodes = ["{HOSTS[0]}:7400"]\n{files}')
+        access = [program, "--profile=admin.toml", "access"]
+        self.run(*access, "grant", "ycsb", "admin", "table:*", "dynamodb:*")
+        token = json.loads(self.run(*access, "token", "add", "ycsb", "--json"))
+        key = json.loads(self.run(*access, "key", "add", "ycsb", "--json"))
+        return {
+            "QUORATE_TOKEN": token["token"],
+            "AWS_ACCESS_KEY_ID": key["access_key"],
+            "AWS_SECRET_ACCESS_KEY": key["secret_key"],
+        }
+
+    def command(self, node):
+        return [self.program, "server", f"--config=n{node}.toml"]
+
+    def is_ready(self, host):
+        with contextlib.closing(http.client.HTTPConnection(host, 7480, timeout=10)) as connection:
+            connection.request("GET", "/readyz")
+            return connection.getresponse().status == 200
+
+
+class Cassandra(Cluster):
+    def create(self, jars):
+        self.jars = jars
+        key = ["-keyalg", "EC", "-dname", "CN=cassandra", "-keystore", "node.p12", "-storepass", "benchmark"]
+        self.run("keytool", "-genkeypair", *key)
+        (self.directory / "logback.xml").write_text(LOGBACK_CONFIG)
+        for node in range(len(HOSTS)):
+            # JSON is valid YAML.
+            (self.directory / f"n{node}.yaml").write_text(json.dumps(self.config(node)))
+            self.start(node)
+        self.wait_until_ready()
+        # Only root may shorten the warm-up like this. Its end is measured in any case.
+        with contextlib.suppress(PermissionError):
+            for thread in self.compiler_threads():
+                os.setpriority(os.PRIO_PROCESS, int(thread.name), -20)
+
+    def config(self, node):
+        encryption = {"internode_encryption": "all", "require_client_auth": True, "store_type": "PKCS12"}
+        for store in ("keystore", "truststore"):
+            encryption |= {store: "node.p12", f"{store}_password": "benchmark"}
+        periodic = {"commitlog_sync": "periodic", "commitlog_sync_period": "10s"}
+        seeds = [{"seeds": ",".join(HOSTS)}]
+        return {
+            "listen_address": HOSTS[node],
+            "rpc_address": HOSTS[node],
+            "seed_provider": [{"class_name": "org.apache.cassandra.locator.SimpleSeedProvider", "parameters": seeds}],
+            "endpoint_snitch": "SimpleSnitch",
+            "partitioner": "Murmur3Partitioner",
+            "num_tokens": 1,
+            "initial_token": str(2**64 * node // len(HOSTS) - 2**63 + 1),
+            "server_encryption_options": encryption,
+            "internode_compression": "none",
+            "write_request_timeout": "10s",
+            **({"commitlog_sync": "batch"} if self.waits_for_fsync else periodic),
+            # The faster implementations of Cassandra 5, which are off by default for the sake of upgrades.
+            "storage_compatibility_mode": "NONE",
+            "commitlog_disk_access_mode": "auto",
+            "memtable": {"configurations": {"default": {"class_name": "TrieMemtable"}}},
+            "memtable_allocation_type": "offheap_objects",
+            "sstable": {"selected_format": "bti"},
+            "paxos_variant": "v2",
+        }
+
+    def command(self, node):
+        properties = {
+            "cassandra-foreground": "yes",
+            "cassandra.config": (self.directory / f"n{node}.yaml").as_uri(),
+            "cassandra.storagedir": self.directory / f"n{node}",
+            "cassandra.ring_delay_ms": 5000,
+            "io.netty.tryReflectionSetAccessible": "true",
+            "java.net.preferIPv4Stack": "true",
+            "logback.configurationFile": "logback.xml",
+        }
+        return [
+            "java",
+            # This collector takes the least CPU time, which is the main figure.
+            *("-XX:+UseParallelGC", "-Xms3g", "-Xmx3g", "-XX:-RestrictContended"),
+            # A compiler thread that exits would take its share of the CPU time with it.
+            "-XX:-UseDynamicNumberOfCompilerThreads",
+            f"-javaagent:{next(self.jars.glob('jamm-*'))}",
+            *(f"--add-opens=java.base/{name}=ALL-UNNAMED" for name in OPEN_PACKAGES),
+            *(f"-D{name}={value}" for name, value in properties.items()),
+            *("-cp", f"{self.jars}/*", "org.apache.cassandra.service.CassandraDaemon"),
+        ]
+
+    def is_ready(self, host):
+        socket.create_connection((host, 9042), timeout=10).close()
+        return True
