@@ -266,7 +266,7 @@ async fn create_work(store: SimItemStore, work: Arc<Work>) {
         objects.create_bucket(bucket).await.expect("there are no faults yet");
     }
     for bucket in &work.buckets[..2] {
-        let content = stream::iter([Ok(Bytes::from(store.random_id().to_be_bytes()[..8].repeat(625)))]);
+        let content = stream::iter([Ok(Bytes::from(store.random_id().to_be_bytes()[..8].repeat(OBJECT_BYTES / 8)))]);
         let etag = || Ok(String::new());
         let put = objects.put((bucket, &name), &ObjectCondition::None, ObjectLabels::default(), content, etag);
         put.await.expect("there are no faults yet");
