@@ -14,12 +14,13 @@
 //! or a section that it does not know, so a node never rewrites an envelope without a part that a newer node stored.
 //! Steps and receipts need format level 3.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::types::WallTime;
 
-use crate::value::stored::{Reader, write_image, write_integer};
+use crate::value::stored::{JsonImage, Reader, write_image, write_integer};
 use crate::value::{Item, item_size};
 use crate::{Error, ErrorKind, Receipts};
 
@@ -210,12 +211,43 @@ impl Envelope {
             SECTION_EVENT_WITH_STEPS => Some(Pending::Event(Event::read_with_steps(reader)?)),
             _ => return None,
         };
-        let receipts = match other_sections & SECTION_RECEIPTS {
-            0 => Receipts::default(),
-            _ => Receipts::read(reader).filter(|receipts| *receipts != Receipts::default())?,
-        };
+        let receipts = read_receipts(reader, other_sections)?;
         reader.is_at_end().then_some(Self { definition_version, content, pending, receipts })
     }
+
+    /// Returns the definition version and the image of a valid envelope that has an image and no pending work.
+    pub(crate) fn decode_to_json(bytes: &Bytes, key_names: &BTreeSet<String>) -> Option<(u64, JsonImage)> {
+        let reader = &mut Reader::new(bytes);
+        let format = reader.byte()?;
+        let definition_version = reader.integer()?;
+        let sections = reader.byte()?;
+        if format != FORMAT || sections & !(SECTION_ENTRIES | SECTION_RECEIPTS) != SECTION_IMAGE {
+            return None;
+        }
+        let image = reader.json_image(key_names)?;
+        read_entries(reader, sections)?;
+        read_receipts(reader, sections)?;
+        reader.is_at_end().then_some((definition_version, image))
+    }
+}
+
+fn read_receipts(reader: &mut Reader<'_>, sections: u8) -> Option<Receipts> {
+    match sections & SECTION_RECEIPTS {
+        0 => Some(Receipts::default()),
+        _ => Receipts::read(reader).filter(|receipts| *receipts != Receipts::default()),
+    }
+}
+
+fn read_entries(reader: &mut Reader<'_>, sections: u8) -> Option<Vec<EntryName>> {
+    let mut entries = Vec::new();
+    if sections & SECTION_ENTRIES != 0 {
+        let has_image = sections & SECTION_IMAGE != 0;
+        for _ in 0..reader.integer().filter(|count| has_image && (1..=ENTRIES_MAX).contains(count))? {
+            let index = u128::from_be_bytes(reader.array()?);
+            entries.push(EntryName { index, nonce: u64::from_be_bytes(reader.array()?) });
+        }
+    }
+    Some(entries)
 }
 
 impl Content {
@@ -239,13 +271,7 @@ impl Content {
     fn read(reader: &mut Reader<'_>) -> Option<(Self, u8)> {
         let sections = reader.byte()?;
         let image = if sections & SECTION_IMAGE == 0 { None } else { Some(Arc::new(reader.image()?)) };
-        let mut entries = Vec::new();
-        if sections & SECTION_ENTRIES != 0 {
-            for _ in 0..reader.integer().filter(|count| image.is_some() && (1..=ENTRIES_MAX).contains(count))? {
-                let index = u128::from_be_bytes(reader.array()?);
-                entries.push(EntryName { index, nonce: u64::from_be_bytes(reader.array()?) });
-            }
-        }
+        let entries = read_entries(reader, sections)?;
         Some((Self { image, entries }, sections & !(SECTION_IMAGE | SECTION_ENTRIES)))
     }
 

@@ -29,6 +29,11 @@ pub(crate) trait Request: DeserializeOwned + Send {
         decode_request(body)
     }
 
+    /// Encodes the body of a response.
+    fn encode(response: &Self::Response) -> Vec<u8> {
+        serde_json::to_vec(response).expect("a response has only strings as keys")
+    }
+
     /// Returns every table that the request names. All are authorized before it runs.
     fn tables(&self) -> impl Iterator<Item = &TableName>;
 
@@ -196,7 +201,6 @@ impl<S: Store> Session<'_, S> {
             self.requester.authorize(table, R::LEVEL)?;
             self.database.check_arn(table)?;
         }
-        let response = request.run(self).await?;
-        Ok(serde_json::to_vec(&response).expect("a response has only strings as keys"))
+        Ok(R::encode(&request.run(self).await?))
     }
 }

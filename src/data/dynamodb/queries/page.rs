@@ -12,17 +12,16 @@ use quorate_protocol::register::Revision;
 use quorate_protocol::types::{Address, Instant, WallTime};
 use quorate_protocol::wire::GetReply;
 use serde::Serialize;
-use serde_json::value::{RawValue, to_raw_value};
 
 use super::rows::{PageRows, Row, Scope};
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
-use crate::envelope::{Intent, Pending};
+use crate::envelope::{Envelope, Intent, Pending};
 use crate::error::Violations;
 use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BYTES_MAX};
 use crate::items::StoredItem;
 use crate::key::{EncodedKey, KeyAttribute, KeySchema};
 use crate::tables::{LeasedTable, TableName};
-use crate::value::stored::write_attributes;
+use crate::value::stored::{JsonImage, write_attributes};
 use crate::value::{Item, item_size, json_size};
 use crate::{Error, Requester, Store};
 
@@ -34,6 +33,8 @@ const FILTER_PAUSE: Duration = Duration::from_millis(1);
 const SLOW_PAGE_TIME: Duration = Duration::from_secs(8);
 /// The number of live items that shows a page to be slow for another reason than tombstones.
 const SLOW_PAGE_ITEMS: usize = 1_000;
+/// The largest stored item whose JSON is charged only after it is written. That can be 60 times as large.
+const DIRECT_BYTES_MAX: usize = 16 * 1024;
 
 /// The contents of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,14 +69,27 @@ pub(super) struct PageParameters {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Page {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    items: Option<Vec<Box<RawValue>>>,
+    /// The JSON of each item, which [`Self::to_json`] adds.
+    #[serde(skip)]
+    items: Option<Vec<Vec<u8>>>,
     count: usize,
     scanned_count: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) last_evaluated_key: Option<Item>,
     #[serde(skip_serializing_if = "Option::is_none")]
     consumed_capacity: Option<ConsumedCapacity>,
+}
+
+impl Page {
+    /// Returns the body of the response. A `RawValue` for each item would parse it again.
+    pub(super) fn to_json(&self) -> Vec<u8> {
+        let rest = serde_json::to_vec(self).expect("a page has only strings as keys");
+        let Some(items) = &self.items else { return rest };
+        let mut parts: Vec<&[u8]> = vec![br#"{"Items":["#];
+        parts.extend(items.iter().flat_map(|item| [b",", item.as_slice()]).skip(1));
+        parts.extend([b"],", &rest[1..]]);
+        parts.concat()
+    }
 }
 
 /// An item as a page shows it.
@@ -163,13 +177,48 @@ impl PageBuilder {
         requester: &dyn Requester,
     ) -> Result<bool, Error> {
         let stored = Snapshot::from_reply::<S>(reply).map_err(|error| Error::from_store::<S>(&error))?;
-        if !self.rows.has_revision(address, stored.revision) {
-            match self.resolve(table, address, table.decode(address, &stored)?).await? {
-                Some(item) => self.add(address.clone(), &item, 0, requester)?,
-                None => self.rows.remove(address),
+        if self.rows.has_revision(address, stored.revision) {
+            return Ok(self.rows.is_full());
+        }
+        if let Some(JsonImage { json, key, bytes }) = self.convert_directly(&stored) {
+            self.end_if_slow(&table.store);
+            if let Some(quota) = requester.response_quota() {
+                quota.reserve(self.rows.json_bytes() + json.len())?;
             }
+            let address = address.clone();
+            let revision = Some(stored.revision);
+            self.rows.insert(Row {
+                address,
+                revision,
+                key,
+                bytes,
+                index_bytes: 0,
+                passes_filter: true,
+                json: Some(json),
+            });
+        } else if let Some(item) = self.resolve(table, address, table.decode(address, &stored)?).await? {
+            self.add(address.clone(), &item, 0, requester)?;
+        } else {
+            self.rows.remove(address);
         }
         Ok(self.rows.is_full())
+    }
+
+    /// Converts an item that the page returns as it is stored. Returns `None` if the item must be decoded.
+    fn convert_directly(&mut self, stored: &Snapshot) -> Option<JsonImage> {
+        if self.filter.is_some() || self.projection.is_some() || self.select == Some(Select::Count) {
+            return None;
+        }
+        let value = stored.value.as_ref().filter(|value| value.len() <= DIRECT_BYTES_MAX)?;
+        let (definition_version, image) = Envelope::decode_to_json(value, &self.key_names)?;
+        self.definition_version = self.definition_version.max(definition_version);
+        Some(image)
+    }
+
+    fn end_if_slow(&mut self, store: &impl Store) {
+        if self.rows.as_slice().len() >= SLOW_PAGE_ITEMS && self.slow_at.is_some_and(|at| store.instant() >= at) {
+            self.rows.end_here();
+        }
     }
 
     /// Returns the image that the page shows for `item`, if it exists.
@@ -183,9 +232,7 @@ impl PageBuilder {
             self.work = 0;
             table.store.sleep(FILTER_PAUSE).await;
         }
-        if self.rows.as_slice().len() >= SLOW_PAGE_ITEMS && self.slow_at.is_some_and(|at| table.store.instant() >= at) {
-            self.rows.end_here();
-        }
+        self.end_if_slow(&table.store);
         let has_intent = matches!(item.envelope.pending, Some(Pending::Intent(Intent { change: Some(_), .. })));
         let revision = (!has_intent).then_some(item.revision);
         let envelope = table.visible_with(address, item, &mut self.rows.outcomes).await?;
@@ -210,7 +257,7 @@ impl PageBuilder {
             if let Some(quota) = requester.response_quota() {
                 quota.reserve(self.rows.json_bytes() + json_size(returned))?;
             }
-            json = Some(to_raw_value(returned).expect("an item has strings as keys"));
+            json = Some(serde_json::to_vec(returned).expect("an item has strings as keys"));
         }
         let mut key = Vec::new();
         write_attributes(image, &self.key_names, &mut key);

@@ -47,6 +47,10 @@ impl Request for Query {
 
     const LEVEL: AccessLevel = AccessLevel::Read;
 
+    fn encode(page: &Page) -> Vec<u8> {
+        page.to_json()
+    }
+
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         std::iter::once(&self.table_name)
     }

@@ -23,7 +23,6 @@ use quorate_protocol::register::Revision;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Hlc, TableName, WallTime};
 use quorate_protocol::wire::GetReply;
-use serde_json::value::RawValue;
 
 use super::page::PAGE_BYTES;
 use super::range::{KeyRange, Position, read_range};
@@ -102,12 +101,12 @@ pub(super) struct Row {
     pub(super) index_bytes: usize,
     pub(super) passes_filter: bool,
     /// The result is kept as JSON, because a decoded item can take a hundred times its size.
-    pub(super) json: Option<Box<RawValue>>,
+    pub(super) json: Option<Vec<u8>>,
 }
 
 impl Row {
-    fn json(&self) -> &str {
-        self.json.as_deref().map_or("", RawValue::get)
+    fn json(&self) -> &[u8] {
+        self.json.as_deref().unwrap_or_default()
     }
 }
 

@@ -52,6 +52,10 @@ impl Request for Scan {
 
     const LEVEL: AccessLevel = AccessLevel::Read;
 
+    fn encode(page: &Page) -> Vec<u8> {
+        page.to_json()
+    }
+
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         std::iter::once(&self.table_name)
     }

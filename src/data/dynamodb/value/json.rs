@@ -73,10 +73,24 @@ fn value_json_size(value: &Value) -> usize {
         }
 }
 
-fn text_json_size(text: &str) -> usize {
+/// Appends a JSON string. Most need no escapes, which `serde_json` would look for one byte at a time.
+pub(super) fn write_json_text(text: &str, output: &mut Vec<u8>) {
+    if needs_escapes(text) {
+        return serde_json::to_writer(output, text).expect("a vector takes any string");
+    }
+    output.push(b'"');
+    output.extend_from_slice(text.as_bytes());
+    output.push(b'"');
+}
+
+fn needs_escapes(text: &str) -> bool {
     // Without an early exit, the compiler checks many bytes per instruction.
     let is_escaped = |byte: u8| u8::from(byte < b' ') | u8::from(byte == b'"') | u8::from(byte == b'\\');
-    if text.bytes().fold(0, |found, byte| found | is_escaped(byte)) == 0 {
+    text.bytes().fold(0, |found, byte| found | is_escaped(byte)) != 0
+}
+
+fn text_json_size(text: &str) -> usize {
+    if !needs_escapes(text) {
         return QUOTED_BYTES + text.len();
     }
     // A control character can take the form `\u0000`.

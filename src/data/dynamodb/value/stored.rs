@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::json::write_json_text;
 use super::{DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, NAME_BYTES_MAX, Number, Value};
 
 const TYPE_BITS: u32 = 4;
@@ -100,6 +101,16 @@ fn write_value(value: &Value, output: &mut Vec<u8>) {
     }
 }
 
+/// An image in the form in which a page returns it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct JsonImage {
+    pub(crate) json: Vec<u8>,
+    /// The result of [`write_attributes`] for the names of the key.
+    pub(crate) key: Vec<u8>,
+    /// The size by AWS's formula.
+    pub(crate) bytes: usize,
+}
+
 /// A decoder of untrusted bytes. Its methods return `None` if the bytes are invalid or exceed a limit of an item.
 pub(crate) struct Reader<'a> {
     /// The whole input, which binary values share.
@@ -154,6 +165,41 @@ impl<'a> Reader<'a> {
         self.entries(count, DEPTH_MAX)
     }
 
+    /// Like [`Self::image`], but converts the image without building an [`Item`]. Fails if it lacks a key attribute.
+    pub(crate) fn json_image(&mut self, key_names: &BTreeSet<String>) -> Option<JsonImage> {
+        self.size_left = ITEM_BYTES_MAX;
+        let mut json = Vec::with_capacity(self.rest.len() + self.rest.len() / 4);
+        let mut key = Vec::with_capacity(64);
+        write_integer(key_names.len() as u64, &mut key);
+        let mut key_names = key_names.iter().peekable();
+        let mut previous = None;
+        json.push(b'{');
+        for index in 0..self.length()? {
+            let entry = self.rest;
+            let name = self.name(&mut previous)?;
+            json.extend((index > 0).then_some(b','));
+            write_json_text(name, &mut json);
+            json.push(b':');
+            self.json_value(&mut json)?;
+            if key_names.next_if(|key_name| *key_name == name).is_some() {
+                key.extend_from_slice(entry.get(..entry.len() - self.rest.len())?);
+            }
+        }
+        json.push(b'}');
+        key_names.peek().is_none().then(|| JsonImage { json, key, bytes: ITEM_BYTES_MAX - self.size_left })
+    }
+
+    fn json_value(&mut self, json: &mut Vec<u8>) -> Option<()> {
+        if u64::from(*self.rest.first()?) % (1 << TYPE_BITS) != STRING {
+            return serde_json::to_writer(json, &self.value(DEPTH_MAX)?).ok();
+        }
+        let length = usize::try_from(self.integer()? >> TYPE_BITS).ok()?;
+        json.extend_from_slice(br#"{"S":"#);
+        write_json_text(self.text(length)?, json);
+        json.push(b'}');
+        self.charge(length)
+    }
+
     fn length(&mut self) -> Option<usize> {
         self.integer()?.try_into().ok()
     }
@@ -171,15 +217,21 @@ impl<'a> Reader<'a> {
         str::from_utf8(self.rest.split_off(..length)?).ok()
     }
 
+    /// Reads the name of an entry, which must follow `previous` and replaces it.
+    fn name(&mut self, previous: &mut Option<&'a str>) -> Option<&'a str> {
+        let name = self.length().and_then(|length| self.text(length))?;
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || previous.replace(name) >= Some(name) {
+            return None;
+        }
+        self.charge(name.len())?;
+        Some(name)
+    }
+
     fn entries(&mut self, count: usize, levels_left: usize) -> Option<Item> {
         let mut map = Item::new();
         let mut previous = None;
         for _ in 0..count {
-            let name = self.length().and_then(|length| self.text(length))?;
-            if !(1..=NAME_BYTES_MAX).contains(&name.len()) || previous.replace(name) >= Some(name) {
-                return None;
-            }
-            self.charge(name.len())?;
+            let name = self.name(&mut previous)?;
             map.insert(name.to_owned(), self.value(levels_left)?);
         }
         Some(map)

@@ -155,6 +155,26 @@ proptest! {
         }
     }
 
+    #[test]
+    fn direct_json_agrees_with_the_decoder_after_any_change(value in values(), place: prop::sample::Index, byte: u8) {
+        let mut image = every_type();
+        image.insert("\"\n".to_owned(), value);
+        let names = ["n", "s"].map(str::to_owned).into();
+        let intact = Envelope::of_image(7, image).encode();
+        let mut changed = intact.to_vec();
+        *place.get_mut(&mut changed) = byte;
+        for bytes in [intact, changed.into()] {
+            let expected = Envelope::decode(&bytes).ok().and_then(|envelope| {
+                let image = envelope.content.image.filter(|it| it.contains_key("n") && it.contains_key("s"))?;
+                let mut key = Vec::new();
+                stored::write_attributes(&image, &names, &mut key);
+                let json = serde_json::to_vec(&*image).unwrap();
+                Some((envelope.definition_version, stored::JsonImage { json, key, bytes: item_size(&image) }))
+            });
+            prop_assert_eq!(Envelope::decode_to_json(&bytes, &names), expected);
+        }
+    }
+
     /// The decoder counts the size as it reads, and must agree with [`item_size`] to the byte.
     #[test]
     fn envelope_decoder_accepts_an_item_up_to_the_size_limit(value in values(), excess in 0..2_usize) {
