@@ -82,6 +82,7 @@ impl Flusher {
         let (tasks, task_rx) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
+            let mut sequence = 0;
             let jitter = RandomState::new();
             let mut monitor = CorruptionMonitor::default();
             let mut database_stats = StorageStats::default();
@@ -103,7 +104,8 @@ impl Flusher {
                     // The database reports a failure to the shards.
                     drop(database.sync_watermark());
                 }
-                flush_round(&database, round, write_buffer_bytes);
+                let previous = std::mem::replace(&mut sequence, database.db().latest_sequence_number());
+                flush_round(&database, round, (sequence != previous).then_some(write_buffer_bytes));
                 monitor.tick(&database, round);
                 if round % (ROUNDS_PER_SAMPLE * sampling_factor(database.families().len())) == 1 {
                     database_stats = sample(&database);
@@ -152,8 +154,9 @@ fn sampling_factor(families: usize) -> u32 {
     u32::try_from(families / FAMILIES_PER_SAMPLE).unwrap_or(u32::MAX).clamp(1, SAMPLING_FACTOR_MAX)
 }
 
-/// Starts the memtable flushes for one tick of the flusher thread.
-pub(crate) fn flush_round(database: &Database, round: u32, write_buffer_bytes: usize) {
+/// Starts the memtable flushes for one tick of the flusher thread. `budget` is the size of the write buffers, or
+/// `None` if no memtable has grown since the last tick.
+pub(crate) fn flush_round(database: &Database, round: u32, budget: Option<usize>) {
     // A flush creates files, and the database's path may now lead to another directory.
     if database.check_failure().is_err() {
         return;
@@ -166,7 +169,6 @@ pub(crate) fn flush_round(database: &Database, round: u32, write_buffer_bytes: u
     let now = database.tick();
     let unflushed = oldest_unflushed(database);
     let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
-    let sizes: Vec<u64> = unflushed.iter().map(size).collect();
     let age = unflushed.first().and_then(|family| family.unflushed_since()).map_or(0, |since| now.wrapping_sub(since));
     // Counting log files reads the directory, so do it only once per second.
     let count = if round.is_multiple_of(ROUNDS_PER_WAL_COUNT) && wal_file_count(database) > families + WAL_FILES_SLACK {
@@ -174,7 +176,8 @@ pub(crate) fn flush_round(database: &Database, round: u32, write_buffer_bytes: u
     } else {
         // A column family that has missed all its turns waits no longer.
         let is_due = age >= FLUSH_AGE_TICKS && is_turn_of_old_writes(round, families) || age >= 3 * FLUSH_AGE_TICKS;
-        flushes_for_budget(&sizes, write_buffer_bytes as u64).max(usize::from(is_due))
+        let sizes = || unflushed.iter().map(size).collect::<Vec<_>>();
+        budget.map_or(0, |budget| flushes_for_budget(&sizes(), budget as u64)).max(usize::from(is_due))
     };
     for family in unflushed.iter().take(count) {
         flush(database, family, false);

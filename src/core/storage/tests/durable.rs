@@ -298,7 +298,7 @@ fn idle_partition_is_flushed_after_a_minute() {
     }
     wait_for("a flush", || {
         // Each column family has its own turn, and round 0 is one.
-        crate::flusher::flush_round(database, 0, usize::MAX);
+        crate::flusher::flush_round(database, 0, None);
         unflushed() == Some(0)
     });
     let family = database.family(CfName::Partition(PartitionId::new(0))).unwrap();
