@@ -1,5 +1,6 @@
 //! The client's implementation of `ItemStore`, on which the data models are built.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
 use quorate_protocol::wire::{
     CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PinAction,
     PinAddress, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, SnapshotRequest, UpdateReply,
-    UpdateRequest, WritePurpose,
+    UpdateRequest, WritePurpose, decode_control,
 };
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -176,6 +177,18 @@ impl ScanStore for ClientItemStore {
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, ClientError> {
         self.send_scan(request, Kind::Scan.into()).await
+    }
+
+    async fn empty_partitions(&self, request: ScanRequest) -> BTreeSet<PartitionId> {
+        if self.snapshot.is_some() || self.shared.format_level() < FormatLevel::V3 {
+            return BTreeSet::new();
+        }
+        let kind = Kind::EmptyPartitions.into();
+        let mut retrying =
+            RetryingRequest::for_partition(&self.shared, request.partition, kind, self.next_timeout() / 2);
+        let decode = |body: Bytes| Ok(decode_control(&body, "empty partitions")?);
+        let spec = RequestSpec { body: &request, reply_kind: Kind::EmptyPartitionsReply, decode };
+        retrying.run(spec).await.unwrap_or_default()
     }
 }
 

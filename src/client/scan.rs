@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use quorate_model::item_store::ScanStore as _;
 use quorate_model::scan::fetch_pages;
 use quorate_protocol::replica::{Listing, ListingStep, ScanEntry};
 use quorate_protocol::types::Address;
@@ -69,6 +70,10 @@ impl Scan {
                 ListingStep::Fetch(request) => request,
             };
             let store = &self.store;
+            if let Some((search, filter)) = self.listing.due_search() {
+                filter.set_empty(store.empty_partitions(search).await);
+                continue;
+            }
             let pages =
                 fetch_pages(self.listing.with_read_ahead(request), |request| store.scan_with_tombstones(request))
                     .await?;

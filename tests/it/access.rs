@@ -131,7 +131,9 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
         Kind::Get => (get("payroll").body, AccessLevel::Read),
         Kind::Range => (RangeRequest::from(address("payroll")).to_body(), AccessLevel::Read),
         Kind::Inspect => (InspectRequest { address: address("payroll") }.to_body(), AccessLevel::Read),
-        Kind::Scan => (scan(PartitionId::new(0), "payroll", Bytes::new(), false).body, AccessLevel::Read),
+        Kind::Scan | Kind::EmptyPartitions => {
+            (scan(PartitionId::new(0), "payroll", Bytes::new(), false).body, AccessLevel::Read)
+        }
         Kind::Changes => {
             let request = ChangesRequest {
                 table: address("payroll").table().clone(),
@@ -150,6 +152,7 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
             let (address, condition, change) = (address("payroll.cas"), Condition::Absent, Change::Delete);
             (
                 UpdateRequest {
+                    guessed_checksum: None,
                     address,
                     write_id: WriteId::new(1),
                     checksum: 0,

@@ -417,6 +417,7 @@ fn scan_request(correlation: u64, _: u8) -> Frame {
 /// Returns a write to a linearizable item, which is large if it belongs to the flood.
 fn update_request(correlation: u64, quorum: u8) -> Frame {
     let mut request = UpdateRequest {
+        guessed_checksum: None,
         address: Address::new("flood.cas".into(), format!("{quorum} {correlation}").into(), Bytes::new())
             .expect("a valid key"),
         write_id: WriteId::new(u128::from(wall_clock_now().as_millis()) << 80 | u128::from(correlation)),

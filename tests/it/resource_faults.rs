@@ -382,6 +382,7 @@ fn write_stall_is_named_and_takes_out_only_a_minority() {
     cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_STORAGE_WRITE_BUFFERS", "16 MiB"));
     cluster.launch();
     cluster.quorate().args(["table", "create", "t", "--conflicts", "lww"]).run().expect_code(0);
+    cluster.http(0).request("PUT", "/v1/kv/t/old?w=3", &[], b"v").expect(200);
     stall_writes(&cluster, 0);
     wait_for_readyz(&cluster.http(0), " for ").expect_error(503, "not_ready", &["RocksDB has stalled writes"]);
 
@@ -394,6 +395,15 @@ fn write_stall_is_named_and_takes_out_only_a_minority() {
         wait_for("the node is ready", || ok(Ok(cluster.http(node).get("/readyz"))));
         cluster.http(node).get("/healthz").expect(200);
     }
+
+    // Regression test: the stall blocked the shards in their commits, and thus stopped reads too.
+    for _ in 0..20 {
+        let put = cluster.http(0).request("PUT", "/v1/kv/t/k?timeout_ms=100", &[], &vec![0; 500_000]);
+        assert_ne!(put.status, 200);
+    }
+    let put = cluster.http(0).request("PUT", "/v1/kv/t/k", &[], b"v");
+    assert!(put.to_string().contains("compactions are behind"), "{put}");
+    cluster.http(0).get("/v1/kv/t/old?r=3").expect(200);
 
     (0..2).for_each(|node| set_rule(&cluster, node, None));
     wait_for_slowly("the stalls end", || {

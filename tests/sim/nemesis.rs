@@ -13,6 +13,7 @@ use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{FaultRevert, MS, SimEvent};
 use crate::input::SimShardId;
 use crate::network::LinkId;
+use crate::node::SimNode;
 use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
@@ -187,7 +188,7 @@ pub(crate) fn inject_fault(
             schedule_revert(sim, duration_ns, FaultRevert::DiskFull(node_idx));
         }
         Fault::SlowDisk => {
-            sim.nodes[at].disk.slowdown = sim.nemesis_rng.between(2, 100);
+            set_disk_slowdown(&mut sim.nodes[at], sim.nemesis_rng.between(2, 100));
             schedule_revert(sim, duration_ns, FaultRevert::SlowDisk(node_idx));
         }
         Fault::ClockJump => jump_clock(sim, node_idx),
@@ -276,7 +277,16 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
         FaultRevert::LoseMajority(victims) => lost_votes::lose_majority(sim, &victims),
         FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
-        FaultRevert::SlowDisk(node_idx) => sim.nodes[usize::from(node_idx)].disk.slowdown = 1,
+        FaultRevert::SlowDisk(node_idx) => set_disk_slowdown(&mut sim.nodes[usize::from(node_idx)], 1),
+    }
+}
+
+/// Slows a node's disk down by `factor`. On the slowest disks, the compactions fall behind.
+fn set_disk_slowdown(node: &mut SimNode, factor: u64) {
+    node.disk.slowdown = factor;
+    let limit = (factor > 50).then(|| 80_u64.saturating_sub(factor) * 5_000);
+    for shard in node.shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()) {
+        shard.set_write_limit(limit);
     }
 }
 
@@ -365,7 +375,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
         node.paused_until = node.paused_until.min(now);
         node.requests_held_until = 0;
         node.slowdown = 1;
-        node.disk.slowdown = 1;
+        set_disk_slowdown(node, 1);
         node.disk.full = false;
         node.shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()).for_each(|shard| {
             shard.set_disk_level(DiskLevel::Normal, DiskSpace::default());

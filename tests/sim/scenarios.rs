@@ -235,7 +235,7 @@ fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
             options.nemesis.kinds.clear();
         }
         // Owners that have missed a delete leave its item to a get.
-        DynamoDbBug::QueryEndsAtEmptyRange => {
+        DynamoDbBug::QueryEndsAtEmptyRange | DynamoDbBug::TrustGuess => {
             load.attempts_max = 4;
             options.nemesis.kinds.push(Fault::Crash);
             options.nemesis.interval_ms = 500;
@@ -343,10 +343,14 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.keys, options.load.scanners, options.network.loss) = (20, 4, 50_000);
         }
         // An item is often deleted, listed and created again.
-        InjectedBug::KeepTombstoneRun => {
+        InjectedBug::KeepTombstoneRun | InjectedBug::KeepEmptyCopy => {
             with_registers(options, &[]);
             options.load.registers.reads = 800_000;
             options.load.registers.deletes = 600_000;
+        }
+        InjectedBug::EmptyWithoutQuorum => {
+            with_registers(options, &[Fault::OneWayCut, Fault::Delay]);
+            options.load.registers.reads = 800_000;
         }
         InjectedBug::TrustDigestIndex => {
             with_faults(options, &[Fault::LoseRecord, Fault::CorruptValue], options.durability);

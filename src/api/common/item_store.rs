@@ -1,5 +1,6 @@
 //! The [`ItemStore`] on which the data models run inside a node.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt::Debug;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -15,7 +16,7 @@ use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Address, Instant, TableName, WallTime};
+use quorate_protocol::types::{Address, Instant, PartitionId, TableName, WallTime};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, LogStart, PutReply, PutRequest,
     RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
@@ -142,6 +143,13 @@ impl NodeItemStore {
         self.accounting.as_ref().map_or(Ok(()), |accounting| accounting.charge_reply(&self.client, reply))
     }
 
+    fn charge_item(&self, mut reply: GetReply) -> Result<GetReply, Failure> {
+        self.charge_reply(&reply)?;
+        let bytes = reply.token.len() + reply.versions.iter().map(|version| version.value.len()).sum::<usize>();
+        self.attach_charge(&mut reply.token, bytes)?;
+        Ok(reply)
+    }
+
     /// Makes `part` hold the charge for the reply of `bytes` to which it belongs.
     fn attach_charge(&self, part: &mut Bytes, bytes: usize) -> Result<(), Failure> {
         if let Some(accounting) = &self.accounting
@@ -160,13 +168,10 @@ impl ItemStore for NodeItemStore {
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
         self.admit_read().await?;
-        let mut reply = self
+        let reply = self
             .recorded(self.shards.get(&self.client, &request, self.next_timeout(request.address.table().as_bytes())))
             .await?;
-        self.charge_reply(&reply)?;
-        let bytes = reply.token.len() + reply.versions.iter().map(|version| version.value.len()).sum::<usize>();
-        self.attach_charge(&mut reply.token, bytes)?;
-        Ok(reply)
+        self.charge_item(reply)
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, Failure> {
@@ -223,6 +228,14 @@ impl ScanStore for NodeItemStore {
         self.admit_read().await?;
         self.recorded(self.shards.scan(&self.client, &request, self.next_timeout(&request.table))).await
     }
+
+    async fn empty_partitions(&self, request: ScanRequest) -> BTreeSet<PartitionId> {
+        if self.format_level() < FormatLevel::V3 {
+            return BTreeSet::new();
+        }
+        let timeout = self.next_timeout(&request.table);
+        self.recorded(self.shards.empty_partitions(&self.client, &request, timeout)).await.unwrap_or_default()
+    }
 }
 
 impl FeedStore for NodeItemStore {
@@ -268,6 +281,11 @@ impl RegisterStore for NodeItemStore {
             self.next_timeout(request.address.table().as_bytes()),
         ))
         .await
+    }
+
+    async fn guess(&self, address: &Address) -> Option<GetReply> {
+        let reply = self.recorded(self.shards.guess(&self.client, address)).await?;
+        self.charge_item(reply).ok()
     }
 
     async fn wait_for_change(&self, request: &WaitRequest) -> bool {

@@ -244,10 +244,11 @@ impl RequestRecord {
 pub const fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Get => "get",
+        Kind::Guess => "guess",
         Kind::Put => "put",
         Kind::Update => "update",
         Kind::Range => "range",
-        Kind::Scan => "scan",
+        Kind::Scan | Kind::EmptyPartitions => "scan",
         _ => "request",
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! This is one end of I5 (checksums are end to end): no version that fails its checksum is returned.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,8 +12,9 @@ use bytes::Bytes;
 use quorate_model::item_store::{Attempt, drop_corrupt_items};
 use quorate_model::registers::{OpenAttempts, RegisterSession, WriteError};
 use quorate_protocol::merkle::PartitionUsage;
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::timeline::Timeline;
-use quorate_protocol::types::{self, Address, TableName, TableOwner, backoff};
+use quorate_protocol::types::{self, Address, Consistency, PartitionId, TableName, TableOwner, backoff};
 use quorate_protocol::wire::{
     Body as _, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, Kind, PutReply,
     PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, Step, UpdateReply, UpdateRequest, UsageRequest,
@@ -224,8 +226,35 @@ impl ShardClient {
     /// Waits for a linearizable item to change, in one attempt.
     pub(crate) async fn wait(&self, client: &ClientIdentity, request: &WaitRequest) -> Result<(), Failure> {
         let message = ShardRequest::new(client, Kind::Wait, request.to_body(), 2 * ITEM_WAIT_MAX);
+        self.call_once(&message, Kind::Pong).await.map(drop)
+    }
+
+    /// Returns this node's copy of a linearizable item, if it has one in its cache.
+    pub(crate) async fn guess(&self, client: &ClientIdentity, address: &Address) -> Option<GetReply> {
+        let view = self.backend.view()?;
+        if !view.layout.is_owner(ScanOrder::of(&view.layout).partition(address), view.me) {
+            return None;
+        }
+        let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
+        let message = ShardRequest::new(client, Kind::Guess, request.to_body(), SHORT_ATTEMPT_TIMEOUT);
+        decode_item(address, self.call_once(&message, Kind::GetReply).await.ok()?).ok()
+    }
+
+    /// Returns partitions that have no item of a table, in one attempt.
+    pub(crate) async fn empty_partitions(
+        &self,
+        client: &ClientIdentity,
+        request: &ScanRequest,
+        timeout: Duration,
+    ) -> Result<BTreeSet<PartitionId>, Failure> {
+        let message = ShardRequest::new(client, Kind::EmptyPartitions, request.to_body(), timeout);
+        let body = self.call_once(&message, Kind::EmptyPartitionsReply).await?;
+        decode_control(&body, "empty partitions").map_err(malformed_reply)
+    }
+
+    async fn call_once(&self, request: &ShardRequest<'_>, expected: Kind) -> Result<Bytes, Failure> {
         let start = self.backend.instant();
-        receive_body(recorded(self.backend.submit(&message), start), Kind::Pong).await.map(drop)
+        receive_body(recorded(self.backend.submit(request), start), expected).await
     }
 
     /// Returns the size of each table in one partition.

@@ -23,8 +23,9 @@ const CONNECTION_BYTES: usize = 128 * KIB;
 pub(crate) const CONNECTIONS_MIN: usize = 64;
 /// The highest limit on the connections of an HTTP listener. A full one searches them all for each new connection.
 pub const CONNECTIONS_MAX: usize = 16_384;
-/// The memory of a running disk read: a value or page of 1 MiB, and the copy that the database makes.
-const READ_THREAD_BYTES: usize = 2 * MIB;
+/// The memory of a running disk read: a value or page of 1 MiB, and the copy that the database makes. Every fourth
+/// thread also adds one that reads a chunk.
+const READ_THREAD_BYTES: usize = 2 * MIB + MIB / 4;
 /// The buffers of a running compaction. Those of the first one are part of the idle process.
 const COMPACTION_THREAD_BYTES: usize = 32 * MIB;
 /// The memory of a pending QUIC handshake.

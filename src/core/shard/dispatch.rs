@@ -30,11 +30,12 @@ use crate::orphan_hints::OrphanHintRecovery;
 use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
 use crate::recheck::Recheck;
-use crate::registers::{Acceptor, RegisterCoordinator};
-use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans, accept_usage};
+use crate::registers::{Acceptor, RegisterCoordinator, accept_guess};
+use crate::replica::{AntiEntropyServer, EmptyPartitions, ReplicaReader, ReplicaWriter, Scans, accept_usage};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter};
 use crate::snapshots::{Pins, SnapshotCoordinator};
 use crate::transfer::PartitionTransfer;
+use crate::write_queue::{Sender, WriteQueue};
 
 /// The length of `ShardEnv::recent_cuts`. The horizon is the cut of [`QUIET_EPOCHS`] epochs ago. Another member can be
 /// one epoch ahead, and needs one more to receive what this node has stored.
@@ -51,6 +52,7 @@ pub(crate) struct Dispatcher {
     replica_reads: ReplicaReader,
     replica_writes: ReplicaWriter,
     pub(crate) scans: Scans,
+    empty_partitions: EmptyPartitions,
     pub(crate) feed_polls: FeedPolls,
     anti_entropy_server: AntiEntropyServer,
     pub(crate) anti_entropy: AntiEntropy,
@@ -64,6 +66,7 @@ pub(crate) struct Dispatcher {
     pub(crate) rebalancer: Rebalancer,
     snapshots: SnapshotCoordinator,
     pub(crate) pins: Pins,
+    pub(crate) write_queue: WriteQueue,
 }
 
 impl Dispatcher {
@@ -76,6 +79,7 @@ impl Dispatcher {
             replica_reads: ReplicaReader::default(),
             replica_writes: ReplicaWriter::default(),
             scans: Scans::default(),
+            empty_partitions: EmptyPartitions::default(),
             feed_polls: FeedPolls::new(&env.view),
             anti_entropy_server: AntiEntropyServer::default(),
             anti_entropy: AntiEntropy::new(env, local),
@@ -89,6 +93,7 @@ impl Dispatcher {
             rebalancer: Rebalancer::default(),
             snapshots: SnapshotCoordinator::default(),
             pins: Pins::default(),
+            write_queue: WriteQueue::default(),
         }
     }
 
@@ -193,6 +198,12 @@ impl Dispatcher {
 
     /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
     pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
+        if let Some(frame) = self.write_queue.push_request(cx, source, frame) {
+            self.start_request(cx, source, frame);
+        }
+    }
+
+    fn start_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
         let header = frame.header;
         let now = cx.now().instant;
         cx.env_mut().timelines.end(source, (Step::ShardQueue, None), now);
@@ -229,10 +240,12 @@ impl Dispatcher {
                 Some((owner, partition)) => self.feed_polls.relay(cx, source, owner, partition, frame),
                 None => Ok(()),
             },
+            Some(Kind::Guess) => accept_guess(cx, source, frame),
             Some(Kind::Put) => self.requests.handle_put(cx, source, frame),
             Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
             Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
             Some(Kind::Scan) => self.scans.accept(cx, source, frame),
+            Some(Kind::EmptyPartitions) => self.empty_partitions.accept(cx, source, frame),
             Some(Kind::Changes) => self.feed_polls.handle_request(cx, source, frame),
             Some(Kind::Snapshot) => self.accept_snapshot(cx, source, frame),
             Some(Kind::Hold) => self.pins.handle_hold(cx, source, &frame),
@@ -276,6 +289,12 @@ impl Dispatcher {
 
     /// Routes a peer's response to the state machine that sent the request.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
+        if let Some(frame) = self.write_queue.push_reply(cx.now().instant, peer, frame) {
+            self.route_response(cx, peer, frame);
+        }
+    }
+
+    fn route_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let correlation = Correlation::decode(frame.header.correlation);
         // A long poll says nothing about the peer's latency, and its reply holds no item.
         if let Correlation::Feed(id) = correlation {
@@ -283,6 +302,9 @@ impl Dispatcher {
         }
         if let Correlation::Snapshot(call) = correlation {
             return self.snapshots.handle_response(cx, call, Some(&frame));
+        }
+        if let Correlation::EmptyPartitions(id) = correlation {
+            return self.empty_partitions.handle_response(cx, peer, id, Some(&frame));
         }
         if frame.kind() == Some(Kind::Timings) {
             return self.requests.handle_timings(cx, peer, &frame);
@@ -308,7 +330,9 @@ impl Dispatcher {
             self.rebalancer.handle_config_reply(cx, peer, &frame);
         }
         match correlation {
-            Correlation::Feed(_) | Correlation::Snapshot(_) => unreachable!("handled above"),
+            Correlation::Feed(_) | Correlation::Snapshot(_) | Correlation::EmptyPartitions(_) => {
+                unreachable!("handled above")
+            }
             Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
             Correlation::Scan(id) => self.scans.handle_response(cx, peer, id, Some(&frame)),
@@ -332,6 +356,7 @@ impl Dispatcher {
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, rpc_id, None),
             Correlation::Feed(id) => self.feed_polls.handle_response(cx.env_mut(), peer, id, None),
             Correlation::Snapshot(call) => self.snapshots.handle_response(cx, call, None),
+            Correlation::EmptyPartitions(id) => self.empty_partitions.handle_response(cx, peer, id, None),
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
     }
@@ -382,15 +407,16 @@ impl Dispatcher {
         let requests = requests.chain(self.scans.next_wake()).chain(self.registers.next_wake());
         let requests =
             requests.chain(self.feed_polls.next_wake()).chain(local.feed().next_trim_at(env, local.disk_level()));
-        let requests = requests.chain(local.item_waits.next_wake());
+        let requests = requests.chain(local.item_waits.next_wake()).chain(self.empty_partitions.next_wake());
         let requests = requests.chain(self.snapshots.next_wake()).chain(self.pins.next_wake(env.config.pin_lease));
+        let requests = requests.chain(self.write_queue.next_wake());
         if !env.admitted {
             return requests.min();
         }
         let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
         let hints = hints.chain(self.key_hints.next_wake());
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
-        let purger = if self.registers.accepts_expiries() { self.purger.next_wake() } else { None };
+        let purger = if self.may_purge() { self.purger.next_wake() } else { None };
         let background = background.chain(purger).chain(local.scrubs().next_wake()).chain(local.files().next_wake());
         let background = background.chain(local.repairs().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
@@ -402,10 +428,12 @@ impl Dispatcher {
     /// current purge epoch and may therefore replicate.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let now = cx.now();
+        self.poll_write_queue(cx);
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
         self.registers.handle_tick(cx);
         self.scans.handle_tick(cx);
+        self.empty_partitions.handle_tick(cx);
         self.feed_polls.handle_tick(cx);
         self.snapshots.handle_tick(cx);
         self.pins.handle_tick(cx);
@@ -429,11 +457,28 @@ impl Dispatcher {
         cx.poll_scrubs();
         cx.poll_repairs();
         self.poll_stagings(cx);
-        if self.registers.accepts_expiries() {
+        if self.may_purge() {
             self.purger.handle_tick(cx);
         }
         self.confirmation.handle_tick(cx, &self.requests, &self.rebalancer);
         self.process_events(cx);
+    }
+
+    fn may_purge(&self) -> bool {
+        self.registers.accepts_expiries() && self.write_queue.limit != Some(0)
+    }
+
+    fn poll_write_queue(&mut self, cx: &mut ShardContext<'_>) {
+        while let Some((sender, frame)) = self.write_queue.pop(cx.now().instant) {
+            match sender {
+                Sender::Request(source, _) => self.start_request(cx, source, frame),
+                Sender::Reply(peer) => self.route_response(cx, peer, frame),
+            }
+            self.process_events(cx);
+        }
+        for (peer, error) in self.write_queue.shed(cx) {
+            self.route_response(cx, peer, error);
+        }
     }
 
     /// Handles the result of a disk read that returned `Pending`, and resumes the waiting operations in order.
@@ -494,7 +539,8 @@ impl Dispatcher {
     /// Passes an item that was read from disk to the state machine that requested it, which is identified by `ticket`.
     fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, item: ItemRef<'_>, ticket: Ticket, copy: LocalCopy) {
         match ticket {
-            Ticket::Operation(_) | Ticket::Rebalance(_) | Ticket::PurgeEpoch(_) | Ticket::Damage => {}
+            Ticket::Operation(_) | Ticket::Rebalance(_) | Ticket::PurgeEpoch(_) | Ticket::Damage | Ticket::Prefetch => {
+            }
             Ticket::Request(id) => self.requests.handle_local_read(cx, item, id, copy),
             Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, item.key, copy),
             Ticket::ReplicaRead(id) => self.replica_reads.handle_local_read(cx, item, id, copy),

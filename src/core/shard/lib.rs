@@ -65,6 +65,7 @@ mod replica;
 mod requests;
 mod snapshots;
 mod transfer;
+mod write_queue;
 
 pub use env::{
     CounterMetric, Counters, InjectedBug, LinkMesh, Now, Output, PEERS_MAX, REQUEST_KIND_LABELS, RequestStats,
@@ -393,6 +394,11 @@ impl Shard {
     /// inodes in `level`.
     pub fn set_chunk_dir_level(&mut self, level: DiskLevel, space: DiskSpace) {
         self.local.set_chunk_dir_level(level, space);
+    }
+
+    /// Sets the bytes per second at which the shard starts writes, or `None` while the storage keeps up with any rate.
+    pub const fn set_write_limit(&mut self, limit: Option<u64>) {
+        self.dispatcher.write_queue.limit = limit;
     }
 
     /// Returns the level of free disk space that the shard currently applies to writes.

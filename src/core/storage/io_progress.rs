@@ -1,6 +1,6 @@
 //! Counts of blocking operations, from which the server's health check tells a hung disk from a busy one.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// The progress of the database's blocking operations. Each kind can hang while the others work.
 #[derive(Debug, Default)]
@@ -11,14 +11,26 @@ pub struct IoProgress {
     pub fsyncs: OperationProgress,
     /// The jobs of the read pool.
     pub reads: OperationProgress,
+    /// The size of the largest recent result of the read pool. It falls with every smaller one.
+    pub(crate) result_bytes: AtomicUsize,
     /// The number of reads that have failed with an I/O error.
     pub read_errors: AtomicU64,
     /// Whether such a read still fails, and most other table files cannot be read either.
     pub are_tables_unreadable: AtomicBool,
-    /// Whether RocksDB has stopped all writes.
+    /// Whether RocksDB has stopped all writes, or is about to.
     pub(crate) are_writes_stopped: AtomicBool,
     /// Whether RocksDB stops or delays writes, and is running a flush or compaction that can end this.
     pub is_catching_up: AtomicBool,
+    /// The value of [`Self::write_limit`] while RocksDB is catching up.
+    pub(crate) write_rate: AtomicU64,
+}
+
+impl IoProgress {
+    /// Returns the bytes per second above which RocksDB would block commits, or `None` if it keeps up.
+    #[must_use]
+    pub fn write_limit(&self) -> Option<u64> {
+        self.is_catching_up.load(Ordering::Relaxed).then(|| self.write_rate.load(Ordering::Relaxed))
+    }
 }
 
 /// The numbers of started and finished operations of one kind. Counting needs no lock and no clock.

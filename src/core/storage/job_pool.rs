@@ -25,6 +25,11 @@ pub(crate) trait Job: Send + 'static {
         false
     }
 
+    /// Returns the number of threads whose memory one job is likely to need at present.
+    fn weight(_context: &Self::Context) -> usize {
+        1
+    }
+
     /// Fails the job with `error` without running it.
     fn reject(self, error: ReadError);
 }
@@ -63,6 +68,7 @@ struct QueueState<J> {
     jobs: VecDeque<J>,
     /// The bulk jobs whose turn has come while too many were running.
     postponed: VecDeque<J>,
+    running: usize,
     running_bulk: usize,
     threads: usize,
     idle_threads: usize,
@@ -89,6 +95,7 @@ impl<J: Job> JobPool<J> {
         let state = Mutex::new(QueueState {
             jobs: VecDeque::new(),
             postponed: VecDeque::new(),
+            running: 0,
             running_bulk: 0,
             threads: 1,
             idle_threads: 0,
@@ -179,7 +186,8 @@ impl<J: Job> JobQueue<J> {
         let mut state = self.lock();
         state.is_waking = false;
         while !state.stopping {
-            let Some(job) = state.pop(self.bulk_max) else {
+            let has_memory = state.running < 2 || state.running * J::weight(context) < self.limits.threads;
+            let Some(job) = has_memory.then(|| state.pop(self.bulk_max)).flatten() else {
                 state.idle_threads += 1;
                 state = self.not_empty.wait(state).unwrap_or_else(PoisonError::into_inner);
                 state.idle_threads -= 1;
@@ -187,6 +195,7 @@ impl<J: Job> JobQueue<J> {
                 continue;
             };
             let bulk = usize::from(job.is_bulk());
+            state.running += 1;
             state.running_bulk += bulk;
             if state.idle_threads == 0 && !state.is_waking && state.threads < self.limits.threads {
                 match self.start_thread(context, state.threads) {
@@ -202,6 +211,7 @@ impl<J: Job> JobQueue<J> {
             self.wake_if_needed(state);
             job.run(context);
             state = self.lock();
+            state.running -= 1;
             state.running_bulk -= bulk;
         }
         drop(state);
@@ -227,12 +237,12 @@ mod tests {
     use super::*;
 
     /// A job that reports its start, and then waits for the lock that stands for a disk.
-    struct BlockingJob {
+    struct BlockingJob<const WEIGHT: usize> {
         is_bulk: bool,
         started: mpsc::Sender<bool>,
     }
 
-    impl Job for BlockingJob {
+    impl<const WEIGHT: usize> Job for BlockingJob<WEIGHT> {
         type Context = RwLock<()>;
 
         fn run(self, disk: &RwLock<()>) {
@@ -244,7 +254,27 @@ mod tests {
             self.is_bulk
         }
 
+        fn weight(_: &RwLock<()>) -> usize {
+            WEIGHT
+        }
+
         fn reject(self, _: ReadError) {}
+    }
+
+    #[test]
+    fn heavy_jobs_run_on_fewer_threads_and_all_finish() {
+        let disk = Arc::default();
+        let (started, starts) = mpsc::channel();
+        let pool = JobPool::spawn(&disk, PoolLimits { name: "test", threads: 16, jobs_max: 100 }).unwrap();
+        let blocked = RwLock::write(&disk).unwrap();
+        (0..40).for_each(|_| pool.queue.push(BlockingJob::<4> { is_bulk: false, started: started.clone() }).unwrap());
+        assert_eq!(starts.iter().take(4).count(), 4);
+        while pool.queue.lock().is_waking {
+            thread::yield_now();
+        }
+        assert_eq!(pool.queue.lock().running, 4);
+        drop(blocked);
+        (4..40).for_each(|_| assert!(starts.recv_timeout(Duration::from_mins(1)).is_ok()));
     }
 
     #[test]
@@ -258,7 +288,7 @@ mod tests {
         for _ in 0..20 {
             let blocked = RwLock::write(&disk).unwrap();
             for number in 0..40 {
-                pool.queue.push(BlockingJob { is_bulk: number < 20, started: started.clone() }).unwrap();
+                pool.queue.push(BlockingJob::<1> { is_bulk: number < 20, started: started.clone() }).unwrap();
             }
             let first: usize = bulk_among(16);
             assert_eq!(first, pool.queue.bulk_max);

@@ -1,12 +1,13 @@
 //! The jobs of the read pool: the reads of the database that miss a shard's caches.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
     DigestCodec, DigestKey, DigestRange, FeedRange, HintRange, ItemKey, ItemRange, KeyRange, PinnedRead, Placeholder,
-    ReadError, ReadId, ScanRange, ScrubRange,
+    RangePage, ReadError, ReadId, ScanRange, ScrubRange,
 };
 use quorate_protocol::types::PartitionId;
 use rocksdb::ReadOptions;
@@ -66,6 +67,12 @@ pub(crate) fn limits(threads: usize) -> PoolLimits {
     PoolLimits { name: "read", threads: threads.clamp(1, THREADS_MAX), jobs_max: JOBS_MAX }
 }
 
+fn record_result(database: &Database, bytes: usize) {
+    let recent = &database.stats().io.result_bytes;
+    let previous = recent.load(Ordering::Relaxed);
+    recent.store(bytes.max(previous - previous / THREADS_MAX), Ordering::Relaxed);
+}
+
 impl Job for ReadJob {
     type Context = Database;
 
@@ -75,6 +82,7 @@ impl Job for ReadJob {
         match task {
             ReadTask::Read { partition, key } => {
                 let result = lookup(database, partition, &key);
+                record_result(database, result.iter().flatten().map(Bytes::len).sum());
                 (callbacks.completed)(ReadCompletion::Read { id, result });
             }
             ReadTask::Items(range) => {
@@ -83,6 +91,7 @@ impl Job for ReadJob {
             }
             ReadTask::Range(range) => {
                 let result = read_range_page(database, &range);
+                record_result(database, result.as_ref().map_or(0, RangePage::bytes));
                 (callbacks.completed)(ReadCompletion::Range { id, result });
             }
             ReadTask::Hints(range) => {
@@ -112,6 +121,11 @@ impl Job for ReadJob {
                 (callbacks.completed)(ReadCompletion::Scrub { id, result });
             }
         }
+    }
+
+    /// The memory plan allows for a result of 1 MiB in each thread.
+    fn weight(database: &Database) -> usize {
+        (database.stats().io.result_bytes.load(Ordering::Relaxed) >> 20).max(1)
     }
 
     fn is_bulk(&self) -> bool {

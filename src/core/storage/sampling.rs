@@ -8,13 +8,14 @@ use std::sync::atomic::Ordering;
 use rocksdb::BoundColumnFamily;
 use rocksdb::properties::{
     ACTUAL_DELAYED_WRITE_RATE, BACKGROUND_ERRORS, BLOCK_CACHE_CAPACITY, BLOCK_CACHE_USAGE, ESTIMATE_NUM_KEYS,
-    ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, NUM_RUNNING_COMPACTIONS, NUM_RUNNING_FLUSHES,
+    ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_COMPACTIONS,
+    NUM_RUNNING_FLUSHES, num_files_at_level,
 };
 
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::space::{SpaceUsage, number_after};
-use crate::tuning::filter_and_index_bytes;
+use crate::tuning::{MEMTABLES_MAX, filter_and_index_bytes};
 use crate::{DiskStats, StorageStats};
 
 /// Collects the current storage stats. This can block, so do not call it on a shard thread.
@@ -57,13 +58,24 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
 
 /// Publishes whether RocksDB is stalling writes. The flusher thread cannot do this, because a stall can block it.
 pub(crate) fn sample_write_stall(database: &Database) {
-    let is_set = |name| database.db().property_int_value(name).ok().flatten().unwrap_or_default() > 0;
-    let is_stopped = is_set(IS_WRITE_STOPPED);
-    let is_stalled = is_stopped || is_set(ACTUAL_DELAYED_WRITE_RATE);
-    let is_catching_up = is_stalled && (is_set(NUM_RUNNING_FLUSHES) || is_set(NUM_RUNNING_COMPACTIONS));
+    let property = |name| database.db().property_int_value(name).ok().flatten().unwrap_or_default();
+    let rate = property(ACTUAL_DELAYED_WRITE_RATE);
+    let is_near_stop = |name| {
+        database.int_property(name, NUM_IMMUTABLE_MEM_TABLE) + 1 >= MEMTABLES_MAX.into()
+            || name != CfName::Feed && level_0_files(database, name) >= LEVEL_0_FILES_MAX
+    };
+    let is_stopped = property(IS_WRITE_STOPPED) > 0
+        || rate > 0 && database.families().iter().any(|family| is_near_stop(family.name()));
+    let is_catching_up =
+        (is_stopped || rate > 0) && property(NUM_RUNNING_FLUSHES) + property(NUM_RUNNING_COMPACTIONS) > 0;
     let io = &database.stats().io;
+    io.write_rate.store(if is_stopped { 0 } else { rate }, Ordering::Relaxed);
     io.are_writes_stopped.store(is_stopped, Ordering::Relaxed);
     io.is_catching_up.store(is_catching_up, Ordering::Relaxed);
+}
+
+fn level_0_files(database: &Database, name: CfName) -> u64 {
+    database.int_property(name, &num_files_at_level(0))
 }
 
 /// Returns the numbers of write delays and write stops of a column family since the database was opened.
@@ -102,6 +114,8 @@ pub(crate) fn disk_stats(path: &Path) -> Option<DiskStats> {
     Some(DiskStats { free_bytes: bytes(found.f_bavail), size_bytes: bytes(found.f_blocks) })
 }
 
+/// The files in level 0 at which no more writes are admitted. RocksDB stops at 36, and the memtables can add four.
+const LEVEL_0_FILES_MAX: u64 = 31;
 /// The RocksDB property for a column family's write stalls. The `rocksdb` crate has no constant for it.
 const WRITE_STALLS: &str = "rocksdb.cf-write-stall-stats";
 

@@ -18,6 +18,8 @@ pub enum InjectedBug {
     AbsentHasNoRevision,
     /// An item is written without any condition, so concurrent updates are lost.
     WriteWithoutRevision,
+    /// A guess counts as a read, so a condition can fail because of an outdated copy.
+    TrustGuess,
     /// A query ends at a range read that finds only deleted items.
     QueryEndsAtEmptyRange,
     /// A dead index entry is deleted without a fence, although its writer may still name it.
@@ -94,6 +96,7 @@ impl InjectedBug {
         Self::ReportUnknownAsUnavailable,
         Self::AbsentHasNoRevision,
         Self::WriteWithoutRevision,
+        Self::TrustGuess,
         Self::QueryEndsAtEmptyRange,
         Self::NoFence,
         Self::AbsentNotFenced,

@@ -1,12 +1,13 @@
 //! The interface through which the data models read and write plain items.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Address, Consistency, Expiry, Instant, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, Instant, PartitionId, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest,
@@ -136,6 +137,13 @@ pub trait ScanStore: ItemStore {
 
     /// Lists a page of the items of one partition.
     fn scan(&self, request: ScanRequest) -> impl Future<Output = Result<ScanReply, Self::Error>> + Send;
+
+    /// Returns partitions whose scans would find nothing now, for [`ScanRequest::for_empty_partitions`].
+    ///
+    /// The result may be incomplete. It is empty after a failure, which the scans then meet and report.
+    fn empty_partitions(&self, _request: ScanRequest) -> impl Future<Output = BTreeSet<PartitionId>> + Send {
+        std::future::ready(BTreeSet::new())
+    }
 }
 
 /// The quorum settings for reading and writing items: R, W and whether fallback nodes count.

@@ -197,7 +197,7 @@ impl NodeShared {
 /// Returns the address in a request, or `None` if the request has none or is malformed.
 pub(crate) fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
     match kind {
-        Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),
+        Kind::Get | Kind::Guess => GetRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Update => UpdateRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Wait => WaitRequest::decode(body.clone()).ok().map(|request| request.address),

@@ -157,6 +157,9 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::Prepare
         | Kind::Accept
         | Kind::Wait
+        | Kind::Guess
+        | Kind::EmptyPartitions
+        | Kind::EmptyPartitionsReply
         | Kind::Vote
         | Kind::CompactReply
         | Kind::Reach

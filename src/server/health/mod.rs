@@ -153,6 +153,8 @@ pub(crate) struct HealthCheck {
     database: [StallTimer; 3],
     /// The time since RocksDB was last seen catching up.
     caught_up: StallTimer,
+    /// The time for which the shards have admitted no writes.
+    writes_paused: StallTimer,
     /// The time for which the data disk still counts as slow, because one of its tests has spanned two samples.
     slow_disk_for: Duration,
     shards: Vec<StallTimer>,
@@ -255,6 +257,10 @@ impl HealthCheck {
             } else {
                 state.add(NodeComponent::DataDisk, format!("the data disk has not responded to {operation}"), time);
             }
+        }
+        let time = self.writes_paused.time_while(io.write_limit() == Some(0));
+        if time >= STALL_MIN {
+            state.add_write_stall(time);
         }
         let time = shared.storage_stats.chunks().stalled_for;
         if time >= STALL_MIN {

@@ -24,7 +24,7 @@ use quorate_protocol::types::Instant;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, Step};
 use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of};
-use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
+use quorate_storage::{CommitError, ReadCompletion, ShardStorage, SharedStats};
 use quorate_transport::{FrameSender, MemoryBudget, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
 use slab::Slab;
 use tokio::time::{Instant as TokioInstant, Sleep};
@@ -74,6 +74,7 @@ pub(crate) struct ShardDriver<'db> {
     links: ShardLinks,
     clock: Clock,
     sources: Slab<PendingReply>,
+    storage_stats: Arc<SharedStats>,
     queue: FairQueue,
     admission: Admission,
     shard_replies: MemoryBudget<usize>,
@@ -130,6 +131,7 @@ impl<'db> ShardDriver<'db> {
     ) -> Self {
         let inbox = inboxes.get(number).cloned().expect("a node has an inbox per shard");
         Self {
+            storage_stats: node.storage_stats.clone(),
             queue: FairQueue::new(shard.request_bytes_max()),
             admission: node.admission.clone(),
             shard_replies: node.shard_replies.clone(),
@@ -173,6 +175,9 @@ impl<'db> ShardDriver<'db> {
             loop {
                 let now = self.clock.now();
                 self.refresh_link_stats(now.instant);
+                // Half of the rate remains for the writes that the shards do not limit, such as checkpoints.
+                let shares = 2 * self.inboxes.len() as u64;
+                self.shard.set_write_limit(self.storage_stats.io.write_limit().map(|limit| limit / shares));
                 let mut handled = self.poll_queue(now);
                 self.report_stale |= handled > 0;
                 for input in rest.by_ref().take(INPUTS_PER_TURN) {

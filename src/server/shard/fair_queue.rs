@@ -88,6 +88,7 @@ impl Pool {
             Kind::RangeDigest => (RequestClass::Range, Stage::Replica),
             Kind::Scan if stage == Stage::Forwarded && is_local_scan() => (RequestClass::Scan, Stage::Replica),
             Kind::Scan | Kind::Snapshot => (RequestClass::Scan, stage),
+            Kind::EmptyPartitions if stage == Stage::Client => (RequestClass::Scan, stage),
             _ => return None,
         };
         Some(Self { class, stage })

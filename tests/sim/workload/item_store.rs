@@ -3,7 +3,7 @@
 //! A task queues its requests in the store. Its workload polls the task, and sends the requests one at a time through a
 //! session, so the checkers of items see them like any others. The session chooses timeouts and retries at other nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ use quorate_model::snapshot::{PinStore, SnapshotReader};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, PartitionId, Strictness, WallTime, WriteId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     Body as _, ChangesReply, ChangesRequest, CursorError, Failure, FailureCode, GetReply, GetRequest, PinAction,
@@ -78,7 +78,9 @@ impossible_errors!(CellError, CursorError, ExpiryError, ScanError);
 #[derive(Debug)]
 pub(crate) enum ItemRequest {
     Changes(ChangesRequest),
+    EmptyPartitions(ScanRequest),
     Get(GetRequest),
+    Guess(Address),
     Put(PutRequest, Attempt),
     Range(RangeRequest),
     Scan(ScanRequest),
@@ -92,6 +94,8 @@ impl ItemRequest {
     pub(super) fn into_linearizable(self) -> RegisterRequest {
         match self {
             Self::Get(get) => RegisterRequest::Get(get.address),
+            Self::Guess(address) => RegisterRequest::Guess(address),
+            Self::EmptyPartitions(scan) => RegisterRequest::EmptyPartitions(scan),
             Self::Range(range) => RegisterRequest::Range(range),
             Self::Scan(scan) => RegisterRequest::Scan(scan),
             Self::Update(update, attempt) => RegisterRequest::Update(update, attempt),
@@ -128,7 +132,9 @@ impl Wake for WakeFlag {
 #[derive(Debug)]
 pub(crate) enum ItemResponse {
     Changes(ChangesReply),
+    EmptyPartitions(BTreeSet<PartitionId>),
     Get(GetReply),
+    Guess(Option<GetReply>),
     Put(PutReply),
     Range(RangeReply),
     Scan(ScanReply),
@@ -296,9 +302,12 @@ impl SimItemStore {
             ItemRequest::Get(get) => (get.consistency.strictness, Attempt::First),
             ItemRequest::Put(put, attempt) => (put.consistency.strictness, *attempt),
             ItemRequest::Range(range) => (range.consistency.strictness, Attempt::First),
-            ItemRequest::Scan(_) | ItemRequest::Changes(_) | ItemRequest::Snapshot(_) | ItemRequest::Wait(_) => {
-                (Strictness::Strict, Attempt::First)
-            }
+            ItemRequest::Scan(_)
+            | ItemRequest::Changes(_)
+            | ItemRequest::Snapshot(_)
+            | ItemRequest::Wait(_)
+            | ItemRequest::Guess(_)
+            | ItemRequest::EmptyPartitions(_) => (Strictness::Strict, Attempt::First),
             ItemRequest::Update(_, attempt) => (Strictness::Strict, *attempt),
         };
         let call_epoch = self.state().call_epoch;
@@ -310,7 +319,9 @@ impl SimItemStore {
             | ItemRequest::Scan(_)
             | ItemRequest::Changes(_)
             | ItemRequest::Snapshot(_)
-            | ItemRequest::Wait(_) => {
+            | ItemRequest::Wait(_)
+            | ItemRequest::Guess(_)
+            | ItemRequest::EmptyPartitions(_) => {
                 return send(request.into_linearizable());
             }
             ItemRequest::Get(get) if get.address.table().is_linearizable() => {
@@ -450,6 +461,16 @@ impl ScanStore for SimItemStore {
         self.state().scan_order.ok_or(RequestFailed(FailureCode::Uninitialized))
     }
 
+    async fn empty_partitions(&self, request: ScanRequest) -> BTreeSet<PartitionId> {
+        if self.snapshot.is_some() || self.format_level() < FormatLevel::V3 {
+            return BTreeSet::new();
+        }
+        match self.request(ItemRequest::EmptyPartitions(request)).await {
+            ItemResponse::EmptyPartitions(partitions) => partitions,
+            _ => BTreeSet::new(),
+        }
+    }
+
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, RequestFailed> {
         if let Some(reader) = &self.snapshot {
             return self.retry_pinned(|| reader.scan(self, request.clone())).await;
@@ -513,6 +534,11 @@ impl RegisterStore for SimItemStore {
             ItemResponse::Update(result) => result,
             other => unreachable!("an update was answered with {other:?}"),
         }
+    }
+
+    async fn guess(&self, address: &Address) -> Option<GetReply> {
+        let ItemResponse::Guess(guess) = self.request(ItemRequest::Guess(address.clone())).await else { return None };
+        guess
     }
 
     async fn wait_for_change(&self, request: &WaitRequest) -> bool {

@@ -93,14 +93,18 @@ struct RestoreFields {
 
 fn update_restore_fields(mut rest: &[u8]) -> Option<RestoreFields> {
     const CONDITION_REVISION: u8 = 3;
+    const CONDITION_GUESSED_REVISION: u8 = 4;
     const CHANGE_PUT: u8 = 0;
     const CHANGE_ADD: u8 = 2;
     const CHANGE_FREEING_PUT: u8 = 4;
     skip_write_prefix(&mut rest)?;
     let _checksum = rest.try_get_u64().ok()?;
-    if rest.try_get_u8().ok()? == CONDITION_REVISION {
-        rest.try_get_u64().ok()?;
-    }
+    let operands = match rest.try_get_u8().ok()? {
+        CONDITION_REVISION => 1,
+        CONDITION_GUESSED_REVISION => 2,
+        _ => 0,
+    };
+    rest.split_off(..operands * size_of::<u64>())?;
     let has_preserved_time = match rest.try_get_u8().ok()? {
         CHANGE_PUT | CHANGE_FREEING_PUT => {
             let (_expiry, time) = (rest.try_get_u64().ok()?, rest.try_get_u64().ok()?);

@@ -189,7 +189,7 @@ fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
             let has_time = matches!(update.change, Change::Put { preserved_time: Some(_), .. });
             (update.address, write(has_time || update.revision_floor.is_some()))
         }
-        Kind::Scan => return Some((ScanRequest::decode(body).ok()?.table, Read)),
+        Kind::Scan | Kind::EmptyPartitions => return Some((ScanRequest::decode(body).ok()?.table, Read)),
         Kind::Changes => return Some((ChangesRequest::decode(body).ok()?.table.as_bytes().clone(), Read)),
         Kind::ChangeTable => return Some((decode_control::<TableChange>(&body, "").ok()?.name.into(), Admin)),
         Kind::CheckTableAdmin => return Some((decode_control::<TableAdminCheck>(&body, "").ok()?.name.into(), Admin)),
@@ -239,7 +239,9 @@ fn sample_bodies() -> Vec<Bytes> {
         bodies.push(put.to_body());
         for condition in [Condition::None, Condition::Revision(Revision::new(1))] {
             let change = Change::Put { value: put.value.clone(), expires_at, preserved_time };
-            bodies.push(UpdateRequest::new(address(), write_id, condition, change).to_body());
+            let update = UpdateRequest::new(address(), write_id, condition, change);
+            bodies.push(update.to_body());
+            bodies.push(UpdateRequest { guessed_checksum: Some(2), ..update }.to_body());
         }
     }
     for change in [Change::put("v"), Change::Delete, Change::add(1)] {
@@ -285,7 +287,7 @@ fn check_agrees_with_the_decoders_on_all_one_byte_changes() {
         for body in &bodies {
             let required = operation.required_access(body);
             let Some((table, level)) = decoded_access(*kind, body.clone()) else { continue };
-            let is_everything = *kind == Kind::Scan && table.is_empty();
+            let is_everything = matches!(operation, TableOperation::Scan) && table.is_empty();
             let resource = if is_everything { Resource::Everything } else { Resource::Table(&table) };
             assert_eq!(required, Some((resource, level)), "{kind:?} {body:?}");
             accepted += 1;

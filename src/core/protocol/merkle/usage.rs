@@ -101,6 +101,12 @@ impl PartitionUsage {
         self.other.items == 0 && !self.tables.keys().any(TableName::is_linearizable)
     }
 
+    /// Returns whether the partition is certain to have no item of `table`.
+    #[must_use]
+    pub fn lacks_table(&self, table: &TableName) -> bool {
+        self.other.items == 0 && !self.tables.contains_key(counted_name(table.as_bytes()))
+    }
+
     /// Removes the tables that `keep` rejects. `None` stands for the tables that are not tracked by name.
     pub fn retain(&mut self, keep: impl Fn(Option<&TableName>) -> bool) {
         self.tables.retain(|name, _| keep(Some(name)));

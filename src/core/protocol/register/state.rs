@@ -190,7 +190,10 @@ impl RegisterState {
             Condition::None => true,
             Condition::Absent => self.value.is_none(),
             Condition::Present => self.value.is_some(),
-            Condition::Revision(revision) => revision == self.revision(),
+            Condition::Revision(revision) => {
+                let checksum = self.value.as_ref().map_or(0, |value| value.checksum);
+                revision == self.revision() && request.guessed_checksum.is_none_or(|guessed| guessed == checksum)
+            }
         };
         let (value, outcome) = match &request.change {
             Change::Resolve => return Outcome::Canceled,

@@ -6,10 +6,11 @@
 //!
 //! A request covers one partition, so a small table would cost a round trip for each. While its pages are short, a
 //! listing therefore also requests the first keys of the next partitions: see [`Listing::with_read_ahead`].
+//! It also skips the partitions that are known to be empty: see [`PartitionFilter`].
 
 use core::fmt;
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::str::FromStr;
 
 use base64::Engine;
@@ -107,6 +108,43 @@ impl PartialOrd for ScanPosition {
     }
 }
 
+/// The partitions that a listing skips, because they had no item of its table at some time since its start.
+///
+/// Finding them takes a request to every shard, so a listing does that once, when it has met empty ones in a row.
+#[derive(Debug, Default)]
+pub struct PartitionFilter {
+    empty_pages: usize,
+    empty: Option<BTreeSet<PartitionId>>,
+}
+
+impl PartitionFilter {
+    /// The number of consecutive empty pages before the search. One can end a partition of any size.
+    const EMPTY_PAGES_MIN: usize = 2;
+
+    /// Records a page that the listing has received.
+    pub const fn record(&mut self, page: &ScanReply) {
+        self.empty_pages = if page.items.is_empty() { self.empty_pages + 1 } else { 0 };
+    }
+
+    /// Returns the request for the empty partitions of `table`, if it is due. Its result goes to [`Self::set_empty`].
+    #[must_use]
+    pub fn request(&self, table: &Bytes) -> Option<ScanRequest> {
+        let is_due = self.empty.is_none() && self.empty_pages >= Self::EMPTY_PAGES_MIN && !table.is_empty();
+        is_due.then(|| ScanRequest::for_empty_partitions(table.clone()))
+    }
+
+    /// Sets the partitions to skip.
+    pub fn set_empty(&mut self, partitions: BTreeSet<PartitionId>) {
+        self.empty = Some(partitions);
+    }
+
+    /// Returns whether the listing must scan `partition`.
+    #[must_use]
+    pub fn includes(&self, partition: PartitionId) -> bool {
+        self.empty.as_ref().is_none_or(|empty| !empty.contains(&partition))
+    }
+}
+
 /// A state machine that lists the items of one table, or of all tables, in the order of the digest index.
 #[derive(Debug)]
 pub struct Listing {
@@ -127,6 +165,7 @@ pub struct Listing {
     ahead: BTreeMap<PartitionId, ScanReply>,
     /// The number of consecutive pages that ended their partition within [`READ_AHEAD_KEYS`].
     short_pages: usize,
+    filter: PartitionFilter,
 }
 
 /// The next step in listing a table: an item, a page to fetch, or the end.
@@ -180,6 +219,7 @@ impl Listing {
             cursor: Bytes::new(),
             ahead: BTreeMap::new(),
             short_pages: 0,
+            filter: PartitionFilter::default(),
         }
     }
 
@@ -228,6 +268,7 @@ impl Listing {
                     return ListingStep::Item(ScanEntry { address, hash, bytes, live });
                 }
             } else if self.more
+                && self.filter.includes(partition)
                 && let Some(request) = self.request(partition, &self.cursor, PAGE_KEYS)
             {
                 return ListingStep::Fetch(request);
@@ -245,10 +286,16 @@ impl Listing {
     /// each round trip in a small table, and a caller that stops early has wasted at most half of them.
     #[must_use]
     pub fn with_read_ahead(&self, request: ScanRequest) -> Vec<ScanRequest> {
-        let next = self.partitions.iter().skip(1).take(self.short_pages.min(READ_AHEAD_PARTITIONS_MAX));
+        let next = self.partitions.iter().skip(1).filter(|partition| self.filter.includes(**partition));
+        let next = next.take(self.short_pages.min(READ_AHEAD_PARTITIONS_MAX));
         let missing = next.filter(|partition| !self.ahead.contains_key(*partition));
         let ahead = missing.filter_map(|partition| self.request(*partition, &Bytes::new(), READ_AHEAD_KEYS));
         std::iter::once(request).chain(ahead).collect()
+    }
+
+    /// Returns the request for the table's empty partitions if it is due, and the filter that takes the result.
+    pub fn due_search(&mut self) -> Option<(ScanRequest, &mut PartitionFilter)> {
+        Some((self.filter.request(&self.table)?, &mut self.filter))
     }
 
     /// Returns the request for the keys of `partition` that follow `after`, unless none of them can have the prefix.
@@ -289,6 +336,7 @@ impl Listing {
 
     /// Adds a page of item keys to the listing, received in reply to a [`ListingStep::Fetch`].
     pub fn add_page(&mut self, page: ScanReply) {
+        self.filter.record(&page);
         let is_short = !page.more && page.items.len() <= usize::from(READ_AHEAD_KEYS);
         self.short_pages = if is_short { self.short_pages + 1 } else { 0 };
         self.more = page.more;

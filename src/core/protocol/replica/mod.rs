@@ -32,7 +32,8 @@ pub use key::{
     hint_prefix, is_in_hints_family, replica_config_key, sort_key_suffix, stripe_position,
 };
 pub use listing::{
-    KeysCursor, Listing, ListingStep, ScanEntry, ScanOrder, ScanPosition, overlapping_read_quorum, scan_quorum,
+    KeysCursor, Listing, ListingStep, PartitionFilter, ScanEntry, ScanOrder, ScanPosition, overlapping_read_quorum,
+    scan_quorum,
 };
 pub use page::{PageBuilder, RangePage, RangeRow};
 pub use recent_writes::{LOG_BYTES_MAX, RETRY_WINDOW_MS, RecentWrites, log_entry_key, log_entry_sequence};

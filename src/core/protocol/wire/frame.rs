@@ -3,12 +3,13 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::body::Body;
-use super::codec::HEADER_VERSION;
+use super::codec::{HEADER_VERSION, Reader};
 use super::kind::Kind;
 use super::{WireError, WritePurpose};
 use crate::purge::PurgeEpoch;
 use crate::register::ReceiptKey;
 use crate::ring::LayoutId;
+use crate::types::Address;
 
 /// The size of a frame header in bytes, including the length field.
 pub const HEADER_BYTES: usize = 36;
@@ -302,6 +303,20 @@ impl Header {
 }
 
 impl Frame {
+    /// Returns the address of the item that a request asks its receiver to write. Returns `None` for any other frame.
+    #[must_use]
+    pub fn written_address(&self) -> Option<Address> {
+        let mut reader = Reader::new(self.body.clone());
+        match self.kind()? {
+            Kind::Put | Kind::Update | Kind::Merge | Kind::Prepare | Kind::Accept => reader.address().ok(),
+            Kind::Hint => {
+                reader.u128("target").ok()?;
+                reader.address().ok()
+            }
+            _ => None,
+        }
+    }
+
     /// Creates a frame from a header and an encoded body.
     #[must_use]
     pub const fn new(header: Header, body: Bytes) -> Self {

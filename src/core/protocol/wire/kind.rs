@@ -267,6 +267,13 @@ kinds! {
     Hold = 129,
     /// A [`super::HoldReply`].
     HoldReply = 130,
+    /// Requests a node's cached copy of a linearizable item: a [`super::GetRequest`]. The reply is a
+    /// [`Kind::GetReply`] that no quorum has confirmed, or a [`Kind::Pong`] if there is no such copy.
+    Guess = 131,
+    /// Requests the partitions that have no item of a table: a [`super::ScanRequest`]. Needs format level 3.
+    EmptyPartitions = 132,
+    /// A list of partitions in ascending order, or [`super::EmptyCopies`] if the request was forwarded.
+    EmptyPartitionsReply = 133,
 }
 
 impl Kind {
@@ -305,7 +312,7 @@ impl Kind {
             Self::Get | Self::Range | Self::Inspect | Self::Changes => AccessRule::Table(TableOperation::Read),
             Self::Put => AccessRule::Table(TableOperation::Put),
             Self::Update => AccessRule::Table(TableOperation::Update),
-            Self::Scan => AccessRule::Table(TableOperation::Scan),
+            Self::Scan | Self::EmptyPartitions => AccessRule::Table(TableOperation::Scan),
             Self::ChangeTable | Self::CheckTableAdmin => AccessRule::Table(TableOperation::Administer),
             Self::RecordBackup | Self::Snapshot => AccessRule::ReadEverything,
             Self::Create
@@ -333,6 +340,7 @@ impl Kind {
             | Self::Prepare
             | Self::Accept
             | Self::Wait
+            | Self::Guess
             | Self::Hold
             | Self::Compare
             | Self::Diff
@@ -376,6 +384,7 @@ impl Kind {
             | Self::Timings
             | Self::SnapshotReply
             | Self::HoldReply
+            | Self::EmptyPartitionsReply
             | Self::UsageReply
             | Self::QuotaUsageReply
             | Self::InspectReply

@@ -85,7 +85,9 @@ pub use trace::{
     TraceFilter, TraceQuery, TraceSpan,
 };
 pub use update::{Decision, ITEM_WAIT_MAX, UpdateReply, UpdateRequest, WaitRequest, WritePurpose};
-pub use usage::{ListedTable, TABLE_LIST_TIMEOUT, TableListing, UsageRequest, decode_usage_reply};
+pub use usage::{
+    EmptyCopies, ListedTable, ScanQuorum, TABLE_LIST_TIMEOUT, TableListing, UsageRequest, decode_usage_reply,
+};
 pub use vote::{PeekRequest, PrepareRequest, Vote};
 
 #[cfg(test)]

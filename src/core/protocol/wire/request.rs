@@ -502,6 +502,12 @@ impl Body for ScanRequest {
 }
 
 impl ScanRequest {
+    /// Creates the body of a [`Kind::EmptyPartitions`](super::Kind::EmptyPartitions) request.
+    #[must_use]
+    pub const fn for_empty_partitions(table: Bytes) -> Self {
+        Self { partition: PartitionId::new(0), limit: 0, table, after: Bytes::new(), use_quorum: true }
+    }
+
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);

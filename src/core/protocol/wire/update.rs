@@ -3,6 +3,7 @@
 //! ```text
 //!   Update       address | write id u128 | checksum u64 | condition | change | optional revision floor u64
 //!     condition  0 none, 1 absent, 2 present, or 3 | revision u64
+//!                4 | revision u64 | guessed checksum u64 (since format level 3)
 //!     change     0 put | expiry u64 | preserved time u64 (0 for none) | len u32 | value
 //!                1 delete
 //!                2 add | expiry u64 | delta i64 | min i64 | max i64
@@ -30,6 +31,7 @@ use crate::version::{Dot, checksum};
 /// The longest time for which an owner holds a [`WaitRequest`].
 pub const ITEM_WAIT_MAX: Duration = Duration::from_millis(250);
 
+const TAG_GUESSED_REVISION: u8 = 4;
 const TAG_FREEING_PUT: u8 = 4;
 const TAG_RENUMBER: u8 = 0;
 const FLAG_REPLAYED: u8 = 1;
@@ -56,6 +58,9 @@ pub struct UpdateRequest {
     pub checksum: u64,
     /// The state that the item must have.
     pub condition: Condition,
+    /// The checksum that the value must have in addition to a [`Condition::Revision`], or 0 if it must be absent.
+    /// A revision from a guess needs it, because a proposal that is never chosen can have that of one that is.
+    pub guessed_checksum: Option<u64>,
     /// The change to apply.
     pub change: Change,
     /// A revision that a put or delete must exceed if it is applied, for a restore. At most [`Revision::FLOOR_MAX`].
@@ -144,8 +149,17 @@ impl UpdateRequest {
     pub fn new(address: Address, write_id: WriteId, condition: Condition, change: Change) -> Self {
         let receipt_key = ReceiptKey::WriteId;
         let purpose = WritePurpose::Store;
-        let request =
-            Self { address, write_id, checksum: 0, condition, change, revision_floor: None, receipt_key, purpose };
+        let request = Self {
+            address,
+            write_id,
+            checksum: 0,
+            condition,
+            guessed_checksum: None,
+            change,
+            revision_floor: None,
+            receipt_key,
+            purpose,
+        };
         Self { checksum: request.expected_checksum(), ..request }
     }
 
@@ -174,6 +188,7 @@ impl UpdateRequest {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let mut purpose = WritePurpose::Store;
+        let mut guessed_checksum = None;
         let request = Self {
             address: reader.address()?,
             write_id: WriteId::new(reader.u128("write ID")?),
@@ -183,8 +198,14 @@ impl UpdateRequest {
                 1 => Condition::Absent,
                 2 => Condition::Present,
                 3 => Condition::Revision(Revision::new(reader.u64("revision")?)),
+                TAG_GUESSED_REVISION => {
+                    let revision = Revision::new(reader.u64("revision")?);
+                    guessed_checksum = Some(reader.u64("guessed checksum")?);
+                    Condition::Revision(revision)
+                }
                 other => return Err(WireError::Field { what: "condition", found: other.into() }),
             },
+            guessed_checksum,
             change: decode_change(&mut reader, &mut purpose)?,
             revision_floor: match reader.is_at_end() {
                 true => None,
@@ -236,9 +257,10 @@ impl Body for UpdateRequest {
         out.put_u128(self.write_id.as_u128());
         out.put_u64(self.checksum);
         let (tag, revision) = condition_parts(self.condition);
-        out.put_u8(tag);
-        if let Some(revision) = revision {
-            out.put_u64(revision.as_u64());
+        let guessed_checksum = revision.and(self.guessed_checksum);
+        out.put_u8(if guessed_checksum.is_some() { TAG_GUESSED_REVISION } else { tag });
+        for operand in revision.map(Revision::as_u64).into_iter().chain(guessed_checksum) {
+            out.put_u64(operand);
         }
         match &self.change {
             Change::Put { value, expires_at, preserved_time } => {

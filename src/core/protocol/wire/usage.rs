@@ -1,11 +1,14 @@
 //! The messages with which a client asks an owner for the number and size of a partition's items.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::body::{Body, Sink};
 use super::codec::{Reader, WireError};
 use crate::merkle::{PartitionUsage, Usage};
+use crate::ring::LayoutId;
 use crate::types::PartitionId;
 
 /// The time after which a node returns a [`TableListing`] with whatever it has.
@@ -61,4 +64,22 @@ pub struct ListedTable {
 /// Decodes the body of a [`Kind::UsageReply`](super::Kind::UsageReply).
 pub fn decode_usage_reply(body: &[u8]) -> Result<PartitionUsage, WireError> {
     PartitionUsage::from_record(body).ok_or(WireError::Control("usage"))
+}
+
+/// A shard's reply to the coordinator of a search for empty partitions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EmptyCopies {
+    /// The number of shards of the node.
+    pub shards: u16,
+    /// The shard's verified copies that have no item of the table, and are not being moved.
+    pub partitions: BTreeMap<ScanQuorum, Vec<PartitionId>>,
+}
+
+/// The owners that the scan of a partition needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ScanQuorum {
+    /// The ID of the replica configuration that they must have.
+    pub config: LayoutId,
+    /// Their number.
+    pub required: u8,
 }

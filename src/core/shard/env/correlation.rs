@@ -19,6 +19,8 @@ const ROUND_BIT: u64 = 1 << 59;
 const FEED_BIT: u64 = 1 << 58;
 /// The bit that, together with `RANGE_BITS`, marks the correlation ID of a step of a snapshot.
 const SNAPSHOT_BIT: u64 = 1 << 57;
+/// The bit that, together with `RANGE_BITS`, marks the correlation ID of a search for empty partitions.
+const EMPTY_BIT: u64 = 1 << 56;
 
 /// A decoded correlation ID, which identifies the state machine and request that a response belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub(crate) enum Correlation {
     Feed(u64),
     /// A step of a snapshot, with the ID of the request.
     Snapshot(u64),
+    /// A request of a search for empty partitions, with its ID.
+    EmptyPartitions(u64),
     /// A background request, such as one for anti-entropy or for repairing a corrupt item, with its RPC ID.
     Rpc(u64),
     /// A hint delivery, with its ID. ID 0 marks a request whose response is ignored.
@@ -54,6 +58,7 @@ impl Correlation {
             RANGE_BITS if correlation & ROUND_BIT != 0 => Self::Round(correlation & (ROUND_BIT - 1)),
             RANGE_BITS if correlation & FEED_BIT != 0 => Self::Feed(correlation & (FEED_BIT - 1)),
             RANGE_BITS if correlation & SNAPSHOT_BIT != 0 => Self::Snapshot(correlation & (SNAPSHOT_BIT - 1)),
+            RANGE_BITS if correlation & EMPTY_BIT != 0 => Self::EmptyPartitions(correlation & (EMPTY_BIT - 1)),
             RANGE_BITS => Self::Range(correlation & !RANGE_BITS),
             RPC_BIT => Self::Rpc(correlation & (RPC_BIT - 1)),
             HANDOFF_BIT => Self::Handoff(correlation & (RPC_BIT - 1)),
@@ -79,6 +84,11 @@ impl Correlation {
     /// Returns the correlation ID for a step of a snapshot.
     pub(crate) const fn snapshot(id: u64) -> u64 {
         RANGE_BITS | SNAPSHOT_BIT | id
+    }
+
+    /// Returns the correlation ID for a request of a search for empty partitions.
+    pub(crate) const fn empty_partitions(id: u64) -> u64 {
+        RANGE_BITS | EMPTY_BIT | id
     }
 
     /// Returns the correlation ID for a background request.

@@ -74,6 +74,10 @@ pub enum InjectedBug {
     ScanWithoutQuorum,
     /// Violates I20 (scans hide no writes): a scan reports the first owner's record hash although another one differs.
     ScanKeepsFirstHash,
+    /// Violates I20 (scans hide no writes): a partition counts as empty if one of its copies is.
+    EmptyWithoutQuorum,
+    /// Violates I20 (scans hide no writes): a copy that a scan has found empty still counts as empty after a write.
+    KeepEmptyCopy,
     /// Violates I41 (only agreed deletes are skipped): a scan omits all items that the coordinator has as deleted.
     OmitDisputedTombstone,
     /// Violates I41 (only agreed deletes are skipped): a cached tombstone run outlives a write in its interval.
@@ -280,7 +284,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 120] = [
+    pub const ALL: [Self; 122] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -312,6 +316,8 @@ impl InjectedBug {
         Self::GroupIgnoresPeerRows,
         Self::ScanWithoutQuorum,
         Self::ScanKeepsFirstHash,
+        Self::EmptyWithoutQuorum,
+        Self::KeepEmptyCopy,
         Self::OmitDisputedTombstone,
         Self::KeepTombstoneRun,
         Self::TreatHeaderAsItem,

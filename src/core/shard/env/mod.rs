@@ -253,8 +253,8 @@ impl ShardEnv {
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
         let is_from_member = header.forwarded() || kind.is_some_and(|kind| !kind.is_allowed_from(SenderRole::Client));
-        // A wait carries no data, and the front end that sends it knows no epoch.
-        if !is_from_member || kind == Some(Kind::Wait) || self.accepts_epoch(header.purge_epoch) {
+        // A wait or a guess carries no data, and the front end that sends it knows no epoch.
+        if !is_from_member || matches!(kind, Some(Kind::Wait | Kind::Guess)) || self.accepts_epoch(header.purge_epoch) {
             return Ok(());
         }
         self.counters.frames_fenced += 1;

@@ -36,6 +36,8 @@ pub(crate) enum Ticket {
     Repair,
     /// A background read of an unreadable item, which ends the damage or starts a repair.
     Damage,
+    /// A read that nothing awaits, and that only fills the cache.
+    Prefetch,
     /// A read of one of an item's hints, on behalf of a peer or an operator.
     ReplicaHint(u64),
     /// A read of one of an item's hints, for a request that this node coordinates.

@@ -17,6 +17,7 @@ mod context;
 mod disk_space;
 mod due_rows;
 mod durability;
+mod empty_scans;
 mod events;
 mod feed;
 mod files;

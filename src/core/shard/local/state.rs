@@ -17,6 +17,7 @@ use rand_core::Rng;
 use super::disk_space::{DiskLevel, DiskSpace};
 use super::due_rows::DueRows;
 use super::durability::{DurabilityQueue, Waiter};
+use super::empty_scans::EmptyScans;
 use super::events::ShardEvent;
 use super::feed::FeedLog;
 use super::files::ChunkFiles;
@@ -53,6 +54,7 @@ pub(crate) struct LocalState {
     pub(super) trees: MerkleTrees,
     pub(super) scrubs: Scrubs,
     pub(super) runs: TombstoneRuns,
+    pub(super) empty_scans: EmptyScans,
     pub(super) digest_codec: DigestCodec,
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
@@ -133,6 +135,7 @@ impl LocalState {
             trees,
             scrubs,
             runs: TombstoneRuns::default(),
+            empty_scans: EmptyScans::default(),
             digest_codec: DigestCodec::default(),
             incarnations: Incarnations::new(env.rng.next_u64()),
             readiness,
@@ -497,6 +500,7 @@ impl LocalState {
             }
         }
         let mut batch = std::mem::take(&mut self.batch);
+        self.empty_scans.invalidate(env, &batch.mutations);
         self.runs.invalidate(env, &batch.mutations);
         batch.feed = self.feed.take_writes(now.instant, env, self.disk_level);
         self.durability.turn_waiters.extend(batch.feed.rows.last().map(|(id, _)| Waiter::FeedRows(id.sequence)));

@@ -12,6 +12,7 @@
 //! | `vote_collector` | The collection of votes for one message |
 //! | `acceptor` | This node's votes in the rounds of other owners |
 //! | `request` | Validation of a client request, and its reply |
+//! | `guess` | The local copy as the basis of a compare-and-set |
 //! | `level2_rewrites` | The writes that a full disk accepts from senders that state no purpose |
 //! | `stats` | Counters and histograms |
 //!
@@ -24,6 +25,7 @@
 
 mod acceptor;
 mod ballot_reuse;
+mod guess;
 mod level2_rewrites;
 mod proposer;
 mod request;
@@ -41,6 +43,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, Frame, Header, Kind, UpdateRequest, Vote};
 
 pub(crate) use self::acceptor::{Acceptor, confirms_read};
+pub(crate) use self::guess::accept_guess;
 use self::proposer::{Proposer, ProposerShared, RoundContext};
 use self::request::{RegisterRequest, validate_linearizable, validate_update};
 use self::stats::RegisterResult;

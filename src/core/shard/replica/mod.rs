@@ -6,10 +6,12 @@
 //! queues behind an outstanding read and detects corruption.
 
 mod compare;
+mod empty_partitions;
 mod merge;
 mod scan;
 mod usage;
 pub(super) use compare::AntiEntropyServer;
+pub(super) use empty_partitions::EmptyPartitions;
 pub(super) use merge::ReplicaWriter;
 pub(super) use scan::{Scans, range_of};
 pub(super) use usage::accept_usage;

@@ -67,6 +67,7 @@ pub(crate) struct Scans {
 struct PageRead {
     requester: ScanRequester,
     partition: PartitionId,
+    table: Bytes,
     /// The incarnation of the local copy when the read began.
     incarnation: u64,
     watched: Option<WatchedRead>,
@@ -208,8 +209,9 @@ impl Scans {
     ) {
         let id = cx.next_read_id();
         let watched = scope.map(|scope| cx.watch_read(scope));
-        self.reads
-            .insert(id, PageRead { requester, partition, incarnation: cx.local().incarnation(partition), watched });
+        let incarnation = cx.local().incarnation(partition);
+        self.reads.insert(id, PageRead { requester, partition, table: range.table.clone(), incarnation, watched });
+        cx.start_scan(id, partition, &range);
         cx.scan(id, partition, range);
     }
 
@@ -268,13 +270,18 @@ impl Scans {
 
     /// Handles a page of keys that the storage has read for a scan.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ScanPage, ReadError>) {
-        let Some(PageRead { requester, partition, incarnation, watched }) = self.reads.remove(&id) else { return };
+        let Some(PageRead { requester, partition, table, incarnation, watched }) = self.reads.remove(&id) else {
+            return;
+        };
         // The partition may have been dropped, created again or found to be corrupt before it was read.
         let is_intact = cx.env().owns(partition)
             && !cx.is_unverified(partition)
             && cx.local().incarnation(partition) == incarnation;
         let page = match page {
             Ok(ScanPage { items, tombstones, more }) if is_intact => {
+                if items.is_empty() && !more {
+                    cx.finish_empty_scan(id, partition, &table);
+                }
                 Ok((ScanReply { more, items: items.into_iter().map(|row| describe(cx, row)).collect() }, tombstones))
             }
             Ok(_) => Err(unverified_failure(partition)),
@@ -531,7 +538,7 @@ impl CoordinatedScan {
 
 /// Returns the number of owners that a scan needs. It uses the cluster's default W, because the scanning client's own W
 /// does not apply to other clients' writes.
-fn scan_quorum(env: &ShardEnv, request: &ScanRequest) -> QuorumSize {
+pub(super) fn scan_quorum(env: &ShardEnv, request: &ScanRequest) -> QuorumSize {
     if env.has_bug(InjectedBug::ScanWithoutQuorum) {
         return QuorumSize::Count(1);
     }

@@ -72,6 +72,7 @@ pub(super) enum Response {
     Inspect(InspectReply),
     Range(RangeReply),
     Scan(ScanReply),
+    EmptyPartitions(Vec<PartitionId>),
     Changes(ChangesReply),
     Snapshot(Bytes),
     Failed(Failure),
@@ -467,6 +468,9 @@ impl TestCluster {
                     Some(Kind::RangeReply) => Response::Range(RangeReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::ScanReply) => Response::Scan(ScanReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::ChangesReply) => Response::Changes(ChangesReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::EmptyPartitionsReply) => {
+                        Response::EmptyPartitions(decode_control(&frame.body, "").unwrap())
+                    }
                     Some(Kind::SnapshotReply) => Response::Snapshot(frame.body.clone()),
                     Some(Kind::Error) => Response::Failed(decode_control(&frame.body, "error").unwrap()),
                     kind => Response::Other(kind.unwrap()),

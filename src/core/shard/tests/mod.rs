@@ -47,3 +47,4 @@ mod touch;
 mod transfer;
 mod ttl;
 mod vector_pruning;
+mod write_queue;

@@ -173,3 +173,50 @@ fn i20_owner_that_becomes_unverified_during_its_read_does_not_count() {
         assert_eq!(cluster.wait_response(id).unwrap_failure().code, FailureCode::QuorumNotMet);
     }
 }
+
+/// Returns whether a search through `node` finds the partition of `item` empty.
+fn is_empty(cluster: &mut TestCluster, node: usize, item: &Address) -> bool {
+    let request = ScanRequest::for_empty_partitions(item.table().as_bytes().clone());
+    let id = cluster.send_request(node, Kind::EmptyPartitions, request.to_body().into());
+    cluster.deliver_all();
+    let Response::EmptyPartitions(empty) = cluster.wait_response(id) else { panic!("the search has failed") };
+    empty.contains(&ScanOrder::of(&cluster.views[0].layout).partition(item))
+}
+
+/// Tries every choice of the owner that misses the write, the one that loses its disk, and the one that is cut off.
+#[test]
+fn i20_partition_is_empty_only_for_a_quorum_of_verified_owners() {
+    let item = address("k");
+    for case in 0..27 {
+        let [missed, lost, cut_off] = [case % 3, case / 3 % 3, case / 9];
+        let mut cluster = three_owners_of(4);
+        cluster.advance(Duration::from_secs(1));
+        isolate(&mut cluster, cut_off);
+        let before = cluster.now.instant;
+        assert!(is_empty(&mut cluster, 3, &item));
+        assert_eq!(cluster.now.instant, before, "one silent node causes no delay");
+
+        isolate(&mut cluster, missed);
+        cluster.put((missed + 1) % 3, &put_request(&item, 1, "v", &Bytes::new())).unwrap_put();
+        cluster.drop_filter = Box::new(move |packet| packet.to == cut_off || packet.from != 3 && packet.to != 3);
+        cluster.crash(lost);
+        cluster.nodes[lost].disk.items.clear();
+        cluster.boot(lost, true);
+        cluster.advance(Duration::from_millis(100));
+        assert!(!is_empty(&mut cluster, 3, &item), "case {case}");
+    }
+}
+
+#[test]
+fn i20_partition_with_an_item_is_never_empty_during_a_move() {
+    let mut cluster = three_owners_of(6);
+    let item = address("k");
+    cluster.put(0, &put_request(&item, 1, "v", &Bytes::new())).unwrap_put();
+    change_layout(&mut cluster, &[3, 4, 5]);
+    for step in 0..60 {
+        assert!(!is_empty(&mut cluster, step % 6, &item), "step {step}");
+        cluster.advance(Duration::from_millis(50));
+    }
+    finish_rebalance(&mut cluster);
+    assert!(is_empty(&mut cluster, 0, &table_address("other", "k")));
+}

@@ -231,10 +231,10 @@ impl LiveFiles {
             let is_due = checked_at.elapsed() >= if changed_at > checked_at { pause } else { PAUSE_MAX };
             // A move or a mount causes no event.
             let has_moved = matches!(self.check_directory(), Ok(Some(_)));
+            sample_write_stall(&self.database);
             if !(is_due || has_moved || is_stopping) {
                 continue;
             }
-            sample_write_stall(&self.database);
             checked_at = Instant::now();
             match self.find_loss() {
                 Ok(None) => {}

@@ -47,6 +47,8 @@ impl Replacement {
 pub(crate) enum Purpose<'a> {
     /// The caller is about to replace the envelope, so a published event may stay in it.
     Write,
+    /// Like `Write`, for an item that is only guessed. Nothing may be done to settle it.
+    Guess,
     /// The caller leaves the item as it is, so a published event is cleared.
     Clean,
     /// Like `Clean`, for a caller that knows the outcome of this attempt, and so need not read its record.
@@ -183,6 +185,9 @@ impl<S: Store> LeasedTable<S> {
         self.renew(item.envelope.definition_version).await?;
         if !item.envelope.is_transient() && indexes::is_complete(self.definition(), &item.envelope.content) {
             return Ok(item);
+        }
+        if matches!(purpose, Purpose::Guess) {
+            return Err(Error::new(ErrorKind::ServiceUnavailable, "the item must be read to be settled"));
         }
         Box::pin(self.finish_pending(address, item, purpose)).await
     }

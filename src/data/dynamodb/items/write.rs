@@ -2,7 +2,7 @@
 //!
 //! A write joins the queue of its item ([`run_queued`]). For each batch of waiting writes, the queue:
 //!
-//! 1. Reads the item and [settles](super::settle) it.
+//! 1. Reads the item and [settles](super::settle) it. If step 4 is all that depends on the item, a guess will do.
 //! 2. Applies the writes to an [`ItemDraft`], except those that have a [receipt](crate::receipts).
 //! 3. Writes an entry to each index whose key changes.
 //! 4. Stores the result if the revision is unchanged. That condition is what keeps a delayed write from taking effect
@@ -101,6 +101,8 @@ struct WriteBatch<S> {
     address: Address,
     /// The settled item.
     basis: StoredItem,
+    /// Whether `basis` is a guess, which only a successful write confirms.
+    is_guess: bool,
     /// The changes, or the error with which all writes of the batch fail.
     draft: Result<ItemDraft, Error>,
     receipts: BatchReceipts,
@@ -125,6 +127,11 @@ fn queue_error<S: Store>(error: &Error) -> Option<S::Error> {
     Some(S::local_error(Failure::new(code, error.message.clone())))
 }
 
+/// Returns whether a write to `table` involves more than its item.
+fn has_derived_data(table: &TableDefinition) -> bool {
+    !table.indexes.is_empty() || table.streams.iter().any(|stream| stream.status != StreamStatus::Disabled)
+}
+
 /// Extends the `message` of a delete that a full disk has refused, with the reasons why it may need space in `table`.
 fn add_delete_remedies(message: &mut String, table: &TableDefinition) {
     if table.open_stream().is_some() {
@@ -145,8 +152,9 @@ impl<S: Store> QueuedWrite<S> {
         table: &mut LeasedTable<S>,
         address: &Address,
         item: StoredItem,
+        purpose: Purpose<'_>,
     ) -> Result<(StoredItem, BatchReceipts), Error> {
-        let mut item = table.settle(address, item, Purpose::Write).await?;
+        let mut item = table.settle(address, item, purpose).await?;
         if item.envelope.is_empty() {
             item.envelope.receipts = receipts::find_archived(table, address, item.revision).await?;
         }
@@ -194,6 +202,19 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
     type Draft = WriteBatch<S>;
     type Output = PendingResult;
 
+    async fn guess(&mut self, store: &S, address: &Address) -> Option<Snapshot> {
+        // A repeat usually finds its receipt, and writes nothing.
+        let is_repeat = self.invocation.is_some_and(Invocation::is_repeat);
+        if is_repeat || self.attempt.is_some() || has_derived_data(self.table.definition()) {
+            return None;
+        }
+        let guess = Snapshot::guess(store, address).await?;
+        if self.table.has_bug(InjectedBug::TrustGuess) {
+            return Some(Snapshot::new(guess.value, guess.revision));
+        }
+        Some(guess)
+    }
+
     async fn load(&mut self, _: &S, address: &Address, stored: Snapshot) -> Result<WriteBatch<S>, S::Error> {
         let mut table = self.table.clone();
         let mut basis = StoredItem { revision: stored.revision, envelope: Envelope::default() };
@@ -201,7 +222,8 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
         let draft = match table.decode(address, &stored) {
             Ok(item) => {
                 let stored_image = item.envelope.content.image.clone();
-                self.settle(&mut table, address, item).await.map(|settled| {
+                let purpose = if stored.is_guess() { Purpose::Guess } else { Purpose::Write };
+                self.settle(&mut table, address, item, purpose).await.map(|settled| {
                     (basis, receipts) = settled;
                     let mut draft = ItemDraft::new(Ok(basis.envelope.content.image.clone()));
                     // A full disk has left an intent uninstalled. No write may be answered from an image that a backup
@@ -221,6 +243,7 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
             table,
             address: address.clone(),
             basis,
+            is_guess: stored.is_guess(),
             draft,
             receipts,
             deadline: self.deadline,
@@ -325,6 +348,10 @@ impl<S: Store> WriteBatch<S> {
     /// Writes the index entries of the batch's result, and returns the envelope to store, if any.
     async fn new_envelope(&self) -> Result<Option<Envelope>, Error> {
         let Self { table, address, basis, draft: Ok(draft), .. } = self else { return Ok(None) };
+        // Entries and archived receipts would stay even if the guess turned out to be wrong.
+        if self.is_guess && (has_derived_data(table.definition()) || self.receipts.are_due(draft.image().is_none())) {
+            return Ok(None);
+        }
         let change = match draft.image() {
             _ if !draft.is_changed() => None,
             image if table.definition().indexes.is_empty() => Some(Content { image, entries: Vec::new() }),

@@ -5,7 +5,7 @@
 //! is thus read linearizably, at some time during the walk. An item that exists throughout is returned exactly once.
 //!
 //! The walk reads little ahead of its caller. Listings start short and grow with the number of keys passed, and several
-//! partitions are listed at a time only while they turn out to have few keys.
+//! partitions are listed at a time only while they turn out to have few keys. Empty ones are skipped.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, stream};
 use quorate_model::item_store::{ScanStore, TimedItemStore};
-use quorate_protocol::replica::{ItemKey, ScanOrder};
+use quorate_protocol::replica::{ItemKey, PartitionFilter, ScanOrder};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX};
 use quorate_protocol::types::{Address, Consistency, PartitionId, TableName};
@@ -130,6 +130,10 @@ impl<S: ScanStore + TimedItemStore> TableWalk<S> {
     async fn list(&mut self) -> Result<(), S::Error> {
         let Self { store, queue } = self;
         let order = store.scan_order()?;
+        if let Some(search) = queue.filter.request(queue.table.as_bytes()) {
+            queue.filter.set_empty(store.empty_partitions(search).await);
+            queue.skip_empty(order);
+        }
         let requests = queue.scans(order);
         let mut replies = stream::iter(requests).map(|request| store.scan(request)).buffered(PARTITIONS_MAX.into());
         while let Some(reply) = replies.next().await {
@@ -151,6 +155,7 @@ struct KeyQueue {
     /// The start of the next listing, or `None` if all keys have been listed.
     next: Option<ListingStart>,
     last_hash: u64,
+    filter: PartitionFilter,
     /// The number of partitions to list at a time.
     width: u16,
     /// The number of items that the caller expects in all.
@@ -178,6 +183,7 @@ impl KeyQueue {
             keys: VecDeque::new(),
             next: Some(ListingStart { hash: 0, after: Bytes::new() }),
             last_hash: u64::MAX,
+            filter: PartitionFilter::default(),
             width: 1,
             wanted: usize::MAX,
             found: 0,
@@ -209,12 +215,14 @@ impl KeyQueue {
             after: if number == first { next.after.clone() } else { Bytes::new() },
             use_quorum: true,
         };
-        (first..=partition(self.last_hash)).take(self.width.into()).map(request).collect()
+        let numbers = (first..=partition(self.last_hash)).filter(|it| self.filter.includes(PartitionId::new(*it)));
+        numbers.take(self.width.into()).map(request).collect()
     }
 
     /// Adds the reply to the next of [`Self::scans`]. Returns whether the reply after it is needed too.
     fn add_page(&mut self, order: ScanOrder, page: ScanReply) -> bool {
         let Some(mut next) = self.next.take() else { return false };
+        self.filter.record(&page);
         if page.more && page.items.last().is_some_and(|last| !last.live) {
             self.absent += usize::from(self.keys_wanted()).saturating_sub(page.items.len());
         }
@@ -233,10 +241,23 @@ impl KeyQueue {
             self.width = self.width.div_ceil(2);
             return false;
         }
-        let partition_end = next.hash | u64::MAX >> order.partitions.trailing_zeros();
-        self.next =
-            (partition_end < self.last_hash).then(|| ListingStart { hash: partition_end + 1, after: Bytes::new() });
+        self.end_partition(order, next.hash);
+        self.skip_empty(order);
         self.keys.len() < self.keys_wanted().into()
+    }
+
+    /// Lets the next listing start after the partition of `hash`.
+    fn end_partition(&mut self, order: ScanOrder, hash: u64) {
+        let end = hash | u64::MAX >> order.partitions.trailing_zeros();
+        self.next = (end < self.last_hash).then(|| ListingStart { hash: end + 1, after: Bytes::new() });
+    }
+
+    fn skip_empty(&mut self, order: ScanOrder) {
+        while let Some(ListingStart { hash, .. }) = self.next
+            && !self.filter.includes(partition_of(KeyHash::from_bits(hash), order.partitions.trailing_zeros()))
+        {
+            self.end_partition(order, hash);
+        }
     }
 
     /// Lists twice as many partitions next time, if the last ones had so few keys that all of those should fit.

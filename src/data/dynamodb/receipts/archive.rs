@@ -269,6 +269,15 @@ impl BatchReceipts {
         self.added.bytes() >= BATCH_BYTES_MAX || self.added.digests.len() * self.row_bytes >= BATCH_SEARCH_BYTES_MAX
     }
 
+    /// Returns whether [`Self::merge`] would archive the stored receipts.
+    pub(crate) const fn are_due(&self, is_vacant: bool) -> bool {
+        let Self { stored, added, .. } = self;
+        match added.digests.len() {
+            0 => is_vacant && !stored.is_empty(),
+            count => stored.digests.len() >= BATCHES_PER_ROW * count || stored.bytes() >= ENVELOPE_BYTES_MAX,
+        }
+    }
+
     /// Returns the receipts for the envelope that replaces the one at `revision`. Archives the stored ones if they are
     /// due, or if the new envelope `is_vacant` and could then be a tombstone.
     pub(crate) async fn merge<S: Store>(
@@ -279,12 +288,11 @@ impl BatchReceipts {
         is_vacant: bool,
     ) -> Result<Receipts, Error> {
         let Self { stored, added, .. } = self;
-        let is_due = match added.digests.len() {
-            0 => is_vacant && !stored.is_empty(),
-            count => stored.digests.len() >= BATCHES_PER_ROW * count || stored.bytes() >= ENVELOPE_BYTES_MAX,
+        let mut receipts = if self.are_due(is_vacant) {
+            Box::pin(archive(table, item, revision, stored)).await?
+        } else {
+            stored.clone()
         };
-        let mut receipts =
-            if is_due { Box::pin(archive(table, item, revision, stored)).await? } else { stored.clone() };
         receipts.append(added);
         Ok(receipts)
     }

@@ -177,7 +177,9 @@ impl<S: Store> Sweeper<S> {
     async fn list_catalog(&mut self) {
         let store = &self.cx.store;
         let (partitions, watched) = self.cx.partitions(&self.runner.schedule());
-        let listings: Vec<_> = partitions.iter().map(|partition| list(store, *partition)).collect();
+        let empty = catalog::empty_partitions(&store.with_timeout(LISTING_TIMEOUT), Copies::Local).await;
+        let used = partitions.iter().filter(|partition| !empty.contains(partition));
+        let listings: Vec<_> = used.map(|partition| list(store, *partition)).collect();
         let listing: BTreeMap<_, _> = stream::iter(listings).buffer_unordered(LISTINGS_MAX).collect().await;
         let now = store.instant();
         let mut schedule = self.runner.schedule();

@@ -202,13 +202,13 @@ pub(crate) async fn alter_table<S: Store>(
 ///
 /// Fails unless at least half answer, because an overload would otherwise lift the limit.
 async fn sample_names<S: Store>(store: &S) -> Result<(BTreeSet<TableName>, usize), Error> {
-    let partitions = partitions(store)?;
-    let total = partitions.len();
+    let total = partitions(store)?.len();
+    let partitions = used_partitions(store).await?;
+    let mut answered = total - partitions.len();
     let listings = stream::iter(partitions).map(|partition| list_partition(store, partition, Copies::Majority));
     let mut listings = listings.buffer_unordered(READS_MAX);
     let mut deadline = pin!(store.sleep_until(store.instant().after(COUNT_WAIT)));
     let mut names = BTreeSet::new();
-    let mut answered = 0;
     let mut failed = 0;
     loop {
         let listing = if 2 * answered < total {
@@ -302,12 +302,25 @@ pub(crate) fn partitions<S: Store>(store: &S) -> Result<Vec<PartitionId>, Error>
     Ok((0..order.partitions).filter_map(|number| u16::try_from(number).ok()).map(PartitionId::new).collect())
 }
 
+/// Returns partitions that have no name.
+pub(crate) async fn empty_partitions<S: Store>(store: &S, copies: Copies) -> BTreeSet<PartitionId> {
+    let request = ScanRequest::for_empty_partitions(DYNAMODB_CATALOG_TABLE.into());
+    store.empty_partitions(ScanRequest { use_quorum: copies == Copies::Majority, ..request }).await
+}
+
+/// Returns the partitions that may have a name.
+async fn used_partitions<S: Store>(store: &S) -> Result<Vec<PartitionId>, Error> {
+    let empty = empty_partitions(store, Copies::Majority).await;
+    Ok(partitions(store)?.into_iter().filter(|partition| !empty.contains(partition)).collect())
+}
+
 /// Returns the names that may have a table or dropped IDs. They take up to 4 MB, which is reserved from `quota`.
 pub(crate) async fn list_names<S: Store>(
     store: &S,
     quota: Option<&dyn ResponseQuota>,
 ) -> Result<BTreeSet<TableName>, Error> {
-    let listings = stream::iter(partitions(store)?).map(|partition| list_partition(store, partition, Copies::Majority));
+    let partitions = used_partitions(store).await?;
+    let listings = stream::iter(partitions).map(|partition| list_partition(store, partition, Copies::Majority));
     let mut listings = listings.buffer_unordered(READS_MAX);
     let mut names = BTreeSet::new();
     let mut bytes = 0;

@@ -1,6 +1,6 @@
 //! The store of a test cluster: registers without Paxos, a virtual clock, tasks and faults.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ use quorate_protocol::merkle::index_order;
 use quorate_protocol::register::{Change, Condition, RegisterState};
 use quorate_protocol::replica::{ItemKey, ScanOrder};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{Address, Hlc, Instant, WallTime, WriteId};
+use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{
     Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, PutReply, PutRequest, RangeReply, RangeRequest,
@@ -79,6 +79,10 @@ pub(crate) struct State {
     pub(crate) are_owners_divided: bool,
     /// The item whose gets and writes fail.
     pub(crate) unreadable: Option<Address>,
+    /// The nodes' local copies, if they have any to guess from.
+    pub(crate) guesses: Option<BTreeMap<Address, Siblings>>,
+    /// Whether searches for empty partitions find any.
+    pub(crate) finds_empty_partitions: bool,
     pub(crate) format_level: FormatLevel,
     pub(super) now: Duration,
     pub(super) hook: Hook,
@@ -203,6 +207,8 @@ impl Shared {
             items: BTreeMap::new(),
             are_owners_divided: false,
             unreadable: None,
+            guesses: None,
+            finds_empty_partitions: false,
             format_level: FormatLevel::LATEST,
             now: Duration::ZERO,
             hook: Box::new(|_| None),
@@ -359,6 +365,16 @@ impl ScanStore for TestStore {
         Ok(ORDER)
     }
 
+    async fn empty_partitions(&self, request: ScanRequest) -> BTreeSet<PartitionId> {
+        let state = self.shared.lock();
+        if !state.finds_empty_partitions {
+            return BTreeSet::new();
+        }
+        let items = state.items.keys().filter(|address| *address.table().as_bytes() == request.table);
+        let used: BTreeSet<_> = items.map(|address| ORDER.partition(address)).collect();
+        (0..).take(ORDER.partitions as usize).map(PartitionId::new).filter(|it| !used.contains(it)).collect()
+    }
+
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, Failure> {
         let fault =
             self.begin(if request.use_quorum { RequestKind::Scan } else { RequestKind::LocalScan }, &request.table);
@@ -408,6 +424,10 @@ impl RegisterStore for TestStore {
             }
             false => WriteError::NotApplied(cause),
         })
+    }
+
+    async fn guess(&self, address: &Address) -> Option<GetReply> {
+        Some(read(self.shared.lock().guesses.as_ref()?.get(address).unwrap_or(&Siblings::default())))
     }
 
     /// Answers all waits for an item at once, whatever their ages.

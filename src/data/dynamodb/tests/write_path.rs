@@ -560,3 +560,38 @@ fn request_without_memory_for_its_response_is_refused_and_changes_nothing() {
     assert_eq!(call(2_000, "BatchGetItem", batch).unwrap()["UnprocessedKeys"][&table]["Keys"], json!([key("b")]));
     call(1_000, "UpdateItem", increment()).unwrap();
 }
+
+#[test]
+fn write_reads_its_item_only_if_its_guess_leads_to_no_write() {
+    use RequestKind::{Get, Write};
+    let cluster = warm_cluster();
+    let run = |operation, request| {
+        cluster.take_requests();
+        let error = failure(cluster.call(operation, request));
+        let requests = cluster.take_requests().into_iter().filter(|it| it.table != DYNAMODB_CATALOG_TABLE);
+        (error, requests.map(|request| request.kind).collect::<Vec<_>>())
+    };
+    cluster.state().guesses = Some([].into());
+    assert_eq!(run("UpdateItem", increment()), (None, vec![Write]));
+    // From here on, the guess that the item is absent is outdated.
+    assert_eq!(run("UpdateItem", increment()), (None, vec![Write, Write]));
+    assert_eq!(counter(&get(&cluster, "a")), 2);
+    assert_eq!(run("PutItem", create_request()), (Some(ErrorKind::ConditionalCheckFailed), vec![Write]));
+    let if_present = with(increment(), &json!({"ConditionExpression": "attribute_exists(pk)"}));
+    assert_eq!(run("UpdateItem", if_present), (None, vec![Get, Write]));
+    assert_eq!(run("DeleteItem", key_request("a")), (None, vec![Get, Write]));
+}
+
+#[test]
+fn scan_of_a_small_table_skips_the_empty_partitions() {
+    let cluster = warm_cluster();
+    cluster.state().finds_empty_partitions = true;
+    for count in 0..20 {
+        cluster.take_requests();
+        let page = cluster.call("Scan", json!({"TableName": key_request("a")["TableName"]})).unwrap();
+        assert_eq!(page["Count"], count);
+        let listings = cluster.take_requests().iter().filter(|request| request.kind == RequestKind::Scan).count();
+        assert!(count > 2 || listings <= 7 + count, "{listings} listings for {count} items");
+        cluster.call("PutItem", put_request(&key(count.to_string()))).unwrap();
+    }
+}

@@ -58,6 +58,10 @@ impl Recovery {
         }
         let store = &store.with_timeout(STEP_TIMEOUT);
         let is_over = || store.instant().since(started) >= ROUND_TIME;
+        let search = ScanRequest::for_empty_partitions(DYNAMODB_TRANSACTIONS_TABLE.into());
+        let empty = store.empty_partitions(ScanRequest { use_quorum: false, ..search }).await;
+        let partitions: Vec<_> = partitions.iter().copied().filter(|partition| !empty.contains(partition)).collect();
+        self.next_round = started.after(PASS_INTERVAL);
         let mut listing_time = Duration::ZERO;
         let mut finished = 0;
         for _ in 0..PAGES_MAX {

@@ -59,6 +59,11 @@ pub trait RegisterStore: ItemStore {
         std::future::ready(false)
     }
 
+    /// Returns the local copy of an item, which no quorum has confirmed. By default, there is none.
+    fn guess(&self, _address: &Address) -> impl Future<Output = Option<GetReply>> + Send {
+        std::future::ready(None)
+    }
+
     /// Returns the state that all clones of this store share.
     fn session(&self) -> &RegisterSession;
 
@@ -159,13 +164,15 @@ pub struct Snapshot {
     pub revision: Revision,
     /// The expiry field of a write that keeps the expiry of `value`.
     expires_at: Expiry,
+    /// The [`UpdateRequest::guessed_checksum`], if this is a guess.
+    guessed_checksum: Option<u64>,
 }
 
 impl Snapshot {
     /// Describes a value that was written with the default TTL of its table.
     #[must_use]
     pub const fn new(value: Option<Bytes>, revision: Revision) -> Self {
-        Self { value, revision, expires_at: Expiry::NEVER }
+        Self { value, revision, expires_at: Expiry::NEVER, guessed_checksum: None }
     }
 
     /// Reads a linearizable item.
@@ -174,13 +181,34 @@ impl Snapshot {
         Self::from_reply::<S>(store.get(request).await?)
     }
 
+    /// Returns a guess of a linearizable item, if the store has one and the owners can check it.
+    pub async fn guess<S: RegisterStore>(store: &S, address: &Address) -> Option<Self> {
+        if store.format_level() < FormatLevel::V3 {
+            return None;
+        }
+        let reply = store.guess(address).await?;
+        let checksum = reply.versions.first().map_or(0, |version| version.checksum);
+        Some(Self { guessed_checksum: Some(checksum), ..Self::from_reply::<S>(reply).ok()? })
+    }
+
+    /// Returns whether this is a guess, and thus possibly a state that the item has never had.
+    #[must_use]
+    pub const fn is_guess(&self) -> bool {
+        self.guessed_checksum.is_some()
+    }
+
     /// Converts the reply for a linearizable item.
     pub fn from_reply<S: RegisterStore>(mut reply: GetReply) -> Result<Self, S::Error> {
         let message = "a node returned a linearizable item without a revision; check the versions of the nodes";
         let revision =
             reply.revision().ok_or_else(|| S::local_error(Failure::new(FailureCode::Unsupported, message)))?;
         let expires_at = kept_expiry(reply.versions.iter().map(|version| version.expires_at.time()));
-        Ok(Self { value: reply.versions.pop().map(|version| version.value), revision, expires_at })
+        Ok(Self {
+            value: reply.versions.pop().map(|version| version.value),
+            revision,
+            expires_at,
+            guessed_checksum: None,
+        })
     }
 }
 
@@ -261,10 +289,22 @@ pub async fn write_above<S: RegisterStore>(
     change: Change,
     revision_floor: Option<Revision>,
 ) -> Result<Decision, WriteError<S::Error>> {
+    write_adjusted(store, address, condition, change, |request| request.revision_floor = revision_floor).await
+}
+
+/// Like [`write()`], but lets `adjust` set the optional fields of the request.
+async fn write_adjusted<S: RegisterStore>(
+    store: &S,
+    address: Address,
+    condition: Condition,
+    change: Change,
+    adjust: impl FnOnce(&mut UpdateRequest),
+) -> Result<Decision, WriteError<S::Error>> {
     check_table::<S>(&address)?;
     let callers = &store.session().callers;
     let write_id = callers.take(&address, store.now(), || store.new_write_id().caller());
-    let mut request = UpdateRequest { revision_floor, ..UpdateRequest::new(address, write_id, condition, change) };
+    let mut request = UpdateRequest::new(address, write_id, condition, change);
+    adjust(&mut request);
     request.purpose = store.purpose();
     // After an error, the caller is not used again. Its next write would replace the receipt of this one.
     let decision = write_in_range(store, &mut request).await?;

@@ -5,6 +5,7 @@
 //! reply. No call joins a batch later, so a batch that changes nothing needs only its read.
 //!
 //! * The output of a call counts only if its batch commits, even if the call itself changed nothing.
+//! * A batch may start from a guess instead of a read. If it then has nothing to write, it starts again with a read.
 //! * A call is applied again only when the previous write is known to have had no effect.
 //! * A batch sends its requests through the store of its oldest call. If one is refused, the batch is halved until the
 //!   refusal has a single cause. No call therefore fails because of the value, the quota or the deadline of another.
@@ -20,7 +21,7 @@ use quorate_protocol::types::{Address, Instant, WriteId, backoff};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, UpdateRequest};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Snapshot, SpawningStore, WriteError, check_table, jitter, write, write_with_id};
+use super::{Snapshot, SpawningStore, WriteError, check_table, jitter, write_adjusted, write_with_id};
 
 /// Maximum number of calls that wait for one item.
 const QUEUE_MAX: usize = 16_384;
@@ -39,6 +40,12 @@ pub trait QueuedUpdate<S: SpawningStore>: Send + 'static {
     type Draft: Draft<S>;
     /// The result for the caller.
     type Output: Send + 'static;
+
+    /// Returns a [`Snapshot::guess`] from which the batch starts. The draft of a guess must have no effect other than
+    /// its write. It may fail or prepare nothing instead, and the queue then reads the item.
+    fn guess(&mut self, _store: &S, _address: &Address) -> impl Future<Output = Option<Snapshot>> + Send {
+        std::future::ready(None)
+    }
 
     /// Creates the draft for a whole batch, of which this update is the oldest. Runs after each read of the item.
     fn load(
@@ -138,7 +145,8 @@ impl<S: SpawningStore, U: QueuedUpdate<S>> Call<S, U> {
 /// effect. That is possible only until another write changes the item.
 ///
 /// # Errors
-/// Fails like [`write()`], and with [`WriteError::NotApplied`] if other writers came first until the deadline.
+/// Fails like [`write()`](super::write), and with [`WriteError::NotApplied`] if other writers came first until
+/// the deadline.
 ///
 /// # Panics
 /// Resumes a panic of [`QueuedUpdate::apply`]. The other calls for the item are not affected.
@@ -269,30 +277,39 @@ async fn commit<S: SpawningStore, U: QueuedUpdate<S>>(
     batch: &mut Batch<S, U>,
     deferred: &mut Vec<Batch<S, U>>,
 ) -> Result<Option<Duration>, WriteError<S::Error>> {
-    let mut known = None;
+    let Some(oldest) = batch.first_mut() else { return Ok(None) };
+    let mut known = oldest.update.guess(&oldest.store, address).await.map(Ok);
     loop {
         remove_expired(batch, store.instant());
         let Some(oldest) = batch.first_mut() else { return Ok(None) };
         store.clone_from(&oldest.store);
         let stored = match known.take() {
-            Some(reply) => Snapshot::from_reply::<S>(reply),
+            Some(stored) => stored,
             None => Snapshot::read(store, address).await,
         };
         let stored = stored.map_err(WriteError::NotApplied)?;
-        let mut draft = oldest.update.load(store, address, stored).await.map_err(WriteError::NotApplied)?;
+        let guessed_checksum = stored.guessed_checksum;
+        let mut draft = match oldest.update.load(store, address, stored).await {
+            Err(_) if guessed_checksum.is_some() => continue,
+            loaded => loaded.map_err(WriteError::NotApplied)?,
+        };
 
         remove_expired(batch, store.instant());
         deferred.extend(apply_calls(batch, &mut draft));
         let Some(oldest) = batch.first() else { return Ok(None) };
         store.clone_from(&oldest.store);
         let Some((condition, change)) = draft.prepare().await.map_err(WriteError::NotApplied)? else {
+            if guessed_checksum.is_some() {
+                continue;
+            }
             amend_outputs(batch, &draft);
             return Ok(None);
         };
 
         let sent = store.instant();
-        let Decision { current, contended, revision, .. } = match write(store, address.clone(), condition, change).await
-        {
+        let write =
+            write_adjusted(store, address.clone(), condition, change, |it| it.guessed_checksum = guessed_checksum);
+        let Decision { current, contended, revision, .. } = match write.await {
             Err(error @ WriteError::OutcomeUnknown { write_id, .. }) => {
                 // Boxed, so that the task of every queue is not as large as this rare step.
                 Box::pin(resolve(address, batch, write_id, error)).await?
@@ -306,7 +323,7 @@ async fn commit<S: SpawningStore, U: QueuedUpdate<S>>(
             return Ok(pause);
         }
         draft.finish(DraftOutcome::Conflict).await;
-        known = current;
+        known = current.map(Snapshot::from_reply::<S>);
     }
 }
 

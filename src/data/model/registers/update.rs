@@ -98,7 +98,7 @@ impl<S: SpawningStore> QueuedUpdate<S> for FunctionUpdate {
 
 impl<S: SpawningStore> Draft<S> for ValueDraft {
     fn prepare(&mut self) -> impl Future<Output = Result<Option<(Condition, Change)>, S::Error>> + Send {
-        let Snapshot { value, revision, expires_at } = self.item.clone();
+        let Snapshot { value, revision, expires_at, .. } = self.item.clone();
         let change = value.map_or(Change::Delete, |value| Change::Put { value, expires_at, preserved_time: None });
         ready(Ok(self.is_changed.then_some((Condition::Revision(revision), change))))
     }

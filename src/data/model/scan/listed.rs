@@ -90,6 +90,10 @@ impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
             }
             if let ListingStep::Fetch(request) = step {
                 let store = self.store;
+                if let Some((search, filter)) = listing.due_search() {
+                    filter.set_empty(store.empty_partitions(search).await);
+                    continue;
+                }
                 let pages = fetch_pages(listing.with_read_ahead(request), |request| store.scan(request)).await?;
                 // Empty partitions are free, because no cursor could mark the progress through them.
                 self.work_left = self.work_left.saturating_sub(pages.iter().map(|(_, page)| work_of(page)).sum());

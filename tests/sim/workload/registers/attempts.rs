@@ -33,9 +33,11 @@ const HEALED_BUDGET_MS: u64 = 2_000;
 #[derive(Debug, Clone)]
 pub(crate) enum RegisterRequest {
     Get(Address),
+    Guess(Address),
     Update(UpdateRequest, Attempt),
     Range(RangeRequest),
     Scan(ScanRequest),
+    EmptyPartitions(ScanRequest),
     Wait(WaitRequest),
 }
 
@@ -118,6 +120,10 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
         RegisterRequest::Update(update, _) => (Kind::Update, update.to_body()),
         RegisterRequest::Range(range) => (Kind::Range, range.to_body()),
         RegisterRequest::Scan(scan) => (Kind::Scan, scan.to_body()),
+        RegisterRequest::Guess(address) => {
+            (Kind::Guess, GetRequest { address: address.clone(), consistency: Consistency::strict(0) }.to_body())
+        }
+        RegisterRequest::EmptyPartitions(scan) => (Kind::EmptyPartitions, scan.to_body()),
         RegisterRequest::Wait(wait) => (Kind::Wait, wait.to_body()),
     };
     let budget = if is_loading { rng.between(load.budget_ms_min, load.budget_ms_max) } else { HEALED_BUDGET_MS };
@@ -168,6 +174,9 @@ pub(crate) fn handle_response(
         RegisterRequest::Get(_) => GetReply::decode(frame.body).map(ItemResponse::Get),
         RegisterRequest::Range(_) => RangeReply::decode(frame.body).map(ItemResponse::Range),
         RegisterRequest::Scan(_) => ScanReply::decode(frame.body).map(ItemResponse::Scan),
+        RegisterRequest::Guess(_) if frame.kind() == Some(Kind::Pong) => Ok(ItemResponse::Guess(None)),
+        RegisterRequest::Guess(_) => GetReply::decode(frame.body).map(|reply| ItemResponse::Guess(Some(reply))),
+        RegisterRequest::EmptyPartitions(_) => decode_control(&frame.body, "list").map(ItemResponse::EmptyPartitions),
         RegisterRequest::Wait(_) => Ok(ItemResponse::Waited),
         RegisterRequest::Update(update, first) => UpdateReply::decode_for(update, frame.body).map(|reply| {
             let item = sim.oracle.register_index(&update.address, &sim.nodes[0].view.layout);

@@ -230,6 +230,9 @@ impl RegisterWorkload {
                 }),
                 1 | 2 if rng.chance(300_000) => RegisterRequest::Range(RangeRequest { reverse: true, ..range }),
                 1 | 2 => RegisterRequest::Range(RangeRequest { grouping: choose_grouping(sim), ..range }),
+                3 if self.started.is_multiple_of(2) => {
+                    RegisterRequest::EmptyPartitions(ScanRequest::for_empty_partitions(TABLE.into()))
+                }
                 _ => RegisterRequest::Get(address.clone()),
             };
         }
@@ -285,6 +288,11 @@ impl RegisterWorkload {
             ItemResponse::Scan(page) => {
                 let key = sim.oracle.items[operation.item].key.as_bytes();
                 if !page.more && page.items.iter().all(|item| item.key != key) {
+                    self.record_read(sim, client, &operation, None);
+                }
+            }
+            ItemResponse::EmptyPartitions(empty) => {
+                if empty.contains(&sim.oracle.items[operation.item].partition) {
                     self.record_read(sim, client, &operation, None);
                 }
             }

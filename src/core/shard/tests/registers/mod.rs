@@ -3,6 +3,7 @@
 mod dynamodb_tables;
 mod feed;
 mod full_disk;
+mod guesses;
 mod lost_votes;
 mod recovery;
 mod retries;
