@@ -111,3 +111,17 @@ fn grow_to_that_the_nodes_cannot_hold_is_refused_with_its_cost() {
     create("100").expect_code(1).expect_stderr(&["n1 cannot hold", "1024 partitions take about 256 MiB", "is 64 MiB"]);
     create("6").expect_code(0);
 }
+
+#[test]
+#[ignore = "system"]
+fn default_partition_count_follows_the_smallest_write_buffers() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    for (node, buffers) in ["1 GiB", "300 MiB", "1 GiB"].into_iter().enumerate() {
+        cluster.nodes[node].set_env("QUORATE_STORAGE_WRITE_BUFFERS", buffers);
+        cluster.start_node(node);
+    }
+    let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
+    admin(&cluster, "cluster create --admin ops --timeout 60s").args(nodes).run().expect_code(0);
+    let status = cluster.quorate().args(["status"]).run().text();
+    assert!(status.contains("128 partitions"), "{status}");
+}

@@ -107,6 +107,9 @@ boot() {
     tr -d - </proc/sys/kernel/random/uuid >"$dir/$machine/root/etc/machine-id"
     echo "$machine" >"$dir/$machine/root/etc/hostname"
     share_rocksdb "$dir/$machine/root"
+    # The machines share the host's memory, which would otherwise decide the number of partitions.
+    printf '[Service]\nEnvironment="QUORATE_STORAGE_MEMORY=3 GiB"\n' |
+        install -D -m 0644 /dev/stdin "$dir/$machine/root/etc/systemd/system/quorate.service.d/memory.conf"
     (
         for root in $(groups); do
             mkdir -p "$root/$cgroup-$machine"

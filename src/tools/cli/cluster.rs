@@ -95,6 +95,12 @@ enum ClusterCommand {
 
 /// The lower bound of the default partition count. It is enough for twelve nodes with three replicas.
 const DEFAULT_PARTITIONS_MIN: u32 = 64;
+/// The count up to which the default rises on large nodes. It is enough for 48 nodes.
+const DEFAULT_PARTITIONS_LARGE: u32 = 256;
+/// The write buffers that each partition must get for that. With less, small flushes make inserts cost more.
+const AMPLE_BUFFER_BYTES: u64 = 2 << 20;
+/// The memory of an empty partition, and the least size of a memtable that is worth a file.
+const PARTITION_BYTES: u64 = 256 << 10;
 /// The interval at which `create` checks whether the nodes are verified.
 const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause before `create` connects again to a node that it is checking. A node restarts in a few times as much.
@@ -121,7 +127,7 @@ struct CreateArgs {
     #[arg(long, default_value = "3", value_name = "N", value_parser = replica_count_parser())]
     replicas: u8,
     /// Number of partitions, a power of two. It cannot be changed later. Default: enough for --grow-to, and at least
-    /// 64.
+    /// 64, 128 or 256, depending on the nodes' memory.
     #[arg(long, value_name = "Q", value_parser = parse_partitions)]
     partitions: Option<u32>,
     /// Expected maximum number of nodes, used to choose the partition count. Default: twice the initial number.
@@ -396,11 +402,17 @@ async fn create(
     is_new: &mut bool,
 ) -> anyhow::Result<CommandOutcome> {
     let (controls, states) = connect_all(plan, credentials, deadline).await?;
-    let spec = plan.cluster_spec(credentials.cluster(), &states).map_err(retry::PermanentError)?;
+    let mut spec = plan.cluster_spec(credentials.cluster(), &states).map_err(retry::PermanentError)?;
+    let level = controls.iter().map(|control| control.hello().supported_level()).min().unwrap_or_default();
+    // A node of release 0.3 does not report its settings.
+    if !plan.partitions_explicit && level >= FormatLevel::V3 && states.iter().all(|state| state.spec.is_none()) {
+        let subject = || "the nodes to report their settings; nothing was changed yet".to_owned();
+        let details = deadline.wait_for(subject, try_join_all(controls.iter().map(AdminClient::details))).await??;
+        fit_partitions(plan, &mut spec, &states, &details).map_err(retry::PermanentError)?;
+    }
     let subject = || "the nodes to test each other's ports and report their status; nothing was changed yet".to_owned();
     let (metadata, statuses) = deadline.wait_for(subject, survey(&spec, &controls, &states)).await??;
     let mut report = format!("cluster {}, layout {}\n", spec.cluster, spec.layout);
-    let level = controls.iter().map(|control| control.hello().supported_level()).min().unwrap_or_default();
     if metadata.is_none() && level < FormatLevel::LATEST {
         writeln!(
             report,
@@ -408,20 +420,6 @@ async fn create(
              enable-formats`",
             level.release()
         )?;
-    }
-    // A node of release 0.3 does not report its settings.
-    if let Some(grow_to) = plan.grow_to
-        && metadata.is_none()
-        && level >= FormatLevel::V3
-    {
-        let subject = || "the nodes to report their settings; nothing was changed yet".to_owned();
-        let details = deadline.wait_for(subject, try_join_all(controls.iter().map(AdminClient::details))).await??;
-        let layout = Layout::initial(&spec.roster, spec.parameters)?;
-        for ((state, details), member) in states.iter().zip(&details).zip(&plan.members) {
-            check_capacity(layout.owned_by(state.node).count(), details)
-                .with_context(|| format!("{} cannot hold the partitions for --grow-to {grow_to}", member.name))
-                .map_err(retry::PermanentError)?;
-        }
     }
     let settings = InitialSettings::for_create(plan, metadata.as_ref())?;
     let findings = plan_findings(plan, &spec, metadata.as_ref(), &settings, &controls, &statuses, credentials)?;
@@ -472,20 +470,35 @@ async fn create(
     Ok(outcome)
 }
 
-/// Checks that the write buffers of a node are large enough for its number of `partitions`.
-fn check_capacity(partitions: usize, details: &NodeDetails) -> anyhow::Result<()> {
-    /// The memory of an empty partition, and the least size of a memtable that is worth a file.
-    const PARTITION_BYTES: u64 = 256 << 10;
-    let setting = details.settings.iter().find(|(name, _)| name == "storage.write_buffers");
-    let buffers = setting.and_then(|(_, value)| value.trim_matches('"').parse::<ByteSize>().ok());
-    let buffers = buffers.context("the node did not report storage.write_buffers")?;
-    let needed = ByteSize::new(partitions as u64 * PARTITION_BYTES);
-    ensure!(
-        needed <= buffers,
-        "its {partitions} partitions take about {needed} of memory while empty, and need as much in \
-         storage.write_buffers, which is {buffers}; lower --grow-to, start with more nodes, or raise that setting; \
-         nothing was changed"
-    );
+/// Raises the partition count of a new cluster as far as its nodes' write buffers allow. Fails if those are too small
+/// for `--grow-to`.
+fn fit_partitions(
+    plan: &CreatePlan,
+    spec: &mut ClusterSpec,
+    states: &[NodeState],
+    details: &[NodeDetails],
+) -> anyhow::Result<()> {
+    let layout = Layout::initial(&spec.roster, spec.parameters)?;
+    let mut factor = u64::from(DEFAULT_PARTITIONS_LARGE / plan.partitions);
+    for ((state, details), member) in states.iter().zip(details).zip(&plan.members) {
+        let name = &member.name;
+        let setting = details.settings.iter().find(|(name, _)| name == "storage.write_buffers");
+        let buffers = setting.and_then(|(_, value)| value.trim_matches('"').parse::<ByteSize>().ok());
+        let buffers = buffers.with_context(|| format!("{name} did not report storage.write_buffers"))?;
+        let partitions = layout.owned_by(state.node).count() as u64;
+        let needed = ByteSize::new(partitions * PARTITION_BYTES);
+        if let Some(grow_to) = plan.grow_to {
+            ensure!(
+                needed <= buffers,
+                "{name} cannot hold the partitions for --grow-to {grow_to}: its {partitions} partitions take about \
+                 {needed} of memory while empty, and need as much in storage.write_buffers, which is {buffers}; lower \
+                 --grow-to, start with more nodes, or raise that setting; nothing was changed"
+            );
+        }
+        factor = factor.min(buffers.as_bytes() / (partitions.max(1) * AMPLE_BUFFER_BYTES));
+    }
+    spec.parameters.partitions <<= factor.max(1).ilog2();
+    spec.layout = Layout::initial(&spec.roster, spec.parameters)?.id();
     Ok(())
 }
 
