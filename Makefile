@@ -88,7 +88,7 @@ sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 
 
 soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed or manifests
 
-bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, cassandra, etcd, sites, moves or scale
+bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, cassandra, etcd, sites, moves, scale or large
 
 soak-% bench-%:
 	@echo 'there is no suite "$*"; `make help` lists them' >&2
@@ -279,6 +279,9 @@ bench-sites: deps-sites $(BUILD_SERVER)
 
 bench-scale: deps
 	@exec cargo bench $(LOCKED) --package quorate --bench scale -- $(ARGS)
+
+bench-large: deps-plots
+	@make bench-scale ARGS='many-bytes many-items $(ARGS)' 2>&1 | /usr/bin/python3 -B tests/bench/growth.py src/docs/growth.png
 
 bench-etcd: deps-etcd
 	@exec make bench-scale ARGS='etcd $(ARGS)'

@@ -1,6 +1,6 @@
 /* An LD_PRELOAD shim that makes calls hang or fail. IO_FAULT names a symbolic link, which can be read without a file
- * descriptor. While the link exists, its target is the rule "hang|slow|fail OPERATION TEXT". The rule applies if the
- * path, the host name or, for the operation "poll", the thread name contains TEXT. */
+ * descriptor. While the link exists, its target is the rule "hang|slow|lag|fail OPERATION TEXT". The rule applies if
+ * the path, the host name or, for the operation "poll", the thread name contains TEXT. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -26,6 +26,7 @@ static int fails(const char *operation, int fd, const char *host) {
         else if (readlink(link, name, sizeof name - 1) < 0) return 0;
         if (!strstr(host ? host : name, text)) return 0;
         if (strcmp(mode, "slow") == 0) return usleep(200000), 0;
+        if (strcmp(mode, "lag") == 0) return usleep(1000), 0;
         if (strcmp(mode, "fail") == 0) return errno = EIO;
     }
 }

@@ -57,6 +57,8 @@ pub struct LocalClusterOptions {
     pub durability: String,
     /// Number of nodes, each in its own process.
     pub nodes: u16,
+    /// Number of further nodes that run, but are not members of the cluster.
+    pub spare_nodes: u16,
     /// Number of shards per node.
     pub shards: u16,
     /// Number of partitions in the cluster.
@@ -94,6 +96,7 @@ impl Default for LocalClusterOptions {
             server: None,
             durability: "sync".to_owned(),
             nodes: 3,
+            spare_nodes: 0,
             shards: 1,
             partitions: 64,
             replicas: 3,
@@ -170,6 +173,12 @@ impl LocalCluster {
     #[must_use]
     pub fn dynamodb_address(&self, node: usize) -> SocketAddr {
         dynamodb_address(self.ports.control(node))
+    }
+
+    /// Returns the control address of the node with this index.
+    #[must_use]
+    pub fn control_address(&self, node: usize) -> SocketAddr {
+        self.ports.control(node)
     }
 
     /// Returns the addresses of the nodes' HTTP listeners.
@@ -281,7 +290,7 @@ impl LocalCluster {
         let now = CertTime::now();
         let ca = Authority::create(&dir.0, random_cluster()?, AUTHORITY_LIFETIME, now)?;
         let (mut servers, mut addresses) = (Vec::new(), Vec::new());
-        for number in 0..options.nodes {
+        for number in 0..options.nodes + options.spare_nodes {
             let name = format!("n{}", number + 1);
             let role = Role::Node(random_node()?);
             ca.issue(&name, role, LEAF_LIFETIME, now)?.write(&dir.0, &name)?;
@@ -290,6 +299,7 @@ impl LocalCluster {
             servers.push(ServerProcess::new(&name, &program, &dir.0));
             addresses.push(options.advertised(control));
         }
+        addresses.truncate(options.nodes.into());
         let client = issue_credentials(&ca, &dir, "client", Role::Client(principal().to_string()))?;
         let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".to_owned()))?;
         profile(&dir, &addresses).write(&dir.0.join(PROFILE_FILE))?;
@@ -414,6 +424,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
     let feed = if options.feed_logs { "" } else { "[feed]\nbytes_max = \"0 B\"\n" };
     // The cache sizes are fixed, so that results do not depend on the memory of the machine.
     let caches = [("block_cache", "256 MiB"), ("item_cache", "64 MiB"), ("write_buffers", "256 MiB")];
+    let caches = if options.storage.iter().any(|(name, _)| *name == "memory") { &[][..] } else { &caches };
     let storage: BTreeMap<_, _> = caches.iter().chain(&options.storage).copied().collect();
     let storage: Vec<_> = storage.iter().map(|(name, value)| format!("{name} = \"{value}\"\n")).collect();
     let storage = storage.concat();

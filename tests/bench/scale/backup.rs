@@ -1,15 +1,9 @@
 //! Backup and restore of a million items and 1 GiB of objects, with the repository on the disk of the three nodes.
 
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
-use std::{fmt, fs, thread};
+use anyhow::{Result, ensure};
 
-use anyhow::{Context as _, Result, ensure};
-use procfs::process::Process;
-use serde_json::Value as Json;
-use tokio::task::JoinHandle;
-
-use crate::cluster::{Cluster, Servers as _, default_nodes};
+use crate::cli::Cli;
+use crate::cluster::{Cluster, default_nodes};
 use crate::load::{Keys, fill, for_each, get, scatter, value};
 use crate::slow_node::p99_ms;
 use crate::storage::{OBJECT_MIB, put_objects};
@@ -29,7 +23,7 @@ pub(crate) async fn backup_and_restore(options: &Options) -> Result<()> {
     fill(&cluster.client, KEYS, 0..items, KIB).await?;
     let export = cli.measure("export").await?;
     let items_only = cli.measure(&cli.init("items").await?).await?;
-    ensure!(items_only.number("/items")? >= items as f64, "items are missing: {}", items_only.json);
+    ensure!(items_only.number("/items")? >= items as f64, "items are missing: {}", items_only.output);
     let speedup = export.seconds / items_only.seconds;
     report_at_least("Items per second, full backup / export", speedup, 1.0, format!("{items_only}, {export}"));
 
@@ -95,86 +89,4 @@ async fn tail_latency(cli: &Cli<'_>, items: u64, rate: f64) -> Result<()> {
     let measurements = format!("{busy:.1} ms at {}/s (worst of {rounds} rounds {worst:.1}), {calm:.1} ms", mib(rate));
     report("p99 during a backup at a quarter of full speed / calm", busy / calm, 2.0, measurements);
     Ok(())
-}
-
-/// The `quorate` command, run by the administrator in the directory of a cluster.
-struct Cli<'a> {
-    options: &'a Options,
-    cluster: &'a Cluster,
-}
-
-impl<'a> Cli<'a> {
-    fn new(options: &'a Options, cluster: &'a Cluster) -> Result<Self> {
-        let profile = cluster.nodes.profile();
-        let text = fs::read_to_string(&profile)?.replace("client.crt", "admin.crt").replace("client.key", "admin.key");
-        fs::write(profile.with_file_name("admin.toml"), text)?;
-        Ok(Self { options, cluster })
-    }
-
-    /// Creates a repository, and returns the command line that backs up to it.
-    async fn init(&self, repository: &str) -> Result<String> {
-        self.spawn(&format!("backup init {repository}")).await??;
-        Ok(format!("backup create --repository {repository} --json"))
-    }
-
-    /// Runs a command once the servers are idle.
-    async fn measure(&self, line: &str) -> Result<Measurement> {
-        self.cluster.wait_until_idle().await?;
-        let before = self.cluster.usage()?;
-        let measurement = self.spawn(line).await??;
-        Ok(Measurement { server_cpu_seconds: (self.cluster.usage()? - before).cpu_us / 1e6, ..measurement })
-    }
-
-    /// Starts a command. Its standard output is discarded unless `line` has `--json`.
-    fn spawn(&self, line: &str) -> JoinHandle<Result<Measurement>> {
-        let mut command = Command::new(&self.options.server);
-        command.args(["--profile", "admin.toml"]).args(line.split(' ')).env("QUORATE_BACKUP_KEY_FILE", "backup.key");
-        command.current_dir(self.cluster.nodes.profile().with_file_name("")).stderr(Stdio::piped());
-        command.stdout(if line.contains("--json") { Stdio::piped() } else { Stdio::null() });
-        tokio::task::spawn_blocking(move || Measurement::of(command))
-    }
-}
-
-/// The output and the resource usage of one command.
-struct Measurement {
-    json: Json,
-    seconds: f64,
-    cpu_seconds: f64,
-    server_cpu_seconds: f64,
-    peak_bytes: f64,
-}
-
-impl Measurement {
-    fn of(mut command: Command) -> Result<Self> {
-        let child_ticks = || Process::myself()?.stat().map(|stat| stat.cutime + stat.cstime);
-        let (ticks, started) = (child_ticks()?, Instant::now());
-        let child = command.spawn()?;
-        let process = Process::new(child.id().try_into()?)?;
-        // The kernel tracks the peak, but discards it when the process exits.
-        let sampler = thread::spawn(move || {
-            let samples = std::iter::from_fn(|| process.status().ok()?.vmhwm);
-            samples.inspect(|_| thread::sleep(Duration::from_millis(20))).last().unwrap_or(0)
-        });
-        let output = child.wait_with_output()?;
-        ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
-        Ok(Self {
-            seconds: started.elapsed().as_secs_f64(),
-            json: if output.stdout.is_empty() { Json::Null } else { serde_json::from_slice(&output.stdout)? },
-            cpu_seconds: (child_ticks()? - ticks) as f64 / procfs::ticks_per_second() as f64,
-            server_cpu_seconds: 0.0,
-            peak_bytes: sampler.join().expect("the sampler does not panic") as f64 * KIB as f64,
-        })
-    }
-
-    fn number(&self, pointer: &str) -> Result<f64> {
-        self.json.pointer(pointer).and_then(Json::as_f64).with_context(|| format!("no {pointer} in {}", self.json))
-    }
-}
-
-impl fmt::Display for Measurement {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seconds, cpu_seconds, server_cpu_seconds, .. } = self;
-        let peak = mib(self.peak_bytes);
-        write!(f, "{seconds:.1} s (CPU {cpu_seconds:.1} s, servers {server_cpu_seconds:.1} s, RSS {peak})")
-    }
 }

@@ -13,7 +13,7 @@ use quorate_bench::cluster::LocalClusterOptions;
 use quorate_bench::store::Signer;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, default_nodes, wait_for};
+use crate::cluster::{Cluster, Servers as _, default_nodes, wait_for};
 use crate::http::HttpConnection;
 use crate::load::{Keys, closed_loop, fill, scatter, value};
 use crate::requests::report_cpu;
@@ -103,6 +103,16 @@ impl Worker {
         key
     }
 
+    /// Queries the items that share the partition key of item `number`.
+    async fn query(&mut self, number: u64) -> Result<()> {
+        let request = json!({
+            "TableName": "items",
+            "KeyConditionExpression": "pk = :pk",
+            "ExpressionAttributeValues": {":pk": {"S": self.partition_key(number)}},
+        });
+        require_items(&self.dynamodb.call("Query", &request).await?, PAGE_ITEMS)
+    }
+
     /// Gets the native item `number`, and replaces it `writes` times by compare-and-set.
     async fn get_and_replace(&mut self, number: u64, writes: u64, seed: u64) -> Result<()> {
         let path = self.path(number);
@@ -117,6 +127,11 @@ impl Worker {
 
 async fn start(options: &Options) -> Result<(Cluster, Vec<Worker>)> {
     let cluster = Cluster::start(&LocalClusterOptions { dynamodb: true, ..default_nodes(options) }).await?;
+    let workers = connect(&cluster).await?;
+    Ok((cluster, workers))
+}
+
+async fn connect(cluster: &Cluster) -> Result<Vec<Worker>> {
     let key = cluster.nodes.create_access_key().await?;
     let mut workers = Vec::new();
     for index in 0..IN_FLIGHT {
@@ -125,7 +140,7 @@ async fn start(options: &Options) -> Result<(Cluster, Vec<Worker>)> {
         let dynamodb = SigningConnection { http, signer: Signer::new(key.clone()) };
         workers.push(Worker { index: index as u64, native: cluster.http(index % NODES).await?, dynamodb });
     }
-    Ok((cluster, workers))
+    Ok(workers)
 }
 
 pub(crate) async fn figures(options: &Options) -> Result<()> {
@@ -161,19 +176,11 @@ async fn request_costs(options: &Options, cluster: &Cluster, workers: &mut [Work
     };
     comparison.run("CPU of GetItem / get", 1.5, get_item, get).await?;
 
-    let query = async |worker: &mut Worker, number| {
-        let request = json!({
-            "TableName": "items",
-            "KeyConditionExpression": "pk = :pk",
-            "ExpressionAttributeValues": {":pk": {"S": worker.partition_key(number)}},
-        });
-        require_items(&worker.dynamodb.call("Query", &request).await?, PAGE_ITEMS)
-    };
     let range = async |worker: &mut Worker, number| {
         let path = format!("/v1/range/items.cas/{}", worker.partition_key(number));
         require_items(&worker.native.request("GET", &path, &[]).await?, PAGE_ITEMS)
     };
-    comparison.run("CPU of Query / range, 10 items", 2.0, query, range).await?;
+    comparison.run("CPU of Query / range, 10 items", 2.0, Worker::query, range).await?;
 
     let get_and_cas = async |worker: &mut Worker, number| worker.get_and_replace(number, 1, seed()).await;
     let put_item = async |worker: &mut Worker, number| worker.dynamodb.put("items", worker.key(number), seed()).await;
@@ -397,33 +404,114 @@ async fn shared_counter(options: &Options, cluster: &Cluster, writers: &mut [Wor
     Ok(())
 }
 
-async fn scan_cost(options: &Options) -> Result<()> {
-    let mut clusters = [start(options).await?, start(options).await?];
-    for (_, workers) in &mut clusters {
-        workers.truncate(1);
-        let worker = &mut workers[0];
+/// Compares the first cluster with the second, which runs the previous release.
+pub(crate) async fn versus_previous(options: &Options, clusters: &[Cluster; 2]) -> Result<()> {
+    let count = options.scaled(ITEMS_PER_WORKER / 4).next_multiple_of(PAGE_ITEMS);
+    let seeds = Cell::new(0);
+    let put = async |worker: &mut Worker, number| {
+        worker.dynamodb.put("items", worker.key(number), seeds.replace(seeds.get() + 1)).await
+    };
+    let mut current = Comparison { options, cluster: &clusters[0], workers: &mut connect(&clusters[0]).await?, count };
+    let mut previous = Comparison { options, cluster: &clusters[1], workers: &mut connect(&clusters[1]).await?, count };
+    current.load("items", Value::Null, &put).await?;
+    previous.load("items", Value::Null, &put).await?;
+    let mut costs = [const { Vec::new() }; 4];
+    for _ in 0..ROUNDS {
+        costs[0].push(current.round(&put).await?);
+        costs[1].push(previous.round(&put).await?);
+        costs[2].push(current.round(&Worker::query).await?);
+        costs[3].push(previous.round(&Worker::query).await?);
+    }
+    let [puts, previous_puts, queries, previous_queries] = costs;
+    report_cpu("CPU of PutItem / previous release", puts, previous_puts, 0.75);
+    report_cpu("CPU of a Query of 10 items / previous release", queries, previous_queries, 0.65);
+    Ok(())
+}
+
+/// A cluster with a table of [`PAGE_ITEMS`] items.
+struct SmallTable {
+    cluster: Cluster,
+    connection: SigningConnection,
+}
+
+impl SmallTable {
+    async fn start(nodes: LocalClusterOptions) -> Result<Self> {
+        let cluster = Cluster::start(&LocalClusterOptions { dynamodb: true, ..nodes }).await?;
+        let mut worker = connect(&cluster).await?.swap_remove(0);
         worker.dynamodb.create_table("small", Value::Null).await?;
         for number in 0..PAGE_ITEMS {
             worker.dynamodb.put("small", worker.key(number * PAGE_ITEMS), number).await?;
         }
+        Ok(Self { cluster, connection: worker.dynamodb })
     }
-    fill(&clusters[0].0.client, Keys::Distinct("large"), 0..options.scaled(1_000_000), 128).await?;
-    clusters[0].0.wait_until_idle().await?;
-    // The nodes may have closed the idle connections.
-    for (_, workers) in &mut clusters {
-        let connection = &mut workers[0].dynamodb;
-        connection.http = HttpConnection::open(connection.http.peer_address()?, None).await?;
+
+    /// Returns the CPU time of a scan in one round.
+    async fn scan_cost(&mut self, options: &Options) -> Result<f64> {
+        // The node may have closed the idle connection.
+        self.connection.http = HttpConnection::open(self.connection.http.peer_address()?, None).await?;
+        let scan = async |connection: &mut SigningConnection, _| {
+            require_items(&connection.call("Scan", &json!({"TableName": "small"})).await?, PAGE_ITEMS)
+        };
+        let connections = std::slice::from_mut(&mut self.connection);
+        Ok(closed_loop(&self.cluster, options.round(1), connections, scan).await?.per_operation.cpu_us)
     }
-    let mut costs = [Vec::new(), Vec::new()];
+}
+
+async fn scan_cost(options: &Options) -> Result<()> {
+    let mut shared = SmallTable::start(default_nodes(options)).await?;
+    let mut alone = SmallTable::start(default_nodes(options)).await?;
+    fill(&shared.cluster.client, Keys::Distinct("large"), 0..options.scaled(1_000_000), 128).await?;
+    shared.cluster.wait_until_idle().await?;
+    let mut shared_costs = Vec::new();
+    let mut alone_costs = Vec::new();
     for _ in 0..ROUNDS {
-        for ((cluster, workers), costs) in clusters.iter_mut().zip(&mut costs) {
-            let scan = async |worker: &mut Worker, _| {
-                require_items(&worker.dynamodb.call("Scan", &json!({"TableName": "small"})).await?, PAGE_ITEMS)
-            };
-            costs.push(closed_loop(cluster, options.round(1), workers, scan).await?.per_operation.cpu_us);
+        shared_costs.push(shared.scan_cost(options).await?);
+        alone_costs.push(alone.scan_cost(options).await?);
+    }
+    report_cpu("CPU of a Scan of 10 items, next to a million / alone", shared_costs, alone_costs, 2.0);
+    Ok(())
+}
+
+pub(crate) async fn partition_costs(options: &Options) -> Result<()> {
+    const COUNTS: [u32; 3] = [64, 256, 1_024];
+    let mut tables = Vec::new();
+    for partitions in COUNTS {
+        let storage = vec![("write_buffers", "512 MiB")];
+        tables.push(SmallTable::start(LocalClusterOptions { partitions, storage, ..default_nodes(options) }).await?);
+    }
+    let compare = |figure: &str, costs: [Vec<f64>; 3], target| {
+        for (count, measured) in COUNTS.iter().zip(&costs).skip(1) {
+            report_cpu(
+                &format!("CPU of {figure}, {count} partitions / 64"),
+                measured.clone(),
+                costs[0].clone(),
+                target,
+            );
+        }
+    };
+    let mut scans = [const { Vec::new() }; 3];
+    let mut idle = scans.clone();
+    let mut inserts = scans.clone();
+    for _ in 0..ROUNDS {
+        let before: Vec<_> = tables.iter().map(|table| table.cluster.usage()).collect::<Result<_>>()?;
+        let period = options.round(10);
+        tokio::time::sleep(period).await;
+        for ((table, before), idle) in tables.iter().zip(before).zip(&mut idle) {
+            idle.push((table.cluster.usage()? - before).cpu_us / period.as_secs_f64() / NODES as f64);
+        }
+        for (table, scans) in tables.iter_mut().zip(&mut scans) {
+            scans.push(table.scan_cost(options).await?);
         }
     }
-    let [shared, alone] = costs;
-    report_cpu("CPU of a Scan of 10 items, next to a million / alone", shared, alone, 2.0);
+    compare("an idle node per second", idle, 2.0);
+    compare("a Scan of 10 items", scans, 2.0);
+    // Twice the write buffers, so that the flushes count.
+    let count = options.scaled(250_000);
+    for (SmallTable { cluster, .. }, inserts) in tables.into_iter().zip(&mut inserts) {
+        let before = cluster.usage()?;
+        fill(&cluster.client, Keys::Distinct("large"), 0..count, 4_000).await?;
+        inserts.push((cluster.usage()? - before).cpu_us / count as f64);
+    }
+    compare("an insert of 4 KB", inserts, 1.2);
     Ok(())
 }

@@ -128,7 +128,8 @@ fn header_lines(headers: &[(&str, String)]) -> String {
 }
 
 fn header<'a>(head: &'a str, name: &str) -> Result<&'a str> {
-    let value = head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+    let mut fields = head.lines().filter_map(|line| line.split_once(": "));
+    let value = fields.find_map(|(field, value)| field.eq_ignore_ascii_case(name).then_some(value));
     value.with_context(|| format!("the response has no {name}"))
 }
 

@@ -28,14 +28,17 @@ pub(crate) enum Keys {
     Distinct(&'static str),
     /// All items are sort keys of one key.
     Wide(&'static str),
+    /// Each key has ten items.
+    Tens(&'static str),
 }
 
 impl Keys {
     pub(crate) fn address(self, number: u64) -> Address {
-        let name = format!("{number:012}").into();
+        let name: Bytes = format!("{number:012}").into();
         let address = match self {
             Self::Distinct(table) => Address::new(table.into(), name, Bytes::new()),
             Self::Wide(table) => Address::new(table.into(), "wide".into(), name),
+            Self::Tens(table) => Address::new(table.into(), name.slice(..11), name.slice(11..)),
         };
         address.expect("the names are within the limits")
     }

@@ -14,10 +14,11 @@
 //! Scenarios with large data use *model nodes*, which have 2 partitions instead of 64 and 1/32 of the memory. Each
 //! partition then has the LSM shape, cache share and Merkle leaf size of a node with 32 times the data.
 
-#![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
+#![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "a program that prints a table")]
 
 mod backup;
 mod cas;
+mod cli;
 mod cluster;
 mod dynamodb;
 mod etcd;
@@ -29,7 +30,9 @@ mod feed;
 mod flushes;
 mod grpc;
 mod http;
+mod large_node;
 mod load;
+mod machines;
 mod ordered;
 mod previous;
 mod repair;
@@ -54,7 +57,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Measures a slow node, repair, disk space, large data and linearizable tables. Needs 10 GiB of disk space.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Scenarios to run. Defaults to all but etcd and backup.
+    /// Scenarios to run. Defaults to all but etcd, backup, many-items and many-bytes.
     scenarios: Vec<Scenario>,
     /// Factor for data sizes, request rates and the duration of rounds. The targets apply to a factor of 1.
     #[arg(long, default_value_t = 1.0)]
@@ -94,6 +97,14 @@ enum Scenario {
     Small,
     /// CPU time, speed and disk writes of large objects, relative to the previous release.
     Chunks,
+    /// CPU time of DynamoDB requests and small S3 objects, relative to the previous release.
+    Apis,
+    /// CPU time of an idle node, a small scan and an insert, with 256 and 1,024 partitions relative to 64.
+    Partitions,
+    /// Uncached gets on a disk with the latency of a network volume.
+    SlowDisk,
+    /// The connections of a node with many shards.
+    Connections,
     /// 128 writers on one key.
     HotKey,
     /// CPU time of a get over HTTP.
@@ -130,6 +141,16 @@ enum Scenario {
     ColdReads,
     /// Speed and memory of backup and restore, and their effect on requests. Needs 25 GiB of disk space.
     Backup,
+    /// A node with 2 GiB of memory and 50 million small items, relative to a tenth of them. Needs 25 GiB of disk space.
+    ManyItems,
+    /// Like many-items, with 20 GB of larger items. Needs 45 GiB of disk space.
+    ManyBytes,
+}
+
+impl Scenario {
+    const fn is_default(self) -> bool {
+        !matches!(self, Self::Etcd | Self::Backup | Self::ManyItems | Self::ManyBytes)
+    }
 }
 
 /// The number of alternating rounds from which a median is taken.
@@ -155,9 +176,7 @@ async fn main() -> Result<()> {
 async fn run(options: &Options) -> Result<()> {
     let mut scenarios = options.scenarios.clone();
     if scenarios.is_empty() {
-        scenarios.extend(
-            Scenario::value_variants().iter().filter(|scenario| !matches!(scenario, Scenario::Etcd | Scenario::Backup)),
-        );
+        scenarios.extend(Scenario::value_variants().iter().filter(|scenario| scenario.is_default()));
     }
     let mut idle_nodes = Vec::new();
     for scenario in scenarios {
@@ -167,6 +186,10 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::Flushes => flushes::tail_latency(options).await,
             Scenario::Small => previous::small_requests(options).await,
             Scenario::Chunks => previous::large_objects(options).await,
+            Scenario::Apis => previous::apis(options).await,
+            Scenario::Partitions => dynamodb::partition_costs(options).await,
+            Scenario::SlowDisk => machines::slow_disk(options).await,
+            Scenario::Connections => machines::connections(options).await,
             Scenario::HotKey => requests::hot_key(options).await,
             Scenario::Http => requests::http_get(options).await,
             Scenario::Listing => requests::listing_and_reverse_range(options).await,
@@ -184,6 +207,8 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::AntiEntropyWide => repair::missed_writes(options, Keys::Wide("repair"), Hints::Disabled).await,
             Scenario::Objects => storage::write_amplification(options).await,
             Scenario::ColdReads => storage::cold_reads(options).await,
+            Scenario::ManyItems => large_node::growth(options, 50_000_000, 104).await,
+            Scenario::ManyBytes => large_node::growth(options, 2_500_000, 8_000).await,
             Scenario::Backup => backup::backup_and_restore(options).await,
         };
         result.with_context(|| format!("scenario {scenario:?} failed"))?;

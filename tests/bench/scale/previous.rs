@@ -2,6 +2,7 @@
 //!
 //! Each build has three default nodes of its own, and their rounds alternate.
 
+use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use crate::cluster::{Cluster, Servers as _, default_nodes};
 use crate::http::HttpConnection;
 use crate::load::{Keys, closed_loop, fill, get, open_loop, p99_ms, scatter, value};
 use crate::requests::report_cpu;
-use crate::{KIB, MIB, Options, ROUNDS, median, mib, report, report_at_least};
+use crate::{KIB, MIB, Options, ROUNDS, dynamodb, median, mib, report, report_at_least};
 
 /// The share by which a result may be worse and still count as equal, because two runs of one build differ as much.
 const TOLERANCE: f64 = 0.05;
@@ -34,7 +35,7 @@ const UPLOAD_SECONDS: u64 = 4;
 
 /// Starts a cluster of the measured build, and one of the previous release.
 async fn start_both(options: &Options) -> Result<[Cluster; 2]> {
-    let current = LocalClusterOptions { s3: true, ..default_nodes(options) };
+    let current = LocalClusterOptions { s3: true, dynamodb: true, ..default_nodes(options) };
     let previous = LocalClusterOptions { server: Some(previous_release()?), ..current.clone() };
     Ok([Cluster::start(&current).await?, Cluster::start(&previous).await?])
 }
@@ -68,6 +69,42 @@ pub(crate) async fn small_requests(options: &Options) -> Result<()> {
         }
         let [current, previous] = costs;
         report_cpu(&format!("CPU of a {operation} of 1 KiB / previous release"), current, previous, 1.0 + TOLERANCE);
+    }
+    Ok(())
+}
+
+pub(crate) async fn apis(options: &Options) -> Result<()> {
+    let clusters = start_both(options).await?;
+    dynamodb::versus_previous(options, &clusters).await?;
+    let mut sides = Vec::new();
+    for cluster in &clusters {
+        let signer = Signer::new(cluster.nodes.create_access_key().await?);
+        let addresses: Vec<_> = cluster.nodes.s3_addresses().collect();
+        let mut connections = Vec::new();
+        for address in addresses.iter().cycle().take(48) {
+            connections.push(HttpConnection::open(*address, None).await?);
+        }
+        connections[0].s3(&signer, "PUT", "/bench", &[]).await?;
+        sides.push((cluster, signer, connections));
+    }
+    let objects = Cell::new(0);
+    for (name, clients, target) in [("put of 4 KiB", 48, 0.6), ("listing of 1,000 such objects", 3, 2.0)] {
+        let mut costs = [Vec::new(), Vec::new()];
+        for _ in 0..ROUNDS {
+            for ((cluster, signer, connections), costs) in sides.iter_mut().zip(&mut costs) {
+                let request = async |connection: &mut HttpConnection, _| {
+                    if name.starts_with("listing") {
+                        return connection.s3(signer, "GET", "/bench", &[]).await.map(drop);
+                    }
+                    let number = objects.replace(objects.get() + 1);
+                    connection.s3(signer, "PUT", &format!("/bench/{number}"), &value(number, 4 * KIB)).await.map(drop)
+                };
+                let round = closed_loop(*cluster, options.round(1), &mut connections[..clients], request).await?;
+                costs.push(round.per_operation.cpu_us);
+            }
+        }
+        let [current, previous] = costs;
+        report_cpu(&format!("CPU of an S3 {name} / previous release"), current, previous, target);
     }
     Ok(())
 }

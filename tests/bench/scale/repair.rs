@@ -26,7 +26,7 @@ pub(crate) enum Hints {
 pub(crate) async fn missed_writes(options: &Options, keys: Keys, hints: Hints) -> Result<()> {
     let mut nodes = model_nodes(options, 3);
     let (count, shape) = match keys {
-        Keys::Distinct(_) => (options.scaled(500_000), "keys"),
+        Keys::Distinct(_) | Keys::Tens(_) => (options.scaled(500_000), "keys"),
         Keys::Wide(_) => (options.scaled(1_000_000), "sort keys of one key"),
     };
     let mode = match hints {
