@@ -69,7 +69,8 @@ pub(crate) struct WriteQueue {
     replicated_until: Instant,
     /// The time since which new writes have waited without one starting.
     blocked_since: Option<Instant>,
-    polled_at: Instant,
+    /// The time of the next check, which is no later than any request's expiry.
+    poll_at: Instant,
 }
 
 impl WriteQueue {
@@ -100,6 +101,7 @@ impl WriteQueue {
             expires_at: queued_at.after(deadline_of(source, &frame.header).since(queued_at) / 2),
             frame,
         };
+        self.poll_at = self.poll_at.min(write.expires_at);
         if is_new { &mut self.new } else { &mut self.replicated }.push_back(write);
         None
     }
@@ -142,7 +144,7 @@ impl WriteQueue {
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        (!self.is_empty()).then(|| self.polled_at.after(POLL_INTERVAL))
+        (!self.is_empty()).then_some(self.poll_at)
     }
 
     /// Forwards or rejects the requests that should wait no longer. Returns an error in place of each dropped
@@ -153,7 +155,7 @@ impl WriteQueue {
         if self.next_wake().is_none_or(|due| now < due) {
             return dropped;
         }
-        self.polled_at = now;
+        self.poll_at = now.after(POLL_INTERVAL);
         let is_blocked = !self.new.is_empty() && now.since(*self.blocked_since.get_or_insert(now)) >= FORWARD_AFTER;
         for queue in [&mut self.replicated, &mut self.new] {
             let mut kept_bytes = 0;
@@ -178,6 +180,7 @@ impl WriteQueue {
                         dropped.push((peer, Frame::new(header, encode_control(&stall_failure()))));
                     }
                     _ => {
+                        self.poll_at = self.poll_at.min(write.expires_at);
                         kept_bytes += write.frame.body.len();
                         queue.push_back(write);
                     }

@@ -48,3 +48,14 @@ fn i23_stalled_owner_forwards_writes_and_stores_them_later() {
     cluster.advance(Duration::from_millis(20));
     assert_eq!(cluster.stored_item(0, &item), cluster.stored_item(1, &item));
 }
+
+/// Regression test: the write waited for the next regular check, which came after its deadline.
+#[test]
+fn write_with_a_short_budget_is_shed_before_its_deadline() {
+    let mut cluster = TestCluster::new(1, 1, Durability::Os);
+    cluster.budget_ms = 4;
+    set_limit(&mut cluster, 0, Some(0));
+    let put = cluster.send_put(0, &put_request(&address("k"), 1, "v", &Bytes::new()));
+    (0..4).for_each(|_| cluster.advance(Duration::from_millis(1)));
+    assert_eq!(cluster.responses.remove(&put).unwrap().unwrap_failure().code, FailureCode::Overloaded);
+}
