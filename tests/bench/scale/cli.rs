@@ -71,7 +71,8 @@ pub(crate) struct Measurement {
 impl Measurement {
     fn of(mut command: Command) -> Result<Self> {
         let child_ticks = || Process::myself()?.stat().map(|stat| stat.cutime + stat.cstime);
-        let (ticks, started) = (child_ticks()?, Instant::now());
+        let ticks = child_ticks()?;
+        let started = Instant::now();
         let child = command.spawn()?;
         let process = Process::new(child.id().try_into()?)?;
         // The kernel tracks the peak, but discards it when the process exits.
