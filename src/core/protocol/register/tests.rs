@@ -237,3 +237,43 @@ fn caller_as_receipt_key_replays_only_final_outcomes() {
         }
     }
 }
+
+/// Returns every state that up to four writes can propose, each with the number of its last write. Clocks may stand
+/// still or go back, and any state may be the basis of another proposal, whether or not it was chosen.
+fn all_proposals() -> Vec<(RegisterState, u64)> {
+    let mut states = vec![(absent(), 0)];
+    let mut extended = 0;
+    for _ in 0..4 {
+        for basis in std::mem::replace(&mut extended, states.len())..states.len() {
+            for change in [Change::put("same"), Change::Delete] {
+                for now in [NOW, NOW + 1] {
+                    let mut state = states[basis].0.clone();
+                    let write = states.len() as u64;
+                    state.apply(&request(write, now, Condition::None, change.clone()), false, &clock(now));
+                    states.push((state, write));
+                }
+            }
+        }
+    }
+    states
+}
+
+/// An exhaustive model of guesses: any proposal may be the local copy while any other is the chosen one.
+#[test]
+fn i16_guess_is_confirmed_only_by_the_proposal_that_it_saw() {
+    let proposals = all_proposals();
+    let is_exact = |(guess, guessed_write): &(RegisterState, u64), guessed_checksum| {
+        let update = request(0, NOW, Condition::Revision(guess.revision()), Change::put("next"));
+        let update = UpdateRequest { guessed_checksum, ..update };
+        proposals.iter().all(|(chosen, write)| {
+            let evaluation = chosen.clone().apply(&update, false, &clock(NOW));
+            matches!(evaluation, Evaluation::Executed(it) if it.outcome.is_applied() == (write == guessed_write))
+        })
+    };
+    let checksum = |guess: &RegisterState| Some(guess.read().versions.first().map_or(0, |it| it.checksum));
+    let (tombstones, guesses): (Vec<_>, Vec<_>) =
+        proposals.iter().partition(|(state, write)| state.is_absent() && *write > 0);
+    assert!(guesses.iter().all(|guess| is_exact(guess, checksum(&guess.0))));
+    assert!(!guesses.iter().all(|guess| is_exact(guess, None)), "the checksum is needed");
+    assert!(!tombstones.iter().all(|guess| is_exact(guess, checksum(&guess.0))), "tombstones cannot be guessed");
+}

@@ -5,6 +5,9 @@
 //! Merges are joins, so one write represents all. Each injected [`ModelBug`] must produce a counterexample, which shows
 //! that the search is effective.
 //!
+//! The search for empty partitions is a special case of these reads. It counts the replies of verified owners with the
+//! same configuration, and gives up if that has a pending set or a reply has the write.
+//!
 //! Two simplifications keep the state space small. Any node may receive any past announcement or configuration at any
 //! time, so frames are not modeled. A set may also become pending before its learners are warm, because warming up
 //! affects only performance.
