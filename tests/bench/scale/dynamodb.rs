@@ -412,8 +412,9 @@ pub(crate) async fn versus_previous(options: &Options, clusters: &[Cluster; 2]) 
         worker.dynamodb.put("items", worker.key(number), seeds.replace(seeds.get() + 1)).await
     };
     let mut current = Comparison { options, cluster: &clusters[0], workers: &mut connect(&clusters[0]).await?, count };
-    let mut previous = Comparison { options, cluster: &clusters[1], workers: &mut connect(&clusters[1]).await?, count };
     current.load("items", Value::Null, &put).await?;
+    // Connect only now, because a node closes a connection whose first request is late.
+    let mut previous = Comparison { options, cluster: &clusters[1], workers: &mut connect(&clusters[1]).await?, count };
     previous.load("items", Value::Null, &put).await?;
     let mut costs = [const { Vec::new() }; 4];
     for _ in 0..ROUNDS {
