@@ -38,7 +38,7 @@ spec:
                 - { name: QUORATE_PROFILE, value: /etc/quorate/certs/admin.toml }
               resources:
                 requests: { cpu: 250m, memory: 512Mi }
-                limits: { memory: 1Gi }
+                limits: { memory: 512Mi }
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true

@@ -1,5 +1,7 @@
 //! Frequent backups: `backup run`, retention by age, `restore --before` and the runbook's "Undoing a mistake".
 
+use std::process::{Command, Stdio};
+
 use serde_json::{Value as Json, json};
 
 use crate::backup_repository::flip_bit;
@@ -135,4 +137,18 @@ fn keep_within_counts_from_the_newest_backup_unless_that_is_in_the_future() {
     prune.env("WALL_CLOCK_AHEAD", (100 * 24 * 3600).to_string()).run().expect_code(0);
     assert_eq!(repository.ids(), [newest]);
     repository.command("prune --keep-within 0s").run().expect_code(2);
+}
+
+/// Regression test: the memory of a long backup kept growing toward the limit of its container.
+#[test]
+fn backup_commands_use_no_transparent_huge_pages() {
+    // The command waits for its key until its input is closed.
+    let arguments = ["backup", "list", "--repository", "none", "--key-file", "/dev/stdin"];
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let mut child = command.args(arguments).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    wait_for("huge pages are disabled", || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+        if status.contains("THP_enabled:\t0") { Ok(()) } else { Err(status) }
+    });
+    child.wait().unwrap();
 }

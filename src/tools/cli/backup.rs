@@ -218,13 +218,15 @@ impl DepthArgs {
 /// Executes this command again with an allocator that returns freed memory to the system at once.
 ///
 /// By default, mimalloc holds on to it for a while. With buffers of several megabytes on many threads, that doubles the
-/// resident memory. Only the environment at startup can change this without `unsafe`.
+/// resident memory. It also asks for transparent huge pages, with which the kernel gradually fills the freed ranges
+/// again. Only the environment at startup can change either without `unsafe`.
 fn restart_without_purge_delay() -> anyhow::Result<()> {
     const VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
     if env::var_os(VARIABLE).is_some() {
         return Ok(());
     }
-    let exec = |program| Err(Command::new(program).args(env::args_os().skip(1)).env(VARIABLE, "0").exec());
+    let settings = [(VARIABLE, "0"), ("MIMALLOC_ALLOW_THP", "0")];
+    let exec = |program| Err(Command::new(program).args(env::args_os().skip(1)).envs(settings).exec());
     env::current_exe().and_then(exec).with_context(|| format!("cannot restart this program; set {VARIABLE}=0"))
 }
 
