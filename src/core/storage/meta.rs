@@ -10,13 +10,12 @@
 //!   clean           empty; present from a clean close until the next open
 //!   corrupt         the column families with corrupt files, one per line
 //!   rebuilt         rebuilds that the server has not handled yet: name, items kept, gaps
-//!   cluster-spec    opaque: the cluster spec
 //!   09 | partition  the backup of a replica configuration (see `hints`)
 //! ```
 //!
-//! The server stores further opaque records here: the cluster metadata, the verification state, the disk epochs of this
-//! node and its peers, the purge epoch, the revoked serial numbers, the reset secret, and the mark of a leaving
-//! node that has closed its feed logs.
+//! The server stores further opaque records here: the cluster spec, the cluster metadata, the verification state, the
+//! disk epochs of this node and its peers, the purge epoch, the revoked serial numbers, the reset secret, and the mark
+//! of a leaving node that has closed its feed logs.
 //!
 //! Every write is fsynced before it returns, regardless of the durability setting, because these records are rarely
 //! written and must not be lost. For the same reason, they have a backup (see `meta_backup`).
@@ -129,16 +128,6 @@ impl<'store> MetaStore<'store> {
         }
     }
 
-    /// Returns the encoded definition from which the cluster was created, or `None` if none was stored.
-    pub fn cluster_spec(&self) -> Result<Option<Bytes>, MetaError> {
-        self.record(CLUSTER_SPEC)
-    }
-
-    /// Durably stores the encoded definition from which the cluster is created.
-    pub fn put_cluster_spec(&self, spec: &[u8]) -> Result<(), MetaError> {
-        self.put_record(CLUSTER_SPEC, spec)
-    }
-
     /// Returns the opaque metadata record `name`, or `None` if it does not exist.
     pub fn record(&self, name: &'static str) -> Result<Option<Bytes>, MetaError> {
         if let Some(records) = self.database.meta_cache().records() {
@@ -212,6 +201,5 @@ pub(crate) const CHUNK_DIR: &str = "chunk-dir";
 pub(crate) const CLEAN: &str = "clean";
 pub(crate) const CORRUPT_FAMILIES: &str = "corrupt";
 pub(crate) const REBUILT: &str = "rebuilt";
-const CLUSTER_SPEC: &str = "cluster-spec";
 const IDENTITY_FORMAT: u8 = 1;
 pub(crate) const MISSING_CF_MESSAGE: &str = "the meta column family is missing";

@@ -129,7 +129,7 @@ pub(crate) fn current_spec(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Cl
 const METADATA_RECORD: &str = "cluster-metadata";
 /// The key under which a node stores the sources of its quarantine. It is part of the disk format.
 pub(super) const SOURCES_RECORD: &str = "rejoin-sources";
-/// The key under which a node stores the cluster's initial definition. It must match `MetaStore::cluster_spec`.
+/// The key under which a node stores the cluster's initial definition. It is part of the disk format.
 pub(super) const SPEC_RECORD: &str = "cluster-spec";
 
 #[cfg(test)]
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!((joining.spec.roster.members().len(), joining.spec.layout.number()), (4, 2));
         joining.persist(&store, ME).unwrap();
         assert!(replica_configs(&store).iter().all(|config| !config.is_known() && !config.owners().contains(&ME)));
-        let record = store.meta().cluster_spec().unwrap().unwrap();
+        let record = store.meta().record(SPEC_RECORD).unwrap().unwrap();
         let stored = quorate_protocol::wire::decode_control(&record, "cluster spec").unwrap();
         assert_eq!(Bootstrap::load(&store, &stored).unwrap().metadata, joining.metadata);
     }

@@ -559,7 +559,7 @@ fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
 }
 
 fn load_spec(store: &Store) -> Result<Option<ClusterSpec>, NodeError> {
-    let spec = store.meta().cluster_spec()?.map(|record| decode_control(&record, "cluster spec"));
+    let spec = store.meta().record(bootstrap::SPEC_RECORD)?.map(|record| decode_control(&record, "cluster spec"));
     spec.transpose().map_err(|error| NodeError::InvalidMetadata(error.to_string()))
 }
 

@@ -178,12 +178,10 @@ fn foreign_directory_is_rejected_with_both_ids() {
 fn meta_records_survive_a_crash() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.meta().cluster_spec().unwrap(), None);
-    store.meta().put_cluster_spec(b"created").unwrap();
+    assert_eq!(store.meta().record("roster").unwrap(), None);
     store.meta().put_record("roster", b"all").unwrap();
     drop(store);
     let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.meta().cluster_spec().unwrap(), Some(Bytes::from_static(b"created")));
     assert_eq!(store.meta().record("roster").unwrap(), Some(Bytes::from_static(b"all")));
 }
 

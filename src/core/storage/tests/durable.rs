@@ -190,7 +190,7 @@ fn fsync_error_is_final() {
     assert_eq!(storage.commit(&single_put(3)), failed);
     assert_eq!(other.storage().commit(&single_put(3)), failed);
     storage.request_sync(second);
-    assert!(matches!(store.meta().put_cluster_spec(b"x"), Err(MetaError::Failed { .. })));
+    assert!(matches!(store.meta().put_record("roster", b"x"), Err(MetaError::Failed { .. })));
     assert!(events.recv_timeout(Duration::from_millis(50)).is_err());
     drop(storage);
     drop((shard_handle, other));
