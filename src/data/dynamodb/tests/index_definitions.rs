@@ -8,7 +8,8 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::catalog::{entry, store_entry};
-use super::tables::{arn, assert_invalid, capacity, describe, with};
+use super::items::with;
+use super::tables::{arn, assert_invalid, capacity, describe};
 use super::{ADMIN, Fault, TestCluster, create_table_request};
 use crate::ErrorKind;
 use crate::indexes::{IndexDefinition, IndexStatus};

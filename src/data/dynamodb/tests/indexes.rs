@@ -19,6 +19,7 @@ use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
+use super::items::with;
 use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestStore, create_table_request};
 use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
 use crate::indexes::{self, EntryCheck, IndexDefinition, IndexStatus};
@@ -47,12 +48,6 @@ fn binary(value: &[u8]) -> Json {
 
 fn key(id: i64) -> Json {
     json!({"p": text("p"), "s": number(id)})
-}
-
-/// Returns `object` with the members of `more`.
-fn with(mut object: Json, more: &Json) -> Json {
-    object.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-    object
 }
 
 /// Returns an item that has the sort key `r` under the partition key `g` of the index `whole`.

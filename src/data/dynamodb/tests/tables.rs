@@ -3,6 +3,7 @@
 use quorate_protocol::access::AccessLevel;
 use serde_json::{Value as Json, json};
 
+use super::items::{cluster, with};
 use super::{ACCOUNT, REGION, TestCluster, TestRequester, create_table_request};
 use crate::{ErrorKind, Operation};
 
@@ -10,19 +11,8 @@ pub(super) fn arn(name: &str) -> String {
     format!("arn:aws:dynamodb:{REGION}:{ACCOUNT}:table/{name}")
 }
 
-pub(super) fn with(mut request: Json, changes: &Json) -> Json {
-    request.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-    request
-}
-
 pub(super) fn capacity(read: i64, write: i64) -> Json {
     json!({"ReadCapacityUnits": read, "WriteCapacityUnits": write})
-}
-
-fn cluster_with_table() -> TestCluster {
-    let cluster = TestCluster::new();
-    cluster.create_table("things", ("pk", "S"), None);
-    cluster
 }
 
 pub(super) fn describe(cluster: &TestCluster) -> Json {
@@ -55,7 +45,7 @@ fn target_names_an_operation_of_the_right_service() {
 
 #[test]
 fn request_without_the_grant_or_with_a_foreign_arn_does_no_work() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     let backups = json!({"PointInTimeRecoverySpecification": {"PointInTimeRecoveryEnabled": false}});
     let ttl = json!({"TimeToLiveSpecification": {"Enabled": false, "AttributeName": "t"}});
     let cases = [
@@ -204,7 +194,7 @@ fn invalid_or_unsupported_definition_creates_nothing() {
 
 #[test]
 fn updates_move_between_billing_modes_and_refused_ones_change_nothing() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     let provision = |read, write| json!({"BillingMode": "PROVISIONED", "ProvisionedThroughput": capacity(read, write)});
     let maximum = |units| json!({"OnDemandThroughput": {"MaxReadRequestUnits": units}});
     let steps = [
@@ -245,7 +235,7 @@ fn updates_move_between_billing_modes_and_refused_ones_change_nothing() {
 
 #[test]
 fn tags_are_replaced_removed_and_limited() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     let resource = json!({"ResourceArn": arn("things")});
     let tags = |keys: std::ops::Range<u32>, value: &str| {
         let tags: Vec<_> = keys.map(|key| json!({"Key": format!("{key:02}"), "Value": value})).collect();
@@ -282,7 +272,7 @@ fn pages_of_names_reveal_neither_forbidden_nor_deleted_tables() {
 
 #[test]
 fn features_are_reported_as_disabled_and_cannot_be_enabled() {
-    let cluster = cluster_with_table();
+    let cluster = cluster();
     let table = |changes| with(json!({"TableName": "things"}), &changes);
     let backups = |on| table(json!({"PointInTimeRecoverySpecification": {"PointInTimeRecoveryEnabled": on}}));
     let ttl = |on| table(json!({"TimeToLiveSpecification": {"Enabled": on, "AttributeName": "t"}}));
