@@ -200,12 +200,6 @@ impl<D: Detector> DetectorNetwork<D> {
         self.stats
     }
 
-    /// Returns a member's detector, or `None` if the member is not running.
-    #[must_use]
-    pub fn detector(&self, node: u32) -> Option<&D> {
-        self.node(node).detector.as_ref()
-    }
-
     /// Returns the virtual time since the simulation started.
     #[must_use]
     pub fn now(&self) -> Duration {
