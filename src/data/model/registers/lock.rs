@@ -58,7 +58,7 @@ pub struct Lock<S> {
     pub(super) lease: Duration,
     pub(super) wait: Duration,
     pub(super) feed: Option<FeedAccess<S>>,
-    /// The injected bug `LeaseFromReply`: the lease counts from the reply to a heartbeat.
+    /// An injected bug: the lease counts from the reply to a heartbeat.
     #[cfg(test)]
     pub(super) lease_from_reply: bool,
 }
