@@ -214,7 +214,8 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
 #[test]
 #[ignore = "system"]
 fn documented_installation_and_cluster_changes_work_verbatim() {
-    let (install_guide, runbook) = (page("src/docs/operate/install.md"), page("src/docs/operate/runbook.md"));
+    let install_guide = page("src/docs/operate/install.md");
+    let runbook = page("src/docs/operate/runbook.md");
     let backup = commands(&page("src/docs/operate/backup.md"), "Scheduling with systemd");
     let https = commands(&page("src/docs/operate/port-443.md"), "systemd");
     let clients = commands(&install_guide, "Other clients");
@@ -241,7 +242,8 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     file("clients", &clients);
     file("backup", &backup);
     file("https", &https);
-    let (script, checks) = (file("commands", &script), file("checks", CHECKS));
+    let script = file("commands", &script);
+    let checks = file("checks", CHECKS);
     let containers = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/containers.sh");
     let inside = format!("{} {PROGRAM} {} {script} {checks}", path_string(directory.path()), path_string(&package));
     let line = format!(
