@@ -17,7 +17,6 @@ import time
 from dataclasses import dataclass, field
 
 from ._balancer import Address
-from ._compatibility import downgrade
 from ._credentials import LOG, Credentials
 from ._request import Request
 from ._retry import ACCEPTED, OUT_OF_RANGE, Failure
@@ -93,12 +92,6 @@ class Attempts:
             self._cycle.tried.add(address)
             self.is_in_flight = True
             result = await self._exchange(address, credentials, request, headers)
-            if isinstance(result, Failure):
-                older = await downgrade(request, result, lambda it: self._exchange(address, credentials, it, {}))
-                if isinstance(older, Request):
-                    result = await self._exchange(address, credentials, older, headers)
-                else:
-                    result = older
             self.is_in_flight = False
             return result
         finally:

@@ -239,7 +239,6 @@ class BaseBatch:
             )
             for pending in queue:
                 pending._mark_in_flight()
-            # Nodes of version 0.2 ignore the header, but would reject the field `attempt` of an operation.
             headers = self._transport.attempt_header(max(pending._operation.attempt for pending in queue))
             response = await attempts.send(request, headers)
             if isinstance(response, Failure):

@@ -50,12 +50,11 @@ class Request:
     query: Fields
     body: bytes | None = None
     headers: dict[str, str] = field(default_factory=dict)
-    may_escape: bool = True
     is_stream: bool = False
 
     def target(self, timeout_ms: int) -> str:
         query = "".join([f"&{name}={_encode(value)}" for name, value in self.query.items() if value is not None])
-        if self.may_escape and self.path.needs_escapes():
+        if self.path.needs_escapes():
             return f"{self.path.escaped()}?escaped=true&timeout_ms={timeout_ms}{query}"
         return f"{self.path.percent_encoded()}?timeout_ms={timeout_ms}{query}"
 

@@ -39,7 +39,6 @@ class Failure:
     retry_after: float = 0
     details: Fields = field(default_factory=dict)
     status: int | None = None
-    date: str = ""
     is_outdated: bool = False
 
     @property
@@ -81,7 +80,6 @@ class Failure:
             )
         failure.retry_after = failure.retry_after or _parse_retry_after(response.headers.get("retry-after", "0"))
         failure.status = status
-        failure.date = response.headers.get("date", "")
         return failure
 
 

@@ -23,7 +23,6 @@ from ._values import (
     Expiry,
     Fields,
     Item,
-    KeptExpiry,
     PreparedUpdate,
     Resolution,
     TableQuorum,
@@ -388,7 +387,7 @@ def _decode_entry(entry: Fields) -> tuple[bytes, Item]:
 def _kept_expiry(item: Item) -> Fields:
     if not item:
         return {}
-    return {"expires_at": KeptExpiry("never" if item.expires_at is None else format_time(item.expires_at))}
+    return {"expires_at": "never" if item.expires_at is None else format_time(item.expires_at)}
 
 
 def _settings(conflicts: Conflicts | None, ttl: Duration | None, versions: int | None, quorum: str | None) -> Fields:

@@ -124,10 +124,6 @@ class TableInfo:
     bytes: int
 
 
-class KeptExpiry(str):
-    """An `expires_at` that an update has read, as opposed to one that the caller has chosen."""
-
-
 @dataclass(frozen=True, slots=True, repr=False)
 class PreparedUpdate:
     """The write of one round of `Table.update`. A repeat under the same write ID must not differ from it."""

@@ -11,7 +11,7 @@ from ._attempts import BACKOFF_MAX, BACKOFF_MIN, Attempts
 from ._balancer import Address
 from ._credentials import LOG
 from ._endpoint import Endpoint, send
-from ._errors import Error, Rejected
+from ._errors import Error
 from ._request import Request
 from ._retry import Failure, Operation
 from ._runtime import RANDOM, NoResponse, Stream
@@ -147,11 +147,6 @@ class OpenWatch(Operation):
 
     def record_failure(self, failure: Failure) -> bool:
         return super().record_failure(failure) and not self._is_closed()
-
-    def _classify(self, failure: Failure) -> Error:
-        if failure.code == "no_such_path":
-            return Rejected("the nodes have no change feed; upgrade them to version 0.3 and enable its formats")
-        return super()._classify(failure)
 
 
 class AsyncWatch:

@@ -77,7 +77,6 @@ def test_only_a_write_that_may_have_been_sent_is_marked_as_a_retry(proxy, table)
     with proxy.db.batch() as batch:
         batch.put(remote, "k", "v")
     assert proxy.attempts == ["1", "1", "2", "3", "2", "1", "2"]
-    assert b"attempt" not in proxy.bodies[-1], "a node of version 0.2 would reject the batch"
 
 
 def test_reused_connection_that_breaks_does_not_repeat_the_first_attempt(monkeypatch, proxy, table):

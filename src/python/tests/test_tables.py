@@ -1,4 +1,4 @@
-"""Expiry, table settings, deletion of keys, large batches, proxies that rewrite paths, and older nodes."""
+"""Expiry, table settings, deletion of keys, large batches, and proxies that rewrite paths."""
 
 import json
 import posixpath
@@ -196,28 +196,6 @@ def test_key_reaches_its_item_through_a_normalizing_proxy(proxy, table):
     assert sorted(table.keys()) == sorted(key.encode() for key in keys)
 
 
-def test_requests_are_adapted_to_a_node_of_version_0_2(proxy, table):
-    def unknown(name):
-        return respond(400, error_body("bad_input", False, message=f'unknown query parameter "{name}"; ...'))
-
-    remote = proxy.db.table(table.name, strict=True)
-    proxy.faults.append(unknown("escaped"))
-    remote.put("a/b", "v", ttl=HOUR)
-    table.put("k", "v", ttl=HOUR)
-    time = table.get("k").expires_at
-    proxy.faults += [proxy.default, unknown("expires_at")]
-    remote.update("k", max)
-    assert table.get("a/b") and abs(table.get("k").expires_at - time) < HOUR / 60
-
-    proxy.faults.append(unknown("expires_at"))
-    with pytest.raises(quorate.Rejected, match="unknown query parameter"):
-        remote.put("k", "v", ttl=quorate.NEVER)
-    echo = f'the path "/v1/keys/{table.name}/a/b" has too many segments'
-    proxy.faults += [unknown("escaped"), respond(400, error_body("bad_input", False, message=echo))]
-    with pytest.raises(quorate.Rejected, match="a proxy rewrites"):
-        remote.put("a/b", "v")
-
-
 def test_ordered_table_is_scanned_by_prefix_and_range(db, table):
     pages = db.table(f"{table.name}~4", strict=True)
     keys = [b"a", b"b", b"b/+ &", b"c", b"\xff\x00"]
@@ -254,10 +232,3 @@ def test_rows_are_whole_even_if_they_span_pages(db, table):
     assert list(pages.rows()) == rows and list(pages.rows(start="b", limit=1)) == rows[1:2]
     assert list(pages.rows("f", column_prefix="d", stop="b")) == [(b"a", rows[0][1][2:])]
     assert list(pages.rows("g", "c", versions=2)) == [(b"c", pages.row("c").get("g", "c", versions=2))]
-
-
-def test_bounds_are_not_dropped_for_a_node_of_version_0_2(proxy, table):
-    message = 'unknown query parameter "prefix"; a key listing accepts limit, after and timeout_ms'
-    proxy.faults.append(respond(400, error_body("bad_input", False, message=message)))
-    with pytest.raises(quorate.Rejected, match="prefix"):
-        list(proxy.db.table(table.name).keys(prefix="a"))

@@ -145,12 +145,6 @@ def test_expired_cursor_is_raised_from_a_status_and_from_an_event(proxy):
     assert len(proxy.bodies) == 2
 
 
-def test_node_without_the_feed_gives_a_clear_error(proxy):
-    proxy.default = respond(404, error_body("no_such_path", False))
-    with pytest.raises(quorate.Rejected, match="no change feed; upgrade"):
-        next(proxy.db.table("t").watch())
-
-
 @pytest.mark.parametrize("events", [[], [("change", {})], [CHECKPOINT, ("error", error_body("quorum_not_met", True))]])
 def test_watch_reports_streams_that_keep_failing_and_can_continue(proxy, events, monkeypatch):
     monkeypatch.setattr(_watch, "BACKOFF_MAX", _watch.BACKOFF_MIN)
