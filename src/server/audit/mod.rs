@@ -19,6 +19,7 @@ use std::time::Duration;
 use quorate_model::json::format_time;
 use quorate_protocol::types::WallTime;
 use quorate_report::escape::escape_output;
+use quorate_transport::client_quota::within_fair_share;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -36,7 +37,7 @@ pub(crate) use quorate_frontend::audit::{Action, PendingActions};
 pub use quorate_report::audit::{AuditEntry, AuditEvent, AuditOutcome, AuditRole};
 
 /// Maximum number of entries that wait for the table. Clients may fill half of the queue and their refused attempts a
-/// quarter, so that neither can displace an administrator's entries.
+/// quarter, so that neither can displace an administrator's entries. Each client gets a fair share of its part.
 const QUEUE_MAX: usize = 4_096;
 /// The period to which the limits on refused attempts apply.
 const REFUSAL_PERIOD: Duration = Duration::from_mins(10);
@@ -158,7 +159,9 @@ impl AuditState {
             (false, false) => QUEUE_MAX / 2,
             (false, true) => QUEUE_MAX / 4,
         };
-        match self.queue.len() < limit {
+        let is_own = |queued: &&AuditEntry| queued.event.principal == entry.event.principal;
+        let own = if entry.event.role.is_operator() { 0 } else { self.queue.iter().filter(is_own).count() };
+        match within_fair_share(own, self.queue.len(), limit) {
             true => self.queue.push_back(entry),
             false => self.dropped += 1,
         }

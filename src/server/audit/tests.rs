@@ -7,6 +7,10 @@ fn event(role: AuditRole, principal: &str, outcome: AuditOutcome) -> AuditEvent 
     AuditEvent { principal, role, source, action, target, outcome, reason: None }
 }
 
+fn entry(role: AuditRole, principal: &str, outcome: AuditOutcome) -> AuditEntry {
+    AuditEntry { time: WallTime::default(), node: "n1".to_owned(), event: event(role, principal, outcome) }
+}
+
 #[test]
 fn refusals_of_one_client_do_not_suppress_other_entries() {
     let (mut state, now) = (AuditState::default(), Instant::now());
@@ -24,14 +28,22 @@ fn refusals_of_one_client_do_not_suppress_other_entries() {
 fn clients_leave_room_in_the_queue_and_overflow_is_counted() {
     let mut state = AuditState::default();
     let mut flood = |role, outcome| {
-        let entry = AuditEntry { time: WallTime::default(), node: "n1".to_owned(), event: event(role, "a", outcome) };
-        (0..QUEUE_MAX).for_each(|_| state.enqueue(entry.clone()));
+        (0..QUEUE_MAX).for_each(|name| state.enqueue(entry(role, &format!("{outcome:?}{name}"), outcome)));
         state.queue.len()
     };
     assert_eq!(flood(AuditRole::Client, AuditOutcome::Denied), QUEUE_MAX / 4);
     assert_eq!(flood(AuditRole::Client, AuditOutcome::Ok), QUEUE_MAX / 2);
     assert_eq!(flood(AuditRole::Admin, AuditOutcome::Ok), QUEUE_MAX);
     assert_eq!(state.dropped, 2 * QUEUE_MAX as u64);
+}
+
+#[test]
+fn flood_of_one_client_leaves_room_for_the_others() {
+    let mut state = AuditState::default();
+    (0..QUEUE_MAX).for_each(|_| state.enqueue(entry(AuditRole::Client, "eve", AuditOutcome::Ok)));
+    let dropped = state.dropped;
+    state.enqueue(entry(AuditRole::Client, "ann", AuditOutcome::Ok));
+    assert_eq!(state.dropped, dropped);
 }
 
 #[test]
