@@ -13,6 +13,7 @@ use super::payload::{CONTENT_SHA256, UNSIGNED_PAYLOAD};
 use super::signature::{AMZ_PREFIX, wrong_signature};
 use crate::address::{AddressingStyle, S3Address};
 use crate::error::{S3Result, s3_error};
+use crate::operations::SUBRESOURCES;
 use crate::query::Query;
 use crate::state::S3Shared;
 
@@ -47,6 +48,15 @@ pub(super) fn verify(shared: &S3Shared, request: &Parts, address: &S3Address, qu
     }
     if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != UNSIGNED_PAYLOAD) {
         return Err(s3_error!(InvalidRequest, "{CONTENT_SHA256} requires signature version 4"));
+    }
+    // The holder of a URL can add or remove an unsigned subresource, and so choose another operation. `list-type` only
+    // selects the format of a listing.
+    let is_unsigned = |name: &str| name != "list-type" && !SIGNED_SUBRESOURCES.contains(&name);
+    if let Some(name) = SUBRESOURCES.iter().find(|name| query.contains(name) && is_unsigned(name)) {
+        return Err(s3_error!(
+            InvalidRequest,
+            "signature version 2 does not cover the parameter {name}; use version 4"
+        ));
     }
     let key_id = key_id.to_owned();
     query.remove_if(|name| PARAMETERS.contains(&name));

@@ -162,6 +162,22 @@ async fn every_kind_of_signature_expires_by_the_corrected_clock() {
     }
 }
 
+/// boto3 signs such a URL like that of the operation without the subresource, such as `GetObject` or `DeleteBucket`.
+#[tokio::test]
+async fn version_2_url_with_an_unsigned_subresource_is_refused() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let expires = u32::MAX;
+    for (method, path, subresource) in
+        [("GET", PATH, "retention"), ("GET", "/photos", "policyStatus"), ("DELETE", "/photos", "encryption")]
+    {
+        let signature = url_encode(&sign_v2(&format!("{method}\n\n\n{expires}\n{path}")));
+        let url = format!("{path}?{subresource}&AWSAccessKeyId={TOKEN}&Expires={expires}&Signature={signature}");
+        let request = Request::builder().method(method).uri(url).body(String::new()).unwrap();
+        assert_refused(&s3, request, &format!("does not cover the parameter {subresource}")).await;
+    }
+}
+
 #[tokio::test]
 async fn changed_truncated_or_oversized_body_stores_nothing() {
     let (_, s3) = open();
