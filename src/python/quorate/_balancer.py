@@ -5,7 +5,8 @@ failed addresses run in the background, so a request waits neither for a slow re
 down. Requests start that work; an idle client does none.
 
 The client also asks a node for the URLs of all members. It uses one only after a probe has succeeded, so members that
-it cannot reach cost no request any time. The URLs that the application gave are never dropped.
+it cannot reach cost no request any time. The URLs that the application gave are never dropped, and come first while
+they are healthy, because the other members may be in another site, or behind the application's proxy.
 
 There are no mutexes, which a fork could leave locked. Threads share deques, whose operations are atomic, and
 attributes, where a race costs at most an attempt, a lookup or a probe.
@@ -55,13 +56,14 @@ UNANSWERED_MAX = 1
 class Host:
     """A URL, and the addresses of its name."""
 
-    def __init__(self, url: str, runtime: Runtime) -> None:
+    def __init__(self, url: str, runtime: Runtime, *, is_discovered: bool = False) -> None:
         parts = urlsplit(url)
         if not parts.hostname or not re.fullmatch(r"https?://[^/?#@]+/?", url):
             # The URL is not quoted, because it may contain credentials.
             raise ValueError("invalid URL; use http://HOST:PORT or https://HOST:PORT, without credentials or a path")
         self.url = url
         self.runtime = runtime
+        self.is_discovered = is_discovered
         self.is_encrypted = parts.scheme == "https"
         self.port = parts.port or (443 if self.is_encrypted else 80)
         self._query = parts.hostname.encode("idna").decode()
@@ -121,9 +123,9 @@ class Address:
     def __str__(self) -> str:
         return self.host.url if self.ip == self.host.name else f"{self.host.url} at {self.ip}"
 
-    def rank(self) -> tuple[bool, float, float]:
-        """Returns a key that sorts healthy addresses first, in random order, and those that do not respond last."""
-        return self._is_silent, self.failed_at or -math.inf, RANDOM.random()
+    def rank(self) -> tuple[bool, float, bool, float]:
+        """Returns a key that sorts healthy addresses first, given before discovered ones, and silent ones last."""
+        return self._is_silent, self.failed_at or -math.inf, self.host.is_discovered, RANDOM.random()
 
     def mark_healthy(self) -> None:
         self.has_served = True
@@ -240,7 +242,6 @@ class Balancer:
 
     def __init__(self, hosts: list[Host], runtime: Runtime, credentials: CredentialSource, *, discovers: bool) -> None:
         self.hosts = hosts
-        self._given = hosts
         self._members: dict[str, Host] = {}
         self._discovery: Task | None = None
         self._discover_at = -math.inf if discovers else math.inf
@@ -314,7 +315,7 @@ class Balancer:
         try:
             nodes = (await source.ask(request, credentials.tls)).json()["nodes"]
             urls = [node["url"] for node in nodes if node.get("url")][:MEMBERS_MAX]
-            members = {url: self._members.get(url) or Host(url, self._runtime) for url in urls}
+            members = {url: self._members.get(url) or Host(url, self._runtime, is_discovered=True) for url in urls}
         except (NoResponse, ValueError, LookupError, TypeError, AttributeError) as error:
             LOG.debug("failed to list the members through %s: %r", source, error)
             return
@@ -322,7 +323,7 @@ class Balancer:
         if len(urls) < len(nodes):
             members = dict(list((self._members | members).items())[-MEMBERS_MAX:])
         self._members = members
-        removed = [host for host in self.hosts if host not in self._given and host.url not in members]
+        removed = [host for host in self.hosts if host.is_discovered and host.url not in members]
         self.hosts = [host for host in self.hosts if host not in removed]
         for address in (address for host in removed for address in host.addresses):
             address.mark_failed()

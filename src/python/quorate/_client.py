@@ -55,8 +55,8 @@ class BaseClient:
                 several, such as an iterator or a large batch.
             mark_attempts: Whether to tell nodes which attempt of a write is the first. Pass `False` if a proxy may
                 send a request again. Every write then counts as a retry.
-            discover: Whether to learn the other members through an `https` URL, and to use those that are reachable.
-                Pass `False` to stay with `urls`, for example with a proxy.
+            discover: Whether to learn the other members through an `https` URL, and to use them while all of `urls`
+                fail. Pass `False` if requests must never bypass a proxy or leave a site.
         """
         runtime = self._new_runtime()
         hosts = [Host(url, runtime) for url in dict.fromkeys([urls] if isinstance(urls, str) else urls)]

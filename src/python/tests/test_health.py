@@ -1,5 +1,6 @@
 """Names with several addresses, nodes that fail in different ways, and credentials that change."""
 
+import itertools
 import os
 import shutil
 import socket
@@ -256,3 +257,21 @@ def test_client_survives_its_only_url_if_it_discovers_members(cluster, connect, 
     cluster.kill(0)
     with nullcontext() if discover else pytest.raises(quorate.Error):
         db.table(table.name).put("k", "w")
+
+
+def test_discovered_members_are_used_only_while_the_given_url_fails(monkeypatch, cluster, connect, table):
+    # This order makes the last address the best of equals.
+    draws = itertools.count(0, -1)
+    monkeypatch.setattr(_balancer.RANDOM, "random", lambda: next(draws))
+    monkeypatch.setattr(_balancer, "MAINTENANCE_INTERVAL", 0)
+    monkeypatch.setattr(_balancer, "ROTATION_INTERVAL", 0)
+    db = connect(cluster.tls_urls[0], ca=cluster.directory / "certs/ca.crt", token=cluster.token)
+    balancer = db._transport.balancer
+    db.table(table.name).put("k", "v")
+    wait_for(lambda: db.table(table.name).get("k") and len(balancer.hosts) == 3)
+    used = lambda: db.table(table.name).get("k") and balancer._current  # noqa: E731
+    given = used()
+    assert given.host.url == cluster.tls_urls[0]
+    given.mark_failed()
+    assert used() is not given
+    wait_for(lambda: used() is given)
