@@ -9,7 +9,7 @@ from typing import Any, Generic, Self
 from ._attempts import Attempts
 from ._errors import Error
 from ._request import Request, ResourcePath
-from ._retry import CasWrite, Failure, IdempotentWrite, LongWrite, Operation, Touch, Write
+from ._retry import CasWrite, Failure, LongWrite, Operation, Touch, UnrepeatableWrite, Write
 from ._runtime import Response, T
 from ._transport import Transport
 from ._values import Data, Expiry, Fields, expiry_fields
@@ -41,7 +41,8 @@ class Endpoint:
         return CasWrite(write_id, self.transport) if self.table.endswith(".cas") else Write(write_id)
 
     def new_touch(self) -> Write:
-        return IdempotentWrite() if self.table.endswith(".cas") else Touch(None)
+        # A node takes no ID for a touch in a `.cas` table, so it could apply an abandoned attempt to a later value.
+        return UnrepeatableWrite() if self.table.endswith(".cas") else Touch(None)
 
     def touch_options(self, ttl: Expiry) -> Fields:
         if ttl is None:

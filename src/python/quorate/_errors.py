@@ -28,7 +28,7 @@ class Indeterminate(Error):
     """
 
     write_id: str | None = None
-    """The ID of the write. A touch, a change of a table, and the deletion of a row or an entire key have none."""
+    """The ID of the write. A change of a table, and the deletion of a row or an entire key have none."""
     _update: PreparedUpdate | None = None
 
     @classmethod

@@ -40,6 +40,10 @@ from ._values import (
 from ._watch import AsyncWatch
 
 
+class _AbsentItem(Exception):
+    """Ends an update without a write."""
+
+
 class AsyncTable:
     """A table, as returned by a client's `table`.
 
@@ -118,7 +122,20 @@ class AsyncTable:
 
     async def touch(self, key: Data, ttl: Expiry, *, sort: Data = b"") -> bool:
         """Changes only the expiry of an item, and returns whether the item exists."""
-        return await self._endpoint.touch(key, sort, ttl)
+        if ttl is None or not self.name.endswith(".cas"):
+            return await self._endpoint.touch(key, sort, ttl)
+
+        def keep_value(values: list[bytes]) -> bytes:
+            if not values:
+                raise _AbsentItem
+            return values[0]
+
+        # An update depends on the revision, so its abandoned attempt cannot change a later value.
+        try:
+            await self.update(key, keep_value, sort=sort, ttl=ttl)
+        except _AbsentItem:
+            return False
+        return True
 
     async def update(
         self,

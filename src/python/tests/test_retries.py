@@ -66,6 +66,24 @@ def test_abandoned_attempt_of_a_touch_does_not_expire_a_later_put(proxy, table, 
     assert table.get("k").expires_at is None
 
 
+@pytest.mark.parametrize("answered", [0, 1])
+def test_abandoned_attempt_of_a_cas_touch_does_not_expire_a_later_put(proxy, cas, answered):
+    cas.put("k", "old")
+    held = []
+    proxy.faults += [proxy.default] * answered + [held.append]
+    assert proxy.db.table(cas.name).touch("k", 3600) and cas.get("k").expires_at
+    cas.put("k", "new")
+    held[0]()
+    assert cas.get("k").expires_at is None
+
+
+def test_cas_touch_in_a_batch_reports_an_abandoned_attempt(proxy, cas):
+    cas.put("k", "old")
+    proxy.faults.append(lose_reply())
+    with pytest.raises(quorate.BatchError, match="may have taken effect"):
+        touch_in_a_batch(proxy.db, cas.name)
+
+
 def test_only_a_write_that_may_have_been_sent_is_marked_as_a_retry(proxy, table):
     remote = proxy.db.table(table.name)
     proxy.faults += [respond(429, "too many requests"), lose_reply(), lose_reply(), DENIED]
