@@ -43,7 +43,7 @@ impl Fixture {
             Self { path, expected: serde_json::from_slice(&expected).expect("expected.json is invalid") }
         };
         let all: Vec<_> = fs::read_dir(RELEASES).expect("failed to list the fixtures").map(load).collect();
-        for version in ["0.2.0", "0.3.0"] {
+        for version in ["0.2.0", "0.3.0", "0.4.0"] {
             assert!(all.iter().any(|fixture| fixture.path.ends_with(version)), "release {version} has no fixture");
         }
         all
