@@ -363,9 +363,19 @@ fn node_stops_while_its_configuration_and_certificates_hang() {
     assert!(cluster.nodes[0].wait().success());
 }
 
-/// Blocks the flushes of a node, and writes through it until RocksDB has no memtable left.
-fn stall_writes(cluster: &TestCluster, node: usize) {
-    set_rule(cluster, node, Some("hang write .sst"));
+/// Starts a cluster whose memtables fill quickly.
+fn start_with_small_write_buffers() -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions { partitions: 4, ..ClusterOptions::SMALL });
+    load_shim(&mut cluster);
+    cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_STORAGE_WRITE_BUFFERS", "16 MiB"));
+    cluster.launch();
+    cluster.quorate().args(["table", "create", "t", "--conflicts", "lww"]).run().expect_code(0);
+    cluster
+}
+
+/// Breaks the flushes of a node with `rule`, and writes through it until RocksDB has no memtable left.
+fn stall_writes(cluster: &TestCluster, node: usize, rule: &str) {
+    set_rule(cluster, node, Some(rule));
     let http = cluster.http(node);
     wait_for("RocksDB stops writes", || {
         drop(http.try_request("PUT", "/v1/kv/t/k?w=3&timeout_ms=500", &[], &vec![0; 500_000]));
@@ -377,16 +387,12 @@ fn stall_writes(cluster: &TestCluster, node: usize) {
 #[test]
 #[ignore = "system"]
 fn write_stall_is_named_and_takes_out_only_a_minority() {
-    let mut cluster = TestCluster::prepare(ClusterOptions { partitions: 4, ..ClusterOptions::SMALL });
-    load_shim(&mut cluster);
-    cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_STORAGE_WRITE_BUFFERS", "16 MiB"));
-    cluster.launch();
-    cluster.quorate().args(["table", "create", "t", "--conflicts", "lww"]).run().expect_code(0);
+    let cluster = start_with_small_write_buffers();
     cluster.http(0).request("PUT", "/v1/kv/t/old?w=3", &[], b"v").expect(200);
-    stall_writes(&cluster, 0);
+    stall_writes(&cluster, 0, "hang write .sst");
     wait_for_readyz(&cluster.http(0), " for ").expect_error(503, "not_ready", &["RocksDB has stalled writes"]);
 
-    stall_writes(&cluster, 1);
+    stall_writes(&cluster, 1, "hang write .sst");
     wait_for_slowly("both stalls are named", || {
         let status = cluster.quorate().args(["status"]).run().text();
         check(status.matches("RocksDB has stalled writes").count() == 2 && !status.contains("not responded"), status)
@@ -410,6 +416,20 @@ fn write_stall_is_named_and_takes_out_only_a_minority() {
         let status = cluster.quorate().args(["status", "--check"]).run();
         check(status.code == Some(0), status)
     });
+}
+
+/// Regression test: nothing retried the failed flushes, so the stall lasted until a restart.
+#[test]
+#[ignore = "system"]
+fn write_stall_from_failed_flushes_ends_with_the_fault() {
+    let cluster = start_with_small_write_buffers();
+    let http = cluster.http(0);
+    stall_writes(&cluster, 0, "fail write .sst");
+    let errors = http.metric("quorate_background_errors_total");
+    wait_for_slowly("a further flush fails", || check(http.metric("quorate_background_errors_total") > errors, errors));
+    set_rule(&cluster, 0, None);
+    wait_for_slowly("the stall ends", || check(http.metric("quorate_writes_stopped") < 1.0, "writes are stopped"));
+    http.request("PUT", "/v1/kv/t/k?w=3&timeout_ms=10000", &[], b"v").expect(200);
 }
 
 /// Defines the tests of each row. `make` finds a test's tier on the line before its `fn`.

@@ -30,6 +30,7 @@ use crate::chunks::ChunkStore;
 use crate::column_family::{CfName, ColumnFamily};
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::{Database, DiskFailure};
+use crate::flush_retry::FlushRetryThread;
 use crate::sampling::{sample, wal_file_count};
 use crate::tuning::MEMTABLES_MAX;
 
@@ -38,6 +39,7 @@ use crate::tuning::MEMTABLES_MAX;
 pub(crate) struct Flusher {
     tasks: Sender<FlusherTask>,
     thread: Option<JoinHandle<()>>,
+    retries: FlushRetryThread,
 }
 
 /// A request to the flusher thread to create or drop a partition's column family, or to stop.
@@ -79,6 +81,7 @@ impl Flusher {
         chunks: Arc<ChunkStore>,
         write_buffer_bytes: usize,
     ) -> Result<Self, std::io::Error> {
+        let retries = FlushRetryThread::spawn(Arc::clone(&database))?;
         let (tasks, task_rx) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
@@ -119,7 +122,7 @@ impl Flusher {
             }
         };
         let thread = thread::Builder::new().name("flusher".to_owned()).spawn(run)?;
-        Ok(Self { tasks, thread: Some(thread) })
+        Ok(Self { tasks, thread: Some(thread), retries })
     }
 
     /// Returns a sender for submitting tasks to the flusher thread.
@@ -134,6 +137,7 @@ impl Flusher {
         if let Some(thread) = self.thread.take() {
             thread.join().expect("flusher thread panicked");
         }
+        self.retries.stop();
     }
 }
 
@@ -149,7 +153,7 @@ fn tick_length(round: u32, jitter: &RandomState) -> Duration {
     TICK / 2 + TICK * permille / 1_000
 }
 
-/// Returns the factor by which the checks that visit all column families are less frequent on a node with many.
+/// Returns the factor by which the samples, which visit all column families, are less frequent on a node with many.
 fn sampling_factor(families: usize) -> u32 {
     u32::try_from(families / FAMILIES_PER_SAMPLE).unwrap_or(u32::MAX).clamp(1, SAMPLING_FACTOR_MAX)
 }
@@ -162,10 +166,6 @@ pub(crate) fn flush_round(database: &Database, round: u32, budget: Option<usize>
         return;
     }
     let families = database.families().len();
-    // Check before flushing, because a flush that has just started would look stalled.
-    if round.is_multiple_of(ROUNDS_PER_STALL_CHECK * sampling_factor(families)) {
-        mark_stalled_flushes(database);
-    }
     let now = database.tick();
     let unflushed = oldest_unflushed(database);
     let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
@@ -211,16 +211,6 @@ pub(crate) fn oldest_unflushed(database: &Database) -> Vec<Arc<ColumnFamily>> {
     dirty.into_iter().map(|(_, family)| family).collect()
 }
 
-/// Marks column families with immutable memtables as needing another flush. RocksDB does not retry a failed flush, so
-/// they would otherwise pin the write-ahead log until their next memtable fills up.
-fn mark_stalled_flushes(database: &Database) {
-    for family in database.families() {
-        if database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) > 0 {
-            family.mark_dirty(database.tick());
-        }
-    }
-}
-
 /// Returns whether RocksDB would block a new memtable flush until earlier flushes finish
 /// (`WaitUntilFlushWouldNotStallWrites`). RocksDB does not retry failed flushes, so that wait could last forever.
 fn would_stall(database: &Database, family: &ColumnFamily) -> bool {
@@ -231,19 +221,24 @@ fn would_stall(database: &Database, family: &ColumnFamily) -> bool {
 
 /// Starts a flush of `family`, and waits for it to finish if `wait` is set.
 pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
+    if !wait && would_stall(database, family) {
+        family.clear_dirty();
+        family.mark_dirty(database.tick());
+        return;
+    }
+    request_flush(database, family, wait);
+}
+
+/// Like [`flush`], but blocks while RocksDB has no room for another immutable memtable.
+pub(crate) fn request_flush(database: &Database, family: &ColumnFamily, wait: bool) {
     let Some(handle) = database.cf_handle(family.name()) else {
         return;
     };
     let mut options = FlushOptions::default();
     options.set_wait(wait);
     family.clear_dirty();
-    if !wait && would_stall(database, family) {
-        family.mark_dirty(database.tick());
-        return;
-    }
     if let Err(error) = database.db().flush_cf_opt(&handle, &options) {
-        // The flush could not start. `mark_stalled_flushes` detects later failures. RocksDB keeps the memtable in both
-        // cases.
+        // The flush could not start. `flush_retry` handles later failures. RocksDB keeps the memtable in both cases.
         tracing::warn!(family = family.as_str(), error = %error.into_string(), "failed to flush a memtable");
         family.mark_dirty(database.tick());
     }
@@ -282,11 +277,9 @@ const ROUNDS_PER_WAL_COUNT: u32 = 4;
 /// Ticks between two fsyncs of the file that records how much of the write-ahead log is durable (one second). Their
 /// cost is negligible next to the fsyncs of the log itself.
 const ROUNDS_PER_WATERMARK_SYNC: u32 = 4;
-/// Ticks between two checks for failed flushes (two seconds). Such a flush is retried a minute later.
-const ROUNDS_PER_STALL_CHECK: u32 = 8;
 /// Ticks between two samples of the storage stats (two seconds).
 const ROUNDS_PER_SAMPLE: u32 = 8;
-/// Number of column families that can be visited at those two intervals with a thousandth of a core.
+/// Number of column families that can be visited at that interval with a thousandth of a core.
 const FAMILIES_PER_SAMPLE: usize = 128;
 /// The highest [`sampling_factor`], with which every scrape at the usual 15 seconds still gets a new sample.
 const SAMPLING_FACTOR_MAX: u32 = 6;

@@ -79,6 +79,7 @@
 //! | `syncer`, `sync_queue` | The fsync thread, and its queue of sync requests and failure reports |
 //! | `live_files` | Detection of files that vanish while in use, and the rescue of their data |
 //! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
+//! | `flush_retry` | Retries of failed flushes |
 //! | `flusher` | Background flushes, and creation and removal of column families |
 //! | `space`, `compactor` | Estimates of obsolete bytes, and the compactions that free them |
 //! | `corruption_monitor` | Detection and containment of corruption |
@@ -100,6 +101,7 @@ mod digest_index;
 mod dir_identity;
 mod directory;
 mod feed;
+mod flush_retry;
 mod flusher;
 mod format_file;
 mod hints;

@@ -7,6 +7,8 @@ use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
 use crate::column_family::CfName;
+use crate::flush_retry::FlushRetrier;
+use crate::tuning::MEMTABLES_MAX;
 use crate::{CloseError, CommitError, MetaError};
 
 fn single_put(n: u64) -> Batch {
@@ -322,10 +324,44 @@ fn failed_flush_is_retried() {
     }
     let waiting = || database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
     assert_eq!(waiting(), 1);
-    wait_for("a second attempt", || {
-        // Advance the flusher's clock by a minute.
-        (0..240).for_each(|_| database.advance_tick());
-        waiting() == 0
+    wait_for("a second attempt", || waiting() == 0);
+}
+
+/// Regression test: after two failed flushes, a partition was not flushed again, and log files piled up until a
+/// restart. After three, writes also stayed stalled.
+#[test]
+fn flush_is_retried_however_many_have_failed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let database = &store.database;
+    let name = CfName::Partition(PartitionId::new(0));
+    let waiting = || database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
+    let is_stalled = || {
+        crate::sampling::sample_write_stall(database);
+        database.stats().io.are_writes_stopped.load(Ordering::Relaxed)
+    };
+    let mut retrier = FlushRetrier::default();
+    let blockers = block_sst_files(temp_dir.path());
+    shard_handle.storage().commit(&single_put(0)).unwrap();
+    crate::flusher::flush(database, &database.family(name).unwrap(), false);
+    // RocksDB would block these commits if the retries left no room for an active memtable.
+    for count in 1..=u64::from(MEMTABLES_MAX) {
+        shard_handle.storage().commit(&single_put(count)).unwrap();
+        wait_for("a further attempt", || {
+            retrier.run_round(database);
+            waiting() > count
+        });
+    }
+    shard_handle.storage().commit(&single_put(0)).unwrap();
+    assert!(is_stalled());
+
+    for table in blockers {
+        std::fs::remove_dir(table).unwrap();
+    }
+    wait_for("the end of the stall", || {
+        retrier.run_round(database);
+        waiting() == 0 && !is_stalled()
     });
 }
 

@@ -58,7 +58,7 @@ fn next_event(events: &Receiver<Event>) -> Event {
 }
 
 /// Polls `condition` until it holds, and panics after `DEADLINE`.
-fn wait_for(what: &str, condition: impl Fn() -> bool) {
+fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + DEADLINE;
     while !condition() {
         assert!(Instant::now() < end, "timed out after {DEADLINE:?} waiting for: {what}");
@@ -154,7 +154,7 @@ fn block_sst_files(temp_dir: &Path) -> Vec<PathBuf> {
     let numbered = names.filter(|name| !name.starts_with("LOG"));
     let number = |name: String| name.chars().filter(char::is_ascii_digit).collect::<String>().parse::<u64>().ok();
     let last = numbered.filter_map(number).max().unwrap();
-    let tables: Vec<_> = (last + 1..last + 17).map(|number| database.join(format!("{number:06}.sst"))).collect();
+    let tables: Vec<_> = (last + 1..last + 65).map(|number| database.join(format!("{number:06}.sst"))).collect();
     for table in &tables {
         std::fs::create_dir(table).unwrap();
     }

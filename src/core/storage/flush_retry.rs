@@ -1,0 +1,106 @@
+//! The thread that retries failed memtable flushes.
+//!
+//! RocksDB keeps the memtable of a failed flush, but tries again only when the column family's next memtable is full.
+//! Until then, the memtable pins the write-ahead log and a part of the write buffers. Once a column family has too many
+//! of them, writes stall, so no further memtable ever becomes full.
+//!
+//! RocksDB also blocks a requested flush that would come near its limit on memtables, and its C API cannot turn that
+//! off. A retry therefore raises the limit for a moment. Afterward the limit leaves room for just the active memtable,
+//! so a node that cannot flush still stalls its writes instead of filling its memory.
+//!
+//! The flusher thread cannot do this, because a write stall can block it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES};
+
+use crate::column_family::CfName;
+use crate::database::Database;
+use crate::flusher::request_flush;
+use crate::tuning::MEMTABLES_MAX;
+
+/// Interval between checks for failed flushes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a retry. Each retry ends the active memtable, so frequent ones would stall writes during a short fault.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// A handle to the thread that runs a [`FlushRetrier`].
+#[derive(Debug)]
+pub(crate) struct FlushRetryThread(Option<(Sender<()>, JoinHandle<()>)>);
+
+impl FlushRetryThread {
+    pub(crate) fn spawn(database: Arc<Database>) -> Result<Self, std::io::Error> {
+        let (running, stopped) = mpsc::channel();
+        let run = move || {
+            let mut retrier = FlushRetrier::default();
+            let mut pause = POLL_INTERVAL;
+            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                pause = if retrier.run_round(&database) { RETRY_PAUSE } else { POLL_INTERVAL };
+            }
+        };
+        let thread = thread::Builder::new().name("flush-retry".to_owned()).spawn(run)?;
+        Ok(Self(Some((running, thread))))
+    }
+
+    /// Stops the thread and waits for it to exit.
+    pub(crate) fn stop(&mut self) {
+        if let Some((running, thread)) = self.0.take() {
+            drop(running);
+            thread.join().expect("flush retry thread panicked");
+        }
+    }
+}
+
+/// The state of the retries between two rounds.
+#[derive(Debug, Default)]
+pub(crate) struct FlushRetrier {
+    /// The number of RocksDB's background errors at the last round that found no failed flush.
+    handled_errors: u64,
+    /// The column families whose limit on memtables is above [`MEMTABLES_MAX`].
+    raised: BTreeSet<CfName>,
+}
+
+impl FlushRetrier {
+    /// Requests another flush of each column family whose last one has failed. Returns whether there was any.
+    pub(crate) fn run_round(&mut self, database: &Database) -> bool {
+        let property = |name| database.db().property_int_value(name).ok().flatten().unwrap_or_default();
+        let errors = property(BACKGROUND_ERRORS);
+        // While a flush runs, other memtables may merely be queued behind it.
+        if errors == self.handled_errors || property(NUM_RUNNING_FLUSHES) > 0 || database.check_failure().is_err() {
+            return false;
+        }
+        let waiting = |name| database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
+        let mut failed = database.families();
+        failed.retain(|family| waiting(family.name()) > 0);
+        // RocksDB refuses every flush while any column family is at its limit, so all limits are raised first.
+        for family in &failed {
+            set_memtable_limit(database, family.name(), waiting(family.name()) + u64::from(MEMTABLES_MAX));
+            self.raised.insert(family.name());
+        }
+        for family in &failed {
+            tracing::warn!(family = family.as_str(), "retrying a failed flush");
+            request_flush(database, family, false);
+        }
+        self.raised.retain(|name| {
+            let limit = (waiting(*name) + 1).max(MEMTABLES_MAX.into());
+            set_memtable_limit(database, *name, limit);
+            limit > MEMTABLES_MAX.into()
+        });
+        if failed.is_empty() && self.raised.is_empty() {
+            self.handled_errors = errors;
+        }
+        !failed.is_empty()
+    }
+}
+
+fn set_memtable_limit(database: &Database, name: CfName, limit: u64) {
+    let Some(handle) = database.cf_handle(name) else { return };
+    // The option applies even if the disk fails to store it.
+    if let Err(error) = database.db().set_options_cf(&handle, &[("max_write_buffer_number", &limit.to_string())]) {
+        tracing::debug!(family = %name, error = error.into_string(), "failed to store the limit on memtables");
+    }
+}
