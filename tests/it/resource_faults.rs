@@ -425,8 +425,13 @@ fn write_stall_from_failed_flushes_ends_with_the_fault() {
     let cluster = start_with_small_write_buffers();
     let http = cluster.http(0);
     stall_writes(&cluster, 0, "fail write .sst");
+    // The retries must not let writes into memory, and reads go on.
     let errors = http.metric("quorate_background_errors_total");
     wait_for_slowly("a further flush fails", || check(http.metric("quorate_background_errors_total") > errors, errors));
+    for _ in 0..20 {
+        assert_ne!(http.request("PUT", "/v1/kv/t/k?w=3&timeout_ms=100", &[], &vec![0; 500_000]).status, 200);
+    }
+    http.get("/v1/kv/t/k?r=3").expect(200);
     set_rule(&cluster, 0, None);
     wait_for_slowly("the stall ends", || check(http.metric("quorate_writes_stopped") < 1.0, "writes are stopped"));
     http.request("PUT", "/v1/kv/t/k?w=3&timeout_ms=10000", &[], b"v").expect(200);

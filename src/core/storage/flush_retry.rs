@@ -4,14 +4,15 @@
 //! Until then, the memtable pins the write-ahead log and a part of the write buffers. Once a column family has too many
 //! of them, writes stall, so no further memtable ever becomes full.
 //!
-//! RocksDB also blocks a requested flush that would come near its limit on memtables, and its C API cannot turn that
-//! off. A retry therefore raises the limit for a moment. Afterward the limit leaves room for just the active memtable,
-//! so a node that cannot flush still stalls its writes instead of filling its memory.
+//! RocksDB also blocks a requested flush that would come near its limit on memtables, and the `rocksdb` crate cannot
+//! turn that off. A retry therefore raises the limit for a moment. The shards admit no writes while a column family has
+//! [`MEMTABLES_MAX`] memtables or more (`sampling`), so a node that cannot flush does not fill its memory.
 //!
 //! The flusher thread cannot do this, because a write stall can block it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -27,8 +28,11 @@ use crate::tuning::MEMTABLES_MAX;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a retry. Each retry ends the active memtable, so frequent ones would stall writes during a short fault.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// The number of further memtables that RocksDB allows during a retry. It is far more than can fill meanwhile, because
+/// a request that met the limit would wait for a flush that only this thread can start.
+const RETRY_HEADROOM: u64 = 64;
 
-/// A handle to the thread that runs a [`FlushRetrier`].
+/// A handle to the thread that runs a [`FlushRetrier`]. Dropping it stops the thread.
 #[derive(Debug)]
 pub(crate) struct FlushRetryThread(Option<(Sender<()>, JoinHandle<()>)>);
 
@@ -45,9 +49,10 @@ impl FlushRetryThread {
         let thread = thread::Builder::new().name("flush-retry".to_owned()).spawn(run)?;
         Ok(Self(Some((running, thread))))
     }
+}
 
-    /// Stops the thread and waits for it to exit.
-    pub(crate) fn stop(&mut self) {
+impl Drop for FlushRetryThread {
+    fn drop(&mut self) {
         if let Some((running, thread)) = self.0.take() {
             drop(running);
             thread.join().expect("flush retry thread panicked");
@@ -76,9 +81,10 @@ impl FlushRetrier {
         let waiting = |name| database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
         let mut failed = database.families();
         failed.retain(|family| waiting(family.name()) > 0);
+        database.stats().io.is_retrying_flushes.store(!failed.is_empty(), Ordering::Relaxed);
         // RocksDB refuses every flush while any column family is at its limit, so all limits are raised first.
         for family in &failed {
-            set_memtable_limit(database, family.name(), waiting(family.name()) + u64::from(MEMTABLES_MAX));
+            set_memtable_limit(database, family.name(), waiting(family.name()) + RETRY_HEADROOM);
             self.raised.insert(family.name());
         }
         for family in &failed {

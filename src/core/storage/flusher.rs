@@ -39,7 +39,8 @@ use crate::tuning::MEMTABLES_MAX;
 pub(crate) struct Flusher {
     tasks: Sender<FlusherTask>,
     thread: Option<JoinHandle<()>>,
-    retries: FlushRetryThread,
+    /// Outlives the flusher thread, because the last writes of a closing store may wait for a retry.
+    _retries: FlushRetryThread,
 }
 
 /// A request to the flusher thread to create or drop a partition's column family, or to stop.
@@ -122,7 +123,7 @@ impl Flusher {
             }
         };
         let thread = thread::Builder::new().name("flusher".to_owned()).spawn(run)?;
-        Ok(Self { tasks, thread: Some(thread), retries })
+        Ok(Self { tasks, thread: Some(thread), _retries: retries })
     }
 
     /// Returns a sender for submitting tasks to the flusher thread.
@@ -137,7 +138,6 @@ impl Flusher {
         if let Some(thread) = self.thread.take() {
             thread.join().expect("flusher thread panicked");
         }
-        self.retries.stop();
     }
 }
 

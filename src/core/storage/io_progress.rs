@@ -19,8 +19,10 @@ pub struct IoProgress {
     pub are_tables_unreadable: AtomicBool,
     /// Whether RocksDB has stopped all writes, or is about to.
     pub(crate) are_writes_stopped: AtomicBool,
-    /// Whether RocksDB stops or delays writes, and is running a flush or compaction that can end this.
+    /// Whether RocksDB stops or delays writes, and a running job or the retry of a flush can end this.
     pub is_catching_up: AtomicBool,
+    /// Whether the latest check has found memtables whose flush had failed.
+    pub(crate) is_retrying_flushes: AtomicBool,
     /// The value of [`Self::write_limit`] while RocksDB is catching up.
     pub(crate) write_rate: AtomicU64,
 }

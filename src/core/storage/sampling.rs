@@ -60,15 +60,16 @@ pub(crate) fn sample(database: &Database) -> StorageStats {
 pub(crate) fn sample_write_stall(database: &Database) {
     let property = |name| database.db().property_int_value(name).ok().flatten().unwrap_or_default();
     let rate = property(ACTUAL_DELAYED_WRITE_RATE);
-    let is_near_stop = |name| {
-        database.int_property(name, NUM_IMMUTABLE_MEM_TABLE) + 1 >= MEMTABLES_MAX.into()
-            || name != CfName::Feed && level_0_files(database, name) >= LEVEL_0_FILES_MAX
-    };
-    let is_stopped = property(IS_WRITE_STOPPED) > 0
-        || rate > 0 && database.families().iter().any(|family| is_near_stop(family.name()));
-    let is_catching_up =
-        (is_stopped || rate > 0) && property(NUM_RUNNING_FLUSHES) + property(NUM_RUNNING_COMPACTIONS) > 0;
     let io = &database.stats().io;
+    let any_family = |test: &dyn Fn(CfName) -> bool| database.families().iter().any(|family| test(family.name()));
+    // RocksDB's own stall is not enough: `flush_retry` lifts it, and no job runs between two retries.
+    let lacks_memtables = (rate > 0 || io.is_retrying_flushes.load(Ordering::Relaxed))
+        && any_family(&|name| database.int_property(name, NUM_IMMUTABLE_MEM_TABLE) + 1 >= MEMTABLES_MAX.into());
+    let is_stopped = lacks_memtables
+        || property(IS_WRITE_STOPPED) > 0
+        || rate > 0 && any_family(&|name| name != CfName::Feed && level_0_files(database, name) >= LEVEL_0_FILES_MAX);
+    let is_catching_up = lacks_memtables
+        || (is_stopped || rate > 0) && property(NUM_RUNNING_FLUSHES) + property(NUM_RUNNING_COMPACTIONS) > 0;
     io.write_rate.store(if is_stopped { 0 } else { rate }, Ordering::Relaxed);
     io.are_writes_stopped.store(is_stopped, Ordering::Relaxed);
     io.is_catching_up.store(is_catching_up, Ordering::Relaxed);

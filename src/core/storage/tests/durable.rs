@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE};
+use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES};
 
 use super::*;
 use crate::column_family::CfName;
@@ -339,7 +339,7 @@ fn flush_is_retried_however_many_have_failed() {
     let waiting = || database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
     let is_stalled = || {
         crate::sampling::sample_write_stall(database);
-        database.stats().io.are_writes_stopped.load(Ordering::Relaxed)
+        database.stats().io.write_limit() == Some(0)
     };
     let mut retrier = FlushRetrier::default();
     let blockers = block_sst_files(temp_dir.path());
@@ -354,7 +354,8 @@ fn flush_is_retried_however_many_have_failed() {
         });
     }
     shard_handle.storage().commit(&single_put(0)).unwrap();
-    assert!(is_stalled());
+    wait_for("the last attempt", || database.db().property_int_value(NUM_RUNNING_FLUSHES).unwrap() == Some(0));
+    assert!(is_stalled(), "writes between the attempts would fill the memory");
 
     for table in blockers {
         std::fs::remove_dir(table).unwrap();
