@@ -1,7 +1,7 @@
 //! Tests with the binary of the previous release, whose absolute path must be in `OLD_QUORATE`.
 
 use std::fs;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::thread;
 
@@ -61,6 +61,8 @@ struct Load {
     rounds: [AtomicU64; APIS.len()],
     /// Each worker holds its lock during a round, so a failed request poisons it.
     in_round: [Mutex<()>; APIS.len()],
+    /// Whether the cluster is still at format level 1, which has no touches.
+    is_level_1: AtomicBool,
 }
 
 impl Load {
@@ -74,6 +76,7 @@ impl Load {
             backends: Default::default(),
             rounds: Default::default(),
             in_round: Default::default(),
+            is_level_1: AtomicBool::new(false),
         };
         (0..3).for_each(|node| load.add_backend(cluster, node));
         load.with_backend(0, |_, s3| s3.request("PUT", "/load", None, &[]).expect(200));
@@ -127,6 +130,7 @@ impl Load {
         let round = self.completed(api);
         let counter = format!("{api:?}");
         let key = format!("{api:?}-{round}");
+        let can_touch = !self.is_level_1.load(Ordering::Relaxed);
         match api {
             Api::Quic => self.runtime.block_on(async {
                 self.client.put(address("load", &key), key.clone()).strict().send().await.expect("a put failed");
@@ -134,13 +138,21 @@ impl Load {
             }),
             Api::OldQuic => {
                 self.old_command.clone().args(["put", &key, &key, "--table", "load"]).run().expect_code(0);
-                self.old_command.clone().args(["touch", &key, "--ttl", "1d", "--table", "load"]).run().expect_code(0);
+                if can_touch {
+                    self.old_command
+                        .clone()
+                        .args(["touch", &key, "--ttl", "1d", "--table", "load"])
+                        .run()
+                        .expect_code(0);
+                }
                 self.old_command.clone().args(["add", &counter, "1", "--table", "load.cas"]).run().expect_code(0);
             }
             Api::Http => self.with_backend(round, |http, _| {
                 http.put(&format!("/v1/kv/load/{key}?quorum=strict"), None, key.as_bytes()).expect(200);
                 http.request("POST", &format!("/v1/kv/load.cas/{counter}?add=1"), &[], b"").expect(200);
-                http.request("PATCH", &format!("/v1/kv/load/{key}?ttl_ms=86400000"), &[], b"").expect(200);
+                if can_touch {
+                    http.request("PATCH", &format!("/v1/kv/load/{key}?ttl_ms=86400000"), &[], b"").expect(200);
+                }
                 // Each release must continue from the other's values and tombstones, as for a lock.
                 http.request("PUT", "/v1/kv/load.cas/lock", &[("if-none-match", "*")], b"held").expect(200);
                 http.request("DELETE", "/v1/kv/load.cas/lock", &[], b"").expect(200);
@@ -439,9 +451,12 @@ fn cluster_from_level_1_upgrades_without_failing_a_request() {
     let mut cluster = launch_at(V1, cluster, 3);
     cluster.grant_app(3);
     let load = Load::new(&cluster);
+    load.is_level_1.store(true, Ordering::Relaxed);
     load.during(|| {
         load.wait_for_progress();
         assert_prints(admin(&cluster, "cluster enable-formats").program(&old), "format level 2 is now enabled");
+        load.wait_for_progress();
+        load.is_level_1.store(false, Ordering::Relaxed);
         for node in 0..3 {
             load.stop(&mut cluster, node, Signal::TERM);
             load.start(&mut cluster, node, PROGRAM);
