@@ -69,6 +69,7 @@ pub(crate) struct ColumnFamily {
     space: SpaceTracker,
     salvage: SalvageState,
     is_replaced: AtomicBool,
+    compactions_disabled: AtomicBool,
 }
 
 impl ColumnFamily {
@@ -82,6 +83,7 @@ impl ColumnFamily {
             space: SpaceTracker::default(),
             salvage: SalvageState::default(),
             is_replaced: AtomicBool::new(false),
+            compactions_disabled: AtomicBool::new(false),
         }
     }
 
@@ -104,6 +106,16 @@ impl ColumnFamily {
 
     pub(crate) fn mark_replaced(&self) {
         self.is_replaced.store(true, Ordering::Release);
+    }
+
+    /// Returns whether RocksDB delays writes and flushes while level 0 has too many files.
+    pub(crate) fn limits_level_0(&self) -> bool {
+        self.name != CfName::Feed && !self.compactions_disabled.load(Ordering::Relaxed)
+    }
+
+    /// Records the value of RocksDB's option `disable_auto_compactions`.
+    pub(crate) fn set_compactions_disabled(&self, disabled: bool) {
+        self.compactions_disabled.store(disabled, Ordering::Relaxed);
     }
 
     pub(crate) fn space(&self) -> &SpaceTracker {

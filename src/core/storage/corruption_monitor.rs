@@ -145,10 +145,13 @@ pub(crate) fn disable_recorded_compactions(database: &Database) {
 }
 
 /// Disables the automatic compactions of `name` if it is in `corrupt`, and otherwise enables them.
-fn switch_compactions(database: &Database, name: CfName, corrupt: &BTreeSet<CfName>) {
+pub(crate) fn switch_compactions(database: &Database, name: CfName, corrupt: &BTreeSet<CfName>) {
     let Some(handle) = database.cf_handle(name) else { return };
-    let disabled = corrupt.contains(&name).to_string();
-    if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", &disabled)]) {
+    let disabled = corrupt.contains(&name);
+    if let Some(family) = database.family(name) {
+        family.set_compactions_disabled(disabled);
+    }
+    if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", &disabled.to_string())]) {
         let error = error.into_string();
         tracing::warn!(family = %name, error, disabled, "failed to switch automatic compactions");
     }

@@ -30,17 +30,14 @@ use crate::chunks::ChunkStore;
 use crate::column_family::{CfName, ColumnFamily};
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::{Database, DiskFailure};
-use crate::flush_retry::FlushRetryThread;
-use crate::sampling::{sample, wal_file_count};
-use crate::tuning::MEMTABLES_MAX;
+use crate::sampling::{level_0_files, sample, wal_file_count};
+use crate::tuning::{LEVEL_0_SLOWDOWN_FILES, MEMTABLES_MAX};
 
 /// A handle to the background thread that flushes old memtables and creates and drops column families.
 #[derive(Debug)]
 pub(crate) struct Flusher {
     tasks: Sender<FlusherTask>,
     thread: Option<JoinHandle<()>>,
-    /// Outlives the flusher thread, because the last writes of a closing store may wait for a retry.
-    _retries: FlushRetryThread,
 }
 
 /// A request to the flusher thread to create or drop a partition's column family, or to stop.
@@ -82,7 +79,6 @@ impl Flusher {
         chunks: Arc<ChunkStore>,
         write_buffer_bytes: usize,
     ) -> Result<Self, std::io::Error> {
-        let retries = FlushRetryThread::spawn(Arc::clone(&database))?;
         let (tasks, task_rx) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
@@ -123,7 +119,7 @@ impl Flusher {
             }
         };
         let thread = thread::Builder::new().name("flusher".to_owned()).spawn(run)?;
-        Ok(Self { tasks, thread: Some(thread), _retries: retries })
+        Ok(Self { tasks, thread: Some(thread) })
     }
 
     /// Returns a sender for submitting tasks to the flusher thread.
@@ -211,12 +207,14 @@ pub(crate) fn oldest_unflushed(database: &Database) -> Vec<Arc<ColumnFamily>> {
     dirty.into_iter().map(|(_, family)| family).collect()
 }
 
-/// Returns whether RocksDB would block a new memtable flush until earlier flushes finish
-/// (`WaitUntilFlushWouldNotStallWrites`). RocksDB does not retry failed flushes, so that wait could last forever.
+/// Returns whether RocksDB would block a new memtable flush until earlier flushes or compactions finish
+/// (`WaitUntilFlushWouldNotStallWrites`). On a failing disk, that wait could last forever.
 fn would_stall(database: &Database, family: &ColumnFamily) -> bool {
-    let active = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE).min(1);
-    let waiting = database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE);
-    active + waiting >= u64::from(MEMTABLES_MAX) - 1
+    let name = family.name();
+    let active = database.int_property(name, NUM_ENTRIES_ACTIVE_MEM_TABLE).min(1);
+    let waiting = database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
+    let lacks_compaction = family.limits_level_0() && level_0_files(database, name) + 1 >= LEVEL_0_SLOWDOWN_FILES;
+    lacks_compaction || active + waiting >= u64::from(MEMTABLES_MAX) - 1
 }
 
 /// Starts a flush of `family`, and waits for it to finish if `wait` is set.
@@ -229,7 +227,7 @@ pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
     request_flush(database, family, wait);
 }
 
-/// Like [`flush`], but blocks while RocksDB has no room for another immutable memtable.
+/// Like [`flush`], but blocks while RocksDB has no room for another immutable memtable or level 0 file.
 pub(crate) fn request_flush(database: &Database, family: &ColumnFamily, wait: bool) {
     let Some(handle) = database.cf_handle(family.name()) else {
         return;

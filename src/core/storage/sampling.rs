@@ -75,7 +75,7 @@ pub(crate) fn sample_write_stall(database: &Database) {
     io.is_catching_up.store(is_catching_up, Ordering::Relaxed);
 }
 
-fn level_0_files(database: &Database, name: CfName) -> u64 {
+pub(crate) fn level_0_files(database: &Database, name: CfName) -> u64 {
     database.int_property(name, &num_files_at_level(0))
 }
 

@@ -24,6 +24,7 @@ use crate::compactor::{CompactionControl, CompactorThread};
 use crate::database::{Database, DiskFailure, SyncFn, sync_wal};
 use crate::dir_identity::dir_identity;
 use crate::directory::DataDirectory;
+use crate::flush_retry::FlushRetryThread;
 use crate::flusher::Flusher;
 use crate::job_pool::JobPool;
 use crate::live_files::FileWatcher;
@@ -62,6 +63,9 @@ pub struct Store {
     syncer: Syncer,
     flusher: Flusher,
     compactor: CompactorThread,
+    /// Stops last. The other threads' writes may wait for a retry, and a retry may wait for compactions until dropping
+    /// `compactor` cancels them.
+    flush_retries: FlushRetryThread,
     compaction: Arc<CompactionControl>,
     pub(crate) chunks: Arc<ChunkStore>,
     pub(crate) database: Arc<Database>,
@@ -112,6 +116,7 @@ impl Store {
         let chunk_threads =
             ChunkThreads::spawn(&chunks, database.partitions(), options.read_threads).map_err(spawn_error)?;
         let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
+        let flush_retries = FlushRetryThread::spawn(Arc::clone(&database)).map_err(spawn_error)?;
         let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks), options.write_buffer_bytes)
             .map_err(spawn_error)?;
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
@@ -124,6 +129,7 @@ impl Store {
             syncer,
             flusher,
             compactor,
+            flush_retries,
             compaction,
             chunks,
             database,
@@ -166,7 +172,7 @@ impl Store {
         let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
         drop(self.salvage);
         // This joins the threads and drops the last reference to the database, which closes it.
-        drop((pool, self.chunk_threads, syncer, flusher, self.compactor, self.chunks, database));
+        drop((pool, self.chunk_threads, syncer, flusher, self.compactor, self.flush_retries, self.chunks, database));
         let mut reopened = Self::start(directory, options, partitions, sync, stats, self.compaction)?;
         let path = reopened.options.path.clone();
         match reopened.meta().record(meta::DIR_IDENTITY) {

@@ -291,6 +291,8 @@ const INDEX_BYTES_PER_BLOCK: u64 = 8;
 pub(crate) const COMPACTION_BYTES_MAX: u64 = 384 * MIB;
 /// Maximum number of memtables per column family, including the active one.
 pub(crate) const MEMTABLES_MAX: u8 = 4;
+/// The number of files in level 0 at which RocksDB slows down writes. This is its default, which only the feed changes.
+pub(crate) const LEVEL_0_SLOWDOWN_FILES: u64 = 20;
 const MEMTABLE_BYTES_MIN: usize = 1024 * 1024;
 /// Bytes of memtable capacity per 8-byte hash bucket. Few memtables reach their capacity, so a bucket typically has one
 /// or two entries. Idle partitions also pay for their buckets: 4 MiB for 64 partitions.

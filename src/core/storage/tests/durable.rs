@@ -8,7 +8,7 @@ use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNIN
 use super::*;
 use crate::column_family::CfName;
 use crate::flush_retry::FlushRetrier;
-use crate::tuning::MEMTABLES_MAX;
+use crate::tuning::{LEVEL_0_SLOWDOWN_FILES, MEMTABLES_MAX};
 use crate::{CloseError, CommitError, MetaError};
 
 fn single_put(n: u64) -> Batch {
@@ -364,6 +364,51 @@ fn flush_is_retried_however_many_have_failed() {
         retrier.run_round(database);
         waiting() == 0 && !is_stalled()
     });
+}
+
+/// Regression test: while flushes failed and compactions were behind, a scan could block, and the node could not stop.
+#[test]
+fn compaction_backlog_blocks_neither_a_flush_request_nor_the_shutdown() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let (database, name) = (Arc::clone(&store.database), CfName::Partition(PartitionId::new(0)));
+    let family = database.family(name).unwrap();
+    let no_compaction = [("level0_file_num_compaction_trigger", "100")];
+    database.db().set_options_cf(&database.cf_handle(name).unwrap(), &no_compaction).unwrap();
+    for n in 1..LEVEL_0_SLOWDOWN_FILES {
+        shard_handle.storage().commit(&single_put(n)).unwrap();
+        crate::flusher::flush(&database, &family, true);
+    }
+    block_sst_files(temp_dir.path());
+    shard_handle.storage().commit(&single_put(0)).unwrap();
+    crate::flusher::request_flush(&database, &family, false);
+    wait_for("a retry", || database.stats().io.is_retrying_flushes.load(Ordering::Relaxed));
+    shard_handle.storage().commit(&single_put(0)).unwrap();
+
+    let flushing = std::thread::spawn(move || crate::flusher::flush(&database, &family, false));
+    let closing = std::thread::spawn(move || {
+        flushing.join().unwrap();
+        drop((shard_handle, store));
+    });
+    wait_for("the shutdown", || closing.is_finished());
+    closing.join().unwrap();
+}
+
+/// A corrupt partition is not compacted, so its level 0 keeps growing. Unless it is flushed, it pins the log.
+#[test]
+fn corrupt_partition_is_flushed_however_many_files_it_has() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let (database, name) = (&store.database, CfName::Partition(PartitionId::new(0)));
+    let family = database.family(name).unwrap();
+    crate::corruption_monitor::switch_compactions(database, name, &[name].into());
+    for files in 1..=LEVEL_0_SLOWDOWN_FILES + 1 {
+        shard_handle.storage().commit(&single_put(files)).unwrap();
+        crate::flusher::flush(database, &family, false);
+        wait_for("a flush", || crate::sampling::level_0_files(database, name) >= files);
+    }
 }
 
 #[test]
