@@ -372,7 +372,8 @@ fn compaction_backlog_blocks_neither_a_flush_request_nor_the_shutdown() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
-    let (database, name) = (Arc::clone(&store.database), CfName::Partition(PartitionId::new(0)));
+    let database = Arc::clone(&store.database);
+    let name = CfName::Partition(PartitionId::new(0));
     let family = database.family(name).unwrap();
     let no_compaction = [("level0_file_num_compaction_trigger", "100")];
     database.db().set_options_cf(&database.cf_handle(name).unwrap(), &no_compaction).unwrap();
@@ -401,7 +402,8 @@ fn corrupt_partition_is_flushed_however_many_files_it_has() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
-    let (database, name) = (&store.database, CfName::Partition(PartitionId::new(0)));
+    let database = &store.database;
+    let name = CfName::Partition(PartitionId::new(0));
     let family = database.family(name).unwrap();
     crate::corruption_monitor::switch_compactions(database, name, &[name].into());
     for files in 1..=LEVEL_0_SLOWDOWN_FILES + 1 {
