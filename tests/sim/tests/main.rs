@@ -9,6 +9,7 @@
 mod detector;
 mod foca;
 
+use std::io::{self, Write as _};
 use std::num::NonZeroUsize;
 use std::path::Path;
 use std::sync::Mutex;
@@ -117,8 +118,8 @@ const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
     &[(34, 30_000, "the checker reported pruned history on a stale disk as a false sibling")];
 /// The seeds of `make soak`. `make test` runs those before them.
 const FIXED_SEEDS: std::ops::Range<u64> = 105..400;
-/// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
-const FRESH_SEED_COUNT: u64 = 400;
+/// The number of fresh seeds per test run. They find common bugs; rare ones need `quorate-sim --soak`.
+const FRESH_SEED_COUNT: u64 = 100;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
 const OPTIONS_HASH: u64 = 0x82ef_b190_9140_69b1;
 /// Seeds that are run twice.
@@ -427,7 +428,7 @@ fn each_dynamodb_scenario_has_its_share_of_the_seeds() {
 
 #[test]
 fn first_seeds_cover_each_feature() {
-    let reports: Vec<RunReport> = (0..105).map(assert_passes).collect();
+    let reports: Vec<RunReport> = parallel_map(&(0..105).collect::<Vec<_>>(), |seed| assert_passes(*seed));
     let reached = |description: &str, count: usize| assert!(count > 5, "only {count} of 105 seeds have {description}");
     let count = |holds: &dyn Fn(&RunReport) -> bool| reports.iter().filter(|report| holds(report)).count();
     reached("acknowledged writes", count(&|report| report.stats.puts > 50));
@@ -913,17 +914,17 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::KeepOwnBase), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::ReuseForeignBallot), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::FailOnOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 4, 60),
+    (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 17, 600),
+    (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 24, 600),
     (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::VoteBeforeFsync), &[Checker::Durability], 1, 60),
     (SimBug::Shard(InjectedBug::VoteByDurability), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::OwnPromiseLast), &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::VoteWhileUnverified), &[Checker::Consensus, Checker::Linearizability], 29, 300),
-    (SimBug::Shard(InjectedBug::RecoverFromOneOwner), &[Checker::Consensus, Checker::Linearizability], 179, 300),
-    (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 1, 300),
-    (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 23, 60),
+    (SimBug::Shard(InjectedBug::VoteWhileUnverified), &[Checker::Consensus, Checker::Linearizability], 14, 300),
+    (SimBug::Shard(InjectedBug::RecoverFromOneOwner), &[Checker::Consensus, Checker::Linearizability], 81, 300),
+    (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 0, 300),
+    (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 8, 60),
     (SimBug::Shard(InjectedBug::IgnoreMajorityLoss), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Repairs], 2, 60),
     (SimBug::Shard(InjectedBug::DiscardWithoutSources), &[Checker::Repairs], 10, 60),
@@ -931,51 +932,51 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::HideDamageFromStopCheck), &[Checker::Repairs], 2, 60),
     (SimBug::Shard(InjectedBug::VoteAfterUncleanStart), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::OmitCallerReceipts), &[Checker::Consensus], 0, 60),
-    (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 2, 60),
+    (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::IgnoreReceiptHorizon), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::ForgetPurgedReceipts), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::ReportUnknownAsNotApplied), &[Checker::Consensus], 5, 60),
     (SimBug::Shard(InjectedBug::ForgetPurgedRevision), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadWithoutProposer), &[Checker::Linearizability], 29, 800),
+    (SimBug::Shard(InjectedBug::ReadWithoutProposer), &[Checker::Linearizability], 291, 800),
     (SimBug::Shard(InjectedBug::ReuseSealedBallot), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::ReuseOldBallot), &[Checker::Consensus], 0, 60),
-    (SimBug::Shard(InjectedBug::TakeHorizonLast), &[Checker::Consensus], 375, 1_000),
+    (SimBug::Shard(InjectedBug::TakeHorizonLast), &[Checker::Consensus], 330, 1_000),
     (SimBug::Shard(InjectedBug::TakeUnmarkedForOpen), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::AlwaysAskProposer), &[Checker::Bounds], 0, 60),
     (SimBug::Shard(InjectedBug::ReadIgnoresFirstPromise), &[Checker::Linearizability], 8, 300),
     (SimBug::DynamoDb(DynamoDbBug::SkipLeaseWait), &[Checker::DynamoDbTables], 2, 60),
-    (SimBug::DynamoDb(DynamoDbBug::KeepLease), &[Checker::DynamoDbTables], 2, 60),
+    (SimBug::DynamoDb(DynamoDbBug::KeepLease), &[Checker::DynamoDbTables], 4, 60),
     (SimBug::DynamoDb(DynamoDbBug::ReuseTableId), &[Checker::DynamoDbTables], 0, 60),
     (SimBug::DynamoDb(DynamoDbBug::EvaluateAfterUnknownOutcome), &[Checker::DynamoDbItems], 0, 60),
-    (SimBug::DynamoDb(DynamoDbBug::ReportUnknownAsUnavailable), &[Checker::DynamoDbItems], 0, 60),
+    (SimBug::DynamoDb(DynamoDbBug::ReportUnknownAsUnavailable), &[Checker::DynamoDbItems], 1, 60),
     (SimBug::DynamoDb(DynamoDbBug::TrustGuess), &[Checker::DynamoDbItems], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::WriteWithoutRevision), &[Checker::DynamoDbItems], 1, 60),
-    (SimBug::DynamoDb(DynamoDbBug::AbsentHasNoRevision), &[Checker::DynamoDbItems], 7, 200),
-    (SimBug::DynamoDb(DynamoDbBug::QueryEndsAtEmptyRange), &[Checker::DynamoDbItems], 2, 200),
-    (SimBug::DynamoDb(DynamoDbBug::NoReread), &[Checker::DynamoDbTransactions], 15, 100),
+    (SimBug::DynamoDb(DynamoDbBug::AbsentHasNoRevision), &[Checker::DynamoDbItems], 1, 200),
+    (SimBug::DynamoDb(DynamoDbBug::QueryEndsAtEmptyRange), &[Checker::DynamoDbItems], 3, 200),
+    (SimBug::DynamoDb(DynamoDbBug::NoReread), &[Checker::DynamoDbTransactions], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::SingleCollect), &[Checker::DynamoDbTransactions], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::CheckWithoutIntent), &[Checker::DynamoDbTransactions], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::RecordRemovedEarly), &[Checker::DynamoDbTransactions], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::CommittedRecordExpires), &[Checker::DynamoDbTransactions], 29, 100),
-    (SimBug::DynamoDb(DynamoDbBug::AnswerBeforeInstall), &[Checker::DynamoDbBackups], 4, 100),
-    (SimBug::DynamoDb(DynamoDbBug::RepeatAnswersAtOnce), &[Checker::DynamoDbBackups], 5, 100),
+    (SimBug::DynamoDb(DynamoDbBug::CommittedRecordExpires), &[Checker::DynamoDbTransactions], 7, 100),
+    (SimBug::DynamoDb(DynamoDbBug::AnswerBeforeInstall), &[Checker::DynamoDbBackups], 5, 100),
+    (SimBug::DynamoDb(DynamoDbBug::RepeatAnswersAtOnce), &[Checker::DynamoDbBackups], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoFence), &[Checker::DynamoDbIndexes], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::AbsentNotFenced), &[Checker::DynamoDbIndexes], 14, 200),
+    (SimBug::DynamoDb(DynamoDbBug::AbsentNotFenced), &[Checker::DynamoDbIndexes], 4, 200),
     (SimBug::DynamoDb(DynamoDbBug::EntryWithoutNonce), &[Checker::DynamoDbIndexes], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::EntryAfterItem), &[Checker::DynamoDbIndexes], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::IntentNonceNotNamed), &[Checker::DynamoDbIndexes], 1, 100),
-    (SimBug::DynamoDb(DynamoDbBug::SkipMovedItem), &[Checker::DynamoDbIndexes], 8, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoRetiredEntry), &[Checker::DynamoDbIndexes], 48, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoPageReread), &[Checker::DynamoDbItems, Checker::DynamoDbIndexes], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoWaitForLeases), &[Checker::DynamoDbIndexes], 1, 100),
+    (SimBug::DynamoDb(DynamoDbBug::EntryAfterItem), &[Checker::DynamoDbIndexes], 1, 100),
+    (SimBug::DynamoDb(DynamoDbBug::IntentNonceNotNamed), &[Checker::DynamoDbIndexes], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::SkipMovedItem), &[Checker::DynamoDbIndexes], 15, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoRetiredEntry), &[Checker::DynamoDbIndexes], 3, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoPageReread), &[Checker::DynamoDbItems, Checker::DynamoDbIndexes], 4, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoWaitForLeases), &[Checker::DynamoDbIndexes], 2, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoCheckAfterWrite), &[Checker::DynamoDbIndexes], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoChangeSkipsSettle), &[Checker::DynamoDbIndexes], 1, 200),
     (SimBug::DynamoDb(DynamoDbBug::NoSearch), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::ConflictCountsAsPublished), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::WriteOverEvent), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::NoTrimCheck), &[Checker::DynamoDbStreams], 1, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoTrimCheck), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::NoRereadAfterTrim), &[Checker::DynamoDbStreams], 0, 100),
-    (SimBug::DynamoDb(DynamoDbBug::TrimCheckOnlyAtTheEnd), &[Checker::DynamoDbStreams], 2, 100),
+    (SimBug::DynamoDb(DynamoDbBug::TrimCheckOnlyAtTheEnd), &[Checker::DynamoDbStreams], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::TrimWithoutSweep), &[Checker::DynamoDbStreams], 5, 100),
     (SimBug::DynamoDb(DynamoDbBug::CutWithoutPass), &[Checker::DynamoDbStreams], 1, 100),
     (SimBug::DynamoDb(DynamoDbBug::ReaderSkipsGap), &[Checker::DynamoDbStreams], 2, 100),
@@ -987,7 +988,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
 
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.
 const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
-    (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::Consensus, Checker::Linearizability], 6, 60),
     (SimBug::Shard(InjectedBug::IgnoreConfigMismatch), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::Consensus, Checker::Linearizability], 25, 300),
     (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::Consensus, Checker::Linearizability], 1, 60),
@@ -1077,6 +1078,10 @@ fn assert_detected(bugs: &[(SimBug, &[Checker], u64, u64)], overrides: Overrides
         match violations.find(|(_, violation)| is_expected(violation.checker)) {
             Some((seed, violation)) => {
                 println!("{bug}: seed {seed}: {violation}\n");
+                if seed != *pinned {
+                    // A search can take minutes, and the runner hides what a passing test prints with the macros.
+                    writeln!(io::stderr(), "*** {bug}: pin seed {seed} instead of {pinned}").expect("stderr is open");
+                }
                 // The scenario must pass without the bug, or the violation proves nothing.
                 let control = run(seed, &Overrides { control: true, ..overrides });
                 control.violation.is_some().then(|| control.format_failure(COMMIT))
