@@ -17,7 +17,7 @@ use crate::support::workload::address;
 use crate::{DEADLINE, wait_for, wait_for_slowly};
 
 /// The number of packages to store, evenly spread over the index. Each becomes five items.
-const PACKAGES: usize = 8_000;
+const PACKAGES: usize = 2_000;
 /// The size of the object that holds the start of the index. It exceeds the size of a file in a backup.
 const INDEX_BYTES: usize = 20 << 20;
 

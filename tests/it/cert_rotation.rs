@@ -53,7 +53,7 @@ impl Writer {
                     Err(error) => failures.push(error.to_string()),
                 }
                 // This sleep only limits the write rate, since more writes would not strengthen the test.
-                thread::sleep(Duration::from_millis(5));
+                thread::sleep(Duration::from_millis(25));
             }
             failures
         });

@@ -188,16 +188,22 @@ fn startup_on_a_full_disk_fails_until_space_is_freed() {
 
 /// Writes values to the table `t` until the first node keeps rejecting them, and returns their number.
 fn fill(cluster: &TestCluster, round: usize) -> usize {
-    let (http, mut stored, mut last_stored) = (cluster.http(0), 0, Instant::now());
+    let http = cluster.http(0);
+    let mut stored = 0;
+    let mut last_stored = Instant::now();
     wait_for("the disks are full", || {
-        let response = http.put(&item_path("t", &format!("{round}-{stored}")), None, &value(stored));
-        if response.status == 200 {
-            (stored, last_stored) = (stored + 1, Instant::now());
+        loop {
+            let response = http.put(&item_path("t", &format!("{round}-{stored}")), None, &value(stored));
+            if response.status != 200 {
+                let is_full = response.status == 507 && last_stored.elapsed() > FULL_AFTER;
+                return if is_full { Ok(stored) } else { Err(response.to_string()) };
+            }
+            stored += 1;
+            last_stored = Instant::now();
+            assert!(stored * VALUE_BYTES < 2 * (DISK_MIB << 20), "the node accepts more than its disk can hold");
             // Limit the bytes that are written between two of the node's measurements of its free space.
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(30));
         }
-        let is_full = response.status == 507 && last_stored.elapsed() > FULL_AFTER;
-        if is_full { Ok(stored) } else { Err(response.to_string()) }
     })
 }
 

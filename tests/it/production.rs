@@ -27,8 +27,8 @@ use crate::support::process::PROGRAM;
 /// Maximum number of commands in the installation guide, to keep it short for new users.
 const COMMANDS_MAX: usize = 10;
 /// Timeout of the container script. On two idle cores, five machines boot, install and start in under a minute, and
-/// each cluster change takes a few seconds.
-const TIMEOUT: Duration = Duration::from_secs(400);
+/// each cluster change takes a few seconds. Next to other tests on slow cores, the script has taken four minutes.
+const TIMEOUT: Duration = Duration::from_secs(500);
 
 /// Shell script that checks the machines after the installation. `on MACHINE COMMAND` runs a command in a container.
 const CHECKS: &str = r#"
@@ -151,11 +151,11 @@ fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
     (growing, replacing)
 }
 
-/// Packages the program under test, with a low compression level because the default takes half a minute.
+/// Packages the program under test, with the fastest compression because the default takes minutes.
 fn package(directory: &Path) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package");
     let mut command = Command::new(script);
-    command.arg(PROGRAM).arg(directory).arg("--fast").env("ALLOW_DEVELOPMENT_BUILD", "1");
+    command.arg(PROGRAM).arg(directory).args(["--fast", "--compress-type=gzip"]).env("ALLOW_DEVELOPMENT_BUILD", "1");
     if option_env!("ROCKSDB_KIND") == Some("prebuilt") {
         // That library has an absolute name, and belongs to no Debian package.
         let wrap = r#"printf '#!/bin/sh\nexec %s -l/. --ignore-missing-info "$@"' $(command -v $f) >$f; chmod +x $f"#;

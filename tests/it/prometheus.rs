@@ -20,6 +20,7 @@ use serde_json::Value as Json;
 use crate::bench_run::bench_command;
 use crate::dashboards::{dashboard, dashboards, expressions, grafana, panels, read, title};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
+use crate::support::command::shell;
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, item_path};
 use crate::support::s3::S3Client;
@@ -173,8 +174,12 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
     let output = promtool(&["check", "config", "prometheus.yml"], "").unwrap();
     assert!(output.contains("SUCCESS: 2 rule files found"), "{output}");
     promtool(&["check", "rules", "--lint-fatal", "rules.yml", "alerts.yml"], "").unwrap();
-    let output = promtool(&["test", "rules", "tests/alerts.yml"], "").unwrap();
-    assert!(output.contains("SUCCESS"), "{output}");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let split = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/split_alert_tests.py");
+    let line = format!("/usr/bin/python3 -B '{split}' '{}' && promtool test rules *.test", grafana("").display());
+    let output = shell(&line, directory.path()).expect_code(0);
+    let cases = read("tests/alerts.yml").matches("\n- name: ").count();
+    assert!(cases > 0 && output.text().matches("SUCCESS").count() == cases, "{output}");
     let broken = promtool(&["check", "rules"], "groups:\n- name: g\n  rules:\n  - record: r\n    expr: sum(\n");
     assert!(broken.is_err(), "promtool must reject an invalid rule: {broken:?}");
 }
