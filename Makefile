@@ -78,10 +78,14 @@ test-system: ## chaos, third-party clients and containers; needs root
 	@.ci/preflight disk 8
 	.ci/stages $@ deps-system build-shared process-system
 
-# `check` and `test-system` together, in less time than one after the other.
-check-all:
+# For `.ci/run`, which runs `sim-checks` in the background: the start of `test`, and the rest of the other two tiers.
+test-build:
+	@.ci/preflight disk 6
+	.ci/stages $@ deps-run build-shared
+
+check-rest:
 	@.ci/preflight disk 8
-	.ci/stages $@ deps-system $(CHECKS) build-shared system-and-sim
+	.ci/stages $@ deps-system $(CHECKS) process-system
 
 sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 30'
 	@cargo build $(SHARED) --bin quorate-sim
@@ -212,17 +216,6 @@ process-system: deps-system
 	  except=' and not test(::minio_)'
 	fi
 	$(call nextest,$(SHARED),system)
-
-# The process tests leave the cores idle for a fifth of their time. The simulator runs only then.
-system-and-sim: deps-system
-	@log=$$(mktemp)
-	trap 'rm "$$log"' EXIT
-	chrt --idle 0 make --assume-old=deps-run sim-checks >"$$log" 2>&1 &
-	status=0
-	make --assume-old=deps-system process-system || status=1
-	wait $$! || status=1
-	cat "$$log"
-	exit $$status
 
 # The suites of `make soak`.
 
