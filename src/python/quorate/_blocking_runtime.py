@@ -5,19 +5,52 @@ a request was sent.
 """
 
 import os
+import selectors
 import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse
-from ssl import SSLContext, SSLWantReadError
+from ssl import SSLContext, SSLSocket, SSLWantReadError, SSLWantWriteError
 from typing import Any
 
 from ._runtime import HttpRequest, NoResponse, Response, T, run, starts_stream
 
 # The most bytes of a stream that are read at once.
 READ_BYTES_MAX = 65_536
+
+# One guard per process ID, because a server that forks in C runs no hooks and may leave the parent's guard locked.
+_fork_guards: dict[int, "threading.RLock"] = {}
+
+
+def _fork_guard() -> "threading.RLock":
+    """Returns a mutex that delays `os.fork`."""
+    return _fork_guards.setdefault(os.getpid(), threading.RLock())
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=lambda: _fork_guard().acquire(),
+        after_in_parent=lambda: _fork_guard().release(),
+        after_in_child=_fork_guards.clear,
+    )
+
+
+def _handshake(sock: SSLSocket, timeout: float) -> None:
+    """Runs a TLS handshake. Its steps take OpenSSL's global locks, which a fork would leave locked in the child."""
+    deadline = time.monotonic() + timeout
+    sock.setblocking(False)
+    while True:
+        try:
+            with _fork_guard():
+                return sock.do_handshake()
+        except (SSLWantReadError, SSLWantWriteError) as error:
+            event = selectors.EVENT_READ if isinstance(error, SSLWantReadError) else selectors.EVENT_WRITE
+        with selectors.DefaultSelector() as selector:
+            selector.register(sock, event)
+            if not selector.select(deadline - time.monotonic()):
+                raise TimeoutError("the TLS handshake timed out")
 
 
 class BlockingConnection:
@@ -47,7 +80,14 @@ class BlockingConnection:
                 http.sock = socket.create_connection((http.host, http.port), request.connect_timeout)
                 http.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self.tls is not None:
-                    http.sock = self.tls.wrap_socket(http.sock, server_hostname=self._name)
+                    http.sock = self.tls.wrap_socket(
+                        http.sock, server_hostname=self._name, do_handshake_on_connect=False
+                    )
+                    try:
+                        _handshake(http.sock, request.connect_timeout)
+                    except BaseException:
+                        http.close()
+                        raise
             http.sock.settimeout(_time_until(deadline))
             was_sent = True
             http.request(request.method, request.target, request.body, request.headers)

@@ -1,6 +1,9 @@
 """The data models, credentials, threads and forks, on a healthy cluster."""
 
 import pickle
+import ssl
+import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -189,3 +192,28 @@ def test_works_after_fork(connect, cluster, table, cas):
         join()
     work()
     assert int(cas.get("k").value) == len(table.get("k").values) == 50
+
+
+def test_fork_waits_for_a_step_of_a_tls_handshake(cluster, monkeypatch):
+    """The mutex stands for OpenSSL's global locks, on which the child's own handshakes would hang."""
+    cluster.recover()
+    mutex = threading.Lock()
+    entered = threading.Event()
+    do_handshake = ssl.SSLSocket.do_handshake
+
+    def slow_handshake(sock):
+        with mutex:
+            entered.set()
+            time.sleep(0.2)
+            do_handshake(sock)
+
+    def child():
+        assert not mutex.locked()
+
+    monkeypatch.setattr(ssl.SSLSocket, "do_handshake", slow_handshake)
+    db = quorate.Client(cluster.tls_urls[0], ca=cluster.directory / "certs/ca.crt", token=cluster.token)
+    with db, ThreadPoolExecutor() as pool:
+        busy = pool.submit(db.table("forks").put, "k", "v")
+        wait_for(entered.is_set)
+        fork(child)()
+        busy.result()
