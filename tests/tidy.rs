@@ -88,7 +88,10 @@ fn retired_words(text: &str) -> Vec<&'static str> {
             words.push('-');
         }
     }
-    let is_used = |word: &&str| words.contains(&format!("-{word}-")) || words.contains(&format!("-{word}s-"));
+    // The set avoids most searches of the text, which are slow in an unoptimized build.
+    let single: BTreeSet<_> = words.split('-').collect();
+    let has = |word: &str| word.split('-').all(|part| single.contains(part)) && words.contains(&format!("-{word}-"));
+    let is_used = |word: &&str| has(word) || has(&format!("{word}s"));
     RETIRED_WORDS.split(' ').filter(is_used).collect()
 }
 

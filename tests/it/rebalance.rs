@@ -37,7 +37,7 @@ pub(crate) const TABLE: &str = "growing";
 
 /// Returns the expected value for `key`.
 pub(crate) fn value(key: &str) -> Vec<u8> {
-    key.bytes().cycle().take(VALUE_BYTES).collect()
+    key.as_bytes().repeat(VALUE_BYTES.div_ceil(key.len()))[..VALUE_BYTES].to_vec()
 }
 
 /// Runs a `quorate cluster` subcommand as an administrator.

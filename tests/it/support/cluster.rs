@@ -1,7 +1,7 @@
 //! A cluster of three or five server processes, with all its files in a temporary directory.
 //!
 //! ```text
-//!   DIR/certs/    output of `quorate cert`: ca, n1 n2 .., app (a client), ops (an administrator)
+//!   DIR/certs/    certificates and keys: ca, n1 n2 .., app (a client), ops (an administrator)
 //!   DIR/n1.toml   configuration      DIR/n1   data      DIR/n1.log   standard output and standard error
 //!   DIR/client.toml, admin.toml      client profiles
 //! ```
@@ -15,8 +15,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_bench::cluster::PortBlock;
 use quorate_client::{AdminClient, Client, ClientOptions, wall_clock_now};
+use quorate_pki::authority::{AUTHORITY_LIFETIME, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::secrets::hash_token;
-use quorate_pki::{CertTime, CredentialFiles, Credentials};
+use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::access::{AccessLevel, AccessPolicy};
 use quorate_protocol::types::WallTime;
 use serde_json::Value as Json;
@@ -355,14 +356,16 @@ pub(crate) fn make_certificates(dir: &Path) {
 
 /// Creates a CA and certificates for the given nodes, the client `app` and the administrator `ops` in `dir/certs`.
 pub(crate) fn make_certificates_for(dir: &Path, names: &[&str]) {
-    let certs = path_string(&dir.join("certs"));
-    let cert = |arguments: &[&str]| CliCommand::new().args(["cert", "--dir", &certs]).args(arguments).run();
-    cert(&["ca"]).expect_code(0);
-    for name in names {
-        cert(&["node", name]).expect_code(0);
+    // Running `quorate cert` for each file would take a tenth of the CPU time of a short test.
+    let certs = dir.join("certs");
+    let now = CertTime::now();
+    let cluster = random_cluster().expect("generate a cluster ID");
+    let ca = Authority::create(&certs, cluster, AUTHORITY_LIFETIME, now).expect("create the CA");
+    let nodes = names.iter().map(|name| (*name, Role::Node(random_node().expect("generate a node ID"))));
+    for (name, role) in nodes.chain([("app", Role::Client("app".into())), ("ops", Role::Admin("ops".into()))]) {
+        let leaf = ca.issue(name, role, LEAF_LIFETIME, now).expect("issue a certificate");
+        leaf.write(&certs, name).expect("write a certificate");
     }
-    cert(&["client", "app"]).expect_code(0);
-    cert(&["admin", "ops"]).expect_code(0);
 }
 
 /// Changes the permission bits of a file.

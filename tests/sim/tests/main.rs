@@ -705,7 +705,8 @@ fn i3_late_attempts_of_http_clients_undo_no_write() {
 fn excused_seed_fails_without_excuses() {
     let overrides = Overrides { retries: true, ..Overrides::default() };
     let is_excused = |seed: &u64| run(*seed, &overrides).stats.excuses.iter().any(|count| *count > 0);
-    let seed = (0..200).find(is_excused).expect("some seed needs an excuse");
+    // The first seed needs one, until a protocol change alters the runs.
+    let seed = (40..240).find(is_excused).expect("some seed needs an excuse");
     assert!(run(seed, &Overrides { no_excuses: true, ..overrides }).violation.is_some(), "seed {seed}");
 }
 
