@@ -1,7 +1,7 @@
 //! A minimal HTTP/1.1 client, which takes little CPU time from the servers on the same machine.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use quorate_bench::store::Signer;
@@ -9,20 +9,23 @@ use quorate_protocol::types::Address;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
+/// The idle time after which a connection is replaced. A node closes it after 30 seconds.
+const IDLE_MAX: Duration = Duration::from_secs(20);
+
 /// A persistent connection to a node's HTTP listener.
 pub(crate) struct HttpConnection {
     stream: BufReader<TcpStream>,
     host: String,
     headers: String,
+    last_used: Instant,
 }
 
 impl HttpConnection {
     pub(crate) async fn open(address: SocketAddr, token: Option<&str>) -> Result<Self> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
+        let stream = connect(address).await?;
         let authorization = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
         let headers = format!("host: {address}\r\n{authorization}");
-        Ok(Self { stream: BufReader::new(stream), host: address.to_string(), headers })
+        Ok(Self { stream, host: address.to_string(), headers, last_used: Instant::now() })
     }
 
     pub(crate) fn peer_address(&self) -> Result<SocketAddr> {
@@ -51,6 +54,7 @@ impl HttpConnection {
     ) -> Result<()> {
         let headers = header_lines(&signer.sign_s3(&self.host, "PUT", path));
         let head = self.head("PUT", path, &headers, chunks.iter().map(|chunk| chunk.len()).sum());
+        self.reconnect_if_idle().await?;
         self.stream.write_all(head.as_bytes()).await?;
         let mut ticks = tokio::time::interval(interval);
         for chunk in chunks {
@@ -94,8 +98,17 @@ impl HttpConnection {
     /// Sends a request, and returns the head of its response.
     async fn start_request(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<String> {
         let head = self.head(method, path, headers, body.len());
+        self.reconnect_if_idle().await?;
         self.stream.write_all(&[head.as_bytes(), body].concat()).await?;
         self.read_head().await
+    }
+
+    async fn reconnect_if_idle(&mut self) -> Result<()> {
+        if self.last_used.elapsed() > IDLE_MAX {
+            self.stream = connect(self.peer_address()?).await?;
+        }
+        self.last_used = Instant::now();
+        Ok(())
     }
 
     fn head(&self, method: &str, path: &str, headers: &str, length: usize) -> String {
@@ -121,6 +134,12 @@ impl HttpResponse {
     pub(crate) fn header(&self, name: &str) -> Result<&str> {
         header(&self.head, name)
     }
+}
+
+async fn connect(address: SocketAddr) -> Result<BufReader<TcpStream>> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(BufReader::new(stream))
 }
 
 fn header_lines(headers: &[(&str, String)]) -> String {
