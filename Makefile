@@ -68,24 +68,29 @@ test: ## unit tests, quick process tests and 105 simulated clusters
 	@.ci/preflight disk 6
 	.ci/stages $@ deps-run build-shared process seeds build-unit unit
 
-CHECKS := fmt workflow book deny clippy doc doctest models
+LINTS := fmt workflow book deny clippy
+# No deadline of these checks depends on the load, so `.ci/run` gives them the time that the other tests leave idle.
+IDLE_CHECKS := sim-checks models doctest doc
 
 check: ## lints, documentation, injected bugs, models and fresh seeds
 	@.ci/preflight disk 8
-	.ci/stages $@ deps-run $(CHECKS) sim-checks
+	.ci/stages $@ deps-run $(LINTS) $(IDLE_CHECKS)
 
 test-system: ## chaos, third-party clients and containers; needs root
 	@.ci/preflight disk 8
 	.ci/stages $@ deps-system build-shared process-system
 
-# For `.ci/run`, which runs `sim-checks` in the background: the start of `test`, and the rest of the other two tiers.
+# For `.ci/run`: the start of `test`, the checks that it runs in the background, and the rest of the other two tiers.
 test-build:
 	@.ci/preflight disk 6
 	.ci/stages $@ deps-run build-shared
 
+check-idle:
+	@chrt --idle 0 make --keep-going $(IDLE_CHECKS)
+
 check-rest:
 	@.ci/preflight disk 8
-	.ci/stages $@ deps-system $(CHECKS) process-system
+	.ci/stages $@ deps-system $(LINTS) process-system
 
 sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 30'
 	@cargo build $(SHARED) --bin quorate-sim
