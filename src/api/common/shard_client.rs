@@ -237,7 +237,13 @@ impl ShardClient {
         }
         let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
         let message = ShardRequest::new(client, Kind::Guess, request.to_body(), SHORT_ATTEMPT_TIMEOUT);
-        decode_item(address, self.call_once(&message, Kind::GetReply).await.ok()?).ok()
+        let start = self.backend.instant();
+        let reply = recorded(self.backend.submit(&message), start).ok()?.receive().await.ok()?;
+        // The shard answers with a `Pong` if it has no copy. After any error, the caller reads the item too.
+        if reply.kind() != Some(Kind::GetReply) {
+            return None;
+        }
+        decode_item(address, reply.body).ok()
     }
 
     /// Returns partitions that have no item of a table, in one attempt.

@@ -37,6 +37,21 @@ fn item_written_through_one_node_is_read_through_another() {
     assert!(cluster.http(2).metric("quorate_dynamodb_requests_total{operation=\"GetItem\",outcome=\"ok\"}") > 1.0);
 }
 
+/// A write asks for a guess of its item, and the lack of one is no fault.
+#[test]
+fn writes_of_new_and_existing_items_log_no_error() {
+    let (cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
+    clients[0].create_table("things");
+    for client in &clients {
+        put(client, "things", 0).unwrap();
+        client.call("DeleteItem", json!({ "TableName": "things", "Key": { "id": item(0)["id"] } })).unwrap();
+    }
+    put(&clients[0], "things", 0).unwrap();
+    for node in &cluster.nodes {
+        assert_eq!(node.log().lines().find(|line| line.contains("ERROR")), None);
+    }
+}
+
 #[test]
 #[ignore = "system"]
 fn sixteen_writers_of_one_counter_through_three_nodes_see_no_error() {
