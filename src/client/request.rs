@@ -95,10 +95,10 @@ impl<'a> Get<'a> {
 pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
     let value = |version: Version| Value {
         dot: version.dot,
-        write_id: version.write_id,
+        write_id: version.origin.write_id,
         written_at: version.write_time().wall_time(),
         hlc: version.write_time(),
-        expires_at: version.expires_at.time(),
+        expires_at: version.lifetime.expires_at.time(),
         bytes: version.value,
     };
     Versions { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }

@@ -28,7 +28,9 @@ use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, Member, RingParameters, Roster, Tables, partition_of};
 use quorate_protocol::types::*;
 use quorate_protocol::version;
-use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, TokenKey, TokenKeys, Version};
+use quorate_protocol::version::{
+    ConflictPolicy, Dot, ItemHeader, Lifetime, Siblings, TokenKey, TokenKeys, Version, WriteOrigin,
+};
 use quorate_protocol::wire::*;
 use quorate_transport::server_session::failure_frame;
 use quorate_transport::{
@@ -503,7 +505,7 @@ impl FakeCluster {
         };
         let mut visible = item.visible(wall_clock_now());
         if *behavior == Behavior::CorruptsValues {
-            visible.live.iter_mut().for_each(|version| version.checksum ^= 1);
+            visible.live.iter_mut().for_each(|version| version.origin.checksum ^= 1);
         }
         GetReply { token: visible.context.to_token(address, &self.keys), versions: visible.live, horizon: Hlc::ZERO }
     }
@@ -534,16 +536,10 @@ impl FakeCluster {
             let dot = Dot::new(ActorId::new(5), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
             let tombstone = put.mode.is_delete();
             let hlc = Hlc::ZERO.tick(WallTime::from_millis(1000 + dot.counter()));
-            let (write_id, checksum, value) = (put.write_id, put.checksum, put.value.clone());
-            let version = Version {
-                hlc,
-                tombstone,
-                expires_at: put.expires_at.resolve(wall_clock_now()),
-                preserved_time: put.preserved_time,
-                checksum,
-                value,
-                ..Version::sample(dot, write_id)
-            };
+            let origin =
+                WriteOrigin { preserved_time: put.preserved_time, ..WriteOrigin::new(put.write_id, put.checksum) };
+            let lifetime = Lifetime::until(put.expires_at.resolve(wall_clock_now()));
+            let version = Version { tombstone, lifetime, ..Version::new(dot, hlc, origin, put.value.clone()) };
             assert!(version.has_valid_checksum(&put.address), "the client sent an invalid checksum");
             item.put(&seen, version, ConflictPolicy::Siblings);
             dot

@@ -782,7 +782,7 @@ fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Sim
     version.value = value.into();
     if bug == Some(SimBug::ChecksumCorruptValue) {
         let (_, address) = ItemKey::from_bytes(key.clone())?.parts()?;
-        version.checksum = checksum(&address, version.write_id, false, &version.value);
+        version.origin.checksum = checksum(&address, version.origin.write_id, false, &version.value);
     }
     Siblings::from_parts(item.vector().clone(), versions).map(|item| item.to_record())
 }

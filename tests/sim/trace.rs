@@ -69,9 +69,10 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
 pub(crate) fn format_item(item: &Siblings) -> String {
     let versions = item.versions().iter().map(|it| {
         let kind = if it.tombstone { "delete" } else { "value" };
-        let expiry = it.expires_at.time().map(|end| format!(" until {}", end.as_millis())).unwrap_or_default();
-        let touches = if it.touch_count == 0 { String::new() } else { format!(" (touch {})", it.touch_count) };
-        format!("{kind} {} of {} at {}{expiry}{touches}", it.dot, it.write_id, it.hlc.to_bits())
+        let expiry = it.lifetime.expires_at.time().map(|end| format!(" until {}", end.as_millis())).unwrap_or_default();
+        let touches =
+            if it.lifetime.touch_count == 0 { String::new() } else { format!(" (touch {})", it.lifetime.touch_count) };
+        format!("{kind} {} of {} at {}{expiry}{touches}", it.dot, it.origin.write_id, it.hlc.to_bits())
     });
     if item.register().is_some() {
         let ballots =

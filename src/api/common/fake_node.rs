@@ -22,7 +22,9 @@ use quorate_protocol::ring::{KeyHash, LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
     ActorId, Address, ClusterId, Consistency, Expiry, Hlc, Instant, NodeId, Strictness, WallTime,
 };
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
+use quorate_protocol::version::{
+    CausalContext, ConflictPolicy, Dot, Lifetime, Siblings, Version, WriteOrigin, checksum,
+};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     Body, ChangesReply, ChangesRequest, ClusterSpec, EncodedItems, EncodedPage, Failure, FailureCode, FeedMembers,
@@ -430,18 +432,14 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
         (_, false) => CausalContext::from_token(&request.token, &request.address, &view.token_keys)
             .map_err(|error| bad(error.to_string()))?,
     };
-    let version = Version {
-        hlc: item.hlc().tick(NOW),
-        tombstone,
-        expires_at: if request.expires_at == Expiry::EXPLICIT_NEVER {
-            Expiry::NEVER
-        } else {
-            request.expires_at.resolve(wall_clock())
-        },
-        checksum: request.checksum,
-        value: request.value.clone(),
-        ..Version::sample(dot, request.write_id)
+    let expires_at = if request.expires_at == Expiry::EXPLICIT_NEVER {
+        Expiry::NEVER
+    } else {
+        request.expires_at.resolve(wall_clock())
     };
+    let origin = WriteOrigin::new(request.write_id, request.checksum);
+    let version = Version::new(dot, item.hlc().tick(NOW), origin, request.value.clone());
+    let version = Version { tombstone, lifetime: Lifetime::until(expires_at), ..version };
     item.put(&seen, version, ConflictPolicy::Siblings);
     let copy = |number: u8| StoredCopy { node: node(u128::from(number)), primary: true, fsynced: number == 1 };
     Ok(PutReply {

@@ -126,7 +126,7 @@ impl VersionJson {
             value: STANDARD.encode(&version.value),
             dot: version.dot.to_string(),
             written_at: json::format_time(version.write_time().wall_time()),
-            expires_at: version.expires_at.time().map(json::format_time),
+            expires_at: version.lifetime.expires_at.time().map(json::format_time),
         }
     }
 }
@@ -182,7 +182,7 @@ impl StoreAccounting for ReplyCharges {
 pub(crate) fn read_response(reply: GetReply, as_json: bool, charge: MemoryCharge) -> Response {
     let GetReply { token, versions, .. } = reply;
     let count = versions.len();
-    let expires_at = versions.first().filter(|_| count == 1).and_then(|only| only.expires_at.time());
+    let expires_at = versions.first().filter(|_| count == 1).and_then(|only| only.lifetime.expires_at.time());
     let (status, content_type, body) = match (<[Version; 1]>::try_from(versions), as_json) {
         (Ok([only]), false) => (StatusCode::OK, OCTET_STREAM, only.value),
         (Ok(only), true) => (StatusCode::OK, JSON, encode_versions(&token, &only)),

@@ -2,28 +2,15 @@
 
 use bytes::Bytes;
 
-use crate::types::{BootGeneration, Expiry, Hlc, NodeId, WriteId};
-use crate::version::{Dot, Version};
+use crate::types::{BootGeneration, Hlc, NodeId, WriteId};
+use crate::version::{Dot, Version, WriteOrigin};
 use crate::wire::{NodeFormats, NodeHealth, NodeStatus};
 
 impl Version {
     /// Returns an empty value that never expires. Its timestamp and checksum are zero.
     #[must_use]
-    pub const fn sample(dot: Dot, write_id: WriteId) -> Self {
-        Self {
-            dot,
-            write_id,
-            hlc: Hlc::ZERO,
-            tombstone: false,
-            expires_at: Expiry::NEVER,
-            context_hash: 0,
-            policy_flipped: false,
-            touch_count: 0,
-            replaceable: false,
-            preserved_time: None,
-            checksum: 0,
-            value: Bytes::new(),
-        }
+    pub fn sample(dot: Dot, write_id: WriteId) -> Self {
+        Self::new(dot, Hlc::ZERO, WriteOrigin::new(write_id, 0), Bytes::new())
     }
 }
 

@@ -199,7 +199,7 @@ pub async fn keep_latest<S: ItemStore>(store: &S, quorum: QuorumOptions, address
     let read = store.get(quorum.get(address.clone())).await?;
     // Unless the table is already last-writer-wins, the read has all siblings. Rank them as that policy does.
     let Some(latest) = read.versions.into_iter().max_by_key(Version::precedence) else { return Ok(()) };
-    let value = (latest.value, kept_expiry([latest.expires_at.time()]));
+    let value = (latest.value, kept_expiry([latest.lifetime.expires_at.time()]));
     store.put(quorum.put((address, store.new_write_id()), WriteMode::Put, value, read.token)).await.map(drop)
 }
 

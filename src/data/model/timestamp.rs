@@ -21,7 +21,7 @@ impl<'a> From<&'a Version> for StampedValue<'a> {
     fn from(version: &'a Version) -> Self {
         Self {
             stamp: WriteStamp::new(version.write_time(), version.dot, &version.value),
-            expires_at: version.expires_at.time(),
+            expires_at: version.lifetime.expires_at.time(),
             value: &version.value,
         }
     }

@@ -184,14 +184,14 @@ pub fn version_row(version: &Version, bytes: usize, now: WallTime) -> Vec<TableC
         bytes,
         TableCell::new(ago(at, now)),
         TableCell::new(format_time(at)),
-        TableCell::new(version.write_id.to_string()),
+        TableCell::new(version.origin.write_id.to_string()),
     ]
 }
 
 /// Describes a version as a value or a tombstone, including any expiry.
 #[must_use]
 pub fn kind(version: &Version, now: WallTime) -> String {
-    match (version.tombstone, version.expires_at.time()) {
+    match (version.tombstone, version.lifetime.expires_at.time()) {
         (true, _) => "tombstone".to_owned(),
         (false, None) => "value".to_owned(),
         (false, Some(expiry)) if expiry <= now => format!("value, expired {}", ago(expiry, now)),
@@ -283,8 +283,8 @@ fn replica_json(replica: &InspectedReplica, merged: &Siblings, now: WallTime) ->
             "bytes": bytes,
             "written_at": format_time(version.write_time().wall_time()),
             "age_ms": u64::try_from(elapsed(version.write_time().wall_time(), now).as_millis()).unwrap_or(u64::MAX),
-            "write_id": version.write_id.to_string(),
-            "expires_at": version.expires_at.time().map(format_time),
+            "write_id": version.origin.write_id.to_string(),
+            "expires_at": version.lifetime.expires_at.time().map(format_time),
         })
     };
     json!({
@@ -316,7 +316,7 @@ mod tests {
         add_version(&mut item, 4, &CausalContext::default(), false);
         let mut version = item.versions()[0].clone();
         let mut kind = |millis| {
-            version.expires_at = Expiry::from_millis(millis).unwrap();
+            version.lifetime.expires_at = Expiry::from_millis(millis).unwrap();
             super::kind(&version, NOW)
         };
         let now = NOW.as_millis();

@@ -21,13 +21,13 @@ pub(super) fn check_new_version(
     [before, after]: [&Siblings; 2],
 ) -> Result<(), Violation> {
     let item = &sim.oracle.items[at];
-    let write = &sim.oracle.writes[&version.write_id];
+    let write = &sim.oracle.writes[&version.origin.write_id];
     let Some(sent) = write.find_unique(version) else { return Ok(()) };
     let is_overwrite = sent.mode.reads_first() || version.policy(item.initial_policy) == ConflictPolicy::LastWriterWins;
     let needs_answers = sim.write_quorum().min(sim.options.r.into()) > 1;
     let result = if is_overwrite && needs_answers && sim.nodes[usize::from(node_idx)].last_response_at < sent.sent_at {
         Err("no other node has answered its pre-read".to_owned())
-    } else if version.write_id.restore_start().is_some() {
+    } else if version.origin.write_id.restore_start().is_some() {
         check_restore(sim, item, version, after)
     } else if is_overwrite {
         check_timestamp(sim, version, sent)
@@ -38,14 +38,14 @@ pub(super) fn check_new_version(
         let node = node_idx + 1;
         let address = &item.address;
         let message =
-            format!("n{node} added {} (write {}) to {address:?}, but {reason}", version.dot, version.write_id);
+            format!("n{node} added {} (write {}) to {address:?}, but {reason}", version.dot, version.origin.write_id);
         Violation::new(Checker::Siblings, message)
     })
 }
 
 /// Checks that a restoring put has no sibling from an application, and is stamped just above the cut or the item.
 fn check_restore(sim: &SimCluster, item: &ItemHistory, version: &Version, after: &Siblings) -> Result<(), String> {
-    if let Some(other) = after.versions().iter().find(|other| other.write_id.restore_start().is_none()) {
+    if let Some(other) = after.versions().iter().find(|other| other.origin.write_id.restore_start().is_none()) {
         return Err(format!("it is a restoring put, and its coordinator had {}", other.dot));
     }
     let others = item.versions.iter().filter(|other| other.dot != version.dot);
@@ -59,14 +59,14 @@ fn check_restore(sim: &SimCluster, item: &ItemHistory, version: &Version, after:
 /// Checks that an overwrite has at least its arrival time if it is checked, and otherwise at most the time in its ID.
 fn check_timestamp(sim: &SimCluster, version: &Version, sent: &SentWrite) -> Result<(), String> {
     let time = version.hlc.wall_time();
-    if version.replaceable {
+    if version.conflicts.replaceable {
         // An arrival time is derived from the monotonic clock, and can be rounded down.
         return match time.as_millis() + 1 < sent.clock_range.earliest.as_millis() {
             true => Err(format!("it is checked and stamped at {time:?}, before it was sent")),
             false => Ok(()),
         };
     }
-    let id_time = version.write_id.time();
+    let id_time = version.origin.write_id.time();
     let is_plausible = Hlc::at(id_time).ahead_of(sim.clock_range().latest) <= HLC_AHEAD_MAX;
     let id_time = if is_plausible { id_time } else { WallTime::default() };
     let limit = id_time.max(sim.purge.cut.wall_time()).max(sent.context.hlc.wall_time());
@@ -100,10 +100,11 @@ pub(super) fn check_no_duplicate(item: &ItemHistory, node_idx: u16, stored: &Sib
     let receipts = stored.receipts();
     let is_duplicate = |version: &&Version| {
         version.policy(item.initial_policy) == ConflictPolicy::Siblings
-            && receipts.of(version.write_id).any(|receipt| receipt.covered_at.is_some())
+            && receipts.of(version.origin.write_id).any(|receipt| receipt.covered_at.is_some())
             && receipts.entries().iter().all(|receipt| receipt.covered_at != Some(version.hlc))
     };
-    let Some(Version { dot, write_id, .. }) = stored.versions().iter().find(is_duplicate) else { return Ok(()) };
+    let Some(Version { dot, origin, .. }) = stored.versions().iter().find(is_duplicate) else { return Ok(()) };
+    let write_id = origin.write_id;
     let message =
         format!("n{} keeps {dot} in {:?}, but the receipt of {write_id} is closed", node_idx + 1, item.address);
     Err(Violation::new(Checker::Siblings, message))

@@ -89,7 +89,7 @@ struct TrackedItem {
 impl TrackedItem {
     /// Returns the operation that first sent a version.
     fn writer(&self, address: &Address, version: &Version) -> Option<u64> {
-        self.operations.get(&checksum(address, version.write_id, false, &version.value)).copied()
+        self.operations.get(&checksum(address, version.origin.write_id, false, &version.value)).copied()
     }
 
     /// Checks a read, with as many excuses as it needs. Returns its context and the last of those excuses.
@@ -322,7 +322,7 @@ pub(crate) fn verify_item(
         let values = reply.iter().flat_map(|reply| &reply.versions).map(writer).collect();
         let read = Read { values, ..read };
         sim.stats.black_box_reads += u64::from(quorum == Quorum::Strict);
-        let expiry = |version: &Version| version.expires_at.time().map(WallTime::as_millis);
+        let expiry = |version: &Version| version.lifetime.expires_at.time().map(WallTime::as_millis);
         let expiries: Vec<_> = reply.iter().flat_map(|reply| &reply.versions).map(expiry).collect();
         match item.check_read(sim, &read, &expiries) {
             Ok((context, excuse)) => {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::types::Hlc;
-use quorate_protocol::version::{Siblings, Version};
+use quorate_protocol::version::{Lifetime, Siblings, Version};
 
 use super::attempts;
 use super::history::{ItemHistory, oldest_stamp};
@@ -57,9 +57,9 @@ pub(crate) fn check_commit(
     let item = &mut sim.oracle.items[at];
     attempts::check_no_duplicate(item, node_idx, &after)?;
     let cuts = if is_fenced { Hlc::ZERO } else { sim.purge.horizon }..=sim.purge.cut;
-    for version in after.versions().iter().filter(|version| version.touch_count > 0) {
+    for version in after.versions().iter().filter(|version| version.lifetime.touch_count > 0) {
         item.record_touch(version, &cuts).map_err(|reason| {
-            let Version { dot, expires_at, .. } = version;
+            let Version { dot, lifetime: Lifetime { expires_at, .. }, .. } = version;
             let message = format!("n{} gave {dot} of {:?} {expires_at:?}, but {reason}", node_idx + 1, item.address);
             Violation::new(Checker::Deletes, message)
         })?;
@@ -191,7 +191,7 @@ fn check_extinct(item: &ItemHistory, node_idx: u16, copy: &Siblings) -> Result<(
         "n{} holds {} (write {}) of {:?}, although the write that replaced it is below the purge horizon",
         node_idx + 1,
         version.dot,
-        version.write_id,
+        version.origin.write_id,
         item.address
     );
     Err(Violation::new(Checker::Deletes, message))

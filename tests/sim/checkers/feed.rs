@@ -312,11 +312,11 @@ impl Mirror {
         let has_all_touches = is_exact
             || is_converged && self.possible_losses(sim) == 1 && sim.options.n >= 3 && !sim.options.has_rebalancing();
         let is_relevant = |version: &&Version| {
-            let mut duplicates = history.versions.iter().filter(|it| it.write_id == version.write_id);
+            let mut duplicates = history.versions.iter().filter(|it| it.write_id == version.origin.write_id);
             let may_lack_touch = !has_all_touches && duplicates.any(|it| it.may_have_expired(latest_clock));
-            is_exact || !version.expires_at.is_expired(latest_clock) && !may_lack_touch
+            is_exact || !version.lifetime.expires_at.is_expired(latest_clock) && !may_lack_touch
         };
-        let content = |it: &Version| (it.value.clone(), has_all_touches.then_some(it.expires_at));
+        let content = |it: &Version| (it.value.clone(), has_all_touches.then_some(it.lifetime.expires_at));
         let values = |reply: &GetReply| -> BTreeSet<_> {
             reply.versions.iter().filter(is_relevant).map(|it| (content(it), reply.revision())).collect()
         };
@@ -353,7 +353,7 @@ impl Mirror {
 }
 
 fn describe(reply: &GetReply) -> String {
-    let dots: Vec<_> = reply.versions.iter().map(|it| format!("{} {:?}", it.dot, it.expires_at)).collect();
+    let dots: Vec<_> = reply.versions.iter().map(|it| format!("{} {:?}", it.dot, it.lifetime.expires_at)).collect();
     let revision = reply.revision().map(|revision| format!(" at revision {revision}")).unwrap_or_default();
     format!("the versions [{}]{revision}", dots.join(", "))
 }

@@ -159,20 +159,21 @@ impl ItemHistory {
             }
         }
         // Two owners coordinated this write because the first did not reply. A read may see either dot alone.
-        self.indeterminate += usize::from(self.versions.iter().any(|observed| observed.write_id == version.write_id));
+        self.indeterminate +=
+            usize::from(self.versions.iter().any(|observed| observed.write_id == version.origin.write_id));
         self.index_by_dot.insert(version.dot, index);
         self.versions.push(ObservedVersion {
             dot: version.dot,
-            write_id: version.write_id,
+            write_id: version.origin.write_id,
             hlc: version.hlc,
             precedence: version.precedence(),
             tombstone: is_delete(version),
             is_lww,
-            replaceable: version.replaceable,
-            expires_at: version.expires_at,
+            replaceable: version.conflicts.replaceable,
+            expires_at: version.lifetime.expires_at,
             touches: BTreeSet::new(),
             fingerprint: version.fingerprint(),
-            checksum: version.checksum,
+            checksum: version.origin.checksum,
             context,
             replaced_by: Vec::new(),
             forgotten: false,
@@ -185,20 +186,20 @@ impl ItemHistory {
     /// stores it.
     pub(crate) fn record_touch(&mut self, version: &Version, cuts: &RangeInclusive<Hlc>) -> Result<(), &'static str> {
         let observed = &mut self.versions[self.index_by_dot[&version.dot]];
-        if !observed.touches.insert((version.touch_count, version.expires_at)) {
+        if !observed.touches.insert((version.lifetime.touch_count, version.lifetime.expires_at)) {
             return Ok(());
         }
         observed.end = observed.end.min(end_of(version));
         let stamp = |expiry: Expiry| expiry.time().map_or(Hlc::MAX, Hlc::at);
-        let new = stamp(version.expires_at);
+        let new = stamp(version.lifetime.expires_at);
         let may_be_raised = new <= *cuts.end() && self.requested_expiries.iter().any(|it| stamp(*it) < new);
-        if !may_be_raised && !self.requested_expiries.contains(&version.expires_at) {
+        if !may_be_raised && !self.requested_expiries.contains(&version.lifetime.expires_at) {
             Err("no client has asked for that expiry")
         } else if new < *cuts.start() {
             Err("that is below the purge horizon")
         } else if observed
             .expiries()
-            .any(|(count, old)| count + 1 == version.touch_count && stamp(old) >= *cuts.start())
+            .any(|(count, old)| count + 1 == version.lifetime.touch_count && stamp(old) >= *cuts.start())
         {
             Ok(())
         } else {
@@ -228,15 +229,10 @@ impl ItemHistory {
         let is_lww = |version: &&Version| version.policy(self.initial_policy) == ConflictPolicy::LastWriterWins;
         let Some(winner) = state.versions().iter().find(is_lww) else { return };
         let Some(dot) = state.vector().iter().find(|dot| !self.index_by_dot.contains_key(dot)) else { return };
-        let version = Version {
-            dot,
-            hlc: Hlc::ZERO,
-            write_id: UNKNOWN_WRITE,
-            tombstone: false,
-            expires_at: Expiry::NEVER,
-            replaceable: false,
-            ..winner.clone()
-        };
+        let mut version = Version { dot, hlc: Hlc::ZERO, tombstone: false, ..winner.clone() };
+        version.origin.write_id = UNKNOWN_WRITE;
+        version.lifetime.expires_at = Expiry::NEVER;
+        version.conflicts.replaceable = false;
         self.record(&version, WriteContext::infer(state));
     }
 
@@ -333,7 +329,7 @@ impl ItemHistory {
             Some(missed) => Err(format!(
                 "{:?} with {} (write {}), a strict overwrite that did not replace {missed}, which was visible \
                  before the overwrite was sent",
-                self.address, version.dot, version.write_id
+                self.address, version.dot, version.origin.write_id
             )),
         }
     }
@@ -354,7 +350,9 @@ impl ItemHistory {
         raced: usize,
     ) -> Result<(), String> {
         let is_later_write = |observed: &&ObservedVersion| {
-            observed.write_id != version.write_id && observed.context.covers(first) && state.has_replaced(observed.dot)
+            observed.write_id != version.origin.write_id
+                && observed.context.covers(first)
+                && state.has_replaced(observed.dot)
         };
         let is_current = |of: &&ObservedVersion| {
             self.versions.iter().all(|it| it.write_id != of.write_id || it.replaced_by.is_empty())
@@ -364,7 +362,7 @@ impl ItemHistory {
             Some(lost) => Err(format!(
                 "{:?} with the late retry {} in place of {} (write {}), which no client replaced and which \
                  superseded {first}, the acknowledged first attempt of write {}",
-                self.address, version.dot, lost.dot, lost.write_id, version.write_id
+                self.address, version.dot, lost.dot, lost.write_id, version.origin.write_id
             )),
         }
     }
@@ -441,7 +439,7 @@ impl ItemHistory {
 
 /// Returns whether a version was written as a delete, as opposed to a value that may have expired since.
 pub(crate) fn is_delete(version: &Version) -> bool {
-    version.tombstone && version.expires_at == Expiry::NEVER
+    version.tombstone && version.lifetime.expires_at == Expiry::NEVER
 }
 
 /// Returns the lowest timestamp in a replica's `copy` of an item that is not below `horizon`.
@@ -453,5 +451,6 @@ pub(crate) fn oldest_stamp(copy: &Siblings, horizon: Hlc) -> Hlc {
 
 /// Returns the timestamp from which a version counts as deleted or expired, or `Hlc::MAX` if it never does.
 fn end_of(version: &Version) -> Hlc {
-    if is_delete(version) { version.hlc } else { version.expires_at.time().map_or(Hlc::MAX, Hlc::at).max(version.hlc) }
+    let expiry = version.lifetime.expires_at.time().map_or(Hlc::MAX, Hlc::at);
+    if is_delete(version) { version.hlc } else { expiry.max(version.hlc) }
 }

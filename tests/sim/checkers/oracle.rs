@@ -237,7 +237,8 @@ impl Oracle {
         let stored_dots: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
         // A value that expired below the horizon is as good as purged. A coordinator that has purged it cannot record
         // it as replaced, while a replica with a slower clock still stores it. No read may return it.
-        let is_purgeable = |version: &&Version| version.expires_at.time().is_some_and(|end| Hlc::at(end) < horizon);
+        let is_purgeable =
+            |version: &&Version| version.lifetime.expires_at.time().is_some_and(|end| Hlc::at(end) < horizon);
         let current: Vec<Dot> = state.versions().iter().filter(|it| !is_purgeable(it)).map(|it| it.dot).collect();
         let item = &self.items[at];
         item.check_concurrency(&current)
@@ -272,33 +273,34 @@ impl Oracle {
         if let Some(resurrected) = versions.iter().find(|version| item.was_extinct_at(version.dot, started_at)) {
             let message = format!(
                 "{reader} returned {} (write {}) of {:?}, which was replaced and purged before the read began",
-                resurrected.dot, resurrected.write_id, item.address
+                resurrected.dot, resurrected.origin.write_id, item.address
             );
             return Err(Violation::new(Checker::Deletes, message));
         }
         for version in versions {
             let recorded = item.index_by_dot.get(&version.dot).and_then(|index| item.versions.get(*index));
-            if version.expires_at.is_expired(clock_range.earliest) {
+            if version.lifetime.expires_at.is_expired(clock_range.earliest) {
                 let message = format!(
                     "{reader} returned {} (write {}) of {:?}, although every clock had passed its expiry ({} ms) \
                      before the read began",
                     version.dot,
-                    version.write_id,
+                    version.origin.write_id,
                     item.address,
-                    version.expires_at.as_millis()
+                    version.lifetime.expires_at.as_millis()
                 );
                 return Err(Violation::new(Checker::Deletes, message));
             }
             let is_same_write =
-                |it: &ObservedVersion| it.write_id == version.write_id && it.checksum == version.checksum;
-            let has_expiry = |it: &ObservedVersion| it.expiries().any(|(_, expiry)| expiry == version.expires_at);
+                |it: &ObservedVersion| it.write_id == version.origin.write_id && it.checksum == version.origin.checksum;
+            let has_expiry =
+                |it: &ObservedVersion| it.expiries().any(|(_, expiry)| expiry == version.lifetime.expires_at);
             // A read reports the latest expiry among the duplicates of a value.
             let same = recorded.is_some_and(is_same_write)
                 && recorded.into_iter().chain(&item.versions).any(|it| is_same_write(it) && has_expiry(it));
             if !same || !version.has_valid_checksum(&item.address) {
                 let message = format!(
                     "{reader} returned a value of {:?} (dot {}, write {}) that differs from what the client wrote",
-                    item.address, version.dot, version.write_id
+                    item.address, version.dot, version.origin.write_id
                 );
                 return Err(Violation::new(Checker::Siblings, message));
             }
@@ -308,7 +310,7 @@ impl Oracle {
             .enumerate()
             .find(|(index, version)| versions.iter().take(*index).any(|before| before.is_duplicate_of(version)));
         if let Some((_, version)) = repeated {
-            let message = format!("{reader} returned write {} of {:?} twice", version.write_id, item.address);
+            let message = format!("{reader} returned write {} of {:?} twice", version.origin.write_id, item.address);
             return Err(siblings_violation(&message));
         }
         let quorums_intersect = !self.unsafe_partitions.contains(&item.partition);
@@ -359,9 +361,9 @@ impl Oracle {
         let mut stored_dots: Vec<Dot> = versions.iter().map(|version| version.dot).collect();
         // Tombstones, expired values and duplicate dots of a returned write are stored but not returned.
         let is_duplicate = |observed: &ObservedVersion| {
-            versions
-                .iter()
-                .any(|version| version.write_id == observed.write_id && version.checksum == observed.checksum)
+            versions.iter().any(|version| {
+                version.origin.write_id == observed.write_id && version.origin.checksum == observed.checksum
+            })
         };
         let hidden = |observed: &ObservedVersion| {
             observed.tombstone || observed.may_have_expired(clock_range.latest) || is_duplicate(observed)
@@ -471,16 +473,19 @@ impl Oracle {
     ) -> Result<(), Violation> {
         let node = format_args!("n{}", node_idx + 1);
         let item = &mut self.items[at];
-        if version.tombstone && !is_delete(version) && !version.expires_at.is_expired(self.clock_range.known_earliest) {
+        if version.tombstone
+            && !is_delete(version)
+            && !version.lifetime.expires_at.is_expired(self.clock_range.known_earliest)
+        {
             let message = format!("{node} dropped the value {} of {:?} before its expiry", version.dot, item.address);
             return Err(Violation::new(Checker::AckedWrites, message));
         }
         if let Some(observed) = item.index_by_dot.get(&version.dot).and_then(|index| item.versions.get(*index)) {
-            let same = observed.write_id == version.write_id
-                && observed.checksum == version.checksum
+            let same = observed.write_id == version.origin.write_id
+                && observed.checksum == version.origin.checksum
                 && observed.hlc == version.hlc
                 && observed.tombstone == is_delete(version)
-                && (observed.expires_at == version.expires_at || version.touch_count > 0);
+                && (observed.expires_at == version.lifetime.expires_at || version.lifetime.touch_count > 0);
             if same && version.has_valid_checksum(&item.address) {
                 return Ok(());
             }
@@ -489,21 +494,21 @@ impl Oracle {
                  (timestamp {}); two writes share a dot, so a merge will drop one",
                 item.address,
                 version.dot,
-                version.write_id,
+                version.origin.write_id,
                 version.hlc.to_bits(),
                 observed.write_id,
                 observed.hlc.to_bits()
             );
             return Err(siblings_violation(&message));
         }
-        let write = self.writes.get(&version.write_id);
+        let write = self.writes.get(&version.origin.write_id);
         let genuine = write.and_then(|write| Some((write, write.find_sent(version)?)));
         let Some((write, sent)) =
             genuine.filter(|(_, sent)| sent.item == at && version.has_valid_checksum(&item.address))
         else {
             let message = format!(
                 "{node} stored {:?} with dot {} for write {}, which no client sent for this item with this value",
-                item.address, version.dot, version.write_id
+                item.address, version.dot, version.origin.write_id
             );
             return Err(siblings_violation(&message));
         };
@@ -511,7 +516,7 @@ impl Oracle {
             let message = format!(
                 "{node} stored {:?} with the new dot {} for write {}, which {node} was never asked to coordinate; \
                  a replicated write must keep its dot",
-                item.address, version.dot, version.write_id
+                item.address, version.dot, version.origin.write_id
             );
             return Err(siblings_violation(&message));
         }
@@ -519,7 +524,7 @@ impl Oracle {
             check_update(item, version, state)
                 .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
         }
-        if version.replaceable {
+        if version.conflicts.replaceable {
             // Requests that reuse an ID can be indistinguishable, so only the first gives a lower bound.
             let first = write.sent.iter().find(|sent| sent.item == at);
             let first = first.filter(|_| !self.unsafe_partitions.contains(&item.partition));
@@ -552,7 +557,7 @@ impl Oracle {
         };
         item.record(version, write_context);
         self.newest.push(version.dot);
-        self.newest_write = Some(version.write_id);
+        self.newest_write = Some(version.origin.write_id);
         Ok(())
     }
 }
@@ -582,9 +587,9 @@ impl WriteHistory {
     fn matching(&self, version: &Version) -> impl Iterator<Item = &SentWrite> {
         self.sent.iter().filter(|sent| {
             sent.mode.is_delete() == is_delete(version)
-                && sent.checksum == version.checksum
-                && sent.context.fingerprint() == version.context_hash
-                && sent.expires_at == version.expires_at
+                && sent.checksum == version.origin.checksum
+                && sent.context.fingerprint() == version.origin.context_hash
+                && sent.expires_at == version.lifetime.expires_at
         })
     }
 }
@@ -600,7 +605,7 @@ fn check_replaceable(
 ) -> Result<(), String> {
     let keeps_siblings = version.policy(item.initial_policy) == ConflictPolicy::Siblings;
     let is_missed = |dot: &Dot| state.counter(dot.actor()) < dot.counter() && !item.is_forgotten(*dot);
-    let reason = if keeps_siblings && !mode.reads_first() && version.write_id.restore_start().is_none() {
+    let reason = if keeps_siblings && !mode.reads_first() && version.origin.write_id.restore_start().is_none() {
         "has a context".to_owned()
     } else if let Some(missed) = visible.and_then(|visible| visible.iter().find(is_missed)) {
         format!("did not read {missed}, which was visible before it was sent")
@@ -609,7 +614,7 @@ fn check_replaceable(
     };
     Err(format!(
         "{:?} with {} marked as replaceable, but write {} {reason}",
-        item.address, version.dot, version.write_id
+        item.address, version.dot, version.origin.write_id
     ))
 }
 

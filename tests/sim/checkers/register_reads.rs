@@ -81,7 +81,8 @@ pub(crate) fn begin_audit(sim: &mut SimCluster, at: usize) {
             && (is_first || proposal.is_final(sim.proposals.reads.horizon(*owner)))
     };
     // The purge of a tombstone and the expiry of a value can fall into the read.
-    let is_lasting = last.versions().iter().all(|version| !version.tombstone && version.expires_at == Expiry::NEVER);
+    let is_lasting =
+        last.versions().iter().all(|version| !version.tombstone && version.lifetime.expires_at == Expiry::NEVER);
     // The retry of a write is proposed again, and a read can share its round.
     let has_attempt = receipts(last).entries().iter().any(|it| sim.proposals.has_attempt_at(it.write_id, sim.now));
     if is_lasting && !has_attempt && owners_of(sim.layout(), item.partition).iter().all(is_final_on) {

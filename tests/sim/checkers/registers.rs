@@ -64,8 +64,9 @@ impl ProposalOracle {
     /// Returns whether a committed proposal of an item has `version`. A read in the middle of a proposal's batch of
     /// writes returns a version that leaves only its receipt.
     pub(crate) fn has_version(&self, item: usize, version: &Version) -> bool {
-        let is_receipt =
-            |it: &CallerReceipt| it.write_id == version.write_id && it.revision.as_u64() == version.hlc.to_bits();
+        let is_receipt = |it: &CallerReceipt| {
+            it.write_id == version.origin.write_id && it.revision.as_u64() == version.hlc.to_bits()
+        };
         self.records(item).any(|record| match record.hlc() == version.hlc {
             true => record.versions()[0].value == version.value,
             false => receipts(record).entries().iter().any(is_receipt),
@@ -154,7 +155,7 @@ fn check_descent(chosen: &Siblings, later: &Siblings) -> Result<(), String> {
         let supersedes = |id: WriteId| id.caller() == old.write_id.caller() && id > old.write_id;
         old.write_id.sequence() <= new.horizon() || new.entries().iter().any(|it| it == old || supersedes(it.write_id))
     };
-    let is_same_value = later.versions()[0].checksum == chosen.versions()[0].checksum;
+    let is_same_value = later.versions()[0].origin.checksum == chosen.versions()[0].origin.checksum;
     let lacks = if later.hlc() < chosen.hlc() || later.hlc() == chosen.hlc() && !is_same_value {
         format!("revision {}", chosen.hlc().to_bits())
     } else if let Some(receipt) = old.entries().iter().find(|receipt| !is_kept(receipt)) {

@@ -102,8 +102,8 @@ impl RegisterWrites {
         let acked = writes.iter().filter_map(|write| write.acked.filter(|(time, _)| *time < cut));
         let required = acked.map(|(_, revision)| revision).max();
         match reply.and_then(|reply| Some((reply.versions.first()?, reply.revision()))) {
-            Some((version, _)) if self.began(address, version.write_id).is_none() => {
-                Err(format!("has the write {:?}, which had not begun", version.write_id))
+            Some((version, _)) if self.began(address, version.origin.write_id).is_none() => {
+                Err(format!("has the write {:?}, which had not begun", version.origin.write_id))
             }
             Some((_, revision)) if revision < required => Err(format!("has {revision:?} instead of {required:?}")),
             Some(_) => Ok(()),
@@ -128,7 +128,7 @@ pub(crate) fn check_backup(sim: &mut SimCluster, mut window: SnapshotWindow, bac
     stats.objects += backup.objects;
     let versions = backup.items.iter().flat_map(|(at, item)| item.reply.versions.iter().map(move |it| (at, it)));
     let write_times = versions.filter_map(|(address, version)| match address.table().is_linearizable() {
-        true => window.registers.began(address, version.write_id),
+        true => window.registers.began(address, version.origin.write_id),
         false => window.items.began(address, version).map(|micros| micros * 1_000),
     });
     let cut = write_times.fold(window.start.time, u64::max);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{CallerReceipt, CallerReceipts, Change, Condition, Outcome, ProposalId, ReceiptKey, Revision};
 use crate::types::limits::HLC_AHEAD_MAX;
 use crate::types::{Address, Expiry, Hlc, WallTime, WriteId};
-use crate::version::{Siblings, Version, checksum};
+use crate::version::{Lifetime, Siblings, Version, WriteOrigin, checksum};
 use crate::wire::{GetReply, UpdateRequest};
 
 /// The times that a coordinator needs to evaluate a batch. They never decide the order of writes.
@@ -108,7 +108,7 @@ impl RegisterState {
 
     /// Returns the expiry of the value, or [`Expiry::NEVER`] if there is no value.
     pub fn expires_at(&self) -> Expiry {
-        self.value.as_ref().map_or(Expiry::NEVER, |value| value.expires_at)
+        self.value.as_ref().map_or(Expiry::NEVER, |value| value.lifetime.expires_at)
     }
 
     /// Returns the reply to a read of the current state.
@@ -174,7 +174,8 @@ impl RegisterState {
         let purge_at = clock.timestamp().max(id.ballot.number).max(self.revision).max(self.receipts.highest());
         let version = self.value.unwrap_or_else(|| {
             let write_id = WriteId::new(0);
-            Version { tombstone: true, ..new_version(write_id, Bytes::new(), checksum(address, write_id, true, &[])) }
+            let origin = WriteOrigin::new(write_id, checksum(address, write_id, true, &[]));
+            Version { tombstone: true, ..new_version(origin, Bytes::new(), Expiry::NEVER) }
         });
         Siblings::proposal(id, Version { hlc: self.revision, ..version }, self.receipts, purge_at)
     }
@@ -191,7 +192,7 @@ impl RegisterState {
             Condition::Absent => self.value.is_none(),
             Condition::Present => self.value.is_some(),
             Condition::Revision(revision) => {
-                let checksum = self.value.as_ref().map_or(0, |value| value.checksum);
+                let checksum = self.value.as_ref().map_or(0, |value| value.origin.checksum);
                 revision == self.revision() && request.guessed_checksum.is_none_or(|guessed| guessed == checksum)
             }
         };
@@ -200,8 +201,8 @@ impl RegisterState {
             _ if !holds => return Outcome::ConditionFailed,
             Change::Delete => (None, Outcome::Applied),
             &Change::Put { ref value, expires_at, preserved_time } => {
-                let version = new_version(request.write_id, value.clone(), request.checksum);
-                (Some(Version { expires_at: clock.expiry(expires_at), preserved_time, ..version }), Outcome::Applied)
+                let origin = WriteOrigin { preserved_time, ..WriteOrigin::new(request.write_id, request.checksum) };
+                (Some(new_version(origin, value.clone(), clock.expiry(expires_at))), Outcome::Applied)
             }
             Change::Add { delta, bounds, expires_at } => {
                 let parse = |version: &Version| str::from_utf8(&version.value).ok()?.parse::<i64>().ok();
@@ -209,10 +210,12 @@ impl RegisterState {
                 let Some(sum) = old.checked_add(*delta).filter(|sum| bounds.contains(sum)) else {
                     return Outcome::OutOfBounds;
                 };
-                let expires_at = self.value.as_ref().map_or_else(|| clock.expiry(*expires_at), |old| old.expires_at);
+                let expires_at =
+                    self.value.as_ref().map_or_else(|| clock.expiry(*expires_at), |old| old.lifetime.expires_at);
                 let value = Bytes::from(sum.to_string());
                 let checksum = checksum(&request.address, request.write_id, false, &value);
-                (Some(Version { expires_at, ..new_version(request.write_id, value, checksum) }), Outcome::Added(sum))
+                let origin = WriteOrigin::new(request.write_id, checksum);
+                (Some(new_version(origin, value, expires_at)), Outcome::Added(sum))
             }
         };
         self.revision = self.revision.max(Hlc::from_bits(request.revision_floor.unwrap_or_default().as_u64()));
@@ -223,8 +226,11 @@ impl RegisterState {
     fn replace(&mut self, value: Option<Version>, clock: &RegisterClock) {
         self.revision = self.revision.tick(clock.timestamp().wall_time());
         let write_time = clock.write_time(self.revision);
-        self.value =
-            value.map(|it| Version { hlc: self.revision, preserved_time: it.preserved_time.or(write_time), ..it });
+        self.value = value;
+        if let Some(version) = &mut self.value {
+            version.hlc = self.revision;
+            version.origin.preserved_time = version.origin.preserved_time.or(write_time);
+        }
     }
 
     /// Records that the state must be proposed. The first change of a batch also evicts the old receipts.
@@ -238,19 +244,6 @@ impl RegisterState {
 }
 
 /// Returns a version whose dot and revision are yet to be assigned.
-const fn new_version(write_id: WriteId, value: Bytes, checksum: u64) -> Version {
-    Version {
-        dot: ProposalId::NONE.dot(),
-        hlc: Hlc::ZERO,
-        write_id,
-        tombstone: false,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        touch_count: 0,
-        replaceable: false,
-        preserved_time: None,
-        checksum,
-        value,
-    }
+fn new_version(origin: WriteOrigin, value: Bytes, expires_at: Expiry) -> Version {
+    Version { lifetime: Lifetime::until(expires_at), ..Version::new(ProposalId::NONE.dot(), Hlc::ZERO, origin, value) }
 }

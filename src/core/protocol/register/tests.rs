@@ -270,7 +270,8 @@ fn i16_guess_is_confirmed_only_by_the_proposal_that_it_saw() {
             matches!(evaluation, Evaluation::Executed(it) if it.outcome.is_applied() == (write == guessed_write))
         })
     };
-    let checksum = |guess: &RegisterState| Some(guess.read().versions.first().map_or(0, |it| it.checksum));
+    let checksum =
+        |guess: &RegisterState| Some(guess.read().versions.first().map_or(0, |version| version.origin.checksum));
     let (tombstones, guesses): (Vec<_>, Vec<_>) =
         proposals.iter().partition(|(state, write)| state.is_absent() && *write > 0);
     assert!(guesses.iter().all(|guess| is_exact(guess, checksum(&guess.0))));

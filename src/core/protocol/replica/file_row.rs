@@ -188,27 +188,17 @@ mod tests {
     use super::*;
     use crate::merkle::ListedItem;
     use crate::replica::{ChunkDir, MemoryChunkDir};
-    use crate::types::{ActorId, Expiry, Hlc, PartitionId, WriteId};
-    use crate::version::{Dot, VersionVector};
+    use crate::types::{ActorId, Hlc, PartitionId, WriteId};
+    use crate::version::{Dot, VersionVector, WriteOrigin};
 
     const KEY: &[u8] = b"key";
     const NAME: FileName = FileName { position: 0xab << 56, writer: 2, counter: 3 };
 
     /// Returns the record and the row of an item with one value in a file and one inline.
     fn record_and_row(dir: &mut MemoryChunkDir) -> (Bytes, Bytes) {
-        let version = |(counter, value)| Version {
-            dot: Dot::new(ActorId::new(1), counter),
-            hlc: Hlc::ZERO,
-            write_id: WriteId::new(4),
-            tombstone: false,
-            expires_at: Expiry::NEVER,
-            context_hash: 0,
-            policy_flipped: false,
-            touch_count: 0,
-            replaceable: false,
-            preserved_time: None,
-            checksum: 5,
-            value: Bytes::from_static(value),
+        let origin = WriteOrigin::new(WriteId::new(4), 5);
+        let version = |(counter, value)| {
+            Version::new(Dot::new(ActorId::new(1), counter), Hlc::ZERO, origin, Bytes::from_static(value))
         };
         let versions = [(1, &b"in a file"[..]), (2, b"inline")].map(version);
         let item = Siblings::from_parts(VersionVector::new(), versions.into()).unwrap();

@@ -24,7 +24,7 @@ use super::key::KeyKind;
 use super::{Batch, ItemKey, Mutation, ReadError};
 use crate::merkle::TreeDelta;
 use crate::types::{PartitionId, WallTime, WriteId};
-use crate::version::{Dot, RequestFingerprint, Version};
+use crate::version::{Dot, RequestFingerprint, Version, WriteOrigin};
 
 /// A hash index of the writes in a recent-writes log, by write ID and item key.
 #[expect(clippy::disallowed_types, reason = "the table is unseeded, and lookup results are sorted")]
@@ -170,7 +170,7 @@ impl RecentWrites {
 
     /// Logs the write of a new version of the item `key`, so that a retry of the write can be recognized.
     pub fn record(&mut self, key: &ItemKey, version: &Version) {
-        let Version { write_id, dot, .. } = *version;
+        let Version { dot, origin: WriteOrigin { write_id, .. }, .. } = *version;
         self.push(WriteIdUse { write_id, dot, fingerprint: version.fingerprint(), key_hash: key_hash(key) });
     }
 

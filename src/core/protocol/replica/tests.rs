@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::ring::KeyHash;
 use crate::types::{ActorId, Address, Hlc, PartitionId, WallTime, WriteId};
-use crate::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, VersionVector, checksum};
+use crate::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, VersionVector, WriteOrigin, checksum};
 
 fn dot(actor: u64, counter: u64) -> Dot {
     Dot::new(ActorId::new(actor), counter)
@@ -23,7 +23,7 @@ fn version(dot: Dot, write_id: u128) -> Version {
     let write_id = WriteId::new(write_id);
     let value = Bytes::from_static(b"v");
     let checksum = checksum(&address("k"), write_id, false, &value);
-    Version { checksum, value, ..Version::sample(dot, write_id) }
+    Version::new(dot, Hlc::ZERO, WriteOrigin::new(write_id, checksum), value)
 }
 
 /// A fake disk that stores one partition's recent-writes log.

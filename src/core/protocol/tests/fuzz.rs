@@ -35,7 +35,7 @@ use quorate_protocol::types::{
 };
 use quorate_protocol::version::{
     CausalContext, ConflictPolicy, Dot, ItemHeader, Receipt, RequestFingerprint, Siblings, TokenKey, TokenKeys,
-    Version, checksum,
+    Version, WriteOrigin, checksum,
 };
 use quorate_protocol::wire::{
     self, AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, Decision, DiffReply, DiffRequest,
@@ -134,20 +134,7 @@ fn item() -> Siblings {
         let checksum = checksum(&address(), write_id, false, &value);
         let dot = dot(7, u64::try_from(n).unwrap());
         let seen = if n == 2 { CausalContext::of(&item) } else { CausalContext::default() };
-        let version = Version {
-            dot,
-            hlc: Hlc::ZERO,
-            write_id,
-            tombstone: false,
-            expires_at: Expiry::NEVER,
-            context_hash: 0,
-            policy_flipped: false,
-            touch_count: 0,
-            replaceable: false,
-            preserved_time: None,
-            checksum,
-            value,
-        };
+        let version = Version::new(dot, Hlc::ZERO, WriteOrigin::new(write_id, checksum), value);
         let receipt = Receipt {
             write_id,
             fingerprint: version.fingerprint(),

@@ -27,7 +27,7 @@ impl Siblings {
         if self.register.is_some() {
             return 0;
         }
-        let expired = self.versions.iter_mut().filter(|it| !it.tombstone && it.expires_at.is_expired(cutoff));
+        let expired = self.versions.iter_mut().filter(|it| !it.tombstone && it.lifetime.expires_at.is_expired(cutoff));
         expired.map(|version| (version.tombstone, version.value) = (true, Bytes::new())).count()
     }
 
@@ -53,7 +53,7 @@ impl Siblings {
     #[must_use]
     pub fn due_times(&self) -> DueTimes {
         let values = self.versions.iter().filter(|version| !version.tombstone);
-        let expiry = values.filter_map(|version| version.expires_at.time()).min();
+        let expiry = values.filter_map(|version| version.lifetime.expires_at.time()).min();
         if self.register.is_some() {
             return DueTimes { expiry, purge: self.register_purge_at() };
         }
@@ -67,11 +67,11 @@ impl Siblings {
 
     /// Returns the versions whose writes have a receipt for another dot.
     fn duplicates(&self) -> Vec<Duplicate> {
-        let is_duplicate = |it: &&Version| self.receipts.of(it.write_id).any(|receipt| receipt.dot != it.dot);
+        let is_duplicate = |it: &&Version| self.receipts.of(it.origin.write_id).any(|receipt| receipt.dot != it.dot);
         let duplicate = |it: &Version| Duplicate {
-            write_id: it.write_id,
+            write_id: it.origin.write_id,
             dot: it.dot,
-            spared_by: self.receipts.closed_at(it.write_id).is_some().then_some(it.hlc),
+            spared_by: self.receipts.closed_at(it.origin.write_id).is_some().then_some(it.hlc),
         };
         self.versions.iter().filter(is_duplicate).map(duplicate).collect()
     }
@@ -84,7 +84,7 @@ impl Siblings {
 /// Returns the timestamp that the purge horizon must pass before the tombstone `version` is purged, or `None` if
 /// `version` is a value.
 fn purge_stamp(version: &Version) -> Option<Hlc> {
-    let expired_at = version.expires_at.time().map_or(Hlc::ZERO, Hlc::at);
+    let expired_at = version.lifetime.expires_at.time().map_or(Hlc::ZERO, Hlc::at);
     version.tombstone.then(|| version.hlc.max(expired_at))
 }
 

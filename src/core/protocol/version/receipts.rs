@@ -8,7 +8,7 @@
 //! - A coordinator that reads the receipt does not execute the write again.
 //! - If the other attempt already has a dot of its own, the join drops that version once a later write has
 //!   *closed* the receipt. The write ID alone decides this, because attempts can differ in their bytes (see
-//!   [`Siblings::join`](super::Siblings::join)).
+//!   [`Siblings::drop_duplicates`]).
 //!
 //! # Limitations
 //!
@@ -17,9 +17,11 @@
 //! again ([`Receipts::may_have_evicted`]). An evicted ID is forgotten if a caller supplied it, or if it is from
 //! a clock that is ahead.
 
-use super::{CausalContext, Dot, RequestFingerprint, Version};
+#[cfg(feature = "fault-injection")]
+use super::join_bug::{JoinBug, has_bug};
+use super::{CausalContext, Dot, RequestFingerprint, Siblings, Version};
 use crate::types::limits::RECEIPTS_MAX;
-use crate::types::{Hlc, WriteId};
+use crate::types::{ConflictPolicy, Hlc, WriteId};
 
 /// A marker stored with an item to deduplicate a retried write. It records that the write took effect and which version
 /// it created, so that its other attempts are ignored.
@@ -109,7 +111,7 @@ impl Receipts {
         self.evicted().is_some_and(|evicted| write_id <= evicted.write_id) && write_id.created_at().is_some()
     }
 
-    pub(super) fn add(&mut self, receipt: Receipt) {
+    fn add(&mut self, receipt: Receipt) {
         self.insert(receipt);
         self.evict_oldest();
     }
@@ -133,8 +135,8 @@ impl Receipts {
     }
 
     /// Returns whether the receipt of another write was last closed at the timestamp of `version`.
-    pub(super) fn has_closed(&self, version: &Version) -> bool {
-        self.entries.iter().any(|it| it.covered_at == Some(version.hlc) && it.write_id != version.write_id)
+    fn has_closed(&self, version: &Version) -> bool {
+        self.entries.iter().any(|it| it.covered_at == Some(version.hlc) && it.write_id != version.origin.write_id)
     }
 
     pub(super) fn join(&mut self, other: &Self) {
@@ -180,5 +182,68 @@ impl Receipts {
         let evicted = self.evicted.get_or_insert_with(|| Box::new(other));
         **evicted =
             EvictedReceipts { write_id: evicted.write_id.max(other.write_id), stamp: evicted.stamp.max(other.stamp) };
+    }
+}
+
+impl Siblings {
+    /// Returns the item's list of retried writes that have already taken effect, which is used to ignore duplicate
+    /// attempts.
+    #[must_use]
+    pub fn receipts(&self) -> &Receipts {
+        &self.receipts
+    }
+
+    /// Returns the versions with this write ID. There can be several if several owners coordinated the write.
+    pub fn versions_of(&self, write_id: WriteId) -> impl Iterator<Item = &Version> {
+        self.versions.iter().filter(move |version| version.origin.write_id == write_id)
+    }
+
+    /// Records that a retried write took effect as the version `receipt.dot`.
+    pub fn add_receipt(&mut self, receipt: Receipt) {
+        self.receipts.add(receipt);
+    }
+
+    /// Closes the receipts that `closes` selects among those whose versions have been replaced, on behalf of a write
+    /// with the timestamp `stamp`. Drops the duplicates of their writes.
+    pub fn close_receipts(&mut self, stamp: Hlc, initial_policy: ConflictPolicy, closes: impl Fn(&Receipt) -> bool) {
+        let mut receipts = std::mem::take(&mut self.receipts);
+        receipts.close(stamp, |receipt| self.has_replaced(receipt.dot) && closes(receipt));
+        self.receipts = receipts;
+        self.drop_duplicates(initial_policy);
+    }
+
+    /// Removes the versions whose write IDs have a closed receipt. They are other attempts of a replaced write.
+    ///
+    /// Duplicates can replace each other's writes in a cycle, and dropping all of them would lose every write. A
+    /// duplicate therefore stays if it has closed the receipt of another write, and nothing later has closed its own.
+    /// This always spares the latest closing write, because a write that replaces it has a greater timestamp and takes
+    /// over its receipts.
+    ///
+    /// A last-writer-wins version is removed only if it is older than the closing write. A newer one may have won
+    /// against that write, so removing it could lose both.
+    ///
+    /// A removed dot enters the version vector, which then also covers its actor's earlier writes. That is safe because
+    /// items are replicated whole, so each of those is either replaced already or still a version of this item.
+    pub fn drop_duplicates(&mut self, initial_policy: ConflictPolicy) {
+        let Self { versions, receipts, vector, .. } = self;
+        versions.retain(|version| {
+            let Some(closed_at) = receipts.closed_at(version.origin.write_id) else { return true };
+            #[cfg(feature = "fault-injection")]
+            if has_bug(JoinBug::MatchReceiptByBytes)
+                && receipts.of(version.origin.write_id).all(|receipt| receipt.fingerprint != version.fingerprint())
+            {
+                return true;
+            }
+            #[cfg(feature = "fault-injection")]
+            if has_bug(JoinBug::KeepNewerDuplicates) && version.hlc >= closed_at {
+                return true;
+            }
+            let stays = version.hlc >= closed_at
+                && (version.policy(initial_policy) == ConflictPolicy::LastWriterWins || receipts.has_closed(version));
+            if !stays {
+                vector.add(version.dot, version.hlc.max(closed_at));
+            }
+            stays
+        });
     }
 }

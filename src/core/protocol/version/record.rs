@@ -23,7 +23,8 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Dot, EvictedReceipts, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector,
+    ConflictFlags, Dot, EvictedReceipts, Lifetime, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry,
+    Version, VersionVector, WriteOrigin,
 };
 use crate::types::limits::{
     MERGED_RECORD_BYTES_MAX, MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX,
@@ -44,12 +45,11 @@ const FLAG_TOMBSTONE: u8 = 1;
 /// The flag of an encoded version whose conflict policy (siblings or last-writer-wins) differs from the policy that its
 /// table started with.
 const FLAG_POLICY_FLIPPED: u8 = 2;
-/// The flag of an encoded version that was imported or restored. Its original write time, [`Version::preserved_time`],
-/// follows the fixed fields.
+/// The flag of an encoded version whose fixed fields are followed by its [`WriteOrigin::preserved_time`].
 const FLAG_PRESERVED_TIME: u8 = 4;
-/// The flag of an encoded version that is [`Version::replaceable`].
+/// The flag of an encoded version that is [`ConflictFlags::replaceable`].
 const FLAG_REPLACEABLE: u8 = 8;
-/// The flag of an encoded version that ends with its [`Version::touch_count`]. Since format level 3.
+/// The flag of an encoded version that ends with its [`Lifetime::touch_count`]. Since format level 3.
 const FLAG_TOUCHED: u8 = 16;
 /// The offset of the flags in an encoded version, after the dot, timestamp and write ID.
 const FLAGS_AT: usize = 40;
@@ -132,16 +132,17 @@ impl Siblings {
         for version in self.versions() {
             out.put_u128(version.dot.to_bits());
             out.put_u64(version.hlc.to_bits());
-            out.put_u128(version.write_id.as_u128());
+            out.put_u128(version.origin.write_id.as_u128());
             out.put_u8(flags_of(version));
-            out.put_u64(u64::from(version.context_hash) << EXPIRES_BITS | version.expires_at.as_millis());
+            let context_hash = u64::from(version.origin.context_hash);
+            out.put_u64(context_hash << EXPIRES_BITS | version.lifetime.expires_at.as_millis());
             out.put_u32(length_u32(version.value.len()));
-            out.put_u64(version.checksum);
-            if let Some(time) = version.preserved_time {
+            out.put_u64(version.origin.checksum);
+            if let Some(time) = version.origin.preserved_time {
                 out.put_u64(time.to_bits());
             }
-            if version.touch_count > 0 {
-                out.put_u64(version.touch_count);
+            if version.lifetime.touch_count > 0 {
+                out.put_u64(version.lifetime.touch_count);
             }
         }
         match self.register() {
@@ -284,6 +285,57 @@ impl ItemHeader {
     #[must_use]
     pub fn into_parts(self) -> (Siblings, Vec<Dot>) {
         (self.item, self.missing_values)
+    }
+}
+
+// Comparing and completing the copies that arrive as an `ItemHeader`.
+impl Siblings {
+    /// Returns whether two items are equal, comparing their values by checksum only.
+    #[must_use]
+    pub fn same_metadata(&self, other: &Self) -> bool {
+        let same = |(ours, theirs): (&Version, &Version)| ours.same_metadata(theirs);
+        self.vector == other.vector
+            && self.receipts == other.receipts
+            && self.register == other.register
+            && self.versions.len() == other.versions.len()
+            && self.versions.iter().zip(&other.versions).all(same)
+    }
+
+    /// Fills in missing values from the matching versions of another copy, whose checksums must have been verified.
+    pub fn fill_values(&mut self, from: &Self) {
+        for version in &mut self.versions {
+            if let Some(stored) = from.version(version.dot) {
+                version.fill_value(stored);
+            }
+        }
+    }
+
+    /// Extracts the versions with the given dots, so that only their values need to be sent. The result has no version
+    /// vector and is not a valid copy of the item.
+    #[must_use]
+    pub fn select(&self, dots: &[Dot]) -> Self {
+        let versions = self.versions.iter().filter(|version| dots.contains(&version.dot)).cloned().collect();
+        Self { versions, ..Self::default() }
+    }
+}
+
+impl Version {
+    /// Returns whether two versions are equal, ignoring their value bytes.
+    #[must_use]
+    pub fn same_metadata(&self, other: &Self) -> bool {
+        self.dot == other.dot
+            && self.origin == other.origin
+            && self.hlc == other.hlc
+            && self.tombstone == other.tombstone
+            && self.touch_rank() == other.touch_rank()
+            && self.conflicts == other.conflicts
+    }
+
+    /// Takes the value of `other`, which has the same dot, if this copy came without it.
+    pub(super) fn fill_value(&mut self, other: &Self) {
+        if self.value.is_empty() && !self.tombstone && self.origin.checksum == other.origin.checksum {
+            self.value = other.value.clone();
+        }
     }
 }
 
@@ -468,35 +520,24 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     if length > VALUE_BYTES_MAX {
         return Err(RecordError::Bound { what: "value bytes", found: length, bound: VALUE_BYTES_MAX });
     }
-    let (tombstone, policy_flipped) = (flags & FLAG_TOMBSTONE != 0, flags & FLAG_POLICY_FLIPPED != 0);
+    let tombstone = flags & FLAG_TOMBSTONE != 0;
     if tombstone && length > 0 {
         return Err(RecordError::Canonical("a tombstone has a value"));
     }
-    Ok((
-        Version {
-            dot,
-            hlc,
-            write_id,
-            tombstone,
-            expires_at,
-            touch_count: touch_count.unwrap_or(0),
-            context_hash,
-            policy_flipped,
-            replaceable: flags & FLAG_REPLACEABLE != 0,
-            preserved_time,
-            checksum,
-            value: Bytes::new(),
-        },
-        length,
-    ))
+    let origin = WriteOrigin { write_id, checksum, context_hash, preserved_time };
+    let lifetime = Lifetime { expires_at, touch_count: touch_count.unwrap_or(0) };
+    let conflicts =
+        ConflictFlags { policy_flipped: flags & FLAG_POLICY_FLIPPED != 0, replaceable: flags & FLAG_REPLACEABLE != 0 };
+    Ok((Version { dot, value: Bytes::new(), tombstone, hlc, origin, lifetime, conflicts }, length))
 }
 
 const fn flags_of(version: &Version) -> u8 {
     let tombstone = if version.tombstone { FLAG_TOMBSTONE } else { 0 };
-    let preserved_time = if version.preserved_time.is_some() { FLAG_PRESERVED_TIME } else { 0 };
-    let replaceable = if version.replaceable { FLAG_REPLACEABLE } else { 0 };
-    let touched = if version.touch_count > 0 { FLAG_TOUCHED } else { 0 };
-    tombstone | preserved_time | replaceable | touched | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
+    let preserved_time = if version.origin.preserved_time.is_some() { FLAG_PRESERVED_TIME } else { 0 };
+    let replaceable = if version.conflicts.replaceable { FLAG_REPLACEABLE } else { 0 };
+    let touched = if version.lifetime.touch_count > 0 { FLAG_TOUCHED } else { 0 };
+    let policy_flipped = if version.conflicts.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 };
+    tombstone | preserved_time | replaceable | touched | policy_flipped
 }
 
 fn length_u32(length: usize) -> u32 {

@@ -228,11 +228,11 @@ impl Tombstone {
             return Some(Self::default());
         }
         let mut header = header_of(record).ok()?.strip_prefix(&[0, 0, 0, 1])?;
-        let (Version { dot, expires_at, .. }, _) = decode_version(&mut header).ok()?;
+        let (Version { dot, lifetime, .. }, _) = decode_version(&mut header).ok()?;
         let promised = Ballot::from_bits(header.try_get_u128().ok()?);
         let ballot = Ballot { number: Hlc::from_bits(header.try_get_u64().ok()?), proposer: dot.actor() };
         let proposal = summarize(dot, Hlc::from_bits(header.try_get_u64().ok()?));
-        (promised == ballot && expires_at == Expiry::NEVER).then_some(Self { proposal: Some(proposal) })
+        (promised == ballot && lifetime.expires_at == Expiry::NEVER).then_some(Self { proposal: Some(proposal) })
     }
 }
 

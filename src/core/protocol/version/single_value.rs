@@ -36,7 +36,7 @@ impl<'a> SingleValue<'a> {
         }
         let (version, length) = decode_version(&mut header).ok()?;
         let is_plain =
-            !version.tombstone && version.expires_at == Expiry::NEVER && payload_bytes(record).ok()? == length;
+            !version.tombstone && version.lifetime.expires_at == Expiry::NEVER && payload_bytes(record).ok()? == length;
         if !is_plain || verify_header(record).is_err() {
             return None;
         }

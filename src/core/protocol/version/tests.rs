@@ -83,6 +83,12 @@ fn version(dot: Dot, hlc: u64) -> Version {
     Version { hlc: Hlc::from_bits(hlc), value, ..Version::sample(dot, write_id) }
 }
 
+/// Returns `version` as written under the opposite of its table's initial policy.
+fn flipped(mut version: Version) -> Version {
+    version.conflicts.policy_flipped = true;
+    version
+}
+
 /// Runs a history with timestamps skewed by `hlc_lag`. If `raise` is set, a coordinator raises each timestamp above the
 /// versions that it knows.
 fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
@@ -284,7 +290,7 @@ fn lww_join_is_associative_when_timestamps_contradict_causality() {
 #[test]
 fn collapsing_duplicates_in_the_join_would_not_be_associative() {
     let collapse = |mut item: Siblings| {
-        if item.versions().len() > 1 && item.versions()[0].write_id == item.versions()[1].write_id {
+        if item.versions().len() > 1 && item.versions()[0].origin.write_id == item.versions()[1].origin.write_id {
             let mut vector = item.vector().clone();
             vector.add(item.versions()[1].dot, Hlc::from_bits(2));
             item = Siblings::from_parts(vector, vec![item.versions()[0].clone()]).unwrap();
@@ -443,8 +449,10 @@ fn golden_record_pins_the_format() {
 #[test]
 fn record_liveness_check_matches_the_decoded_item() {
     let at = WallTime::from_millis;
-    let ends =
-        |actor, millis| Version { expires_at: Expiry::from_millis(millis).unwrap(), ..version(dot(actor, 9), 7) };
+    let ends = |actor, millis| Version {
+        lifetime: Lifetime::until(Expiry::from_millis(millis).unwrap()),
+        ..version(dot(actor, 9), 7)
+    };
     let tomb = |actor, millis| Version { tombstone: true, value: Bytes::new(), ..ends(actor, millis) };
     for (versions, first) in [
         (vec![ends(1, 50), ends(2, 40), tomb(3, 5)], 40),

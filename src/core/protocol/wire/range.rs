@@ -461,23 +461,16 @@ mod tests {
     #[test]
     fn single_value_fast_path_matches_the_general_encoding() {
         use crate::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
-        use crate::version::{Dot, Siblings, TokenKey, TokenKeys, VectorEntry, Version, VersionVector};
+        use crate::version::{
+            ConflictFlags, Dot, Siblings, TokenKey, TokenKeys, VectorEntry, Version, VersionVector, WriteOrigin,
+        };
         let first = Address::new("t".into(), "k".into(), "b".into()).unwrap();
         let signer = TokenSigner::new(&first, &TokenKeys { current: TokenKey::new(3, [7; 16]), previous: None });
         let single = |vector: &[(u64, u64)], change: &dyn Fn(&mut Version)| {
+            let origin = WriteOrigin { context_hash: 4, ..WriteOrigin::new(WriteId::new(77), 11) };
             let mut version = Version {
-                dot: Dot::new(ActorId::new(5), 9),
-                hlc: Hlc::from_bits(1 << 40),
-                write_id: WriteId::new(77),
-                tombstone: false,
-                expires_at: Expiry::NEVER,
-                context_hash: 4,
-                policy_flipped: true,
-                touch_count: 0,
-                replaceable: true,
-                preserved_time: None,
-                checksum: 11,
-                value: "value".into(),
+                conflicts: ConflictFlags { policy_flipped: true, replaceable: true },
+                ..Version::new(Dot::new(ActorId::new(5), 9), Hlc::from_bits(1 << 40), origin, "value".into())
             };
             change(&mut version);
             let vector = vector
@@ -502,7 +495,7 @@ mod tests {
                 assert_eq!((encoded.count, encoded.bytes), (shown.count, shown.bytes), "{vector:?}");
             }
         }
-        let ends = single(&[], &|version| version.expires_at = Expiry::from_millis(9).unwrap());
+        let ends = single(&[], &|version| version.lifetime.expires_at = Expiry::from_millis(9).unwrap());
         let deleted = single(&[], &|version| (version.tombstone, version.value) = (true, Bytes::new()));
         let mut corrupt = single(&[(4, 1)], &|_| {}).to_record().to_vec();
         corrupt[20] ^= 1;

@@ -27,7 +27,7 @@ use super::codec::Reader;
 use crate::merkle::{ListedItem, index_order};
 use crate::register::Revision;
 use crate::types::{ActorId, Address, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
-use crate::version::{Dot, SingleValue, TokenSigner, Version};
+use crate::version::{Dot, SingleValue, TokenSigner, Version, WriteOrigin};
 
 /// A client's request to read an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -287,8 +287,8 @@ const VERSION_FIXED_BYTES: usize = 16 + 8 + 16 + 8 + 4;
 fn put_version(out: &mut impl Sink, version: &Version, value: &[u8]) {
     out.put_u128(version.dot.to_bits());
     out.put_u64(version.hlc.to_bits());
-    out.put_u128(version.write_id.as_u128());
-    out.put_u64(version.checksum);
+    out.put_u128(version.origin.write_id.as_u128());
+    out.put_u64(version.origin.checksum);
     put_bytes_u32(out, value);
 }
 
@@ -300,12 +300,12 @@ impl Body for GetReply {
         for version in &self.versions {
             put_version(out, version, &version.value);
         }
-        let has_preserved_times = self.versions.iter().any(|version| version.preserved_time.is_some());
+        let has_preserved_times = self.versions.iter().any(|version| version.origin.preserved_time.is_some());
         if self.has_expiries() || has_preserved_times {
-            self.versions.iter().for_each(|version| out.put_u64(version.expires_at.as_millis()));
+            self.versions.iter().for_each(|version| out.put_u64(version.lifetime.expires_at.as_millis()));
         }
         if has_preserved_times {
-            self.versions.iter().for_each(|version| out.put_u64(version.preserved_time.map_or(0, Hlc::to_bits)));
+            self.versions.iter().for_each(|version| out.put_u64(version.origin.preserved_time.map_or(0, Hlc::to_bits)));
         }
     }
 }
@@ -317,7 +317,7 @@ impl GetReply {
     }
 
     fn has_expiries(&self) -> bool {
-        self.versions.iter().any(|version| version.expires_at != Expiry::NEVER)
+        self.versions.iter().any(|version| version.lifetime.expires_at != Expiry::NEVER)
     }
 
     /// Appends the encoded reply, including the context token, for an item with a single value.
@@ -340,29 +340,19 @@ impl GetReply {
         let count = reader.count(VERSION_FIXED_BYTES, "versions")?;
         let mut versions = Vec::with_capacity(count);
         for _ in 0..count {
-            versions.push(Version {
-                dot: reader.dot()?,
-                hlc: Hlc::from_bits(reader.u64("hlc")?),
-                write_id: WriteId::new(reader.u128("write ID")?),
-                tombstone: false,
-                expires_at: Expiry::NEVER,
-                context_hash: 0,
-                policy_flipped: false,
-                touch_count: 0,
-                replaceable: false,
-                preserved_time: None,
-                checksum: reader.u64("checksum")?,
-                value: reader.bytes_u32("value")?,
-            });
+            let dot = reader.dot()?;
+            let hlc = Hlc::from_bits(reader.u64("hlc")?);
+            let origin = WriteOrigin::new(WriteId::new(reader.u128("write ID")?), reader.u64("checksum")?);
+            versions.push(Version::new(dot, hlc, origin, reader.bytes_u32("value")?));
         }
         if !reader.is_at_end() {
             for version in &mut versions {
-                version.expires_at = expiry(&mut reader)?;
+                version.lifetime.expires_at = expiry(&mut reader)?;
             }
         }
         if !reader.is_at_end() {
             for version in &mut versions {
-                version.preserved_time = preserved_time(&mut reader)?;
+                version.origin.preserved_time = preserved_time(&mut reader)?;
             }
         }
         reader.finish()?;

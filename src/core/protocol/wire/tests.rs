@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::ring::{Layout, LayoutId, Member, RingParameters, Roster};
 use crate::types::{ActorId, Address, ClusterId, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
-use crate::version::{Dot, RequestFingerprint, Version};
+use crate::version::{Dot, RequestFingerprint, Version, WriteOrigin};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
@@ -64,13 +64,12 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
 
 fn any_get_reply() -> impl Strategy<Value = GetReply> {
     let version = (any_dot(), any::<u64>(), any::<u128>(), any::<u64>(), any_bytes(0..200));
-    let version = version.prop_map(|(dot, hlc, write_id, checksum, value)| Version {
-        hlc: Hlc::from_bits(hlc),
-        expires_at: any_expiry(checksum),
-        preserved_time: (hlc % 3 == 1).then_some(Hlc::from_bits(hlc)),
-        checksum,
-        value,
-        ..Version::sample(dot, WriteId::new(write_id))
+    let version = version.prop_map(|(dot, hlc, write_id, checksum, value)| {
+        let mut version =
+            Version::new(dot, Hlc::from_bits(hlc), WriteOrigin::new(WriteId::new(write_id), checksum), value);
+        version.lifetime.expires_at = any_expiry(checksum);
+        version.origin.preserved_time = (hlc % 3 == 1).then_some(Hlc::from_bits(hlc));
+        version
     });
     (any_bytes(0..100), prop::collection::vec(version, 0..5)).prop_map(|(token, versions)| GetReply {
         token,

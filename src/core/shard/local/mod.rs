@@ -543,7 +543,7 @@ impl ShardContext<'_> {
         let newest = ours.hlc();
         for version in theirs.versions().iter().filter(|it| it.hlc <= newest && ours.version(it.dot).is_none()) {
             if let Some(log) = self.local.partitions.get_mut(&partition)
-                && log.uses_of(version.write_id, key).next().is_none()
+                && log.uses_of(version.origin.write_id, key).next().is_none()
             {
                 log.record(key, version);
                 self.local.items.dirty_partitions.insert(partition);

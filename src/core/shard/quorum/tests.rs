@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_protocol::types::{ActorId, Hlc, QuorumSize, Strictness, WriteId};
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, WriteOrigin};
 
 use super::*;
 
@@ -340,15 +340,8 @@ fn owner_in_another_replica_set_acts_as_last_fallback() {
 /// Returns a version whose value spells out its dot.
 fn version(actor: u64, counter: u64) -> Version {
     let value = Bytes::from(format!("{actor}-{counter}"));
-    Version {
-        hlc: Hlc::from_bits(counter << 16),
-        checksum: actor << 32 | counter,
-        value,
-        ..Version::sample(
-            Dot::new(ActorId::new(actor), counter),
-            WriteId::new(u128::from(actor) << 64 | u128::from(counter)),
-        )
-    }
+    let origin = WriteOrigin::new(WriteId::new(u128::from(actor) << 64 | u128::from(counter)), actor << 32 | counter);
+    Version::new(Dot::new(ActorId::new(actor), counter), Hlc::from_bits(counter << 16), origin, value)
 }
 
 /// Builds the copies of three replicas from a sequence of merges and of writes with or without a context.

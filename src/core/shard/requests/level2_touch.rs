@@ -32,7 +32,7 @@
 //! The pre-read can miss a write or delete that is sloppy or has a smaller quorum, which then counts as concurrent.
 
 use quorate_protocol::types::{ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
-use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, Version};
+use quorate_protocol::version::{CausalContext, ConflictFlags, Dot, Lifetime, Receipt, Siblings, Version, WriteOrigin};
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use super::lww::next_timestamp;
@@ -59,7 +59,7 @@ pub(super) fn touch_by_copying(
     let mut originals = item.visible(now).with_policy(policy).live;
     originals.sort_by_key(Version::precedence);
     // The next join would drop the copy of such a version.
-    if originals.iter().any(|original| item.receipts().of(original.write_id).any(|it| it.covered_at.is_some())) {
+    if originals.iter().any(|original| item.receipts().of(original.origin.write_id).any(|it| it.covered_at.is_some())) {
         let message = "cannot change the expiry: the item has a value from a retried write that another write has \
             replaced; nothing was written; read the item and write it with the context of that read";
         return Err(Failure::new(FailureCode::Conflict, message));
@@ -68,7 +68,7 @@ pub(super) fn touch_by_copying(
         return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
     };
     let is_preparation = put.request.expires_at == Expiry::NEVER;
-    let has_receipt = |original: &Version| item.receipts().of(original.write_id).any(is_marked);
+    let has_receipt = |original: &Version| item.receipts().of(original.origin.write_id).any(is_marked);
     if is_preparation && (policy == ConflictPolicy::LastWriterWins || originals.iter().all(has_receipt)) {
         return Err(Failure::new(FailureCode::Conflict, "the item needs no preparation for a touch"));
     }
@@ -77,7 +77,7 @@ pub(super) fn touch_by_copying(
     let mut hlc = next_timestamp(cut, item.hlc(), policy)?;
     let stamp = Hlc::at(above_cut(cx, now));
     for original in &originals {
-        let Version { write_id, dot, .. } = *original;
+        let Version { dot, origin: WriteOrigin { write_id, .. }, .. } = *original;
         let fingerprint = original.fingerprint();
         // One receipt serves all touches of a value, because a context that covers a copy also covers the original.
         let first = item.receipts().of(write_id).next().copied();
@@ -92,14 +92,15 @@ pub(super) fn touch_by_copying(
     for original in originals {
         // Reads hide the duplicates of a value, and under last-writer-wins all other versions.
         let is_shown_as_original = |version: &Version| {
-            policy == ConflictPolicy::LastWriterWins
-                || (version.write_id, version.checksum) == (original.write_id, original.checksum)
+            policy == ConflictPolicy::LastWriterWins || version.origin.is_same_value(&original.origin)
         };
         item.replace(hlc, |version| version.is_live(now) && is_shown_as_original(version));
         dot = cx.mint(operation.partition, &operation.key, existing);
         let preserved_time = Some(original.write_time());
         let policy_flipped = policy != initial_policy;
-        let copy = Version { dot, hlc, expires_at, touch_count: 0, policy_flipped, preserved_time, ..original };
+        let origin = WriteOrigin { preserved_time, ..original.origin };
+        let conflicts = ConflictFlags { policy_flipped, ..original.conflicts };
+        let copy = Version { dot, hlc, origin, lifetime: Lifetime::until(expires_at), conflicts, ..original };
         item.put(&CausalContext::default(), copy, initial_policy);
         hlc = hlc.tick(cut);
     }

@@ -333,8 +333,9 @@ impl PreRead {
     /// Summarizes a first pre-read that found `item`. `peer_vectors` cover the versions that each peer knew.
     pub(super) fn new(is_checked: bool, item: &Siblings, peer_vectors: &[VersionVector]) -> Self {
         // A replaceable version that followed another attempt would have brought that attempt's receipt.
-        let is_unconfirmed =
-            |version: &Version| !version.replaceable && peer_vectors.iter().any(|vector| !vector.covers(version.dot));
+        let is_unconfirmed = |version: &Version| {
+            !version.conflicts.replaceable && peer_vectors.iter().any(|vector| !vector.covers(version.dot))
+        };
         let has_unconfirmed = item.versions().iter().any(is_unconfirmed);
         Self { is_checked, found: item.context(), latest: item.hlc(), has_unconfirmed }
     }

@@ -725,7 +725,7 @@ impl RangeQuery {
         }
         !is_confirmed
             || self.lacks_proposer(cx, item.proposal_summary())
-            || item.versions().iter().any(|version| version.expires_at.is_expired(cx.now().wall_time))
+            || item.versions().iter().any(|version| version.lifetime.expires_at.is_expired(cx.now().wall_time))
     }
 
     /// Returns whether `proposal` may have a successor that only an uncounted owner has.

@@ -12,7 +12,8 @@
 use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use quorate_protocol::types::{Address, Expiry, Hlc, TableClass, WallTime};
 use quorate_protocol::version::{
-    CausalContext, Dot, Receipt, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector, checksum,
+    CausalContext, ConflictFlags, Dot, Lifetime, Receipt, RequestFingerprint, Siblings, VectorEntry, Version,
+    VersionVector, WriteOrigin, checksum,
 };
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
@@ -202,19 +203,15 @@ fn add_version(
     let dot = cx.mint(operation.partition, &operation.key, existing);
     let expires_at = resolve_expiry(cx, request, arrival);
     cx.env_mut().counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
+    let context_hash = put.context.fingerprint();
     let version = Version {
         dot,
-        hlc,
-        write_id: request.write_id,
-        tombstone: request.mode.is_delete(),
-        expires_at,
-        touch_count: 0,
-        context_hash: put.context.fingerprint(),
-        policy_flipped: policy != initial_policy,
-        replaceable,
-        preserved_time,
-        checksum: request.checksum,
         value: request.value.clone(),
+        tombstone: request.mode.is_delete(),
+        hlc,
+        origin: WriteOrigin { write_id: request.write_id, checksum: request.checksum, context_hash, preserved_time },
+        lifetime: Lifetime::until(expires_at),
+        conflicts: ConflictFlags { policy_flipped: policy != initial_policy, replaceable },
     };
     item.put(context, version, initial_policy);
     let mut closed_at = hlc;
@@ -333,7 +330,7 @@ const HINT_GROWTH_BYTES: usize = 256;
 pub(super) fn live_version_count(item: &Siblings, now: WallTime) -> u16 {
     let live_versions = || item.versions().iter().filter(|version| version.is_live(now));
     let is_first = |(at, version): &(usize, &Version)| {
-        !live_versions().take(*at).any(|it| it.write_id == version.write_id && it.checksum == version.checksum)
+        !live_versions().take(*at).any(|earlier| earlier.origin.is_same_value(&version.origin))
     };
     let live = live_versions().enumerate().filter(is_first).count();
     u16::try_from(live).unwrap_or(u16::MAX)

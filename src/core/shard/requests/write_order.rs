@@ -120,7 +120,7 @@ impl<'a> WriteOrder<'a> {
                 // A value survives a concurrent delete. Sets rely on this to let an addition win over a removal.
                 let is_spared =
                     self.put.request.mode.is_delete() && !version.tombstone && self.policy == ConflictPolicy::Siblings;
-                found.covers(version.dot) || version.replaceable && !is_spared
+                found.covers(version.dot) || version.conflicts.replaceable && !is_spared
             }
             Predecessors::Older => version.hlc.wall_time() <= self.time,
             Predecessors::None => false,
@@ -129,7 +129,7 @@ impl<'a> WriteOrder<'a> {
 
     /// Returns whether the attempt removes `version` from the item, whatever the timestamps.
     pub(super) fn replaces(&self, version: &Version) -> bool {
-        if self.env.has_bug(InjectedBug::DeleteSkipsExpired) && version.expires_at.is_expired(self.time) {
+        if self.env.has_bug(InjectedBug::DeleteSkipsExpired) && version.lifetime.expires_at.is_expired(self.time) {
             return self.put.context.covers(version.dot);
         }
         self.put.context.covers(version.dot) || self.put.request.mode.reads_first() && self.follows(version)
@@ -150,8 +150,8 @@ impl<'a> WriteOrder<'a> {
         let Some(start) = self.put.restore_start() else { return Ok(()) };
         // An earlier run may have written some siblings of the item.
         let is_restored = |version: &Version| match self.policy {
-            ConflictPolicy::Siblings => version.preserved_time.is_some(),
-            ConflictPolicy::LastWriterWins => version.write_id.restore_start() == Some(start),
+            ConflictPolicy::Siblings => version.origin.preserved_time.is_some(),
+            ConflictPolicy::LastWriterWins => version.origin.write_id.restore_start() == Some(start),
         };
         // A timestamp from a wrong clock does not tell when the item was deleted.
         let is_new_delete = |version: &Version| {

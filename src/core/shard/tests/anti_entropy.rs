@@ -8,8 +8,8 @@ use bytes::Bytes;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::limits::MERGED_VERSIONS_MAX;
-use quorate_protocol::types::{ActorId, Address, Consistency, Durability, PartitionId, WriteId};
-use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
+use quorate_protocol::types::{ActorId, Address, Consistency, Durability, Hlc, PartitionId, WriteId};
+use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, WriteOrigin, checksum};
 use quorate_protocol::wire::{Frame, HEADER_BYTES, Kind, MergeRequest, PutRequest};
 
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
@@ -367,10 +367,8 @@ pub(super) fn send_many_siblings(cluster: &mut TestCluster, at: usize, k: &Addre
     let count = MERGED_VERSIONS_MAX / 2 + 1;
     let version = |counter| {
         let write_id = WriteId::new(u128::from(actor << 32 | counter));
-        Version {
-            checksum: checksum(k, write_id, false, &[]),
-            ..Version::sample(Dot::new(ActorId::new(actor), counter), write_id)
-        }
+        let origin = WriteOrigin::new(write_id, checksum(k, write_id, false, &[]));
+        Version::new(Dot::new(ActorId::new(actor), counter), Hlc::ZERO, origin, Bytes::new())
     };
     let item = Siblings::from_parts(VersionVector::new(), (1..=count as u64).map(version).collect()).unwrap();
     let header = shard(cluster, 2).env.request_header(Kind::Merge, 0, 500, locate(cluster, k).0);

@@ -31,7 +31,7 @@ fn write_duplicate_dots(k: &Address, n1_receives: bool) -> (TestCluster, PutRepl
 }
 
 fn write_ids(item: &Siblings) -> Vec<u128> {
-    item.versions().iter().map(|version| version.write_id.as_u128()).collect()
+    item.versions().iter().map(|version| version.origin.write_id.as_u128()).collect()
 }
 
 #[test]

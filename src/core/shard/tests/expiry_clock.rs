@@ -36,7 +36,7 @@ fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
     set_peer_clocks(&mut cluster, &[HOUR_MS, HOUR_MS]);
     let expected = Expiry::after(TTL, cluster.now.wall_time).unwrap();
     cluster.put(0, &put).unwrap_put();
-    assert_eq!(cluster.get(0, &put.address, 3).unwrap_get().versions[0].expires_at, expected);
+    assert_eq!(cluster.get(0, &put.address, 3).unwrap_get().versions[0].lifetime.expires_at, expected);
     (1..3).for_each(|at| cluster.crash(at));
     for response in [cluster.get(0, &put.address, 1), cluster.put(0, &expiring_put(2))] {
         let message = response.unwrap_failure().message;

@@ -128,6 +128,6 @@ fn overwrite_without_a_read_quorum_is_not_replaceable() {
         cluster
             .put(0, &PutRequest { consistency: Consistency::sloppy(1), ..overwrite_request(&k, 1, "v") })
             .unwrap_put();
-        assert_eq!(cluster.stored_item(1, &k).versions()[0].replaceable, bug.is_some());
+        assert_eq!(cluster.stored_item(1, &k).versions()[0].conflicts.replaceable, bug.is_some());
     }
 }

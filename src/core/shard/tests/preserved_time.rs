@@ -106,7 +106,8 @@ fn preserved_time_is_replicated_and_does_not_affect_the_timestamp() {
     cluster.put(0, &PutRequest { expires_at, ..put(2) }).unwrap_put();
 
     let versions = cluster.get(1, &k, 3).unwrap_get().versions;
-    let found: Vec<_> = versions.iter().map(|version| (version.preserved_time, version.expires_at)).collect();
+    let found: Vec<_> =
+        versions.iter().map(|version| (version.origin.preserved_time, version.lifetime.expires_at)).collect();
     assert_eq!(found, [(time, Expiry::NEVER), (None, expires_at)]);
     assert!(versions.iter().all(|version| version.hlc.wall_time() >= now));
 

@@ -45,7 +45,7 @@ fn read_after_expiry_returns_context_but_no_value() {
     assert_eq!(cluster.put(0, &put).unwrap_put().versions, 1);
     cluster.jump_time(Duration::from_millis(59_999));
     let visible = cluster.get(1, &k, 2).unwrap_get();
-    assert_eq!((values(&visible), visible.versions[0].expires_at), (vec!["alice".to_owned()], put.expires_at));
+    assert_eq!((values(&visible), visible.versions[0].lifetime.expires_at), (vec!["alice".to_owned()], put.expires_at));
     cluster.jump_time(Duration::from_millis(1));
     let expired = cluster.get(1, &k, 2).unwrap_get();
     assert!(expired.versions.is_empty() && !CausalContext::is_empty_token(&expired.token));
@@ -117,7 +117,7 @@ fn retry_does_not_extend_expiry() {
     cluster.jump_time(MINUTE / 2);
     let again = put_with_ttl(&cluster, &k, 1, "v", MINUTE);
     assert_eq!(cluster.put(1, &again).unwrap_put().dot, dot);
-    assert_eq!(cluster.get(2, &k, 2).unwrap_get().versions[0].expires_at, first.expires_at);
+    assert_eq!(cluster.get(2, &k, 2).unwrap_get().versions[0].lifetime.expires_at, first.expires_at);
 }
 
 #[test]

@@ -13,6 +13,7 @@ use quorate_protocol::replica::{
     ScrubRange, Storage, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, replica_config_key,
 };
 use quorate_protocol::types::{Expiry, Hlc};
+use quorate_protocol::version::Lifetime;
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
 
@@ -427,7 +428,7 @@ fn rows_that_a_corrupt_block_hides_are_derived_or_looked_up() {
     let temp_dir = tempfile::tempdir().unwrap();
     let [key, with_file] = ["t", "u"].map(|table| item_key(table, 0, b""));
     let version = |write| Siblings::decode(&record_of(&key, write, 0)).unwrap().versions()[0].clone();
-    let expiring = Version { expires_at: Expiry::from_millis(7).unwrap(), ..version(1) };
+    let expiring = Version { lifetime: Lifetime::until(Expiry::from_millis(7).unwrap()), ..version(1) };
     let tombstone = Version { tombstone: true, hlc: Hlc::from_bits(7), ..version(2) };
     let item = Siblings::from_parts(VersionVector::new(), vec![expiring, tombstone]).unwrap();
     let record = item.to_record();

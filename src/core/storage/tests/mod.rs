@@ -25,8 +25,8 @@ use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Mutation, log_entry_key};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{ActorId, Address, ClusterId, DiskId, Durability, NodeId, PartitionId, WriteId};
-use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
+use quorate_protocol::types::{ActorId, Address, ClusterId, DiskId, Durability, Hlc, NodeId, PartitionId, WriteId};
+use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, WriteOrigin, checksum};
 
 use crate::{BootInfo, ReadCompletion, ShardCallbacks, Store, StoreOptions};
 
@@ -104,11 +104,8 @@ pub(crate) fn item_key(table: &str, hash: u64, sort: &[u8]) -> ItemKey {
 pub(crate) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
     let (address, write_id) = (key.parts().unwrap().1, WriteId::new(write.into()));
     let value = Bytes::from(random_bytes(write, bytes));
-    let version = Version {
-        checksum: checksum(&address, write_id, false, &value),
-        value,
-        ..Version::sample(Dot::new(ActorId::new(1), write), write_id)
-    };
+    let origin = WriteOrigin::new(write_id, checksum(&address, write_id, false, &value));
+    let version = Version::new(Dot::new(ActorId::new(1), write), Hlc::ZERO, origin, value);
     Siblings::from_parts(VersionVector::new(), vec![version]).unwrap().to_record()
 }
 

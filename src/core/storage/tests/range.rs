@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadId, Storage};
 use quorate_protocol::types::Grouping;
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, WriteOrigin, checksum};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use super::*;
@@ -28,7 +28,7 @@ fn record(sort: &str, value: Option<&str>) -> Bytes {
     let (write_id, bytes) = (quorate_protocol::types::WriteId::new(1), Bytes::from(value.unwrap_or("").to_owned()));
     let version = Version {
         tombstone: value.is_none(),
-        checksum: checksum(&address_of(sort), write_id, value.is_none(), &bytes),
+        origin: WriteOrigin::new(write_id, checksum(&address_of(sort), write_id, value.is_none(), &bytes)),
         value: bytes,
         ..Version::sample(Dot::new(quorate_protocol::types::ActorId::new(1), 1), write_id)
     };

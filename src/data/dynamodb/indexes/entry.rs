@@ -88,9 +88,9 @@ impl Entry {
         reply: &GetReply,
     ) -> Result<Self, Error> {
         let entry = reply.versions.last().and_then(|version| {
-            let Version { value, hlc, expires_at, .. } = version;
+            let Version { value, hlc, lifetime, .. } = version;
             let entry = Self::read(table.storage().as_bytes(), index.id.as_u128(), address, value, hlc.wall_time())?;
-            Some(Self { is_retired: expires_at.time().is_some(), ..entry })
+            Some(Self { is_retired: lifetime.expires_at.time().is_some(), ..entry })
         });
         entry.ok_or_else(|| {
             let message = format!(

@@ -108,7 +108,7 @@ fn store_later<S: Store>(
 async fn replace_entry<S: Store>(store: &S, entry: Address, value: Bytes) -> Result<(), Error> {
     let reply = store.get(GetRequest { address: entry.clone(), consistency: Consistency::strict(0) }).await;
     let reply = reply.map_err(|error| Error::from_store::<S>(&error))?;
-    if reply.versions.iter().any(|version| version.expires_at.time().is_none()) {
+    if reply.versions.iter().any(|version| version.lifetime.expires_at.time().is_none()) {
         write(store, &entry, Condition::Revision(catalog::revision_of(&reply)?), Change::put(value)).await?;
     }
     Ok(())

@@ -16,6 +16,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, join, join_all, select};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
@@ -144,7 +145,8 @@ impl Things {
         self.cluster.advance(SECOND);
         let state = self.cluster.state();
         let addresses = state.items.keys().filter(|address| address.table() == self.index().id.storage());
-        addresses.filter(|at| state.get(at).versions.iter().any(|it| it.expires_at.time().is_none())).cloned().collect()
+        let is_lasting = |version: &Version| version.lifetime.expires_at.time().is_none();
+        addresses.filter(|at| state.get(at).versions.iter().any(is_lasting)).cloned().collect()
     }
 
     /// Applies `fault` to the requests of one node and kind in one internal table.

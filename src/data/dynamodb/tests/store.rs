@@ -175,7 +175,7 @@ impl State {
             let bytes = read(item).versions.first().map(|version| u32::try_from(version.value.len()).unwrap());
             ScannedItem {
                 key,
-                hash: read(item).versions.first().map(|version| version.checksum),
+                hash: read(item).versions.first().map(|version| version.origin.checksum),
                 bytes: bytes.unwrap_or(0),
                 live: bytes.is_some() && !self.are_owners_divided,
             }

@@ -389,7 +389,7 @@ fn records_expire_after_5_seconds_never_and_10_minutes() {
         cluster.advance(Duration::from_secs(1));
         let state = cluster.state();
         let address = state.items.keys().find(|it| it.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE).unwrap();
-        let expiry = state.get(address).versions[0].expires_at.time();
+        let expiry = state.get(address).versions[0].lifetime.expires_at.time();
         assert_eq!(expiry.map(|time| (time.as_millis() - started) / 1_000), expected);
     }
 }

@@ -74,7 +74,7 @@ impl ItemState {
             // A register's dot changes whenever the same revision is proposed again.
             let id = revision.map_or(version.dot.to_bits(), |revision| revision.as_u64().into());
             hash.update(&id.to_be_bytes());
-            hash.update(&version.expires_at.as_millis().to_be_bytes());
+            hash.update(&version.lifetime.expires_at.as_millis().to_be_bytes());
         }
         let context = CausalContext::from_unverified_token(&item.token).unwrap_or_default();
         Self { context, revision, hash: hash.digest() }

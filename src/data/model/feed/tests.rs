@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use quorate_protocol::replica::{ItemKey, ScanOrder};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{ActorId, Address, ClusterId, Expiry, Hlc, Instant, NodeId, TableName, WriteId};
-use quorate_protocol::version::{CausalContext, Dot, TokenKey, TokenKeys, Version};
+use quorate_protocol::version::{CausalContext, Dot, Lifetime, TokenKey, TokenKeys, Version};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, FeedMembers, GetReply, LogEntry, LogPosition, LogStart, LogStatus, LogTime,
     LoggedState, ScanReply, ScanRequest, ScannedItem,
@@ -249,20 +249,8 @@ impl Fixture {
         let dot = self.items.get(&key_of(address)).copied().map(dot);
         let mut context = CausalContext::default();
         dot.inspect(|dot| context.vector.add(*dot, Hlc::ZERO));
-        let version = dot.map(|dot| Version {
-            dot,
-            hlc: Hlc::ZERO,
-            write_id: WriteId::new(1),
-            tombstone: false,
-            expires_at: self.expires_at,
-            context_hash: 0,
-            policy_flipped: false,
-            touch_count: 0,
-            replaceable: false,
-            preserved_time: None,
-            checksum: 0,
-            value: Bytes::new(),
-        });
+        let lifetime = Lifetime::until(self.expires_at);
+        let version = dot.map(|dot| Version { lifetime, ..Version::sample(dot, WriteId::new(1)) });
         let token = context.to_token(address, &TokenKeys { current: TokenKey::new(0, [0; 16]), previous: None });
         GetReply { token, versions: version.into_iter().collect(), horizon: Hlc::ZERO }
     }

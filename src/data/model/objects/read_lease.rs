@@ -33,6 +33,6 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the time at which the read lease on the chunks of `upload` ends, if there is one.
     pub(super) async fn read_lease_end(&self, upload: u128) -> Result<Option<WallTime>, StoreError<I>> {
         let found = self.read(lease_address(upload)).await?;
-        Ok(found.versions.iter().filter_map(|lease| lease.expires_at.time()).max())
+        Ok(found.versions.iter().filter_map(|lease| lease.lifetime.expires_at.time()).max())
     }
 }

@@ -187,7 +187,7 @@ impl Snapshot {
             return None;
         }
         let reply = store.guess(address).await?;
-        let checksum = reply.versions.first().map_or(0, |version| version.checksum);
+        let checksum = reply.versions.first().map_or(0, |version| version.origin.checksum);
         Some(Self { guessed_checksum: Some(checksum), ..Self::from_reply::<S>(reply).ok()? })
     }
 
@@ -202,7 +202,7 @@ impl Snapshot {
         let message = "a node returned a linearizable item without a revision; check the versions of the nodes";
         let revision =
             reply.revision().ok_or_else(|| S::local_error(Failure::new(FailureCode::Unsupported, message)))?;
-        let expires_at = kept_expiry(reply.versions.iter().map(|version| version.expires_at.time()));
+        let expires_at = kept_expiry(reply.versions.iter().map(|version| version.lifetime.expires_at.time()));
         Ok(Self {
             value: reply.versions.pop().map(|version| version.value),
             revision,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::types::{Address, Expiry, ExpiryError, WallTime, WriteId};
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::{Cursor, CursorError, GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
 
 use super::{Cell, CellError, CellSelection, ColumnFamily, RowBuilder, Timestamp};
@@ -57,7 +58,8 @@ fn parse_cell((sort, reply): &KeyedReply) -> Option<Cell> {
 
 /// Returns the sort key of the cell that an earlier attempt has written. Its ID may have had no time then.
 fn earlier_attempt(existing: &[KeyedReply], write_id: WriteId) -> Option<&Bytes> {
-    existing.iter().find(|(_, item)| item.versions.iter().any(|it| it.write_id == write_id)).map(|(sort, _)| sort)
+    let is_own = |version: &Version| version.origin.write_id == write_id;
+    existing.iter().find(|(_, item)| item.versions.iter().any(is_own)).map(|(sort, _)| sort)
 }
 
 impl<I> RowStore<I>

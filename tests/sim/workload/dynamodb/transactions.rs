@@ -423,7 +423,7 @@ async fn count_lasting_records(store: SimItemStore) -> Result<Value, Error> {
     let mut count = 0;
     while let Some(records) = walk.next_batch().await? {
         let versions = records.iter().flat_map(|(_, record)| &record.versions);
-        count += versions.filter(|version| version.expires_at == Expiry::NEVER).count();
+        count += versions.filter(|version| version.lifetime.expires_at == Expiry::NEVER).count();
     }
     Ok(count.into())
 }

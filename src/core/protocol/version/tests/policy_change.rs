@@ -45,7 +45,8 @@ fn run_steps(steps: &[PolicyStep], initial_policy: ConflictPolicy) -> (Vec<Sibli
                 counters[replica] += 1;
                 let dot = Dot::new(ActorId::new(replica as u64 + 1), counters[replica]);
                 let hlc = (items[replica].hlc().max(seen.hlc).to_bits() + 1).max(clock);
-                let new = Version { policy_flipped, ..version(dot, hlc) };
+                let mut new = version(dot, hlc);
+                new.conflicts.policy_flipped = policy_flipped;
                 items[replica].put(&seen, new.clone(), initial_policy);
                 written.push((new, seen));
             }
@@ -101,7 +102,7 @@ proptest! {
 /// merging that write dropped other clients' siblings.
 #[test]
 fn late_lww_write_keeps_siblings_it_has_not_seen() {
-    let sibling = |dot| Version { policy_flipped: true, ..version(dot, 10) };
+    let sibling = |dot| flipped(version(dot, 10));
     let mut item = item(&[], vec![sibling(dot(1, 1)), sibling(dot(2, 1))]);
     let mut late = Siblings::default();
     late.put(&CausalContext::default(), version(dot(3, 1), 99), LastWriterWins);
@@ -117,7 +118,7 @@ fn late_lww_write_keeps_siblings_it_has_not_seen() {
 #[test]
 fn lww_version_wins_only_over_other_lww_versions() {
     let old = version(dot(1, 1), 1);
-    let last = |actor, hlc| Version { policy_flipped: true, ..version(dot(actor, 1), hlc) };
+    let last = |actor, hlc| flipped(version(dot(actor, 1), hlc));
     let mut state = item(&[], vec![old, last(2, 5)]);
     state.join(&item(&[], vec![last(3, 7)]), KeepSiblings);
     assert_eq!(state.versions().iter().map(|version| version.dot).collect::<Vec<_>>(), [dot(1, 1), dot(3, 1)]);
@@ -126,7 +127,7 @@ fn lww_version_wins_only_over_other_lww_versions() {
 
 #[test]
 fn record_preserves_the_policy_of_each_version() {
-    let policy_flipped = Version { policy_flipped: true, ..version(dot(1, 1), 1) };
+    let policy_flipped = flipped(version(dot(1, 1), 1));
     let state =
         item(&[], vec![policy_flipped, Version { tombstone: true, value: Bytes::new(), ..version(dot(2, 1), 2) }]);
     assert_eq!(Siblings::decode(&state.to_record()), Ok(state));

@@ -13,7 +13,7 @@ fn stamp(millis: u64) -> Hlc {
 
 fn receipt_of(version: &Version) -> Receipt {
     Receipt {
-        write_id: version.write_id,
+        write_id: version.origin.write_id,
         fingerprint: version.fingerprint(),
         dot: version.dot,
         stamp: version.hlc,
@@ -37,7 +37,8 @@ fn any_replicas(write_ids: u128) -> impl Strategy<Value = ([Siblings; REPLICAS],
         let mut items = <[Siblings; REPLICAS]>::default();
         for (time, (at, action, write_id, [has_context, is_repeat, is_imported])) in (1..).zip(steps) {
             let mut new = version(dot(time / 8 * 10 + at as u64, time), stamp(time).to_bits());
-            (new.write_id, new.preserved_time) = (WriteId::new(write_id), is_imported.then_some(Hlc::ZERO));
+            new.origin.write_id = WriteId::new(write_id);
+            new.origin.preserved_time = is_imported.then_some(Hlc::ZERO);
             match action {
                 0..REPLICAS => {
                     items[at] = joined(&items[at], &items[action], policy);
@@ -48,11 +49,13 @@ fn any_replicas(write_ids: u128) -> impl Strategy<Value = ([Siblings; REPLICAS],
                     continue;
                 }
                 4 => (new.tombstone, new.value) = (true, Bytes::new()),
-                5 => new.expires_at = Expiry::from_millis(time + 3).unwrap(),
+                5 => new.lifetime.expires_at = Expiry::from_millis(time + 3).unwrap(),
                 _ => {}
             }
             let (item, receipt) = (&mut items[at], receipt_of(&new));
-            if item.receipts().of(new.write_id).next().is_none() && item.versions_of(new.write_id).next().is_none() {
+            if item.receipts().of(new.origin.write_id).next().is_none()
+                && item.versions_of(new.origin.write_id).next().is_none()
+            {
                 if has_context {
                     overwrite(item, new, policy);
                 } else {
@@ -161,7 +164,7 @@ fn join_keeps_the_newest_receipts_and_remembers_the_highest_evicted_id() {
     for time in 1..=RECEIPTS_MAX as u64 + 10 {
         // The first ID is from a clock that is far ahead, and must not make the item reject all later ones.
         let write_id = id(if time == 1 { 1 << 40 } else { time });
-        let receipt = receipt_of(&Version { write_id, ..version(dot(1, time), stamp(time).to_bits()) });
+        let receipt = receipt_of(&Version::new(dot(1, time), stamp(time), WriteOrigin::new(write_id, 0), Bytes::new()));
         items[usize::from(time % 2 == 0)].add_receipt(receipt);
     }
     let both = joined(&items[0], &items[1], KeepSiblings);
@@ -187,7 +190,7 @@ fn latest_duplicate_of_a_cycle_survives_joins_and_purges() {
     for writes in [2, 3] {
         let copy = |actor: u64| {
             let attempt = |counter, write: u64| Version {
-                write_id: WriteId::new((write % writes).into()),
+                origin: WriteOrigin::new(WriteId::new((write % writes).into()), 0),
                 ..version(dot(actor, counter), stamp(10 * counter + actor).to_bits())
             };
             let mut item = item(&[], vec![attempt(1, actor)]);
@@ -209,7 +212,7 @@ fn latest_duplicate_of_a_cycle_survives_joins_and_purges() {
 fn closed_receipt_drops_a_duplicate_whatever_its_value_and_timestamp() {
     for hlc in [10, 20, 30] {
         let first = version(dot(1, 1), 1);
-        let duplicate = Version { write_id: first.write_id, checksum: 7, ..version(dot(2, 1), hlc) };
+        let duplicate = Version { origin: WriteOrigin { checksum: 7, ..first.origin }, ..version(dot(2, 1), hlc) };
         let mut closed = item(&[], vec![first.clone()]);
         closed.add_receipt(receipt_of(&first));
         overwrite(&mut closed, version(dot(1, 2), 20), KeepSiblings);
@@ -240,8 +243,8 @@ fn open_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
 fn lww_attempt_is_dropped_only_if_older_than_the_overwrite_of_its_retry() {
     for (hlc, stays) in [(10, false), (40, true)] {
         let first = version(dot(1, 1), hlc);
-        let retry = Version { dot: dot(2, 1), hlc: Hlc::ZERO, policy_flipped: true, ..first.clone() };
-        let later = Version { policy_flipped: true, ..version(dot(2, 2), 30) };
+        let retry = flipped(Version { dot: dot(2, 1), hlc: Hlc::ZERO, ..first.clone() });
+        let later = flipped(version(dot(2, 2), 30));
         let (a, mut b) = (item(&[], vec![first]), item(&[], vec![retry.clone()]));
         b.add_receipt(receipt_of(&retry));
         overwrite(&mut b, later, LastWriterWins);

@@ -87,7 +87,7 @@ impl ShardContext<'_> {
             return;
         }
         let known_rank = |dot| known?.version(dot).map(Version::touch_rank);
-        if item.versions().iter().any(|it| it.touch_count > 0 && known_rank(it.dot) != Some(it.touch_rank())) {
+        if item.versions().iter().any(|it| it.lifetime.touch_count > 0 && known_rank(it.dot) != Some(it.touch_rank())) {
             self.append_entry(key, FeedState::Unknown);
         }
     }

@@ -144,7 +144,7 @@ impl ShardContext<'_> {
         let old = old_row.into_iter().flat_map(|(versions, row)| versions.iter().zip(row.decoded.version_files()));
         let mut old: Vec<_> = old.filter_map(|(version, file)| Some((version, file?))).collect();
         let file_of = |version: &Version| {
-            let is_same = |old: &Version| old.dot == version.dot && old.checksum == version.checksum;
+            let is_same = |old: &Version| old.dot == version.dot && old.origin.checksum == version.origin.checksum;
             if let Some(kept) = old.iter().position(|(old, _)| is_same(old) && !version.tombstone) {
                 return Some(old.swap_remove(kept).1);
             }

@@ -13,7 +13,7 @@ use quorate_protocol::replica::{
     ChunkFile, FileName, FileTask, ItemKey, Lookup, ReadId, UnreadableCopy, UnverifiedValues,
 };
 use quorate_protocol::types::{Address, Instant, PartitionId, WriteId};
-use quorate_protocol::version::{Dot, ItemHeader, Siblings, Version};
+use quorate_protocol::version::{Dot, ItemHeader, Siblings, Version, WriteOrigin};
 use quorate_protocol::wire::PutRequest;
 
 use super::corruption::file_position;
@@ -53,8 +53,8 @@ struct ValueId {
 
 impl ValueId {
     fn of(version: &Version) -> Self {
-        let Version { dot, write_id, checksum, .. } = *version;
-        Self { dot: Some(dot), write_id, checksum, bytes: version.value.len() }
+        let WriteOrigin { write_id, checksum, .. } = version.origin;
+        Self { dot: Some(version.dot), write_id, checksum, bytes: version.value.len() }
     }
 
     fn is_known_to(self, item: &Siblings) -> bool {

@@ -26,7 +26,7 @@ fn i16_guess_of_an_unchosen_proposal_fails_despite_its_revision() {
         assert_eq!(unchosen.revision(), chosen.revision());
         [unchosen, chosen].map(|guess| {
             let request = s.request(Condition::Revision(guess.revision().unwrap()), Change::put("7"));
-            let id = s.send(1, &UpdateRequest { guessed_checksum: Some(guess.versions[0].checksum), ..request });
+            let id = s.send(1, &UpdateRequest { guessed_checksum: Some(guess.versions[0].origin.checksum), ..request });
             decision(s.finish(id, &[1, 2])).outcome
         })
     });

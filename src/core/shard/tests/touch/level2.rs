@@ -26,13 +26,13 @@ fn copies_have_no_touch_count_and_stay_one_value_at_level_3() {
     let k = address("k");
     let token = cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put().token;
     let counts = |cluster: &TestCluster| -> Vec<u64> {
-        cluster.stored_item(0, &k).versions().iter().map(|version| version.touch_count).collect()
+        cluster.stored_item(0, &k).versions().iter().map(|version| version.lifetime.touch_count).collect()
     };
     cluster.send_put(0, &touch(&k, 2, MINUTE));
     cluster.send_put(1, &PutRequest { expires_at: Expiry::EXPLICIT_NEVER, ..touch(&k, 3, MINUTE) });
     cluster.deliver_all();
     assert_eq!(counts(&cluster), [0, 0]);
-    assert_eq!(read(&mut cluster, &k).versions[0].expires_at, Expiry::NEVER);
+    assert_eq!(read(&mut cluster, &k).versions[0].lifetime.expires_at, Expiry::NEVER);
 
     set_level(&mut cluster, FormatLevel::V3);
     let prepare = PutRequest { expires_at: Expiry::NEVER, ..touch(&k, 4, MINUTE) };

@@ -111,7 +111,7 @@ fn read_after_concurrent_touches_has_the_latest_expiry() {
             cluster.wait_response(id).unwrap_put();
         }
         assert_eq!(cluster.stored_item(0, &k).versions().len(), 1);
-        assert_eq!(read(&mut cluster, &k).versions[0].expires_at, expected, "{k:?}");
+        assert_eq!(read(&mut cluster, &k).versions[0].lifetime.expires_at, expected, "{k:?}");
     }
 }
 
@@ -135,7 +135,7 @@ fn late_attempt_does_not_undo_a_later_touch() {
     cluster.repeat(0, &touch(&k, 2, MINUTE)).unwrap_put();
     cluster.put(1, &PutRequest { expires_at: Expiry::EXPLICIT_NEVER, ..touch(&k, 3, MINUTE) }).unwrap_put();
     cluster.put(2, &touch(&k, 2, MINUTE)).unwrap_put();
-    assert_eq!(read(&mut cluster, &k).versions[0].expires_at, Expiry::NEVER);
+    assert_eq!(read(&mut cluster, &k).versions[0].lifetime.expires_at, Expiry::NEVER);
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn slow_clock_neither_touches_nor_sets_an_expiry_before_the_cut() {
     assert_eq!(cluster.put(0, &touch(&expired, 3, MINUTE)).unwrap_failure().code, FailureCode::Conflict);
     cluster.put(0, &touch(&permanent, 4, MINUTE)).unwrap_put();
     let cut = cluster.purge_state().cut.wall_time();
-    assert_eq!(read(&mut cluster, &permanent).versions[0].expires_at.time(), Some(cut));
+    assert_eq!(read(&mut cluster, &permanent).versions[0].lifetime.expires_at.time(), Some(cut));
 }
 
 /// A watch reads once for each such entry, so its last read follows the quorum even if its first one does not.

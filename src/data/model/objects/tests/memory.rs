@@ -11,7 +11,9 @@ use futures_util::FutureExt as _;
 use quorate_protocol::register::{Ballot, CallerReceipt, Change, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
+use quorate_protocol::version::{
+    CausalContext, ConflictPolicy, Dot, Lifetime, Siblings, TokenKey, TokenKeys, Version, WriteOrigin,
+};
 use quorate_protocol::wire::{
     Decision, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies,
     UpdateReply, UpdateRequest, WriteMode,
@@ -306,14 +308,13 @@ impl ItemStore for MemoryStore {
         if item.versions().iter().filter(|version| !context.covers(version.dot)).count() >= VERSIONS_MAX {
             return Err(MemoryError::TooManySiblings);
         }
+        let now = WallTime::from_millis(state.now);
+        let origin =
+            WriteOrigin { context_hash: context.fingerprint(), ..WriteOrigin::new(request.write_id, request.checksum) };
         let version = Version {
-            hlc: item.hlc().max(context.hlc).tick(WallTime::from_millis(state.now)),
             tombstone: request.mode.is_delete(),
-            expires_at: request.expires_at.resolve(WallTime::from_millis(state.now)),
-            context_hash: context.fingerprint(),
-            checksum: request.checksum,
-            value: request.value,
-            ..Version::sample(dot, request.write_id)
+            lifetime: Lifetime::until(request.expires_at.resolve(now)),
+            ..Version::new(dot, item.hlc().max(context.hlc).tick(now), origin, request.value)
         };
         assert!(request.mode.is_delete() || version.has_valid_checksum(&request.address));
         item.put(&context, version, ConflictPolicy::Siblings);

@@ -18,7 +18,7 @@ fn locks_are_granted_in_order() {
             waiters.push(tokio::spawn(if is_shared { lock.shared() } else { lock }.acquire()));
             sleep_ms(20).await;
         }
-        assert_eq!(store.server().state.read().versions[0].expires_at, Expiry::NEVER);
+        assert_eq!(store.server().state.read().versions[0].lifetime.expires_at, Expiry::NEVER);
         let mut last_token = Revision::default();
         for holders in [1, 1, 2, 1, 1, 1] {
             sleep_ms(10_000).await;

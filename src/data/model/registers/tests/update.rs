@@ -123,7 +123,7 @@ fn update_with_a_lost_reply_is_unknown_and_not_repeated() {
 fn update_keeps_the_expiry_unless_it_sets_one_or_creates_the_item() {
     run(async {
         let store = TestStore::new();
-        let expiry = || store.server().state.read().versions[0].expires_at;
+        let expiry = || store.server().state.read().versions[0].lifetime.expires_at;
         for ttl in [Ttl::For(Duration::from_secs(60)), Ttl::Forever] {
             start(&store, move |_| Edit::PutWithTtl("1".into(), ttl)).await.unwrap().unwrap();
             let before = expiry();
