@@ -187,7 +187,7 @@ async fn write_with_retries<S: Store>(
     loop {
         let error = match element
             .table
-            .write_item(&element.address, &element.write, Some(session.requester), deadlines)
+            .write_item(&element.address, &element.write, None, Some(session.requester), deadlines)
             .await
         {
             Ok(written) => return Ok(written),

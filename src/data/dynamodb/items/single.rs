@@ -1,4 +1,4 @@
-//! `PutItem`, `UpdateItem` and `DeleteItem`.
+//! `PutItem`, `UpdateItem` and `DeleteItem`. Each becomes an [`ItemWrite`], and takes the [write path](super::write).
 
 use std::sync::Arc;
 
@@ -136,7 +136,7 @@ async fn run<S: Store>(
     let table = session.table(&name).await?;
     let address = write.action.address(table.definition())?;
     let Written { attributes, capacity, index_capacity, .. } =
-        table.write_item(&address, &write, Some(session.requester), deadlines).await?;
+        table.write_item(&address, &write, None, Some(session.requester), deadlines).await?;
     let consumed_capacity = capacity.report(&name, write.options.capacity).map(|it| it.with_indexes(&index_capacity));
     let mut collections = Vec::new();
     write.report_collection(table.definition(), &mut collections);

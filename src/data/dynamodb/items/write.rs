@@ -1,6 +1,7 @@
 //! The write path, which every change of an item takes: puts, updates, deletes, intents and expiries.
 //!
-//! A write joins the queue of its item ([`run_queued`]). For each batch of waiting writes, the queue:
+//! A request calls [`LeasedTable::write_item`], which adds its write to the queue of the item. One task serves that
+//! queue, and takes the waiting writes as a *batch*. For each batch, [`commit`]:
 //!
 //! 1. Reads the item and [settles](super::settle) it. If step 4 is all that depends on the item, a guess will do.
 //! 2. Applies the writes to an [`ItemDraft`], except those that have a [receipt](crate::receipts).
@@ -16,9 +17,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::registers::{Draft, DraftOutcome, QueuedUpdate, Snapshot, UpdateDeadlines, WriteError, run_queued};
-use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::register::{Change, Condition};
+use quorate_model::registers::{Snapshot, UpdateBatch, UpdateDeadlines, UpdateQueue, WriteError, join_queue};
+use quorate_protocol::register::{Condition, Revision};
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{Failure, FailureCode};
 
@@ -47,6 +47,135 @@ pub(crate) fn deadlines(now: Instant) -> UpdateDeadlines {
     UpdateDeadlines { apply: now.after(APPLY_TIMEOUT), resolve: now.after(REQUEST_TIMEOUT) }
 }
 
+impl<S: Store> LeasedTable<S> {
+    /// Applies `write` to the item at `address`. The write joins the queue of the item again if a transaction held the
+    /// item, or if it is a delete that a full disk has refused.
+    ///
+    /// With the `attempt` of a transaction, the result is stored as an intent, which [`Written::intent`] returns. Such
+    /// a write never waits for another transaction, and fails with `TransactionConflict` instead.
+    pub(crate) async fn write_item(
+        &self,
+        address: &Address,
+        write: &Arc<ItemWrite>,
+        attempt: Option<&Attempt>,
+        requester: Option<&dyn Requester>,
+        mut deadlines: UpdateDeadlines,
+    ) -> Result<Written, Error> {
+        let has_bug = |bug| self.has_bug(bug);
+        let started = self.store.instant();
+        let deadline = deadlines.resolve;
+        if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) || has_bug(InjectedBug::ReportUnknownAsUnavailable) {
+            deadlines.resolve = Instant::default();
+        }
+        // A transaction is recognized by its token instead.
+        let invocation = if attempt.is_none() { requester.and_then(Requester::invocation) } else { None };
+        let is_delete = matches!(write.action, Action::Delete { .. });
+        let mut leaves_receipt = invocation.is_some();
+        let mut freeing_space: Option<Box<Self>> = None;
+        loop {
+            let table = freeing_space.as_deref().unwrap_or(self);
+            let quota = requester.and_then(|requester| requester.storage_quota(&self.definition().name));
+            let queued = QueuedWrite {
+                write: Arc::downgrade(write),
+                table: table.clone(),
+                attempt: attempt.cloned(),
+                quota: quota.map(|quota| ItemQuota::new(quota, address)),
+                response: requester.and_then(Requester::response_quota),
+                invocation,
+                leaves_receipt,
+                deadline,
+            };
+            let mut result = match join_queue(&table.store, address.clone(), deadlines, queued, serve_queue).await {
+                Ok(pending) => pending.into_result(),
+                Err(WriteError::OutcomeUnknown { .. }) if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) => continue,
+                Err(WriteError::OutcomeUnknown { cause, .. }) if has_bug(InjectedBug::ReportUnknownAsUnavailable) => {
+                    Err(Error::new(ErrorKind::ServiceUnavailable, cause.to_string()))
+                }
+                Err(WriteError::NotApplied(cause))
+                    if is_delete && leaves_receipt && S::failure_code(&cause) == Some(FailureCode::DiskFull) =>
+                {
+                    // The delete may succeed without its receipt, which takes space.
+                    self.database.stats.unprotected_writes.add(1);
+                    leaves_receipt = false;
+                    continue;
+                }
+                Err(error) => Err(Error::from_write::<S>(&error)),
+            };
+            if attempt.is_some() {
+                return result;
+            }
+            leaves_receipt = invocation.is_some();
+            if is_delete
+                && let Err(error) = &mut result
+                && error.kind == ErrorKind::InsufficientStorage
+            {
+                if freeing_space.is_none() {
+                    // Use the disk reserve. Doing so from the start would keep deletes and puts from sharing a batch.
+                    freeing_space = Some(Box::new(self.freeing_space()));
+                    continue;
+                }
+                add_delete_remedies(&mut error.message, self.definition());
+            }
+            freeing_space = None;
+            // The write waits outside the queue, in which the transaction may need its turn.
+            if !self.wait_if_held(address, &result, started, deadlines.apply).await {
+                return result;
+            }
+        }
+    }
+}
+
+/// The writes that share one compare-and-set of their item.
+type WriteBatch<'a, S> = UpdateBatch<'a, S, QueuedWrite<S>, PendingResult>;
+
+/// Commits one batch after the other, until the queue of the item is empty.
+async fn serve_queue<S: Store>(mut queue: UpdateQueue<S, QueuedWrite<S>, PendingResult>) {
+    while let Some(mut batch) = queue.next_batch() {
+        let committed = commit(&mut batch).await;
+        batch.reply(committed).await;
+    }
+}
+
+/// Takes a batch through the five steps. It starts again if another writer came first, or if a guess was not enough.
+async fn commit<S: Store>(batch: &mut WriteBatch<'_, S>) -> Result<(), WriteError<S::Error>> {
+    if let Some(guess) = guess_item(batch.oldest(), batch.address()).await {
+        batch.start_from(guess);
+    }
+    // 1. Read the item, and finish the work that earlier writers have left in it.
+    while let Some(stored) = batch.read().await? {
+        let is_guess = stored.is_guess();
+        let mut change = match settle_item(batch.oldest(), batch.address(), stored).await {
+            Err(_) if is_guess => continue,
+            settled => settled?,
+        };
+
+        // 2. Check the condition of each write and apply it, in memory.
+        batch.apply(&mut change, can_follow, apply_write);
+        if batch.is_empty() {
+            break;
+        }
+
+        // 3. Write the index entries that the new item needs.
+        let envelope = match write_entries(batch, &change).await? {
+            Some(envelope) => envelope,
+            // With nothing to store, the results rest on step 1 alone, so that must have been a read.
+            None if is_guess => continue,
+            None => break,
+        };
+
+        // 4. Store the new item, unless another writer has changed the revision since step 1.
+        let Some(revision) = store_item(batch, &change, &envelope).await? else {
+            delete_unused_entries(&change, envelope);
+            continue;
+        };
+
+        // 5. Publish the change to the stream, and delete the index entries of the old item.
+        settle_result(&change, StoredItem { revision, envelope }).await;
+        break;
+    }
+    Ok(())
+}
+
 /// An [`ItemWrite`] in the queue of its item.
 struct QueuedWrite<S> {
     /// The write, which its request owns. If the client disconnects, the memory is freed together with its charge.
@@ -57,13 +186,248 @@ struct QueuedWrite<S> {
     /// The storage quota of the table, if it has one.
     quota: Option<ItemQuota>,
     response: Option<Arc<dyn ResponseQuota>>,
-    /// The level whose formats the write may produce.
-    level: FormatLevel,
     invocation: Option<Invocation>,
-    /// Whether the write stores a receipt for its invocation. That takes space, which a delete may not have.
+    /// Whether the write stores a receipt for its invocation.
     leaves_receipt: bool,
     /// The time by which the request must be answered.
     deadline: Instant,
+}
+
+/// The change that one try of a batch makes to its item.
+struct ItemChange<S> {
+    table: LeasedTable<S>,
+    address: Address,
+    /// The settled item.
+    basis: StoredItem,
+    /// Whether `basis` is a guess, which only a successful write confirms.
+    is_guess: bool,
+    /// The changes, or the error with which all writes of the batch fail.
+    draft: Result<ItemDraft, Error>,
+    receipts: BatchReceipts,
+    /// The time by which the oldest write must be answered.
+    deadline: Instant,
+    /// The transaction of the batch's last write, if it is an intent. No write before an intent has changed the item.
+    attempt: Option<Attempt>,
+}
+
+/// Returns the node's own copy of the item, if the batch of the `oldest` write can start from it instead of a read.
+async fn guess_item<S: Store>(oldest: &QueuedWrite<S>, address: &Address) -> Option<Snapshot> {
+    // A repeat usually finds its receipt, and writes nothing.
+    let is_repeat = oldest.invocation.is_some_and(Invocation::is_repeat);
+    if is_repeat || oldest.attempt.is_some() || has_derived_data(oldest.table.definition()) {
+        return None;
+    }
+    let guess = Snapshot::guess(&oldest.table.store, address).await?;
+    if oldest.table.has_bug(InjectedBug::TrustGuess) {
+        return Some(Snapshot::new(guess.value, guess.revision));
+    }
+    Some(guess)
+}
+
+/// Step 1: settles the `stored` item with the lease of the `oldest` write, and starts a draft from the result.
+async fn settle_item<S: Store>(
+    oldest: &QueuedWrite<S>,
+    address: &Address,
+    stored: Snapshot,
+) -> Result<ItemChange<S>, WriteError<S::Error>> {
+    let mut change = ItemChange {
+        table: oldest.table.clone(),
+        address: address.clone(),
+        basis: StoredItem { revision: stored.revision, envelope: Envelope::default() },
+        is_guess: stored.is_guess(),
+        draft: Ok(ItemDraft::new(Ok(None))),
+        receipts: BatchReceipts::default(),
+        deadline: oldest.deadline,
+        attempt: None,
+    };
+    change.draft = start_draft(&mut change, &stored, oldest.invocation).await;
+    if let Some(error) = change.draft.as_ref().err().and_then(queue_error::<S>) {
+        return Err(error);
+    }
+    Ok(change)
+}
+
+/// Makes the settled item the basis of `change`, loads the receipts that `invocation` needs, and returns the draft.
+async fn start_draft<S: Store>(
+    change: &mut ItemChange<S>,
+    stored: &Snapshot,
+    invocation: Option<Invocation>,
+) -> Result<ItemDraft, Error> {
+    let ItemChange { table, address, basis, receipts, .. } = change;
+    let item = match table.decode(address, stored) {
+        Ok(item) => item,
+        Err(error) => return table.renew(0).await.map(|()| ItemDraft::new(Err(error))),
+    };
+    let stored_image = item.envelope.content.image.clone();
+    let purpose = if stored.is_guess() { Purpose::Guess } else { Purpose::Write };
+    *basis = table.settle(address, item, purpose).await?;
+    if basis.envelope.is_empty() {
+        basis.envelope.receipts = receipts::find_archived(table, address, basis.revision).await?;
+    }
+    *receipts = BatchReceipts::new(&basis.envelope.receipts, table.store.now());
+    if let Some(invocation) = invocation {
+        receipts.load(table, address, invocation).await?;
+    }
+    let mut draft = ItemDraft::new(Ok(basis.envelope.content.image.clone()));
+    // A full disk has left an intent uninstalled. No write may be answered from an image that a backup would not find.
+    if basis.revision == stored.revision && basis.envelope.content.image != stored_image {
+        draft.mark_changed();
+    }
+    Ok(draft)
+}
+
+/// Returns whether `queued` can share a batch with the writes that have made `change`.
+fn can_follow<S: Store>(queued: &QueuedWrite<S>, change: &mut ItemChange<S>) -> bool {
+    let Ok(draft) = &change.draft else { return true };
+    // An envelope has room for one intent or one event.
+    let is_sealed = change.attempt.is_some() || queued.attempt.is_some() && draft.is_changed();
+    if is_sealed || draft.is_full() || change.receipts.is_full() {
+        return false;
+    }
+    queued.load_cached(change)
+}
+
+/// Step 2: applies one write to the draft. Its result counts only if the batch commits.
+fn apply_write<S: Store>(queued: &mut QueuedWrite<S>, _: &S, change: &mut ItemChange<S>) -> PendingResult {
+    // The queue can drop the write whose receipts step 1 has loaded, and then starts with the next one.
+    let is_loaded = queued.load_cached(change);
+    let output = match (&mut change.draft, queued.write.upgrade()) {
+        (Err(error), _) => PendingResult::new(Err(error.clone())),
+        (Ok(draft), Some(write)) if is_loaded => queued.apply_once(&write, &change.table, draft, &mut change.receipts),
+        _ => PendingResult::new(Err(Error::new(ErrorKind::ServiceUnavailable, "the write lost its turn; retry"))),
+    };
+    if output.result.is_ok() {
+        change.attempt.clone_from(&queued.attempt);
+    }
+    output
+}
+
+impl<S: Store> QueuedWrite<S> {
+    /// Returns whether `change` has the archived receipts that this write needs, or can take them from the cache.
+    fn load_cached(&self, change: &mut ItemChange<S>) -> bool {
+        let ItemChange { table, address, receipts, .. } = change;
+        self.invocation.is_none_or(|invocation| receipts.load_cached(&table.database, address, invocation))
+    }
+
+    /// Applies the write and adds its receipt, or answers it from the receipt of another attempt.
+    fn apply_once(
+        &mut self,
+        write: &ItemWrite,
+        table: &LeasedTable<S>,
+        draft: &mut ItemDraft,
+        receipts: &mut BatchReceipts,
+    ) -> PendingResult {
+        let response = self.response.as_deref();
+        if let Some(answer) = self.invocation.and_then(|invocation| receipts.find(&table.database, invocation)) {
+            table.database.stats.replayed_writes.add(1);
+            draft.count_replay();
+            let image = draft.image();
+            return PendingResult::new(answer.and_then(|it| answer::replay(write, &it, image.as_deref(), response)));
+        }
+        let output = PendingResult::new(draft.apply(write, table.definition(), self.quota.as_mut(), response));
+        let is_change = matches!(output.result, Ok(Written { is_change: true, .. }));
+        if self.leaves_receipt
+            && let Some(invocation) = self.invocation
+            && (is_change || invocation.is_repeat() && !table.has_bug(InjectedBug::RepeatWithoutReceipt))
+            && let Some(answer) = answer::encode(write, &output.result, output.returned.as_ref(), self.quota.as_ref())
+        {
+            receipts.add(invocation, &answer);
+        }
+        output
+    }
+}
+
+/// Step 3: writes the index entries of the draft, and returns the envelope that names them. Returns `None` if there is
+/// nothing to store, or if a failure has become the result of every write.
+async fn write_entries<S: Store>(
+    batch: &mut WriteBatch<'_, S>,
+    change: &ItemChange<S>,
+) -> Result<Option<Envelope>, WriteError<S::Error>> {
+    new_envelope(change).await.or_else(|error| {
+        for (_, output) in batch.outputs_mut() {
+            *output = PendingResult::new(Err(error.clone()));
+        }
+        queue_error::<S>(&error).map_or(Ok(None), Err)
+    })
+}
+
+/// Builds the envelope with the draft, its event or intent, and the receipts. Writes what the envelope refers to.
+async fn new_envelope<S: Store>(change: &ItemChange<S>) -> Result<Option<Envelope>, Error> {
+    let ItemChange { table, address, basis, draft: Ok(draft), receipts, .. } = change else { return Ok(None) };
+    // Entries and archived receipts would stay even if the guess turned out to be wrong.
+    if change.is_guess && (has_derived_data(table.definition()) || receipts.are_due(draft.image().is_none())) {
+        return Ok(None);
+    }
+    let new = match draft.image() {
+        _ if !draft.is_changed() => None,
+        image if table.definition().indexes.is_empty() => Some(Content { image, entries: Vec::new() }),
+        image => Some(Box::pin(indexes::add_entries(table, address, basis, image)).await?),
+    };
+    let old = &basis.envelope.content;
+    let (content, pending) = match (change.attempt.clone(), new, draft.steps().split_first()) {
+        (Some(attempt), new, _) => (old.clone(), Some(Pending::Intent(Intent { attempt, change: new }))),
+        (None, Some(new), Some((first, later))) => {
+            let event = table.event_for(address, old, first.cause).await?;
+            (new, event.map(|event| Pending::Event(Event { steps: later.to_vec(), ..event })))
+        }
+        (None, Some(new), None) => (new, None),
+        (None, None, _) if receipts.is_changed() => (old.clone(), None),
+        (None, None, _) => return Ok(None),
+    };
+    let definition_version = table.definition().version;
+    let mut envelope = Envelope { definition_version, content, pending, receipts: Receipts::default() };
+    envelope.receipts = receipts.merge(table, address, basis.revision, envelope.is_vacant()).await?;
+    Ok(Some(envelope))
+}
+
+/// Step 4: stores `envelope` and returns its revision. Returns `None` if the item has changed since step 1.
+async fn store_item<S: Store>(
+    batch: &mut WriteBatch<'_, S>,
+    change: &ItemChange<S>,
+    envelope: &Envelope,
+) -> Result<Option<Revision>, WriteError<S::Error>> {
+    let ItemChange { table, basis, attempt, .. } = change;
+    let condition = if table.has_bug(InjectedBug::WriteWithoutRevision) {
+        Condition::None
+    } else if table.has_bug(InjectedBug::AbsentHasNoRevision) && basis.envelope.is_empty() {
+        Condition::Absent
+    } else {
+        Condition::Revision(basis.revision)
+    };
+    let write = table.change_to(envelope).await;
+    let intent = if attempt.is_some() { write.value().cloned() } else { None };
+    let Some(revision) = batch.write(condition, write).await? else { return Ok(None) };
+    for (queued, output) in batch.outputs_mut() {
+        if queued.attempt.is_some()
+            && let Ok(written) = &mut output.result
+        {
+            written.intent = Some(Snapshot::new(intent.clone(), revision));
+        }
+    }
+    Ok(Some(revision))
+}
+
+/// Deletes the index entries that step 3 wrote for an `envelope` that will never be stored.
+fn delete_unused_entries<S: Store>(change: &ItemChange<S>, envelope: Envelope) {
+    let new = if let Some(Pending::Intent(intent)) = envelope.pending { intent.change } else { Some(envelope.content) };
+    indexes::delete_entries(&change.table, &change.address, &new.unwrap_or_default(), &change.basis.envelope.content);
+}
+
+/// Step 5: brings the indexes and the stream up to date with the `item` that step 4 stored. This cannot fail a write.
+async fn settle_result<S: Store>(change: &ItemChange<S>, item: StoredItem) {
+    // The transaction checks the definition itself, once it has all of its intents.
+    if change.attempt.is_some() {
+        return;
+    }
+    let ItemChange { table, address, basis, .. } = change;
+    let old = &basis.envelope.content;
+    indexes::summarize(table, address, item.revision, &item.envelope);
+    indexes::delete_entries(table, address, old, &item.envelope.content);
+    if item.envelope.is_transient() || is_outdated(table) {
+        let cause = change.draft.as_ref().map_or(Cause::User, ItemDraft::cause);
+        let written = WrittenItem { table: table.clone(), address: address.clone(), item, old: old.clone(), cause };
+        Box::pin(written.complete(change.deadline)).await;
+    }
 }
 
 /// The result of a write whose batch has not committed yet.
@@ -95,36 +459,15 @@ const fn returned_item(result: &mut Result<Written, Error>) -> &mut Option<Item>
     }
 }
 
-/// One try of a batch, from its read to its write.
-struct WriteBatch<S> {
-    table: LeasedTable<S>,
-    address: Address,
-    /// The settled item.
-    basis: StoredItem,
-    /// Whether `basis` is a guess, which only a successful write confirms.
-    is_guess: bool,
-    /// The changes, or the error with which all writes of the batch fail.
-    draft: Result<ItemDraft, Error>,
-    receipts: BatchReceipts,
-    /// The time by which the oldest write must be answered.
-    deadline: Instant,
-    /// The transaction of the batch's only write, if it is an intent.
-    attempt: Option<Attempt>,
-    /// The envelope that was sent.
-    sent: Option<Envelope>,
-    /// The item with the intent, once that is stored.
-    stored_intent: Option<Snapshot>,
-}
-
 /// Separates the errors that the queue handles, because they may depend on the quota or the deadline of one write.
-fn queue_error<S: Store>(error: &Error) -> Option<S::Error> {
+fn queue_error<S: Store>(error: &Error) -> Option<WriteError<S::Error>> {
     let code = match error.kind {
         ErrorKind::Throttling => FailureCode::Overloaded,
         ErrorKind::InsufficientStorage => FailureCode::DiskFull,
         ErrorKind::ServiceUnavailable => FailureCode::NotApplied,
         _ => return None,
     };
-    Some(S::local_error(Failure::new(code, error.message.clone())))
+    Some(WriteError::NotApplied(S::local_error(Failure::new(code, error.message.clone()))))
 }
 
 /// Returns whether a write to `table` involves more than its item.
@@ -142,332 +485,6 @@ fn add_delete_remedies(message: &mut String, table: &TableDefinition) {
     // A local index is backfilled only after a restore, and cannot be deleted.
     for index in table.indexes.iter().filter(|it| it.kind == IndexKind::Global && it.status == IndexStatus::Creating) {
         message.extend(["; the item may need space in the new index ", &index.name, ", so delete that index first"]);
-    }
-}
-
-impl<S: Store> QueuedWrite<S> {
-    /// Settles the item, and returns it with the receipts that this write needs.
-    async fn settle(
-        &self,
-        table: &mut LeasedTable<S>,
-        address: &Address,
-        item: StoredItem,
-        purpose: Purpose<'_>,
-    ) -> Result<(StoredItem, BatchReceipts), Error> {
-        let mut item = table.settle(address, item, purpose).await?;
-        if item.envelope.is_empty() {
-            item.envelope.receipts = receipts::find_archived(table, address, item.revision).await?;
-        }
-        let mut receipts = BatchReceipts::new(&item.envelope.receipts, table.store.now());
-        if let Some(invocation) = self.invocation {
-            receipts.load(table, address, invocation).await?;
-        }
-        Ok((item, receipts))
-    }
-
-    /// Returns whether `batch` has the archived receipts that this write needs, or can take them from the cache.
-    fn load_cached(&self, batch: &mut WriteBatch<S>) -> bool {
-        self.invocation.is_none_or(|it| batch.receipts.load_cached(&batch.table.database, &batch.address, it))
-    }
-
-    /// Applies the write and adds its receipt, or answers it from the receipt of another attempt.
-    fn apply_once(
-        &mut self,
-        write: &ItemWrite,
-        table: &LeasedTable<S>,
-        draft: &mut ItemDraft,
-        receipts: &mut BatchReceipts,
-    ) -> PendingResult {
-        let response = self.response.as_deref();
-        if let Some(answer) = self.invocation.and_then(|invocation| receipts.find(&table.database, invocation)) {
-            table.database.stats.replayed_writes.add(1);
-            draft.count_replay();
-            let image = draft.image();
-            return PendingResult::new(answer.and_then(|it| answer::replay(write, &it, image.as_deref(), response)));
-        }
-        let output = PendingResult::new(draft.apply(write, table.definition(), self.quota.as_mut(), response));
-        let is_change = matches!(output.result, Ok(Written { is_change: true, .. }));
-        if self.leaves_receipt
-            && let Some(invocation) = self.invocation
-            && (is_change || invocation.is_repeat() && !table.has_bug(InjectedBug::RepeatWithoutReceipt))
-            && let Some(answer) = answer::encode(write, &output.result, output.returned.as_ref(), self.quota.as_ref())
-        {
-            receipts.add(invocation, &answer);
-        }
-        output
-    }
-}
-
-impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
-    type Draft = WriteBatch<S>;
-    type Output = PendingResult;
-
-    async fn guess(&mut self, store: &S, address: &Address) -> Option<Snapshot> {
-        // A repeat usually finds its receipt, and writes nothing.
-        let is_repeat = self.invocation.is_some_and(Invocation::is_repeat);
-        if is_repeat || self.attempt.is_some() || has_derived_data(self.table.definition()) {
-            return None;
-        }
-        let guess = Snapshot::guess(store, address).await?;
-        if self.table.has_bug(InjectedBug::TrustGuess) {
-            return Some(Snapshot::new(guess.value, guess.revision));
-        }
-        Some(guess)
-    }
-
-    async fn load(&mut self, _: &S, address: &Address, stored: Snapshot) -> Result<WriteBatch<S>, S::Error> {
-        let mut table = self.table.clone();
-        let mut basis = StoredItem { revision: stored.revision, envelope: Envelope::default() };
-        let mut receipts = BatchReceipts::default();
-        let draft = match table.decode(address, &stored) {
-            Ok(item) => {
-                let stored_image = item.envelope.content.image.clone();
-                let purpose = if stored.is_guess() { Purpose::Guess } else { Purpose::Write };
-                self.settle(&mut table, address, item, purpose).await.map(|settled| {
-                    (basis, receipts) = settled;
-                    let mut draft = ItemDraft::new(Ok(basis.envelope.content.image.clone()));
-                    // A full disk has left an intent uninstalled. No write may be answered from an image that a backup
-                    // would not find.
-                    if basis.revision == stored.revision && basis.envelope.content.image != stored_image {
-                        draft.mark_changed();
-                    }
-                    draft
-                })
-            }
-            Err(error) => table.renew(0).await.map(|()| ItemDraft::new(Err(error))),
-        };
-        if let Some(error) = draft.as_ref().err().and_then(queue_error::<S>) {
-            return Err(error);
-        }
-        Ok(WriteBatch {
-            table,
-            address: address.clone(),
-            basis,
-            is_guess: stored.is_guess(),
-            draft,
-            receipts,
-            deadline: self.deadline,
-            attempt: None,
-            sent: None,
-            stored_intent: None,
-        })
-    }
-
-    fn can_follow(&self, batch: &mut WriteBatch<S>) -> bool {
-        let Ok(draft) = &batch.draft else { return true };
-        // An envelope has room for one intent or one event. Below level 3, that event has only one change.
-        let is_sealed =
-            self.attempt.is_some() && draft.is_changed() || self.level < FormatLevel::V3 && !draft.steps().is_empty();
-        if is_sealed || batch.attempt.is_some() || draft.is_full() || batch.receipts.is_full() {
-            return false;
-        }
-        self.load_cached(batch)
-    }
-
-    fn apply(&mut self, _: &S, batch: &mut WriteBatch<S>) -> PendingResult {
-        // The queue can drop the write for which it has loaded the batch, and then starts with the next one.
-        let is_loaded = self.load_cached(batch);
-        let output = match (&mut batch.draft, self.write.upgrade()) {
-            (Err(error), _) => PendingResult::new(Err(error.clone())),
-            (Ok(draft), Some(write)) if is_loaded => self.apply_once(&write, &batch.table, draft, &mut batch.receipts),
-            _ => PendingResult::new(Err(Error::new(ErrorKind::ServiceUnavailable, "the write lost its turn; retry"))),
-        };
-        if output.result.is_ok() {
-            batch.attempt.clone_from(&self.attempt);
-        }
-        output
-    }
-
-    fn amend(&self, output: &mut PendingResult, batch: &WriteBatch<S>) {
-        match (&batch.draft, &mut output.result) {
-            (Err(error), _) => *output = PendingResult::new(Err(error.clone())),
-            (Ok(_), Ok(written)) if self.attempt.is_some() => written.intent.clone_from(&batch.stored_intent),
-            _ => {}
-        }
-    }
-}
-
-impl<S: Store> Draft<S> for WriteBatch<S> {
-    async fn prepare(&mut self) -> Result<Option<(Condition, Change)>, S::Error> {
-        let envelope = match self.new_envelope().await {
-            Ok(Some(envelope)) => envelope,
-            Ok(None) => return Ok(None),
-            Err(error) => {
-                let queue_error = queue_error::<S>(&error);
-                self.draft = Err(error);
-                return queue_error.map_or(Ok(None), Err);
-            }
-        };
-        let condition = if self.table.has_bug(InjectedBug::WriteWithoutRevision) {
-            Condition::None
-        } else if self.table.has_bug(InjectedBug::AbsentHasNoRevision) && self.basis.envelope.is_empty() {
-            Condition::Absent
-        } else {
-            Condition::Revision(self.basis.revision)
-        };
-        let change = self.table.change_to(&envelope).await;
-        if self.attempt.is_some() {
-            self.stored_intent = Some(Snapshot::new(change.value().cloned(), self.basis.revision));
-        }
-        self.sent = Some(envelope);
-        Ok(Some((condition, change)))
-    }
-
-    async fn finish(&mut self, outcome: DraftOutcome) {
-        let old = &self.basis.envelope.content;
-        match (outcome, self.sent.take(), &mut self.stored_intent) {
-            (DraftOutcome::Written(revision), _, Some(intent)) => {
-                // The transaction checks the definition itself, once it has all of its intents.
-                intent.revision = revision;
-            }
-            (DraftOutcome::Written(revision), Some(envelope), None) => {
-                indexes::summarize(&self.table, &self.address, revision, &envelope);
-                indexes::delete_entries(&self.table, &self.address, old, &envelope.content);
-                if envelope.is_transient() || is_outdated(&self.table) {
-                    let written = WrittenItem {
-                        table: self.table.clone(),
-                        address: self.address.clone(),
-                        item: StoredItem { revision, envelope },
-                        old: old.clone(),
-                        cause: self.draft.as_ref().map_or(Cause::User, ItemDraft::cause),
-                    };
-                    Box::pin(written.complete(self.deadline)).await;
-                }
-            }
-            (DraftOutcome::Conflict, Some(Envelope { content, pending, .. }), _) => {
-                let new = if let Some(Pending::Intent(intent)) = pending { intent.change } else { Some(content) };
-                indexes::delete_entries(&self.table, &self.address, &new.unwrap_or_default(), old);
-            }
-            // The item was settled under a definition that was current after its read.
-            _ => {}
-        }
-    }
-}
-
-impl<S: Store> WriteBatch<S> {
-    /// Writes the index entries of the batch's result, and returns the envelope to store, if any.
-    async fn new_envelope(&self) -> Result<Option<Envelope>, Error> {
-        let Self { table, address, basis, draft: Ok(draft), .. } = self else { return Ok(None) };
-        // Entries and archived receipts would stay even if the guess turned out to be wrong.
-        if self.is_guess && (has_derived_data(table.definition()) || self.receipts.are_due(draft.image().is_none())) {
-            return Ok(None);
-        }
-        let change = match draft.image() {
-            _ if !draft.is_changed() => None,
-            image if table.definition().indexes.is_empty() => Some(Content { image, entries: Vec::new() }),
-            image => Some(Box::pin(indexes::add_entries(table, address, basis, image)).await?),
-        };
-        let old = &basis.envelope.content;
-        let (content, pending) = match (self.attempt.clone(), change, draft.steps().split_first()) {
-            (Some(attempt), change, _) => (old.clone(), Some(Pending::Intent(Intent { attempt, change }))),
-            (None, Some(new), Some((first, later))) => {
-                let event = table.event_for(address, old, first.cause).await?;
-                (new, event.map(|event| Pending::Event(Event { steps: later.to_vec(), ..event })))
-            }
-            (None, Some(new), None) => (new, None),
-            (None, None, _) if self.receipts.is_changed() => (old.clone(), None),
-            (None, None, _) => return Ok(None),
-        };
-        let definition_version = table.definition().version;
-        let mut envelope = Envelope { definition_version, content, pending, receipts: Receipts::default() };
-        envelope.receipts = self.receipts.merge(table, address, basis.revision, envelope.is_vacant()).await?;
-        Ok(Some(envelope))
-    }
-}
-
-impl<S: Store> LeasedTable<S> {
-    /// Applies `write` to the item at `address`. Waits for a transaction that holds the item.
-    pub(crate) async fn write_item(
-        &self,
-        address: &Address,
-        write: &Arc<ItemWrite>,
-        requester: Option<&dyn Requester>,
-        deadlines: UpdateDeadlines,
-    ) -> Result<Written, Error> {
-        let started = self.store.instant();
-        loop {
-            let mut result = self.enqueue(address, write, None, requester, deadlines).await;
-            // Stating the purpose from the start would keep deletes and puts from sharing a batch.
-            if matches!(write.action, Action::Delete { .. })
-                && matches!(&result, Err(error) if error.kind == ErrorKind::InsufficientStorage)
-            {
-                result = Box::pin(self.freeing_space().enqueue(address, write, None, requester, deadlines)).await;
-            }
-            if let Err(error) = &mut result
-                && error.kind == ErrorKind::InsufficientStorage
-                && matches!(write.action, Action::Delete { .. })
-            {
-                add_delete_remedies(&mut error.message, self.definition());
-            }
-            // The write waits outside the queue, in which the transaction may need its turn.
-            if !self.wait_if_held(address, &result, started, deadlines.apply).await {
-                return result;
-            }
-        }
-    }
-
-    /// Stores the result of `write` as an intent of `attempt`, which [`Written::intent`] returns.
-    ///
-    /// Fails with `TransactionConflict` if another transaction holds the item.
-    pub(crate) async fn write_intent(
-        &self,
-        address: &Address,
-        write: &Arc<ItemWrite>,
-        attempt: &Attempt,
-        requester: &dyn Requester,
-        deadlines: UpdateDeadlines,
-    ) -> Result<Written, Error> {
-        self.enqueue(address, write, Some(attempt), Some(requester), deadlines).await
-    }
-
-    async fn enqueue(
-        &self,
-        address: &Address,
-        write: &Arc<ItemWrite>,
-        attempt: Option<&Attempt>,
-        requester: Option<&dyn Requester>,
-        mut deadlines: UpdateDeadlines,
-    ) -> Result<Written, Error> {
-        let has_bug = |bug| self.has_bug(bug);
-        let deadline = deadlines.resolve;
-        let level = self.store.format_level();
-        // A transaction is recognized by its token instead.
-        let is_recognized = level >= FormatLevel::V3 && attempt.is_none();
-        let invocation = if is_recognized { requester.and_then(Requester::invocation) } else { None };
-        let mut leaves_receipt = invocation.is_some();
-        if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) || has_bug(InjectedBug::ReportUnknownAsUnavailable) {
-            deadlines.resolve = Instant::default();
-        }
-        loop {
-            let quota = requester.and_then(|requester| requester.storage_quota(&self.definition().name));
-            let queued = QueuedWrite {
-                write: Arc::downgrade(write),
-                table: self.clone(),
-                attempt: attempt.cloned(),
-                quota: quota.map(|quota| ItemQuota::new(quota, address)),
-                response: requester.and_then(Requester::response_quota),
-                level,
-                invocation,
-                leaves_receipt,
-                deadline,
-            };
-            match run_queued(&self.store, address.clone(), deadlines, queued).await {
-                Ok(pending) => return pending.into_result(),
-                Err(WriteError::OutcomeUnknown { .. }) if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) => {}
-                Err(WriteError::OutcomeUnknown { cause, .. }) if has_bug(InjectedBug::ReportUnknownAsUnavailable) => {
-                    return Err(Error::new(ErrorKind::ServiceUnavailable, cause.to_string()));
-                }
-                Err(WriteError::NotApplied(cause))
-                    if leaves_receipt
-                        && matches!(write.action, Action::Delete { .. })
-                        && S::failure_code(&cause) == Some(FailureCode::DiskFull) =>
-                {
-                    self.database.stats.unprotected_writes.add(1);
-                    leaves_receipt = false;
-                }
-                Err(error) => return Err(Error::from_write::<S>(&error)),
-            }
-        }
     }
 }
 

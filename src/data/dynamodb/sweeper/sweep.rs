@@ -204,7 +204,7 @@ async fn sweep_item<S: Store>(
         let write = Arc::new(ItemWrite { action, condition: None, options: ReturnOptions::default() });
         let start = table.store.instant();
         let deadlines = UpdateDeadlines { apply: start.after(EXPIRY_WAIT), ..deadlines(start) };
-        Box::pin(table.write_item(&address, &write, None, deadlines)).await.map(|written| written.is_change)
+        Box::pin(table.write_item(&address, &write, None, None, deadlines)).await.map(|written| written.is_change)
     };
     match result.await {
         // An envelope with an intent has no event, so the streams need not wait for the transaction.

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use quorate_model::item_store::Attempt::{self, First, Repeat};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
@@ -198,15 +197,6 @@ fn receipts_of_a_hot_item_cost_few_requests_and_go_away() {
         cluster.run(sweeper::verify(&node.store, &name, &mut |_| {})).unwrap();
         assert_eq!(stored(&cluster).unwrap().receipts == Receipts::default(), is_expired);
     }
-}
-
-#[test]
-fn format_level_2_stores_no_receipts() {
-    let cluster = cluster();
-    cluster.state().format_level = FormatLevel::V2;
-    let caller = sdk(1, Repeat, now(&cluster));
-    cluster.run(cluster.nodes[0].call_as(&caller, "UpdateItem", increment())).unwrap();
-    assert_eq!(stored(&cluster).unwrap().receipts, Receipts::default());
 }
 
 #[test]

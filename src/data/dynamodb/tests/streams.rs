@@ -7,7 +7,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::{FailureCode, WritePurpose};
 use serde_json::{Value as Json, json};
@@ -423,15 +422,13 @@ fn write_that_stalls_while_a_stream_is_enabled_succeeds_and_is_in_it_unless_over
 
 #[test]
 fn writes_of_a_hot_item_share_an_event_of_bounded_size() {
-    use FormatLevel::{V2, V3};
-    for (level, padding, count, batches) in [(V3, 0, 300, 2), (V3, 30_000, 12, 3), (V2, 0, 5, 5)] {
+    for (padding, count, batches) in [(0, 300, 2), (30_000, 12, 3)] {
         let fixture = Fixture::new(BOTH, 1, None);
         let cluster = &fixture.cluster;
         let image = |n: usize| json!({"k": {"S": "a"}, "n": {"N": n.to_string()}, "pad": {"S": "x".repeat(padding)}});
         cluster.call("PutItem", json!({"TableName": "things", "Item": image(0)})).unwrap();
         // The item is absent in the middle of a batch.
         let images: Vec<_> = (0..=count).map(|n| if n == 2 { Json::Null } else { image(n) }).collect();
-        cluster.state().format_level = level;
         let calls = images[1..].iter().map(|image| match image {
             Json::Null => cluster.nodes[0].call("DeleteItem", key("a")),
             _ => cluster.nodes[0].call("PutItem", json!({"TableName": "things", "Item": image})),
@@ -445,7 +442,7 @@ fn writes_of_a_hot_item_share_an_event_of_bounded_size() {
             records[1..].iter().map(|it| ["OldImage", "NewImage"].map(|name| &it["dynamodb"][name])).collect();
         assert!(changes.into_iter().eq(images.windows(2).map(|pair| [&pair[0], &pair[1]])));
         assert_eq!(records.iter().map(|it| it["eventID"].to_string()).collect::<BTreeSet<_>>().len(), count + 1);
-        assert_eq!(fixture.stored_items(), 1 + batches, "{level} with {padding} bytes");
+        assert_eq!(fixture.stored_items(), 1 + batches, "with {padding} bytes");
     }
 }
 

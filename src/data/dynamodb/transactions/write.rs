@@ -324,9 +324,9 @@ impl<S: Store> Transaction<'_, S> {
         let write = &self.writes[position];
         let requester = self.session.requester;
         if table.has_bug(InjectedBug::CheckWithoutIntent) && matches!(write.action, Action::Check { .. }) {
-            return (position, Box::pin(table.write_item(address, write, Some(requester), self.deadlines)).await);
+            return (position, Box::pin(table.write_item(address, write, None, Some(requester), self.deadlines)).await);
         }
-        (position, table.write_intent(address, write, attempt, requester, self.deadlines).await)
+        (position, table.write_item(address, write, Some(attempt), Some(requester), self.deadlines).await)
     }
 
     fn respond(&self, results: &ActionResults) -> TransactWriteResponse {

@@ -2,7 +2,7 @@
 //!
 //! [`write()`] sends one conditional write, and always reports one of four results: applied, condition failed, not
 //! applied or outcome unknown. Reads use [`ItemStore::get`], whose reply has the item's revision.
-//! [`run_queued`], [`update()`] and [`Lock`] are built on these two.
+//! [`join_queue`], [`update()`] and [`Lock`] are built on these two.
 
 mod callers;
 mod contender;
@@ -32,7 +32,7 @@ pub use self::contender::{is_held_lock, is_lock_value};
 pub use self::lock::{DEFAULT_LEASE, LEASE_RANGE, Lock, LockError, LockGuard};
 pub use self::outcome::{describe_outcome, outcome_name};
 use self::queue::UpdateQueues;
-pub use self::queue::{Draft, DraftOutcome, QueuedUpdate, UpdateDeadlines, run_queued};
+pub use self::queue::{UpdateBatch, UpdateDeadlines, UpdateQueue, join_queue};
 pub use self::recent_deletes::RecentDeletes;
 pub use self::update::{Edit, UpdateResult, update};
 use crate::chunk_window::ChunkWindows;
@@ -99,7 +99,7 @@ pub trait RegisterStore: ItemStore {
     }
 }
 
-/// A store whose owner runs the background tasks of [`run_queued`] and [`Lock`].
+/// A store whose owner runs the background tasks of [`join_queue`] and [`Lock`].
 pub trait SpawningStore: RegisterStore + TimedItemStore {
     /// Starts `task` on the executor of the calling task, without polling it.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);

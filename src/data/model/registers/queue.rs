@@ -1,11 +1,12 @@
 //! The queue in which the read-modify-writes of one linearizable item wait, so that one writer per process competes.
 //!
-//! One task serves the queue. It takes the waiting calls as a batch, reads the item, applies the calls in order to a
-//! [`Draft`], and writes the result if the revision is unchanged. Otherwise it applies them again to the value in the
-//! reply. No call joins a batch later, so a batch that changes nothing needs only its read.
+//! The first call of [`join_queue`] for an item starts the task that serves its queue. That task takes the waiting
+//! calls as an [`UpdateBatch`]. It reads the item, applies the calls in order to a *draft*, which is its own working
+//! copy, writes the result if the revision is unchanged, and replies. After a conflict, it applies the calls again to
+//! the value that came with the conflict. [`update()`](super::update()) is a short example.
 //!
+//! * No call joins a batch later, so a batch that changes nothing needs only its read.
 //! * The output of a call counts only if its batch commits, even if the call itself changed nothing.
-//! * A batch may start from a guess instead of a read. If it then has nothing to write, it starts again with a read.
 //! * A call is applied again only when the previous write is known to have had no effect.
 //! * A batch sends its requests through the store of its oldest call. If one is refused, the batch is halved until the
 //!   refusal has a single cause. No call therefore fails because of the value, the quota or the deadline of another.
@@ -34,62 +35,7 @@ const RESOLVE_DELAY_MIN: Duration = Duration::from_millis(10);
 /// The cap on that delay, which doubles with each failure.
 const RESOLVE_DELAY_MAX: Duration = Duration::from_millis(200);
 
-/// A read-modify-write that can share its read and its write with others of the same type.
-pub trait QueuedUpdate<S: SpawningStore>: Send + 'static {
-    /// The working copy of the item.
-    type Draft: Draft<S>;
-    /// The result for the caller.
-    type Output: Send + 'static;
-
-    /// Returns a [`Snapshot::guess`] from which the batch starts. The draft of a guess must have no effect other than
-    /// its write. It may fail or prepare nothing instead, and the queue then reads the item.
-    fn guess(&mut self, _store: &S, _address: &Address) -> impl Future<Output = Option<Snapshot>> + Send {
-        std::future::ready(None)
-    }
-
-    /// Creates the draft for a whole batch, of which this update is the oldest. Runs after each read of the item.
-    fn load(
-        &mut self,
-        store: &S,
-        address: &Address,
-        stored: Snapshot,
-    ) -> impl Future<Output = Result<Self::Draft, S::Error>> + Send;
-
-    /// Returns whether the update can be applied after those in `draft`. If not, it starts the next batch.
-    /// It may add to the draft what the update needs, but must not block.
-    fn can_follow(&self, _draft: &mut Self::Draft) -> bool {
-        true
-    }
-
-    /// Applies the update to the draft. Runs again whenever another writer came first, and must not block.
-    fn apply(&mut self, store: &S, draft: &mut Self::Draft) -> Self::Output;
-
-    /// Adjusts the output to the result of [`Draft::finish`], once the batch has committed.
-    fn amend(&self, _output: &mut Self::Output, _draft: &Self::Draft) {}
-}
-
-/// An item with the changes that a batch has made so far.
-pub trait Draft<S: SpawningStore>: Send {
-    /// Returns the write that stores the changes if the item still has the revision that was read. Returns `None` if no
-    /// call has made a change.
-    fn prepare(&mut self) -> impl Future<Output = Result<Option<(Condition, Change)>, S::Error>> + Send;
-
-    /// Runs after a write has been decided, and before the calls are answered or the item is written again.
-    fn finish(&mut self, _outcome: DraftOutcome) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
-    }
-}
-
-/// The outcome of the write of a [`Draft`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DraftOutcome {
-    /// The write was applied, and gave the item this revision.
-    Written(Revision),
-    /// The write was not applied, and never will be.
-    Conflict,
-}
-
-/// The time limits of a [`QueuedUpdate`]. Those of its single requests are up to its store.
+/// The time limits of a queued update. Those of its single requests are up to its store.
 #[derive(Debug, Clone, Copy)]
 pub struct UpdateDeadlines {
     /// The time from which the update is no longer applied to a draft.
@@ -115,20 +61,20 @@ impl UpdateQueues {
     }
 }
 
-/// A call of [`run_queued`] that has no result yet.
-struct Call<S: SpawningStore, U: QueuedUpdate<S>> {
+/// A call of [`join_queue`] that has no result yet.
+struct Call<S, U, T> {
     update: U,
     store: S,
     deadlines: UpdateDeadlines,
     /// The output of the latest run, which counts only if the batch commits.
-    tentative: Option<U::Output>,
-    reply: oneshot::Sender<Result<CallResult<U::Output>, PanicPayload>>,
+    tentative: Option<T>,
+    reply: oneshot::Sender<Result<CallResult<T>, PanicPayload>>,
 }
 
 /// The calls are boxed because a channel allocates room for 32 of them, and most queues only ever hold one.
-type Batch<S, U> = Vec<Box<Call<S, U>>>;
+type Calls<S, U, T> = Vec<Box<Call<S, U, T>>>;
 
-impl<S: SpawningStore, U: QueuedUpdate<S>> Call<S, U> {
+impl<S, U, T> Call<S, U, T> {
     fn succeed(self) {
         let output = self.tentative.expect("every call of a committed batch was applied");
         self.reply.send(Ok(Ok(output))).unwrap_or_default();
@@ -139,7 +85,10 @@ impl<S: SpawningStore, U: QueuedUpdate<S>> Call<S, U> {
     }
 }
 
-/// Atomically applies `update` to a linearizable item.
+/// Adds `update` to the queue of a linearizable item, and returns its output once its batch has committed.
+///
+/// If the item has no queue for this type of update, `serve` is spawned with a new one. It must take batches until
+/// [`UpdateQueue::next_batch`] returns `None`.
 ///
 /// The update is not applied to a draft after the future is dropped, but a write that was already sent may still take
 /// effect. That is possible only until another write changes the item.
@@ -149,18 +98,22 @@ impl<S: SpawningStore, U: QueuedUpdate<S>> Call<S, U> {
 /// the deadline.
 ///
 /// # Panics
-/// Resumes a panic of [`QueuedUpdate::apply`]. The other calls for the item are not affected.
-pub async fn run_queued<S: SpawningStore, U: QueuedUpdate<S>>(
+/// Resumes a panic of the update in [`UpdateBatch::apply`]. The other calls for the item are not affected.
+pub async fn join_queue<S: SpawningStore, U: Send + 'static, T: Send + 'static, F>(
     store: &S,
     address: Address,
     deadlines: UpdateDeadlines,
     update: U,
-) -> Result<U::Output, WriteError<S::Error>> {
+    serve: impl FnOnce(UpdateQueue<S, U, T>) -> F,
+) -> Result<T, WriteError<S::Error>>
+where
+    F: Future<Output = ()> + Send + 'static,
+{
     check_table::<S>(&address)?;
     let (reply, result) = oneshot::channel();
     let since = store.instant();
     let call = Box::new(Call { update, store: store.clone(), deadlines, tentative: None, reply });
-    let queued = enqueue(store, address, call);
+    let queued = enqueue(store, address, call, serve);
     let result = result.await;
     if let Some((address, ahead)) = queued {
         store.report_queue_wait(&address, ahead, since);
@@ -179,26 +132,27 @@ pub async fn run_queued<S: SpawningStore, U: QueuedUpdate<S>>(
 }
 
 /// Returns the address and the number of calls ahead, unless the call starts a queue. The running batch counts as one.
-fn enqueue<S: SpawningStore, U: QueuedUpdate<S>>(
+fn enqueue<S: SpawningStore, U: Send + 'static, T: Send + 'static, F: Future<Output = ()> + Send + 'static>(
     store: &S,
     address: Address,
-    call: Box<Call<S, U>>,
+    call: Box<Call<S, U, T>>,
+    serve: impl FnOnce(UpdateQueue<S, U, T>) -> F,
 ) -> Option<(Address, usize)> {
     let mut position = None;
-    let key = (store.executor_id(), TypeId::of::<mpsc::Sender<Box<Call<S, U>>>>(), address);
+    let key = (store.executor_id(), TypeId::of::<mpsc::Sender<Box<Call<S, U, T>>>>(), address);
     let mut queues = store.session().updates.lock();
-    let sender = queues.get(&key).and_then(|sender| sender.downcast_ref::<mpsc::Sender<Box<Call<S, U>>>>());
+    let sender = queues.get(&key).and_then(|sender| sender.downcast_ref::<mpsc::Sender<Box<Call<S, U, T>>>>());
     let sent = if let Some(sender) = sender.filter(|sender| !sender.is_closed()) {
         let sent = sender.try_send(call);
         position = Some((key.2, QUEUE_MAX - sender.capacity()));
         drop(queues);
         sent
     } else {
-        let (sender, calls) = mpsc::channel(QUEUE_MAX);
+        let (sender, waiting) = mpsc::channel(QUEUE_MAX);
         let sent = sender.try_send(call);
         queues.insert(key.clone(), Box::new(sender));
         drop(queues);
-        store.spawn(serve_queue(store.clone(), key, calls));
+        store.spawn(serve(UpdateQueue { deferred: Vec::new(), waiting, key, store: store.clone() }));
         sent
     };
     if let Err(refused) = sent {
@@ -208,49 +162,188 @@ fn enqueue<S: SpawningStore, U: QueuedUpdate<S>>(
     position
 }
 
-/// Commits one batch after the other, and removes the queue once it is empty.
-async fn serve_queue<S: SpawningStore, U: QueuedUpdate<S>>(
-    mut store: S,
+/// The receiving end of the queue of one item, whose updates have the type `U` and outputs of the type `T`.
+pub struct UpdateQueue<S, U, T> {
+    /// The parts of a batch that was split, with the oldest calls last.
+    deferred: Vec<Calls<S, U, T>>,
+    waiting: mpsc::Receiver<Box<Call<S, U, T>>>,
     key: QueueKey,
-    mut calls: mpsc::Receiver<Box<Call<S, U>>>,
-) {
-    // The parts of a batch that was split, with the oldest calls last.
-    let mut parts: Vec<Batch<S, U>> = Vec::new();
-    loop {
-        let mut batch = if let Some(part) = parts.pop() {
-            part
+    /// The store of the oldest call in the current batch.
+    store: S,
+}
+
+impl<S: SpawningStore, U, T> UpdateQueue<S, U, T> {
+    /// Takes the oldest calls. If none is waiting, removes the queue and returns `None`.
+    pub fn next_batch(&mut self) -> Option<UpdateBatch<'_, S, U, T>> {
+        let calls = if let Some(calls) = self.deferred.pop() {
+            calls
         } else {
-            let mut queues = store.session().updates.lock();
-            if calls.is_empty() {
-                queues.remove(&key);
-                return;
+            let mut queues = self.store.session().updates.lock();
+            if self.waiting.is_empty() {
+                queues.remove(&self.key);
+                return None;
             }
-            std::iter::from_fn(|| calls.try_recv().ok()).take(BATCH_MAX).collect()
+            std::iter::from_fn(|| self.waiting.try_recv().ok()).take(BATCH_MAX).collect()
         };
-        match commit(&mut store, &key.2, &mut batch, &mut parts).await {
-            Ok(pause) => {
-                for call in batch {
+        Some(UpdateBatch { queue: self, calls, known: None, guessed_checksum: None, pause: None })
+    }
+}
+
+/// The calls that share one read and at most one successful write of their item.
+pub struct UpdateBatch<'a, S: SpawningStore, U, T> {
+    queue: &'a mut UpdateQueue<S, U, T>,
+    calls: Calls<S, U, T>,
+    /// The item from a guess or from a conflict, which replaces the next read.
+    known: Option<Result<Snapshot, S::Error>>,
+    /// The checksum that the next write must find, if the latest read returned a guess.
+    guessed_checksum: Option<u64>,
+    /// The pause after the replies, which gives competing writers their turn.
+    pause: Option<Duration>,
+}
+
+impl<S: SpawningStore, U, T> UpdateBatch<'_, S, U, T> {
+    /// Returns the address of the item.
+    #[must_use]
+    pub const fn address(&self) -> &Address {
+        &self.queue.key.2
+    }
+
+    /// Returns whether no call is left, in which case nothing may be written.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// Returns the update of the oldest call. The batch must not be empty.
+    #[must_use]
+    pub fn oldest(&self) -> &U {
+        &self.calls[0].update
+    }
+
+    /// Makes the next read return a [`Snapshot::guess`]. Only a successful write confirms a guess, so its draft must
+    /// have no other effect. If that draft fails or has nothing to write, the caller must read again.
+    pub fn start_from(&mut self, guess: Snapshot) {
+        self.known = Some(Ok(guess));
+    }
+
+    /// Returns the item, or `None` if all calls have expired. After a guess or a conflict, this takes no request.
+    pub async fn read(&mut self) -> Result<Option<Snapshot>, WriteError<S::Error>> {
+        self.remove_expired();
+        let Some(oldest) = self.calls.first() else { return Ok(None) };
+        self.queue.store.clone_from(&oldest.store);
+        let stored = match self.known.take() {
+            Some(stored) => stored,
+            None => Snapshot::read(&self.queue.store, &self.queue.key.2).await,
+        };
+        let stored = stored.map_err(WriteError::NotApplied)?;
+        self.guessed_checksum = stored.guessed_checksum;
+        Ok(Some(stored))
+    }
+
+    /// Applies the calls to `draft` in order, and keeps their outputs. Calls that have expired or panic are removed.
+    ///
+    /// The first call that cannot follow those before it starts the next batch. Neither function may block.
+    pub fn apply<D>(
+        &mut self,
+        draft: &mut D,
+        can_follow: impl Fn(&U, &mut D) -> bool,
+        apply: impl Fn(&mut U, &S, &mut D) -> T,
+    ) {
+        self.remove_expired();
+        // The write has the purpose of the oldest call, with which others must not get into the disk reserve.
+        let Some(purpose) = self.calls.first().map(|call| call.store.purpose()) else { return };
+        let mut calls = std::mem::take(&mut self.calls).into_iter().peekable();
+        while let Some(mut call) =
+            calls.next_if(|call| self.is_empty() || call.store.purpose() == purpose && can_follow(&call.update, draft))
+        {
+            match catch_unwind(AssertUnwindSafe(|| apply(&mut call.update, &call.store, draft))) {
+                Ok(output) => {
+                    call.tentative = Some(output);
+                    self.calls.push(call);
+                }
+                Err(panic) => call.reply.send(Err(panic)).unwrap_or_default(),
+            }
+        }
+        if calls.peek().is_some() {
+            self.queue.deferred.push(calls.collect());
+        }
+        if let Some(oldest) = self.calls.first() {
+            self.queue.store.clone_from(&oldest.store);
+        }
+    }
+
+    /// Returns each update with its output from the latest [`Self::apply`].
+    pub fn outputs_mut(&mut self) -> impl Iterator<Item = (&U, &mut T)> {
+        self.calls.iter_mut().filter_map(|call| Some((&call.update, call.tentative.as_mut()?)))
+    }
+
+    /// Writes the item, and returns its new revision. Returns `None` after a conflict: the write was not applied and
+    /// never will be. An unknown outcome is resolved first, for as long as the deadlines of the calls allow.
+    pub async fn write(
+        &mut self,
+        condition: Condition,
+        change: Change,
+    ) -> Result<Option<Revision>, WriteError<S::Error>> {
+        let store = &self.queue.store;
+        let address = &self.queue.key.2;
+        let checksum = self.guessed_checksum;
+        let sent = store.instant();
+        let write =
+            write_adjusted(store, address.clone(), condition, change, |request| request.guessed_checksum = checksum);
+        let Decision { current, contended, revision, .. } = match write.await {
+            Err(error @ WriteError::OutcomeUnknown { write_id, .. }) => {
+                // Boxed, so that the task of every queue is not as large as this rare step.
+                Box::pin(resolve(address, &mut self.calls, write_id, error)).await?
+            }
+            decided => decided?,
+        };
+        if let Some(current) = current {
+            self.known = Some(Snapshot::from_reply::<S>(current));
+            return Ok(None);
+        }
+        self.pause = contended.then(|| jitter(store, PAUSE_MAX.min(store.instant().since(sent) * 2)));
+        Ok(Some(revision))
+    }
+
+    /// Answers the calls with their outputs if the batch has committed, and otherwise with the error. Calls that may
+    /// not be the cause of the error return to the queue instead.
+    pub async fn reply(self, committed: Result<(), WriteError<S::Error>>) {
+        let Self { queue, mut calls, pause, .. } = self;
+        match committed {
+            Ok(()) => {
+                for call in calls {
                     call.succeed();
                 }
                 if let Some(pause) = pause {
-                    store.sleep(pause).await;
+                    queue.store.sleep(pause).await;
                 }
             }
-            Err(WriteError::NotApplied(error)) if batch.len() > 1 && is_refusal::<S>(&error) => {
-                let second_half = batch.split_off(batch.len() / 2);
-                parts.extend([second_half, batch]);
+            Err(WriteError::NotApplied(error)) if calls.len() > 1 && is_refusal::<S>(&error) => {
+                let second_half = calls.split_off(calls.len() / 2);
+                queue.deferred.extend([second_half, calls]);
             }
             Err(error) => {
                 let error = error.map(|cause| to_failure::<S>(&cause));
                 // A request that ran out of the time of the oldest call says nothing about the calls that have more.
-                let now = store.instant();
+                let now = queue.store.instant();
                 let is_timeout = matches!(error, WriteError::NotApplied(_))
-                    && batch.first().is_some_and(|call| call.deadlines.apply <= now);
-                for call in batch.extract_if(.., |call| !is_timeout || call.deadlines.apply <= now) {
+                    && calls.first().is_some_and(|call| call.deadlines.apply <= now);
+                for call in calls.extract_if(.., |call| !is_timeout || call.deadlines.apply <= now) {
                     call.fail(error.clone());
                 }
-                parts.push(batch);
+                if !calls.is_empty() {
+                    queue.deferred.push(calls);
+                }
             }
+        }
+    }
+
+    /// Removes the calls that were dropped or have timed out. None is part of a write that can still be applied.
+    fn remove_expired(&mut self) {
+        let now = self.queue.store.instant();
+        for call in self.calls.extract_if(.., |call| call.reply.is_closed() || call.deadlines.apply <= now) {
+            let message = "the update did not get its turn in time and was not applied; retry";
+            call.fail(WriteError::NotApplied(Failure::new(FailureCode::NotApplied, message)));
         }
     }
 }
@@ -268,105 +361,10 @@ fn to_failure<S: SpawningStore>(error: &S::Error) -> Failure {
     Failure::new(S::failure_code(error).unwrap_or(FailureCode::NotApplied), error.to_string())
 }
 
-/// Applies a batch with at most one successful write. Returns the pause that gives competing writers their turn.
-///
-/// Sets `store` to that of the oldest call, and moves the calls for which the draft has no room to `deferred`.
-async fn commit<S: SpawningStore, U: QueuedUpdate<S>>(
-    store: &mut S,
-    address: &Address,
-    batch: &mut Batch<S, U>,
-    deferred: &mut Vec<Batch<S, U>>,
-) -> Result<Option<Duration>, WriteError<S::Error>> {
-    let Some(oldest) = batch.first_mut() else { return Ok(None) };
-    let mut known = oldest.update.guess(&oldest.store, address).await.map(Ok);
-    loop {
-        remove_expired(batch, store.instant());
-        let Some(oldest) = batch.first_mut() else { return Ok(None) };
-        store.clone_from(&oldest.store);
-        let stored = match known.take() {
-            Some(stored) => stored,
-            None => Snapshot::read(store, address).await,
-        };
-        let stored = stored.map_err(WriteError::NotApplied)?;
-        let guessed_checksum = stored.guessed_checksum;
-        let mut draft = match oldest.update.load(store, address, stored).await {
-            Err(_) if guessed_checksum.is_some() => continue,
-            loaded => loaded.map_err(WriteError::NotApplied)?,
-        };
-
-        remove_expired(batch, store.instant());
-        deferred.extend(apply_calls(batch, &mut draft));
-        let Some(oldest) = batch.first() else { return Ok(None) };
-        store.clone_from(&oldest.store);
-        let Some((condition, change)) = draft.prepare().await.map_err(WriteError::NotApplied)? else {
-            if guessed_checksum.is_some() {
-                continue;
-            }
-            amend_outputs(batch, &draft);
-            return Ok(None);
-        };
-
-        let sent = store.instant();
-        let write =
-            write_adjusted(store, address.clone(), condition, change, |it| it.guessed_checksum = guessed_checksum);
-        let Decision { current, contended, revision, .. } = match write.await {
-            Err(error @ WriteError::OutcomeUnknown { write_id, .. }) => {
-                // Boxed, so that the task of every queue is not as large as this rare step.
-                Box::pin(resolve(address, batch, write_id, error)).await?
-            }
-            decided => decided?,
-        };
-        if current.is_none() {
-            let pause = contended.then(|| jitter(store, PAUSE_MAX.min(store.instant().since(sent) * 2)));
-            draft.finish(DraftOutcome::Written(revision)).await;
-            amend_outputs(batch, &draft);
-            return Ok(pause);
-        }
-        draft.finish(DraftOutcome::Conflict).await;
-        known = current.map(Snapshot::from_reply::<S>);
-    }
-}
-
-fn amend_outputs<S: SpawningStore, U: QueuedUpdate<S>>(batch: &mut Batch<S, U>, draft: &U::Draft) {
-    for call in batch {
-        call.update.amend(call.tentative.as_mut().expect("every call of a committed batch was applied"), draft);
-    }
-}
-
-/// Removes the calls that were dropped or have timed out. None of them is part of a write that can still be applied.
-fn remove_expired<S: SpawningStore, U: QueuedUpdate<S>>(batch: &mut Batch<S, U>, now: Instant) {
-    for call in batch.extract_if(.., |call| call.reply.is_closed() || call.deadlines.apply <= now) {
-        let message = "the update did not get its turn in time and was not applied; retry";
-        call.fail(WriteError::NotApplied(Failure::new(FailureCode::NotApplied, message)));
-    }
-}
-
-/// Applies the calls in order, and removes those that panic. Returns the calls that must wait for the next batch.
-fn apply_calls<S: SpawningStore, U: QueuedUpdate<S>>(
-    batch: &mut Batch<S, U>,
-    draft: &mut U::Draft,
-) -> Option<Batch<S, U>> {
-    let mut calls = std::mem::take(batch).into_iter().peekable();
-    // The write has the purpose of the oldest call, with which others must not get into the disk reserve.
-    let purpose = calls.peek()?.store.purpose();
-    while let Some(mut call) =
-        calls.next_if(|call| batch.is_empty() || call.store.purpose() == purpose && call.update.can_follow(draft))
-    {
-        match catch_unwind(AssertUnwindSafe(|| call.update.apply(&call.store, draft))) {
-            Ok(output) => {
-                call.tentative = Some(output);
-                batch.push(call);
-            }
-            Err(panic) => call.reply.send(Err(panic)).unwrap_or_default(),
-        }
-    }
-    calls.peek().is_some().then(|| calls.collect())
-}
-
 /// Learns the outcome of a write, and cancels it if it has none yet. Each call gets `unknown` at its own deadline.
-async fn resolve<S: SpawningStore, U: QueuedUpdate<S>>(
+async fn resolve<S: SpawningStore, U, T>(
     address: &Address,
-    batch: &mut Batch<S, U>,
+    batch: &mut Calls<S, U, T>,
     write_id: WriteId,
     unknown: WriteError<S::Error>,
 ) -> Result<Decision, WriteError<S::Error>> {

@@ -1,6 +1,5 @@
 //! Atomic read-modify-write of a linearizable item by a function of its value. The calls for one item share a queue.
 
-use std::future::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,7 +7,7 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Expiry};
 use quorate_protocol::wire::Failure;
 
-use super::{Draft, QueuedUpdate, Snapshot, SpawningStore, UpdateDeadlines, WriteError, run_queued};
+use super::{Snapshot, SpawningStore, UpdateBatch, UpdateDeadlines, UpdateQueue, WriteError, join_queue};
 use crate::expiry::{Ttl, request_expiry};
 
 /// The change that an update function asks for.
@@ -55,51 +54,54 @@ pub async fn update<S: SpawningStore>(
     let now = store.instant();
     // The caller gets the ID of a write whose outcome is unknown, and decides whether to resolve it.
     let deadlines = UpdateDeadlines { apply: now.after(timeout), resolve: now };
-    let result = run_queued(store, address, deadlines, FunctionUpdate(Box::new(function))).await?;
+    let function: UpdateFn = Box::new(function);
+    let result = join_queue(store, address, deadlines, function, serve_queue).await?;
     result.map_err(|failure| WriteError::NotApplied(S::local_error(failure)))
 }
 
 type UpdateFn = Box<dyn FnMut(Option<&Bytes>) -> Edit + Send>;
+/// The result of one run of an [`UpdateFn`], which fails if the TTL is invalid.
+type Output = Result<UpdateResult, Failure>;
 
-struct FunctionUpdate(UpdateFn);
+async fn serve_queue<S: SpawningStore>(mut queue: UpdateQueue<S, UpdateFn, Output>) {
+    while let Some(mut batch) = queue.next_batch() {
+        let committed = commit(&mut batch).await;
+        batch.reply(committed).await;
+    }
+}
+
+async fn commit<S: SpawningStore>(
+    batch: &mut UpdateBatch<'_, S, UpdateFn, Output>,
+) -> Result<(), WriteError<S::Error>> {
+    while let Some(item) = batch.read().await? {
+        let mut draft = ValueDraft { item, is_changed: false };
+        batch.apply(&mut draft, |_, _| true, apply);
+        if !draft.is_changed {
+            break;
+        }
+        let Snapshot { value, revision, expires_at, .. } = draft.item;
+        let change = value.map_or(Change::Delete, |value| Change::Put { value, expires_at, preserved_time: None });
+        if batch.write(Condition::Revision(revision), change).await?.is_some() {
+            break;
+        }
+    }
+    Ok(())
+}
 
 struct ValueDraft {
     item: Snapshot,
     is_changed: bool,
 }
 
-impl<S: SpawningStore> QueuedUpdate<S> for FunctionUpdate {
-    type Draft = ValueDraft;
-    /// Fails if the TTL is invalid.
-    type Output = Result<UpdateResult, Failure>;
-
-    fn load(
-        &mut self,
-        _: &S,
-        _: &Address,
-        item: Snapshot,
-    ) -> impl Future<Output = Result<ValueDraft, S::Error>> + Send {
-        ready(Ok(ValueDraft { item, is_changed: false }))
-    }
-
-    fn apply(&mut self, store: &S, draft: &mut ValueDraft) -> Self::Output {
-        let item = &mut draft.item;
-        let old = item.value.clone();
-        (item.value, item.expires_at) = match (self.0)(old.as_ref()) {
-            Edit::Keep => return Ok(UpdateResult { new: old.clone(), old }),
-            Edit::Put(new) => (Some(new), item.expires_at),
-            Edit::PutWithTtl(new, ttl) => (Some(new), request_expiry(Some(ttl), || store.now())?),
-            Edit::Delete => (None, Expiry::NEVER),
-        };
-        draft.is_changed = true;
-        Ok(UpdateResult { old, new: item.value.clone() })
-    }
-}
-
-impl<S: SpawningStore> Draft<S> for ValueDraft {
-    fn prepare(&mut self) -> impl Future<Output = Result<Option<(Condition, Change)>, S::Error>> + Send {
-        let Snapshot { value, revision, expires_at, .. } = self.item.clone();
-        let change = value.map_or(Change::Delete, |value| Change::Put { value, expires_at, preserved_time: None });
-        ready(Ok(self.is_changed.then_some((Condition::Revision(revision), change))))
-    }
+fn apply<S: SpawningStore>(function: &mut UpdateFn, store: &S, draft: &mut ValueDraft) -> Output {
+    let item = &mut draft.item;
+    let old = item.value.clone();
+    (item.value, item.expires_at) = match function(old.as_ref()) {
+        Edit::Keep => return Ok(UpdateResult { new: old.clone(), old }),
+        Edit::Put(new) => (Some(new), item.expires_at),
+        Edit::PutWithTtl(new, ttl) => (Some(new), request_expiry(Some(ttl), || store.now())?),
+        Edit::Delete => (None, Expiry::NEVER),
+    };
+    draft.is_changed = true;
+    Ok(UpdateResult { old, new: item.value.clone() })
 }
