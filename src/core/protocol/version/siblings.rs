@@ -77,6 +77,8 @@ pub struct Siblings {
 // Dominance, merge and write.
 impl Siblings {
     /// Returns whether this copy has seen the version `dot` and replaced it. This is the rule of dominance.
+    ///
+    /// The vector alone cannot tell. If a write replaces `a2` but not its sibling `a1`, the entry `a:2` covers both.
     #[must_use]
     pub fn has_replaced(&self, dot: Dot) -> bool {
         self.vector.covers(dot) && self.version(dot).is_none()
@@ -145,6 +147,7 @@ impl Siblings {
         let stamp = version.hlc;
         self.replace(stamp, |stored| context.covers(stored.dot));
         // The context may cover versions that this copy lacks. Their entries have to outlive them on other replicas.
+        // An entry is `UNREPLACED` if its version was still current when the client read it.
         for entry in context.vector.entries() {
             self.vector.add(entry.dot, if entry.stamp == VectorEntry::UNREPLACED { stamp } else { entry.stamp });
         }

@@ -1,17 +1,25 @@
-//! The write path, which every change of an item takes: puts, updates, deletes, intents and expiries.
+//! The write path, which every change of an item takes: `PutItem`, `UpdateItem`, `DeleteItem`, transactions and expiry.
+//!
+//! An item is a linearizable register, so it has no siblings. It has one value, an [`Envelope`] with the attributes and
+//! any unfinished work, and a *revision* that every write changes.
 //!
 //! A request calls [`LeasedTable::write_item`], which adds its write to the queue of the item. One task serves that
 //! queue, and takes the waiting writes as a *batch*. For each batch, [`commit`]:
 //!
-//! 1. Reads the item and [settles](super::settle) it. If step 4 is all that depends on the item, a guess will do.
-//! 2. Applies the writes to an [`ItemDraft`], except those that have a [receipt](crate::receipts).
+//! 1. Reads the item and [settles](super::settle) it, which finishes the work that earlier writers have left.
+//! 2. Applies the writes to an [`ItemDraft`]. A retried request gets the answer in its [receipt](crate::receipts).
 //! 3. Writes an entry to each index whose key changes.
 //! 4. Stores the result if the revision is unchanged. That condition is what keeps a delayed write from taking effect
 //!    after a later one, so an absent item is written by its revision too.
-//! 5. [Settles the result](super::complete), under a definition that is current after step 4. An acknowledged write is
-//!    therefore in every index and in the stream.
+//! 5. [Settles the result](super::complete), under a table definition that is current after step 4. An acknowledged
+//!    write is therefore in every index and in the stream.
 //!
-//! Only `InternalServerError` leaves the outcome open. After any other error, the attempt never takes effect.
+//! If the table has no index or stream, the first try skips the read and starts from a *guess*: this node's copy of the
+//! item. Step 4 fails if the guess was stale, and later tries never guess.
+//!
+//! If step 4 gets no answer, [`UpdateBatch::write`] asks the owners for the outcome until the request's deadline. If
+//! that fails too, the client gets `InternalServerError`, and whichever node next settles the item does step 5. After
+//! any other error, the write never takes effect.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -51,8 +59,8 @@ impl<S: Store> LeasedTable<S> {
     /// Applies `write` to the item at `address`. The write joins the queue of the item again if a transaction held the
     /// item, or if it is a delete that a full disk has refused.
     ///
-    /// With the `attempt` of a transaction, the result is stored as an intent, which [`Written::intent`] returns. Such
-    /// a write never waits for another transaction, and fails with `TransactionConflict` instead.
+    /// With the `attempt` of a transaction, the result is stored as an *intent*, which takes effect only if that
+    /// transaction commits. Such a write never waits for another one, and fails with `TransactionConflict` instead.
     pub(crate) async fn write_item(
         &self,
         address: &Address,
@@ -67,7 +75,7 @@ impl<S: Store> LeasedTable<S> {
         if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) || has_bug(InjectedBug::ReportUnknownAsUnavailable) {
             deadlines.resolve = Instant::default();
         }
-        // A transaction is recognized by its token instead.
+        // The invocation identifies the retries of one request. A transaction has its token for that.
         let invocation = if attempt.is_none() { requester.and_then(Requester::invocation) } else { None };
         let is_delete = matches!(write.action, Action::Delete { .. });
         let mut leaves_receipt = invocation.is_some();
@@ -152,6 +160,7 @@ async fn commit<S: Store>(batch: &mut WriteBatch<'_, S>) -> Result<(), WriteErro
         // 2. Check the condition of each write and apply it, in memory.
         batch.apply(&mut change, can_follow, apply_write);
         if batch.is_empty() {
+            // All requests have timed out or were dropped.
             break;
         }
 
@@ -269,14 +278,15 @@ async fn start_draft<S: Store>(
         receipts.load(table, address, invocation).await?;
     }
     let mut draft = ItemDraft::new(Ok(basis.envelope.content.image.clone()));
-    // A full disk has left an intent uninstalled. No write may be answered from an image that a backup would not find.
+    // On a full disk, settling can apply a committed intent in memory only. The batch must then store the result,
+    // because no write may be answered from an image that a backup would not find.
     if basis.revision == stored.revision && basis.envelope.content.image != stored_image {
         draft.mark_changed();
     }
     Ok(draft)
 }
 
-/// Returns whether `queued` can share a batch with the writes that have made `change`.
+/// Returns whether `queued` can share a batch with the writes that have made `change`. If not, it starts the next one.
 fn can_follow<S: Store>(queued: &QueuedWrite<S>, change: &mut ItemChange<S>) -> bool {
     let Ok(draft) = &change.draft else { return true };
     // An envelope has room for one intent or one event.
@@ -289,7 +299,7 @@ fn can_follow<S: Store>(queued: &QueuedWrite<S>, change: &mut ItemChange<S>) -> 
 
 /// Step 2: applies one write to the draft. Its result counts only if the batch commits.
 fn apply_write<S: Store>(queued: &mut QueuedWrite<S>, _: &S, change: &mut ItemChange<S>) -> PendingResult {
-    // The queue can drop the write whose receipts step 1 has loaded, and then starts with the next one.
+    // Step 1 has loaded the receipts of the oldest write. If that has timed out since, the next one may lack its own.
     let is_loaded = queued.load_cached(change);
     let output = match (&mut change.draft, queued.write.upgrade()) {
         (Err(error), _) => PendingResult::new(Err(error.clone())),
