@@ -147,7 +147,7 @@ fn deterministic_crates_name_no_system_module() {
 fn shard_names_no_api_or_internal_table() {
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
-        if path.starts_with("src/core/shard/") && !path.contains("/tests") && !path.ends_with("/level2_rewrites.rs") {
+        if path.starts_with("src/core/shard/") && !path.contains("/tests") {
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
             let names = ["TableOwner", "BackupRule", "TableGrant", "_TABLE", "DYNAMODB", "dynamodb", "\"quorate."];
             violations.extend(names.iter().filter(|name| code.contains(**name)).map(|name| format!("{path}: {name}")));

@@ -190,14 +190,6 @@ impl Client {
         ScanOrder::of(self.0.map().ring())
     }
 
-    /// Returns the R at which a strict read overlaps every write made with the cluster's default W, and every scan.
-    ///
-    /// Only pass it to a request. From format level 3 on, it is a name that the coordinator resolves, not a count.
-    #[must_use]
-    pub fn overlapping_read_quorum(&self) -> u8 {
-        self.0.overlapping_read_quorum()
-    }
-
     /// Generates a unique write ID. Keep it until the write is acknowledged: a retry with the same ID counts as the
     /// same write.
     #[must_use]

@@ -356,11 +356,6 @@ impl NodeConnection {
         tokio::time::timeout(timeout, poll).await.unwrap_or(Err(CallError::TimedOut(timeout)))
     }
 
-    /// Returns the protocol version of the connection, if it is up.
-    pub(crate) fn version(&self) -> Option<u8> {
-        self.link.peer().map(|peer| peer.version())
-    }
-
     fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), CallError> {
         self.link.send(class, frame).map_err(|error| CallError::from_send_error(error, || self.down_reason()))
     }

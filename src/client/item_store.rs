@@ -7,19 +7,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use quorate_model::feed::{FeedCluster, FeedStore, POLL_WAIT};
+use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore, drop_corrupt_items};
 use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_model::snapshot::{PinStore, SnapshotReader};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::Change;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
 use quorate_protocol::wire::{
-    CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PinAction,
-    PinAddress, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, SnapshotRequest, UpdateReply,
-    UpdateRequest, WritePurpose, decode_control,
+    ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PinAction, PinAddress, PutReply,
+    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, SnapshotRequest, UpdateReply, UpdateRequest,
+    WritePurpose, decode_control,
 };
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -147,10 +146,6 @@ impl ItemStore for ClientItemStore {
         Ok(reply)
     }
 
-    fn majority(&self) -> u8 {
-        self.shared.format_level().majority(self.shared.map().view.parameters.replicas)
-    }
-
     fn now(&self) -> WallTime {
         self.shared.clock.now()
     }
@@ -180,7 +175,7 @@ impl ScanStore for ClientItemStore {
     }
 
     async fn empty_partitions(&self, request: ScanRequest) -> BTreeSet<PartitionId> {
-        if self.snapshot.is_some() || self.shared.format_level() < FormatLevel::V3 {
+        if self.snapshot.is_some() {
             return BTreeSet::new();
         }
         let kind = Kind::EmptyPartitions.into();
@@ -205,19 +200,11 @@ impl FeedStore for ClientItemStore {
             id: view.cluster,
             members: view.roster.members().iter().map(|member| member.id).collect(),
             replicas: view.parameters.replicas,
-            read_quorum: self.shared.overlapping_read_quorum(),
         })
     }
 
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, ClientError> {
         poll_log(&self.shared, &request, self.next_timeout()).await
-    }
-
-    fn poll_wait(&self) -> Duration {
-        // Release 0.3 counts shorter polls toward the rate quota, which idle watches would then use up.
-        let map = self.shared.map();
-        let mut versions = map.nodes().iter().filter_map(|node| node.connection(PartitionId::new(0))?.version());
-        if versions.any(|version| version < FormatLevel::V3.protocol_version()) { CHANGES_WAIT_MAX } else { POLL_WAIT }
     }
 
     fn owners(&self, partition: PartitionId) -> Vec<NodeId> {
@@ -248,8 +235,7 @@ impl RegisterStore for ClientItemStore {
     }
 
     fn with_purpose(&self, purpose: WritePurpose) -> Self {
-        let is_enabled = self.shared.format_level() >= FormatLevel::V3;
-        Self { purpose: if is_enabled { purpose } else { WritePurpose::Store }, ..self.clone() }
+        Self { purpose, ..self.clone() }
     }
 
     fn purpose(&self) -> WritePurpose {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::registers::RegisterSession;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{Hlc, HostPort, WriteId, backoff};
 use quorate_protocol::wire::ViewReply;
@@ -42,8 +41,6 @@ pub(crate) struct ClientInner {
     seeds: Vec<HostPort>,
     pub(crate) timeouts: Timeouts,
     pub(crate) quorums: Quorums,
-    /// The format level that was enabled at the latest refresh. It may have risen since.
-    format_level: RwLock<FormatLevel>,
     map: RwLock<Arc<ClusterMap>>,
     /// Notified when a connection comes up or a node's shard ports change.
     pub(crate) changed: Arc<Notify>,
@@ -76,7 +73,6 @@ impl ClientInner {
             seeds: options.nodes,
             timeouts: options.timeouts,
             quorums: options.quorums,
-            format_level: RwLock::new(fetched.clock.status.formats.cluster.enabled()),
             map: RwLock::new(Arc::new(map)),
             changed,
             refresh_lock: tokio::sync::Mutex::default(),
@@ -105,15 +101,6 @@ impl ClientInner {
         order_write_id(id, &self.write_micros)
     }
 
-    pub(crate) fn format_level(&self) -> FormatLevel {
-        *self.format_level.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn overlapping_read_quorum(&self) -> u8 {
-        let view = &self.map().view;
-        self.format_level().overlapping_read_quorum(view.parameters.replicas, view.read_quorum, view.write_quorum)
-    }
-
     /// Fetches the cluster's member list and partition layout again. If a refresh is already running, waits for its
     /// result instead.
     pub(crate) async fn refresh(&self) -> Result<(), ClientError> {
@@ -124,8 +111,6 @@ impl ClientInner {
             return Ok(());
         }
         let fetched = self.fetch_any_view().await?;
-        let level = self.format_level().max(fetched.clock.status.formats.cluster.enabled());
-        *self.format_level.write().unwrap_or_else(PoisonError::into_inner) = level;
         if fetched.view.layout.number() < map.layout_id().number() {
             // The node's view is older than ours.
             map.record_seed(&fetched.admin);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::snapshot::{PinnedItem, SnapshotReader};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::Listing;
 use quorate_protocol::types::{Address, NodeId, PartitionId};
 use quorate_protocol::wire::{Kind, PinAction, SnapshotClass, SnapshotRequest, WireError, decode_control};
@@ -32,12 +31,6 @@ pub struct Snapshot {
 }
 
 impl Client {
-    /// Returns whether all members have the formats that a snapshot needs.
-    #[must_use]
-    pub fn supports_snapshots(&self) -> bool {
-        self.0.format_level() >= FormatLevel::V3
-    }
-
     /// Makes one attempt to take a snapshot, which needs read access to all tables and buckets. Each value of `attempt`
     /// selects another coordinator, the nearest first.
     ///

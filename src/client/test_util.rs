@@ -477,6 +477,9 @@ impl FakeCluster {
             None if kind == Kind::Range => {
                 reply_frame(Kind::RangeReply, range(node, &RangeRequest::decode(frame.body.clone()).unwrap()).to_body())
             }
+            None if kind == Kind::EmptyPartitions => {
+                reply_frame(Kind::EmptyPartitionsReply, encode_control(&Vec::<PartitionId>::new()))
+            }
             None if kind == Kind::Inspect => {
                 let reply = inspect(node, &InspectRequest::decode(frame.body.clone()).unwrap());
                 reply_frame(Kind::InspectReply, reply.to_body())

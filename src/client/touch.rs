@@ -47,6 +47,6 @@ impl<'a> Touch<'a> {
         }
         let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
         let w = self.w.or(self.shared.quorums.write).unwrap_or(0);
-        touch(&store, &self.address, self.ttl, w, self.shared.format_level(), None).await
+        touch(&store, &self.address, self.ttl, w, None).await
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions, read_page};
-use quorate_protocol::types::{Address, BACKUPS_TABLE, Expiry, Strictness, WallTime};
+use quorate_protocol::types::{Address, BACKUPS_TABLE, Expiry, WallTime};
 use quorate_protocol::wire::{BackupStatus, Failure, FailureCode, RangeRequest, RecordBackupRequest, WriteMode};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -113,7 +113,7 @@ fn split_off_retired(items: &mut Vec<BackupItem>, now: WallTime) -> Vec<BackupIt
 }
 
 async fn read_table(store: &NodeItemStore) -> Result<Vec<BackupItem>, Failure> {
-    let consistency = majority(store).read();
+    let consistency = QuorumOptions::MAJORITY.read();
     let (mut items, mut cursor) = (Vec::new(), Some(Bytes::new()));
     while let Some(sort) = cursor {
         let request = RangeRequest { after_first: true, consistency, ..RangeRequest::from(address(sort)?) };
@@ -131,13 +131,7 @@ async fn read_table(store: &NodeItemStore) -> Result<Vec<BackupItem>, Failure> {
 
 async fn write(store: &NodeItemStore, item: BackupItem, mode: WriteMode, value: Bytes) -> Result<(), Failure> {
     let target = (address(item.repository.into())?, store.new_write_id());
-    store.put(majority(store).put(target, mode, (value, Expiry::NEVER), item.token)).await.map(drop)
-}
-
-/// Returns quorums that overlap, whatever the cluster's defaults are.
-fn majority(store: &NodeItemStore) -> QuorumOptions {
-    let majority = store.majority();
-    QuorumOptions { r: majority, w: majority, strictness: Strictness::Strict }
+    store.put(QuorumOptions::MAJORITY.put(target, mode, (value, Expiry::NEVER), item.token)).await.map(drop)
 }
 
 fn address(repository: Bytes) -> Result<Address, Failure> {

@@ -6,20 +6,16 @@ use std::thread;
 use std::time::Duration;
 
 use quorate_client::{Client, WatchEvent};
-use quorate_protocol::types::Consistency;
-use quorate_protocol::wire::{Body as _, GetReply, GetRequest, Kind};
 use quorate_report::findings::FindingKind::{self, *};
 use serde_json::json;
 
 use crate::findings::wait_for_agreement;
-use crate::formats::{connect, request};
 use crate::full_disk::SmallDisk;
 use crate::rebalance::{change, cluster_command, progress};
 use crate::snapshots::StopOnDrop;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::proxied_cluster::ProxiedCluster;
-use crate::support::raw_frames::frame;
 use crate::support::strict_workload::StrictWorkload;
 use crate::support::workload::address;
 use crate::{DEADLINE, wait_for, wait_for_slowly};
@@ -73,8 +69,6 @@ fn with_load(site: &mut Site, steps: impl FnOnce(&mut Site, &dyn Fn(&Site))) {
     let s3 = site.s3.clone();
     let strict = StrictWorkload::new();
     let repository = Repository::local();
-    let shard = (site.cluster.address(0).ip(), site.cluster.address(0).port() + 1).into();
-    let mut old_client = runtime.block_on(connect(&site.cluster, "app", shard, 8)).expect("failed to connect");
     dynamodb.create_table("Rounds");
     site.put_object("photos/cat", b"");
     site.run("table create rounds --quorum strict");
@@ -93,12 +87,6 @@ fn with_load(site: &mut Site, steps: impl FnOnce(&mut Site, &dyn Fn(&Site))) {
             while !matches!(watch.next().await.expect("the watch failed"), WatchEvent::Change(it) if it.address == item)
             {
             }
-
-            // A client of release 0.3 still takes two for a majority.
-            let get =
-                frame(Kind::Get, round, GetRequest { address: item, consistency: Consistency::strict(2) }.to_body());
-            let reply = request(&mut old_client, get).await.expect("the connection failed");
-            assert!(GetReply::decode(reply.body.clone()).is_ok_and(|it| it.versions.len() == 1), "{reply:?}");
 
             let content = random_bytes(round, LARGE_OBJECT_BYTES);
             s3.request("PUT", "/photos/cat", None, &content).expect(200);

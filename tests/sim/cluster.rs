@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::membership;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::replica_config_key;
@@ -39,7 +38,6 @@ use crate::report::SimStats;
 use crate::rng::SimRng;
 use crate::sites::client::CHUNK_BYTES;
 use crate::sites::wan::Wan;
-use crate::upgrades::Upgrade;
 use crate::workload::feed::requests::FeedRequests;
 use crate::workload::registers::attempts::RegisterRequests;
 use crate::workload::sessions::{VALUE_BYTES_LIMIT, Workload};
@@ -78,7 +76,6 @@ pub(crate) struct SimCluster {
     pub(crate) nodes: Vec<SimNode>,
     /// The network address of each node. A clone has no entry.
     pub(crate) addresses: Vec<NodeAddress>,
-    pub(crate) upgrade: Upgrade,
     pub(crate) healing: Healing,
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
@@ -139,12 +136,10 @@ impl SimCluster {
                     view = view.with_new_layout(bad_layout);
                 }
                 let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
-                view.formats = ClusterFormats::at(FormatLevel::LATEST);
                 view.table_defaults.is_strict = crate::strict_tables::are_enabled(&options);
                 view.value_bytes_max = if options.sites.is_scripted() { CHUNK_BYTES } else { VALUE_BYTES_LIMIT };
-                let metadata = ClusterMetadata::new(registry, view.layout.clone())
-                    .expect("the layout contains only members")
-                    .with_formats(view.formats);
+                let metadata =
+                    ClusterMetadata::new(registry, view.layout.clone()).expect("the layout contains only members");
                 SimNode::new((Arc::new(view), metadata), *shards, &mut clock_rng, options.nemesis.clock_skew_ms_max)
             })
             .collect();
@@ -159,7 +154,6 @@ impl SimCluster {
             events: EventQueue::new(),
             addresses: (0..).zip(&nodes).map(|(at, node)| NodeAddress::new(at, &node.metadata)).collect(),
             nodes,
-            upgrade: Upgrade::new(seed),
             healing: Healing::default(),
             network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), wan, seed),
             workload: Workload::new(&options.load, options.nodes, seed),
@@ -399,7 +393,7 @@ fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {
     let parameters = RingParameters { partitions: options.partitions, replicas: options.n, hash_seed: options.seed };
     let initial_nodes =
         Roster::new((0..options.initial_nodes).map(member).collect()).expect("a subset of a valid roster is valid");
-    // Small clusters keep the disjoint replica sets that release 0.3 planned, on which pinned seeds depend.
+    // Small clusters have disjoint replica sets, on which pinned seeds depend.
     let scatter = if options.initial_nodes <= 12 && !options.has_healing() { Scatter::Narrow } else { Scatter::Wide };
     let layout =
         Layout::initial_with(&initial_nodes, parameters, scatter).expect("the generated ring parameters are valid");

@@ -1,4 +1,4 @@
-//! Healing and changes of the replication factor, with checker 38.
+//! Healing and changes of the replication factor, with checker 37.
 //!
 //! In a run with [`Fault::Outage`], every node that reaches no lower one polls the others and runs the server's
 //! decision. Some decisions are committed seconds late. Once the faults have ended, every out node must return. After
@@ -8,7 +8,6 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{
     ClusterMetadata, DiskUsage, HealingInput, HealingReport, Layout, LayoutId, MemberRegistry, PollHistory, ReplicaRole,
 };
@@ -75,10 +74,10 @@ pub(crate) fn add_faults(options: &mut SimOptions) {
     options.load.think_us_max = 300_000;
 }
 
-/// Gives a run the format level that these faults need. N starts at 3, and the checkers take R and W as lower bounds.
+/// Starts a run that has these faults at N = 3. The checkers take R and W as lower bounds.
 pub(crate) fn adjust_options(options: &mut SimOptions) {
     if options.has_healing() || options.changes_replicas() {
-        let kinds: Vec<_> = options.nemesis.kinds.iter().copied().filter(|kind| *kind != Fault::RollBack).collect();
+        let kinds = options.nemesis.kinds.clone();
         with_faults(options, &kinds, options.durability);
     }
 }
@@ -119,9 +118,9 @@ pub(crate) fn start_outage(sim: &mut SimCluster, admins: &mut AdminWorkload, nod
 
 /// Gives an administrator's successor of `parent` its number.
 pub(crate) fn numbered(sim: &mut SimCluster, parent: &Layout, layout: Layout) -> Layout {
+    // Without automatic layouts, consecutive numbers have the same order.
     let is_ahead = sim.options.has_healing() && sim.options.bug != Some(SimBug::NumberLayoutsAlike);
-    let layout = layout.numbered_for(if is_ahead { FormatLevel::V3 } else { FormatLevel::V2 });
-    let layout = layout.expect("a run has few layouts");
+    let layout = if is_ahead { layout.with_next_major().expect("a run has few layouts") } else { layout };
     sim.healing.changes.insert(layout.id(), changes_in(sim, parent) + 1);
     layout
 }

@@ -115,9 +115,6 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
         match Shard::new(config, node.view.clone(), seed, &mut shard_disk) {
             Ok(mut new_shard) => {
                 apply_options(&mut new_shard, &sim.options);
-                if node.supported_level < quorate_protocol::formats::FormatLevel::V3 {
-                    new_shard.propose_unmarked();
-                }
                 // A stored Merkle tree describes only the expected contents, so finding corruption takes a scrub.
                 if sim.phase != RunPhase::Load {
                     new_shard.scrub(clocks);

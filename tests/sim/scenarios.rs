@@ -89,9 +89,6 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::UpdateAnyRevision => with_model(options, Model::Update),
         SimBug::LockAnyRevision => with_model(options, Model::Lock),
         SimBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),
-        SimBug::WriteNewFormatEarly | SimBug::EnableBeforeAllPrepared | SimBug::SkipFormatGate => {
-            with_faults(options, &[Fault::RollBack, Fault::ChangeTable], options.durability);
-        }
         SimBug::IgnoreWalCorruption => with_faults(options, &[Fault::CorruptWal, Fault::Partition], Durability::Sync),
         SimBug::Purge(PurgeBug::AdmitStaleDisk) => with_purging(options, &[Fault::RestoreBackup]),
         SimBug::Purge(PurgeBug::IgnoreDisturbances) => with_purging(options, &[Fault::RestoreLoop]),
@@ -575,7 +572,6 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
 fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::ReuseOldBallot | InjectedBug::AlwaysAskProposer => with_aging_registers(options, &[Fault::Crash]),
-        InjectedBug::TakeUnmarkedForOpen => with_aging_registers(options, &[Fault::RollBack, Fault::Crash]),
         // The horizon passes a row while the range waits for its digests.
         InjectedBug::TakeHorizonLast => {
             with_aging_registers(options, &[Fault::Crash]);

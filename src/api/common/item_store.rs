@@ -14,7 +14,6 @@ use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Instant, PartitionId, TableName, WallTime};
 use quorate_protocol::wire::{
@@ -197,11 +196,6 @@ impl ItemStore for NodeItemStore {
         }
     }
 
-    fn majority(&self) -> u8 {
-        // Without a cluster every request fails anyway.
-        self.shards.backend.view().map_or(1, |view| view.formats.enabled().majority(view.replicas()))
-    }
-
     fn now(&self) -> WallTime {
         self.shards.backend.now()
     }
@@ -230,9 +224,6 @@ impl ScanStore for NodeItemStore {
     }
 
     async fn empty_partitions(&self, request: ScanRequest) -> BTreeSet<PartitionId> {
-        if self.format_level() < FormatLevel::V3 {
-            return BTreeSet::new();
-        }
         let timeout = self.next_timeout(&request.table);
         self.recorded(self.shards.empty_partitions(&self.client, &request, timeout)).await.unwrap_or_default()
     }
@@ -245,11 +236,6 @@ impl FeedStore for NodeItemStore {
             id: view.cluster,
             members: view.roster.members().iter().map(|member| member.id).collect(),
             replicas: view.replicas(),
-            read_quorum: view.formats.enabled().overlapping_read_quorum(
-                view.replicas(),
-                view.read_quorum,
-                view.write_quorum,
-            ),
         })
     }
 
@@ -297,8 +283,7 @@ impl RegisterStore for NodeItemStore {
     }
 
     fn with_purpose(&self, purpose: WritePurpose) -> Self {
-        let is_known = purpose == WritePurpose::Store || self.format_level() >= FormatLevel::V3;
-        Self { purpose: if is_known { purpose } else { WritePurpose::Store }, ..self.clone() }
+        Self { purpose, ..self.clone() }
     }
 
     fn purpose(&self) -> WritePurpose {
@@ -307,10 +292,6 @@ impl RegisterStore for NodeItemStore {
 
     fn try_reserve_write(&self, bytes: usize) -> Option<impl Send> {
         self.accounting.as_ref()?.try_reserve_write(&self.client, bytes)
-    }
-
-    fn format_level(&self) -> FormatLevel {
-        self.shards.backend.view().map_or(FormatLevel::OLDEST, |view| view.formats.enabled())
     }
 
     fn client_id(&self) -> u64 {

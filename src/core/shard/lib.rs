@@ -788,12 +788,6 @@ impl Shard {
         std::mem::take(self.local.runs_mut());
         self.local.runs_mut().takes_short_runs = true;
     }
-
-    /// Makes a new shard propose and reuse ballots as release 0.3 does.
-    #[cfg(any(test, feature = "fault-injection"))]
-    pub fn propose_unmarked(&mut self) {
-        self.env.forced_proposal_kind = Some(quorate_protocol::register::ProposalKind::Unmarked);
-    }
 }
 
 #[cfg(test)]

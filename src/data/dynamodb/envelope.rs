@@ -12,7 +12,6 @@
 //! `format` is the byte 1. Versions, counts, lengths, slots and times are LEB128, and IDs and nonces are big-endian.
 //! The byte `sections` has one bit for each section that follows, in the order of the bits. A decoder refuses a format
 //! or a section that it does not know, so a node never rewrites an envelope without a part that a newer node stored.
-//! Steps and receipts need format level 3.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

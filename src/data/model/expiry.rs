@@ -8,7 +8,6 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
@@ -78,9 +77,9 @@ pub fn kept_expiry(ends: impl IntoIterator<Item = Option<WallTime>>) -> Expiry {
 
 /// Changes the expiry of all values of an item, and returns their number. An absent item has none, and stays absent.
 ///
-/// `w` is the write quorum in an ordinary table, or 0 for the default. A touch is always strict. `level` is a format
-/// level that the cluster is known to have enabled. `supplied` is the ID of a client that repeats the whole call in an
-/// ordinary table. The receipt of its repeat keeps an abandoned attempt from changing the expiry of a later write.
+/// `w` is the write quorum in an ordinary table, or 0 for the default. A touch is always strict. `supplied` is the ID
+/// of a client that repeats the whole call in an ordinary table. The receipt of its repeat keeps an abandoned attempt
+/// from changing the expiry of a later write.
 ///
 /// # Errors
 /// A touch that fails may still take effect, and is safe to repeat.
@@ -89,7 +88,6 @@ pub async fn touch<S>(
     address: &Address,
     ttl: Ttl,
     w: u8,
-    level: FormatLevel,
     supplied: Option<(WriteId, Attempt)>,
 ) -> Result<u16, S::Error>
 where
@@ -100,29 +98,18 @@ where
         return touch_register(store, address, expires_at).await;
     }
     let quorum = QuorumOptions { r: 0, w, strictness: Strictness::Strict };
-    let send = |expires_at, supplied: Option<(WriteId, Attempt)>| {
-        let (write_id, attempt) = supplied.unwrap_or_else(|| (store.new_write_id(), Attempt::First));
-        let at = (address.clone(), write_id);
-        store.put_attempt(quorum.put(at, WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new()), attempt)
-    };
-    let is_level_2 = level < FormatLevel::V3;
     let mut rounds = 0;
     loop {
-        // A touch without an expiry prepares the item for level 2. A conflict means that there was nothing to prepare.
-        if is_level_2
-            && let Err(error) = send(Expiry::NEVER, None).await
-            && S::failure_code(&error) != Some(FailureCode::Conflict)
-        {
-            return Err(error);
-        }
-        let error = match send(expires_at, supplied).await {
+        let (write_id, attempt) = supplied.unwrap_or_else(|| (store.new_write_id(), Attempt::First));
+        let at = (address.clone(), write_id);
+        let request = quorum.put(at, WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new());
+        let error = match store.put_attempt(request, attempt).await {
             Err(error) if S::failure_code(&error) == Some(FailureCode::Conflict) => error,
             // The reply counts no value if the new expiry time has already passed.
             result => return result.map(|reply| reply.versions.max(1)),
         };
-        // A conflict means an absent item, unless level 2 cannot copy a value or the client has reused its ID.
-        let is_absent = !is_level_2 && supplied.is_none();
-        if is_absent || store.get(quorum.get(address.clone())).await?.versions.is_empty() {
+        // A conflict means an absent item, unless the client has reused its ID.
+        if supplied.is_none() || store.get(quorum.get(address.clone())).await?.versions.is_empty() {
             return Ok(0);
         }
         rounds += 1;

@@ -73,11 +73,6 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// read individually, as [`read_page`] does.
     fn range(&self, request: RangeRequest) -> impl Future<Output = Result<RangeReply, Self::Error>> + Send;
 
-    /// Returns the R or W of a request that needs a majority of the owners.
-    fn majority(&self) -> u8 {
-        Consistency::MAJORITY
-    }
-
     /// Returns the current wall-clock time. Safety does not depend on its accuracy.
     fn now(&self) -> WallTime;
 
@@ -158,6 +153,10 @@ pub struct QuorumOptions {
 }
 
 impl QuorumOptions {
+    /// Strict majorities, so that any two quorums overlap whatever the cluster's defaults are.
+    pub const MAJORITY: Self =
+        Self { r: Consistency::MAJORITY, w: Consistency::MAJORITY, strictness: Strictness::Strict };
+
     /// Returns the consistency of a read with these options.
     #[must_use]
     pub const fn read(self) -> Consistency {

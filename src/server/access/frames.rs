@@ -151,7 +151,7 @@ impl AccessControl {
     }
 
     /// Returns a channel that sends `peer` the encoded frame that `filter` makes of a shard's reply.
-    pub(crate) fn reply_filter(
+    fn reply_filter(
         self: &Arc<Self>,
         peer: &Peer,
         sender: &FrameSender,

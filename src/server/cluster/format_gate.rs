@@ -5,16 +5,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use quorate_protocol::access::{Resource, TableOperation};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatMismatch, SessionFormats};
-use quorate_protocol::types::{Address, Consistency};
-use quorate_protocol::version::ItemHeader;
-use quorate_protocol::view::View;
-use quorate_protocol::wire::{
-    Body as _, Failure, FailureCode, Frame, GetRequest, InspectReply, InspectResult, Kind, PROTOCOL_VERSION,
-    PutRequest, RangeRequest,
-};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, PROTOCOL_VERSION};
 use quorate_transport::{CloseCode, ConnectionPurpose, Peer, WeakPeer};
 
 /// The format levels in effect for sessions, and this node's incoming and outgoing sessions with other nodes.
@@ -85,48 +78,6 @@ impl FormatGate {
     fn lock(&self) -> MutexGuard<'_, GateState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Adapts the R or W of a client of release 0.3, which computes majorities from an N that may have changed since.
-///
-/// The number is capped at N. A strict request gets at least a majority, and exactly one for the chunks of objects.
-pub(crate) fn adapt_level2_quorum(view: &View, frame: &mut Frame) {
-    let adapt = |address: &Address, requested: Consistency| {
-        let count = requested.required.min(view.replicas());
-        let is_majority = count <= view.replicas() / 2 + 1 || address.table().is_model_table();
-        let is_raised = count > 0 && !requested.is_sloppy() && is_majority;
-        requested.with_required(if is_raised { Consistency::MAJORITY } else { count })
-    };
-    if view.formats.enabled() < FormatLevel::V3 {
-        return;
-    }
-    let body = frame.body.clone();
-    let adapted = match frame.kind() {
-        Some(Kind::Get) => GetRequest::decode(body)
-            .map(|it| GetRequest { consistency: adapt(&it.address, it.consistency), ..it }.to_body()),
-        Some(Kind::Put) => PutRequest::decode(body)
-            .map(|it| PutRequest { consistency: adapt(&it.address, it.consistency), ..it }.to_body()),
-        Some(Kind::Range) => RangeRequest::decode(body)
-            .map(|it| RangeRequest { consistency: adapt(&it.first, it.consistency), ..it }.to_body()),
-        _ => return,
-    };
-    // The shard reports a malformed request.
-    if let Ok(body) = adapted {
-        frame.body = body;
-    }
-}
-
-/// Encodes a shard's reply to an `Inspect` request for a client of release 0.3, which cannot decode touch counts.
-pub(crate) fn level2_inspect_reply(mut frame: Frame) -> Bytes {
-    if frame.kind() == Some(Kind::InspectReply) {
-        let mut reply = InspectReply::decode(frame.body).expect("a local shard encoded the reply");
-        if let InspectResult::Header(header) = &reply.result {
-            reply.result = ItemHeader::without_touch_counts(header)
-                .map_or_else(|error| InspectResult::Unreadable(error.to_string()), InspectResult::Header);
-        }
-        frame.body = reply.to_body();
-    }
-    frame.to_bytes()
 }
 
 fn close(peer: &Peer, mismatch: FormatMismatch) {

@@ -9,7 +9,6 @@ use quorate_frontend::spawn_transient;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::{LinkEvent, LinkStats};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
@@ -67,12 +66,7 @@ impl PeerLinks {
 
 /// Returns the links from the shards of this node to those of a member. As many lead the other way.
 pub(crate) fn mesh_to(shared: &NodeShared, member: &Peer) -> LinkMesh {
-    let peer_shards = member.hello().shard_ports.len();
-    // A node of release 0.3 waits for all of them before it becomes ready.
-    if member.hello().supported_level() < FormatLevel::V3 {
-        return LinkMesh::full(peer_shards);
-    }
-    LinkMesh::new(shared.inboxes.len(), peer_shards)
+    LinkMesh::new(shared.inboxes.len(), member.hello().shard_ports.len())
 }
 
 /// The outgoing connections of one shard to all peers. A peer counts as up only if all of those to it are up.

@@ -45,7 +45,7 @@ pub(crate) enum Origin {
     Client(Arc<QuicClient>),
     /// A front end or a background job of this node.
     FrontEnd,
-    /// A node that has forwarded a client's request, and accepts `Timings`.
+    /// A node that has forwarded a client's request, and gets its `Timings`.
     Forwarder,
     /// Any other sender, on whose requests nothing is reported.
     Other,

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use quorate_frontend::{Backend as _, ClientIdentity, spawn_permanent, spawn_transient};
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::ReadError;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Frame, Hello, Kind};
@@ -31,7 +30,6 @@ use super::reachability::Reachability;
 use super::reporter::{Origin, QuicClient, RequestSummary};
 use crate::audit;
 use crate::clock::Clock;
-use crate::cluster::format_gate::{adapt_level2_quorum, level2_inspect_reply};
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::limits::admission::Admission;
 use crate::state::NodeShared;
@@ -244,9 +242,7 @@ impl SessionHandler for ShardSessionHandler {
             let origin = match peer.node() {
                 _ if !frame.kind().is_some_and(Kind::is_item_request) => Origin::Other,
                 None => Origin::Client(client.clone()),
-                Some(_) if frame.header.forwarded() && peer.hello().supported_level() >= FormatLevel::V3 => {
-                    Origin::Forwarder
-                }
+                Some(_) if frame.header.forwarded() => Origin::Forwarder,
                 Some(_) => Origin::Other,
             };
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
@@ -259,21 +255,12 @@ impl SessionHandler for ShardSessionHandler {
                         // Otherwise, a waiting poll would hold on to the read buffer of its stream.
                         frame.body = Bytes::copy_from_slice(&frame.body);
                     }
-                    if peer.hello().supported_level() < FormatLevel::V3
-                        && let Some(view) = shared.view()
-                    {
-                        adapt_level2_quorum(&view, &mut frame);
-                    }
                     let reply_to = match frame.kind() {
                         Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),
                         Some(Kind::Scan | Kind::Snapshot)
                             if shared.access.needs_scan_guard(&peer.identity().role, &frame) =>
                         {
                             ReplyTo::Local(shared.access.scan_guard(peer, sender), permit)
-                        }
-                        Some(Kind::Inspect) if peer.hello().supported_level() < FormatLevel::V3 => {
-                            let filter = shared.access.reply_filter(peer, sender, |_, _, it| level2_inspect_reply(it));
-                            ReplyTo::Local(filter, permit)
                         }
                         Some(Kind::Changes) if peer.node().is_none() => {
                             ReplyTo::Local(poll_guard(&shared, peer, sender, &frame), permit)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_client::{Address, Client, ClientError, Scan, ScanEntry, Versions};
 use quorate_dynamodb::ErrorKind;
 use quorate_model::objects::ObjectError;
-use quorate_protocol::types::{PartitionId, backoff};
+use quorate_protocol::types::{Consistency, PartitionId, backoff};
 use quorate_protocol::wire::FailureCode;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -152,9 +152,7 @@ impl<'a> Cluster<'a> {
     pub(crate) async fn read(&self, address: &Address) -> Result<Versions> {
         self.retry(async || {
             let get = self.client.get(address.clone()).strict();
-            Ok(if address.table().is_linearizable() { get } else { get.r(self.client.overlapping_read_quorum()) }
-                .send()
-                .await?)
+            Ok(if address.table().is_linearizable() { get } else { get.r(Consistency::OVERLAPPING) }.send().await?)
         })
         .await
     }

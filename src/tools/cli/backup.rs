@@ -346,7 +346,7 @@ impl BackupArgs {
         let printed = self.print(&backup_json(&backup), &text);
         recorded.context("the backup is committed, but `quorate status` and the metrics do not show it")?;
         require_complete(&backup)?;
-        if backup.snapshot.is_none() && client.supports_snapshots() {
+        if backup.snapshot.is_none() {
             bail!("backup {} is committed, but is not a snapshot; see the warning above, and repeat it", backup.id);
         }
         printed

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::register::{ProposalId, ProposalKind};
+use quorate_protocol::register::ProposalId;
 use quorate_protocol::types::{ActorId, Expiry, Hlc, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Frame, GetReply, Kind};
@@ -73,7 +73,7 @@ pub(crate) fn begin_audit(sim: &mut SimCluster, at: usize) {
     let item = &sim.oracle.items[at];
     let Some(last) = sim.proposals.records(at).next_back() else { return };
     let proposal = last.proposal_summary().expect("the record has a proposal");
-    let is_first = sim.proposals.records(at).count() == 1 && proposal.kind != ProposalKind::Unmarked;
+    let is_first = sim.proposals.records(at).count() == 1;
     let is_final_on = |owner: &u16| {
         let node = &sim.nodes[usize::from(*owner)];
         let copy = node.disk.stored(item.partition, item.key.as_bytes()).and_then(|it| Siblings::decode(it).ok());

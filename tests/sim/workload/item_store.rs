@@ -20,7 +20,6 @@ use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, Wr
 use quorate_model::row::CellError;
 use quorate_model::scan::ScanError;
 use quorate_model::snapshot::{PinStore, SnapshotReader};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, PartitionId, Strictness, WallTime, WriteId};
@@ -174,8 +173,6 @@ pub(super) struct StoreState {
     instant: Instant,
     wall_time: WallTime,
     rng: SimRng,
-    /// The enabled format level, as far as the process knows.
-    pub(super) format_level: FormatLevel,
     /// The order of listings, if the store's tasks list tables.
     pub(super) scan_order: Option<ScanOrder>,
     /// The properties of the cluster, if the store's tasks watch tables.
@@ -221,7 +218,6 @@ impl SimItemStore {
             instant: Instant::default(),
             wall_time: WallTime::default(),
             rng: SimRng::new(seed, "names"),
-            format_level: FormatLevel::OLDEST,
             scan_order: None,
             feed_cluster: None,
             write_time_max: Duration::ZERO,
@@ -462,7 +458,7 @@ impl ScanStore for SimItemStore {
     }
 
     async fn empty_partitions(&self, request: ScanRequest) -> BTreeSet<PartitionId> {
-        if self.snapshot.is_some() || self.format_level() < FormatLevel::V3 {
+        if self.snapshot.is_some() {
             return BTreeSet::new();
         }
         match self.request(ItemRequest::EmptyPartitions(request)).await {
@@ -549,13 +545,8 @@ impl RegisterStore for SimItemStore {
         &self.registers
     }
 
-    fn format_level(&self) -> FormatLevel {
-        self.state().format_level
-    }
-
     fn with_purpose(&self, purpose: WritePurpose) -> Self {
-        let is_enabled = self.format_level() >= FormatLevel::V3;
-        Self { purpose: if is_enabled { purpose } else { WritePurpose::Store }, ..self.clone() }
+        Self { purpose, ..self.clone() }
     }
 
     fn purpose(&self) -> WritePurpose {

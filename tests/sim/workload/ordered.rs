@@ -30,7 +30,7 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let has_no_overrides = *overrides == Overrides { trace: overrides.trace, ..Overrides::default() };
     // These residues include no older regression seed, so those runs are unchanged.
     let is_selected = matches!(options.seed % 22, 1 | 2 | 6 | 13) && has_no_overrides;
-    options.load.ordered_tables |= is_selected && options.load.operations > 0 && !options.has_upgrade();
+    options.load.ordered_tables |= is_selected && options.load.operations > 0;
 }
 
 /// The entries of a page.

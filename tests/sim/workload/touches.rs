@@ -24,8 +24,7 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     if overrides.touches {
         options.nemesis.clock_skew_ms_max = options.nemesis.clock_skew_ms_max.min(CLOCK_SKEW_MS_MAX_WITH_TTL);
     }
-    // The touch of format level 2 does not keep the guarantees.
-    if options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX_WITH_TTL && !options.has_upgrade() {
+    if options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX_WITH_TTL {
         options.load.touchers = rng.pick(&[1, 3, 8]);
         options.load.expiring = rng.pick(&[100_000, 500_000, 900_000]);
     }

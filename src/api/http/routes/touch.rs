@@ -61,6 +61,5 @@ pub(super) async fn touch(
         address.table().require_ordinary("touches with a write ID")?;
     }
     let store = state.store(client, timeout).with_shared_timeout().with_accounting(state.reply_charges());
-    let level = state.backend.view().map(|view| view.formats.enabled()).unwrap_or_default();
-    Ok(TouchResultJson { touched: expiry::touch(&store, address, ttl, w, level, supplied).await? })
+    Ok(TouchResultJson { touched: expiry::touch(&store, address, ttl, w, supplied).await? })
 }

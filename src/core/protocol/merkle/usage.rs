@@ -30,8 +30,7 @@ pub struct Usage {
     pub items: u64,
     /// The number of items with a version that is not a tombstone. An expired value counts until it is removed.
     pub live_items: u64,
-    /// The total length of the item records and of the keys of live items, before compression. Release 0.2 did not
-    /// count keys, so its items lack them until the next rebuild.
+    /// The total length of the item records and of the keys of live items, before compression.
     pub bytes: u64,
 }
 

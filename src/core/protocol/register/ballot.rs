@@ -39,14 +39,12 @@ const KIND_SHIFT: u32 = 62;
 /// The kinds of one ballot's proposals never descend, so their counters rise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProposalKind {
-    /// The proposal is from release 0.3, and can get a successor at any age.
-    Unmarked,
     /// The proposal can get a successor until the purge horizon comes near it.
-    Open,
+    Open = 1,
     /// Like `Open`, for an item that was created again after a delete, such as a lock. Its tombstones stay open too.
-    Recurring,
+    Recurring = 2,
     /// The proposal is the last of its ballot.
-    Sealed,
+    Sealed = 3,
 }
 
 impl ProposalKind {
@@ -54,10 +52,9 @@ impl ProposalKind {
     #[must_use]
     pub const fn of(dot: Dot) -> Self {
         match dot.counter() >> KIND_SHIFT {
-            0 => Self::Unmarked,
-            1 => Self::Open,
             2 => Self::Recurring,
-            _ => Self::Sealed,
+            3 => Self::Sealed,
+            _ => Self::Open,
         }
     }
 }
@@ -79,7 +76,6 @@ impl ProposalSummary {
     #[must_use]
     pub fn is_final(&self, horizon: Hlc) -> bool {
         match self.kind {
-            ProposalKind::Unmarked => false,
             ProposalKind::Open | ProposalKind::Recurring => self.purge_at < horizon,
             ProposalKind::Sealed => true,
         }

@@ -142,6 +142,11 @@ impl Layout {
         if level < FormatLevel::V3 {
             return Ok(self);
         }
+        self.with_next_major()
+    }
+
+    /// Returns an administrator's new layout with the major number after that of its parent; see [`LayoutId`].
+    pub fn with_next_major(self) -> Result<Self, LayoutError> {
         let major = self.record.parent.major() + 1;
         self.renumbered(major.saturating_mul(MAJOR_STEP))
     }

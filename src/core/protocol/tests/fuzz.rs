@@ -431,7 +431,7 @@ fn exchanges() {
     let mut tree = MerkleTree::new();
     tree.start_page([]);
     let items = (1..9).map(|at: u8| ListedItem::of(Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]), &[at]));
-    // Release 0.2 did not count keys. Subtracting them keeps the total that the pinned checkpoint has.
+    // The total in the pinned checkpoint excludes the keys.
     let items = items.map(|item| ListedItem { bytes: item.bytes.wrapping_sub(9), ..item });
     tree.finish_page(items.collect(), false, 6);
     let stored = tree.to_record(metadata).unwrap().to_vec();
@@ -502,6 +502,7 @@ fn control() {
     let shard = ShardStatsReply { gets: verb.clone(), puts: verb, ..ShardStatsReply::default() };
     let epochs = vec![DiskEpoch { process: 7, counter: 3 }; 3];
     let absent = AbsentMember { node: NodeId::new(4), timed_out: true, epochs: epochs.clone() };
+    let check_reply = EpochCheckReply { unknown: epochs.clone(), absent: vec![absent; 2] };
     let report = Err(PurgeBlocker::Exchange(PartitionId::new(3), NodeId::new(4)));
     let gossip = PurgeGossip {
         state: PurgeState::default(),
@@ -522,7 +523,7 @@ fn control() {
         layout.to_record(),
         encode_control(&failure).to_vec(),
         encode_control(&state).to_vec(),
-        encode_control(&EpochCheckReply { unknown: epochs.clone(), absent: vec![absent; 2] }).to_vec(),
+        encode_control(&check_reply).to_vec(),
         encode_control(&EpochCheck { current: DiskEpoch { process: 9, counter: 2 }, previous: epochs }).to_vec(),
         encode_control(&hello).to_vec(),
     ];
@@ -618,8 +619,6 @@ fn touched_records() {
     let mut touched = item();
     touched.touch(Hlc::ZERO.wall_time(), Expiry::NEVER);
     assert_eq!(Siblings::decode(&touched.to_record()).as_ref(), Ok(&touched));
-    let header = ItemHeader::extract(&touched.to_record()).unwrap();
-    assert_eq!(ItemHeader::without_touch_counts(&header), ItemHeader::extract(&item().to_record()));
     fuzz("touched_records", &[touched.to_record().to_vec()], |bytes| {
         if let Ok(item) = Siblings::decode(bytes) {
             assert_eq!(item.to_record(), bytes, "an accepted record is canonical");

@@ -78,10 +78,9 @@ pub struct Consistency<Size = u8> {
 }
 
 impl Consistency {
-    /// The value of `required` that names a majority, since format level 3.
+    /// The value of `required` that names a majority.
     pub const MAJORITY: u8 = 128;
-    /// The value of `required` that names the [`overlapping_read_quorum`](crate::replica::overlapping_read_quorum),
-    /// since format level 3.
+    /// The value of `required` that names the [`overlapping_read_quorum`](crate::replica::overlapping_read_quorum).
     pub const OVERLAPPING: u8 = 129;
 }
 

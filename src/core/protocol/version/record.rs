@@ -49,7 +49,7 @@ const FLAG_POLICY_FLIPPED: u8 = 2;
 const FLAG_PRESERVED_TIME: u8 = 4;
 /// The flag of an encoded version that is [`ConflictFlags::replaceable`].
 const FLAG_REPLACEABLE: u8 = 8;
-/// The flag of an encoded version that ends with its [`Lifetime::touch_count`]. Since format level 3.
+/// The flag of an encoded version that ends with its [`Lifetime::touch_count`].
 const FLAG_TOUCHED: u8 = 16;
 /// The offset of the flags in an encoded version, after the dot, timestamp and write ID.
 const FLAGS_AT: usize = 40;
@@ -246,27 +246,6 @@ impl ItemHeader {
         decode_vector(&mut header)?;
         let count = decode_count(&mut header, "versions", MERGED_VERSIONS_MAX, VERSION_BYTES)?;
         (0..count).map(|_| decode_version(&mut header).map(|(_, length)| length)).collect()
-    }
-
-    /// Removes the touch counts from an encoded item header, so that a client of release 0.3 can display it.
-    ///
-    /// # Errors
-    /// Fails if the header is malformed or its checksum does not match.
-    pub fn without_touch_counts(encoded: &Bytes) -> Result<Bytes, RecordError> {
-        let item = Self::decode(encoded)?.item;
-        let (start, mut rest) = encoded.split_at(PREFIX_BYTES + 4 + item.vector().len() * ENTRY_BYTES);
-        let mut out = start.to_vec();
-        for flags in item.versions().iter().map(flags_of) {
-            out.put_slice(&rest[..FLAGS_AT]);
-            out.put_u8(flags & !FLAG_TOUCHED);
-            out.put_slice(&rest[FLAGS_AT + 1..version_bytes(flags & !FLAG_TOUCHED)]);
-            rest.advance(version_bytes(flags));
-        }
-        out.put_slice(rest);
-        let (prefix, header) = out.split_at_mut(PREFIX_BYTES);
-        prefix[LENGTH_AT].copy_from_slice(&length_u32(header.len()).to_be_bytes());
-        prefix[CHECKSUM_AT].copy_from_slice(&xxh3_64(header).to_be_bytes());
-        Ok(out.into())
     }
 
     /// Returns the item's causal metadata and versions, with an empty placeholder for each value.

@@ -14,7 +14,7 @@ const REPOSITORY_BYTES_MAX: usize = 160;
 const ID_BYTES_MAX: usize = 64;
 /// The end of the ID under which a backup is recorded again once it is known to be corrupt.
 const CORRUPT_SUFFIX: &str = " (corrupt)";
-/// The end of the ID of a snapshot. Release 0.3 records none.
+/// The end of the ID of a snapshot.
 const SNAPSHOT_SUFFIX: &str = " (snapshot)";
 /// The end of the ID of a backup that lacks unreadable items. It follows [`SNAPSHOT_SUFFIX`].
 const INCOMPLETE_SUFFIX: &str = " (incomplete)";

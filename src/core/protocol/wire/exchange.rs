@@ -48,7 +48,7 @@ pub struct CompareReply {
     pub votes: ReplicaVotes,
     /// Whether the replica is known to store no linearizable item.
     pub has_no_registers: bool,
-    /// Whether the replica knows of unreadable key ranges in its copy. Release 0.3 neither sets nor reads this flag.
+    /// Whether the replica knows of unreadable key ranges in its copy.
     pub has_damage: bool,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,

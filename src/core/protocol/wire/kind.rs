@@ -257,7 +257,7 @@ kinds! {
     TableList = 124,
     /// The reply to `TableList`.
     TableListReply = 125,
-    /// The steps of a forwarded request, which precede its reply if it took long. Only nodes of release 0.4 get it.
+    /// The steps of a forwarded request, which precede its reply if it took long.
     Timings = 126,
     /// Takes a snapshot of the cluster, or uses one of its pins: a [`super::SnapshotRequest`].
     Snapshot = 127,
@@ -270,7 +270,7 @@ kinds! {
     /// Requests a node's cached copy of a linearizable item: a [`super::GetRequest`]. The reply is a
     /// [`Kind::GetReply`] that no quorum has confirmed, or a [`Kind::Pong`] if there is no such copy.
     Guess = 131,
-    /// Requests the partitions that have no item of a table: a [`super::ScanRequest`]. Needs format level 3.
+    /// Requests the partitions that have no item of a table: a [`super::ScanRequest`].
     EmptyPartitions = 132,
     /// A list of partitions in ascending order, or [`super::EmptyCopies`] if the request was forwarded.
     EmptyPartitionsReply = 133,

@@ -52,8 +52,7 @@ pub enum ReadResult {
     /// The replica's copy of the item does not match its checksums, so it is permanently unreadable. This must never be
     /// treated as "not found".
     Corrupt,
-    /// Like `Corrupt`, and too few copies remain for a repair. It has the hash of the lost record, if that is known,
-    /// and needs format level 3.
+    /// Like `Corrupt`, and too few copies remain for a repair. It has the hash of the lost record, if that is known.
     Lost(Option<u64>),
     /// The item's causal metadata without its values. The replica has checked the omitted values against their
     /// checksums.

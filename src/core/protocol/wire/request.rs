@@ -189,7 +189,7 @@ pub struct ScanReply {
     pub items: Vec<ScannedItem>,
 }
 
-/// An owner's reply to the coordinator of a scan, with a digest in place of the deleted items. Since format level 3.
+/// An owner's reply to the coordinator of a scan, with a digest in place of the deleted items.
 /// The request and the reply have the flag [`Header::wants_header_only`](super::Header::wants_header_only).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShortScanReply {

@@ -1,4 +1,4 @@
-//! The messages with which a cluster takes a snapshot, and with which a client reads it. Since format level 3.
+//! The messages with which a cluster takes a snapshot, and with which a client reads it.
 //!
 //! ```text
 //!   client         coordinator                       every shard

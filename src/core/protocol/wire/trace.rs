@@ -1,4 +1,4 @@
-//! The messages with which an operator follows requests and finds hot keys. All need release 0.4 on both ends.
+//! The messages with which an operator follows requests and finds hot keys.
 
 #![expect(clippy::disallowed_types, reason = "rates are only shown, and no decision depends on them")]
 

@@ -3,12 +3,12 @@
 //! ```text
 //!   Update       address | write id u128 | checksum u64 | condition | change | optional revision floor u64
 //!     condition  0 none, 1 absent, 2 present, or 3 | revision u64
-//!                4 | revision u64 | guessed checksum u64 (since format level 3)
+//!                4 | revision u64 | guessed checksum u64
 //!     change     0 put | expiry u64 | preserved time u64 (0 for none) | len u32 | value
 //!                1 delete
 //!                2 add | expiry u64 | delta i64 | min i64 | max i64
 //!                3 resolve
-//!                4 put that frees space, with the fields of a put (since format level 3)
+//!                4 put that frees space, with the fields of a put
 //!   UpdateReply  0 renumber | sequence number u64
 //!                or outcome u8 | sum i64 | revision u64 | write id u128 | dot u128
 //!                | flags u8 (1 replayed, 2 contended)
@@ -43,7 +43,7 @@ pub enum WritePurpose {
     /// The write stores data.
     #[default]
     Store,
-    /// The write is a step of a deletion, and may use a part of the disk reserve. Needs format level 3.
+    /// The write is a step of a deletion, and may use a part of the disk reserve.
     FreeSpace,
 }
 

@@ -249,8 +249,6 @@ pub enum InjectedBug {
     ReuseOldBallot,
     /// Violates I24 (reads settle writes): a range uses the purge horizon of the time at which it ends.
     TakeHorizonLast,
-    /// Violates I24 (reads settle writes): a proposal of release 0.3 becomes final with age.
-    TakeUnmarkedForOpen,
     /// Every read needs the item's proposer, and rewrites the item if that is gone.
     AlwaysAskProposer,
     /// Violates I24 (reads settle writes): a proposer that resumes after a pause proposes a write that has timed out.
@@ -285,7 +283,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 122] = [
+    pub const ALL: [Self; 121] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -392,7 +390,6 @@ impl InjectedBug {
         Self::ReuseSealedBallot,
         Self::ReuseOldBallot,
         Self::TakeHorizonLast,
-        Self::TakeUnmarkedForOpen,
         Self::AlwaysAskProposer,
         Self::ProposeAfterDeadline,
         Self::OnlyChangesLogged,

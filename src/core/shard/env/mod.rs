@@ -147,8 +147,6 @@ pub(crate) struct ShardEnv {
     pub(crate) oversized_item: Option<Address>,
     #[cfg(any(test, feature = "fault-injection"))]
     pub(crate) injected_bug: Option<InjectedBug>,
-    /// The kind of all proposals, if a test overrides the policy.
-    pub(crate) forced_proposal_kind: Option<quorate_protocol::register::ProposalKind>,
     /// Whether the shard is shutting down and rejects new client requests.
     pub(crate) stopping: bool,
     /// The last ID assigned to a background request to a peer or to an anti-entropy exchange.
@@ -193,7 +191,6 @@ impl ShardEnv {
             oversized_item: None,
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: None,
-            forced_proposal_kind: None,
             stopping: false,
             last_rpc_id: 0,
             purge: PurgeState::default(),

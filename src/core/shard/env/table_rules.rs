@@ -92,8 +92,6 @@ impl ShardEnv {
             0 => QuorumSize::configured(default, n),
             Consistency::MAJORITY => QuorumSize::MAJORITY,
             Consistency::OVERLAPPING => self.view.overlapping_read_quorum(),
-            // A client that knows only format level 2 computes the majority for chunks from an N that may have changed.
-            count if !requested.is_sloppy() && table.is_model_table() => QuorumSize::Majority { at_least: count },
             count if count <= n => QuorumSize::requested(count, n),
             count => {
                 let message = format!("{name} = {count} is out of range; use 1 to n = {n}, the replication factor");

@@ -40,9 +40,6 @@ impl ShardContext<'_> {
         if self.env.has_bug(InjectedBug::AlwaysAskProposer) {
             return is_foreign();
         }
-        if self.env.has_bug(InjectedBug::TakeUnmarkedForOpen) && proposal.purge_at < horizon {
-            return false;
-        }
         !proposal.is_final(horizon) && is_foreign()
     }
 

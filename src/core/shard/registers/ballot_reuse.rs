@@ -24,7 +24,6 @@ pub(super) fn allows_successor(env: &ShardEnv, item: &Siblings) -> bool {
         return is_recent;
     }
     match proposal.kind {
-        ProposalKind::Unmarked => is_recent || !item.is_deleted(),
         ProposalKind::Open | ProposalKind::Recurring => is_recent,
         ProposalKind::Sealed => false,
     }
@@ -34,16 +33,7 @@ pub(super) fn allows_successor(env: &ShardEnv, item: &Siblings) -> bool {
 ///
 /// Any choice is safe. Sealing spares the reads a rewrite, and costs the next write a `Prepare`, so it suits a proposal
 /// that is probably the item's last.
-pub(super) fn next_kind(
-    env: &ShardEnv,
-    table: &TableName,
-    ballot: Ballot,
-    base: &Siblings,
-    state: &RegisterState,
-) -> ProposalKind {
-    if let Some(kind) = env.forced_proposal_kind {
-        return kind;
-    }
+pub(super) fn next_kind(table: &TableName, ballot: Ballot, base: &Siblings, state: &RegisterState) -> ProposalKind {
     let Some(previous) = base.proposal_summary() else {
         // Most items are written once.
         return if TableClass::of(table.as_bytes()).expects_second_write() {

@@ -13,7 +13,6 @@
 //! | `acceptor` | This node's votes in the rounds of other owners |
 //! | `request` | Validation of a client request, and its reply |
 //! | `guess` | The local copy as the basis of a compare-and-set |
-//! | `level2_rewrites` | The writes that a full disk accepts from senders that state no purpose |
 //! | `stats` | Counters and histograms |
 //!
 //! # Invariants
@@ -26,7 +25,6 @@
 mod acceptor;
 mod ballot_reuse;
 mod guess;
-mod level2_rewrites;
 mod proposer;
 mod request;
 mod stats;

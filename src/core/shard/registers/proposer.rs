@@ -414,7 +414,7 @@ impl Proposer {
         state: RegisterState,
     ) {
         self.batch.iter_mut().for_each(RegisterRequest::mark_proposed);
-        let kind = next_kind(cx.env(), self.address.table(), ballot, base, &state);
+        let kind = next_kind(self.address.table(), ballot, base, &state);
         let id = ProposalId::new(ballot, kind, self.step_id);
         let item = state.into_proposal(&self.address, id, &self.clock(cx));
         let purpose = self.batch.iter().map(RegisterRequest::purpose).max().unwrap_or_default();

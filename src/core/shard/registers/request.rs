@@ -8,7 +8,6 @@ use quorate_protocol::wire::{
 };
 
 use super::RegisterResult;
-use super::level2_rewrites::{enlarges_manifest, is_object_store_rewrite};
 use crate::env::{InjectedBug, ShardEnv, Source, Verb, deadline_of};
 use crate::local::ShardContext;
 use crate::requests::{checksum_mismatch, forward_after, validate_times, validate_value_size};
@@ -73,10 +72,13 @@ impl RegisterRequest {
         self.update.as_ref().map_or(WritePurpose::Store, |update| update.purpose)
     }
 
-    /// Returns whether this is a write that has not been proposed, and would enlarge `item` more than a nearly full
-    /// disk allows.
+    /// Returns whether this is a write that frees space and has not been proposed, but would enlarge `item` more than a
+    /// nearly full disk allows. Other writes are checked when they arrive.
     pub(super) fn lacks_space(&self, cx: &ShardContext<'_>, item: Option<&Siblings>) -> bool {
         let Some(update) = &self.update else { return false };
+        if update.purpose != WritePurpose::FreeSpace {
+            return false;
+        }
         let stored = item.and_then(|item| item.versions().first());
         // A write for an older revision can only fail or be replayed.
         let is_outdated = matches!(update.condition, Condition::Revision(revision)
@@ -86,12 +88,7 @@ impl RegisterRequest {
         if self.is_proposed || is_outdated || class.is_exempt_from_reserve(bytes) {
             return false;
         }
-        match update.purpose {
-            WritePurpose::Store => is_object_store_rewrite(update) && enlarges_manifest(update, item),
-            WritePurpose::FreeSpace => {
-                cx.check_space_for_freeing(item.map_or(0, Siblings::value_bytes), bytes).is_err()
-            }
-        }
+        cx.check_space_for_freeing(item.map_or(0, Siblings::value_bytes), bytes).is_err()
     }
 
     /// Applies the request to `state`, and keeps the result until the round has its quorum.
@@ -251,9 +248,5 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
         Change::Delete | Change::Resolve => return Ok(()),
     };
     validate_times(cx, expires_at, preserved_time)?;
-    if frees_space || class.is_exempt_from_reserve(bytes) || is_object_store_rewrite(update) {
-        Ok(())
-    } else {
-        cx.check_space_for_new("new values")
-    }
+    if frees_space || class.is_exempt_from_reserve(bytes) { Ok(()) } else { cx.check_space_for_new("new values") }
 }

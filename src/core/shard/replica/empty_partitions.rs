@@ -10,7 +10,6 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Instant, PartitionId, TableName};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -78,7 +77,7 @@ impl EmptyPartitions {
             nodes.extend(up);
         }
         let copies = self.searches.len() * replicas * env.view.layout.parameters().partitions as usize;
-        if copies >= COPIES_MAX || env.view.formats.enabled() < FormatLevel::V3 {
+        if copies >= COPIES_MAX {
             nodes.clear();
         }
         self.last_id += 1;

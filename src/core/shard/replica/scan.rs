@@ -18,8 +18,8 @@
 //! records of linearizable items, to see whether they are at rest and need their proposer. Equal hashes prove the same
 //! of the other copies.
 //!
-//! From format level 3 on, the other owners send one digest in place of their deleted items. If it is that of the
-//! coordinator's own, the coordinator knows the owner's full page. Otherwise it asks that owner for a full page.
+//! The other owners send one digest in place of their deleted items. If it is that of the coordinator's own, the
+//! coordinator knows the owner's full page. Otherwise it asks that owner for a full page.
 //!
 //! # Limitations
 //!
@@ -29,7 +29,6 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::{ListedItem, index_order};
 use quorate_protocol::register::ProposalSummary;
 use quorate_protocol::replica::{ItemKey, RANGE_ROWS_MAX, ReadError, ReadId, ScanPage, ScanRange};
@@ -230,7 +229,7 @@ impl Scans {
         let owners = *cx.env().owners(partition);
         let is_verified = !cx.is_table_unverified(partition, &range.table);
         let with_tombstones = frame.header.omits_tombstones();
-        let is_short = with_tombstones && is_verified && cx.env().view.formats.enabled() >= FormatLevel::V3;
+        let is_short = with_tombstones && is_verified;
         let range = ScanRange { rows_max: if is_short { RANGE_ROWS_MAX } else { 0 }, with_tombstones, ..range };
         let mut scan = CoordinatedScan {
             source,

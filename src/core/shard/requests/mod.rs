@@ -113,7 +113,7 @@
 //! | `fallback`    | Choosing fallbacks and sending them hints and reads                            |
 //! | `reply`       | Replies and quorum errors for the client                                       |
 //! | `read`        | Quorum reads, write-back and read repair                                       |
-//! | `touch`       | Changing only the expiry of an item; `level2_touch` does so at format level 2  |
+//! | `touch`       | Changing only the expiry of an item                                            |
 //! | `fanout`      | Choosing the replicas to read from, and hedging                                |
 //! | `range`       | Range reads, which have their own state machine (`RangeCoordinator`)           |
 //!
@@ -126,7 +126,6 @@ mod fanout;
 mod forward;
 mod idempotency;
 mod in_flight;
-mod level2_touch;
 mod lww;
 mod operation;
 mod overwrite;

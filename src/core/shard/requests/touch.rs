@@ -9,36 +9,23 @@
 //! A touch changes only the versions that its coordinator has read. An attempt that missed its quorum stays concurrent
 //! with later touches until they have read it, and can win over them.
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Expiry, WallTime};
-use quorate_protocol::version::{Dot, Siblings};
+use quorate_protocol::version::{CausalContext, Dot, Siblings, Version};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
-use super::level2_touch::touch_by_copying;
 use super::operation::Operation;
 use super::write::{add_receipt, resolve_expiry};
 use crate::env::InjectedBug;
 use crate::local::{ShardContext, StoredItem};
 
 /// Runs the checks that are specific to a touch.
-pub(super) fn validate_touch(cx: &ShardContext<'_>, request: &PutRequest) -> Result<(), Failure> {
+pub(super) fn validate_touch(request: &PutRequest) -> Result<(), Failure> {
     let has_extras = !request.value.is_empty() || !request.token.is_empty() || request.preserved_time.is_some();
-    if has_extras || request.consistency.is_sloppy() {
-        let message = "invalid touch; send a strict quorum, and no value, context or write time";
+    if has_extras || request.consistency.is_sloppy() || request.expires_at == Expiry::NEVER {
+        let message = "invalid touch; send a strict quorum and an expiry, and no value, context or write time";
         return Err(Failure::new(FailureCode::BadInput, message));
     }
-    // A client that assumes format level 2 sends this first, and ignores a conflict.
-    if request.expires_at == Expiry::NEVER && has_touch_counts(cx) {
-        return Err(Failure::new(FailureCode::Conflict, "a touch needs no preparation; send it with an expiry"));
-    }
     Ok(())
-}
-
-fn has_touch_counts(cx: &ShardContext<'_>) -> bool {
-    if cx.env().has_bug(InjectedBug::TouchMintsDot) {
-        return false;
-    }
-    cx.env().view.formats.enabled() >= FormatLevel::V3
 }
 
 /// Sets the expiry of the live versions of `item`, and returns the dot of one of them.
@@ -51,12 +38,7 @@ pub(super) fn apply_touch(
     existing: Option<&StoredItem>,
     item: &mut Siblings,
 ) -> Result<Dot, Failure> {
-    if !has_touch_counts(cx) {
-        return touch_by_copying(cx, operation, arrival, existing, item);
-    }
     let put = operation.request.put();
-    // The format level may have risen during the pre-read.
-    validate_touch(cx, &put.request)?;
     let clock = cx.env().corrected_wall_time(cx.now());
     let requested = resolve_expiry(cx, &put.request, arrival);
     // Every owner must get the touch before the purge horizon passes either the old expiry or the new one.
@@ -69,9 +51,18 @@ pub(super) fn apply_touch(
     if cx.env().has_bug(InjectedBug::ExpiryBelowCut) {
         expires_at = requested;
     }
-    let Some(dot) = item.touch(now, expires_at) else {
+    let Some(mut dot) = item.touch(now, expires_at) else {
         return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
     };
+    if cx.env().has_bug(InjectedBug::TouchMintsDot) {
+        for original in item.visible(now).live {
+            let hlc = item.hlc().tick(cut);
+            item.replace(hlc, |version| version.dot == original.dot);
+            dot = cx.mint(operation.partition, &operation.key, existing);
+            let policy = cx.env().initial_policy(operation.address.table());
+            item.put(&CausalContext::default(), Version { dot, hlc, ..original }, policy);
+        }
+    }
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
 }

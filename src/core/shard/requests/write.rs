@@ -18,7 +18,6 @@ use quorate_protocol::version::{
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
 use super::idempotency::is_new_write;
-use super::level2_touch::touched_writes;
 use super::operation::{CoordinatorRole, Operation, PutStage, PutState};
 use super::replicate::Replicator;
 use super::touch::{apply_touch, validate_touch};
@@ -38,7 +37,7 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
     }
     validate_times(cx, request.expires_at, request.preserved_time)?;
     if request.mode == WriteMode::Touch {
-        validate_touch(cx, request)?;
+        validate_touch(request)?;
     }
     if request.token.is_empty() {
         return Ok(CausalContext::default());
@@ -219,8 +218,7 @@ fn add_version(
         // No version then has the time of a receipt, so the exception for duplicates never applies.
         closed_at = hlc.tick(WallTime::default());
     }
-    let touched = touched_writes(item);
-    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt, &touched));
+    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt));
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
 }

@@ -203,21 +203,18 @@ impl<'a> WriteOrder<'a> {
 }
 
 /// Returns whether a put closes a receipt whose version has been replaced, or raises the time of a closed one.
-///
-/// `touched` is the result of [`touched_writes`](super::level2_touch::touched_writes).
-pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt, touched: &[WriteId]) -> bool {
+pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt) -> bool {
     if env.has_bug(InjectedBug::KeepReceiptsOpen) {
         return false;
     }
     if env.has_bug(InjectedBug::PatchClosesReceipts) && put.request.mode == WriteMode::Patch {
         return put.context.covers(receipt.dot);
     }
-    let is_open_retry = receipt.covered_at.is_none() && !touched.contains(&receipt.write_id);
     match put.request.mode {
         WriteMode::Replace | WriteMode::DeleteCurrent => true,
         WriteMode::Touch => false,
         // The duplicate of an update can hold the only copy of a change that it has read and replaced.
-        WriteMode::Patch if is_open_retry => false,
+        WriteMode::Patch if receipt.covered_at.is_none() => false,
         WriteMode::Put | WriteMode::Delete | WriteMode::Patch => put.context.covers(receipt.dot),
     }
 }

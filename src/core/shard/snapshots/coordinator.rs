@@ -12,7 +12,6 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Instant, NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
@@ -129,7 +128,6 @@ impl SnapshotCoordinator {
         correlation: u64,
         class: SnapshotClass,
     ) -> Result<(), Failure> {
-        cx.env().view.formats.require(FormatLevel::V3, "a snapshot")?;
         if self.attempts.iter().any(|attempt| attempt.class == class) {
             return Err(Failure::overloaded("this shard is already taking a snapshot; retry", RETRY_AFTER));
         }

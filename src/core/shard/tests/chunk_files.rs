@@ -69,7 +69,7 @@ fn only_large_chunks_get_files_and_inline_copies_are_equal() {
     let mut cluster = three_nodes(Durability::Sync);
     cluster.put(0, &put(&table_address("t", "k"), 1)).unwrap_put();
     cluster.put(0, &put_request(&chunk("small"), 2, "v", &Bytes::new())).unwrap_put();
-    // This node stores the chunk as release 0.2 did.
+    // This node stores the chunk without a file.
     cluster.nodes[2].shard.as_mut().unwrap().env.config.chunk_files.tables = crate::FileTables::None;
     let k = chunk("k");
     cluster.put(0, &put(&k, 3)).unwrap_put();

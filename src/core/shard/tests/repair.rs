@@ -1,11 +1,9 @@
 //! Tests of I38 (repair does no harm) and I39 (damage stays local).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::{Address, CHUNKS_TABLE, Durability};
 
 use super::anti_entropy::{
@@ -133,26 +131,20 @@ fn i39_stale_unreadable_copy_is_repaired_after_all_owners_lose_power() {
 /// The write of "w" is only on the wiped disk and in the unreadable record.
 #[test]
 fn i39_wiped_owner_is_verified_around_a_lost_item_that_can_still_return() {
-    for level in [FormatLevel::V2, FormatLevel::V3] {
-        let mut cluster = three_nodes(Durability::Sync);
-        for at in 0..3 {
-            Arc::make_mut(&mut cluster.views[at]).formats = ClusterFormats::at(level);
-            restart(&mut cluster, at);
-        }
-        let k = address("k");
-        put(&mut cluster, 0, &k, 1, "v");
-        drop_merges_to(&mut cluster, 2);
-        put(&mut cluster, 0, &k, 2, "w");
-        damage(&mut cluster, &[0], &k);
-        cluster.swap_disk(1, TestDisk::default());
-        heal_network(&mut cluster);
-        (0..2).for_each(|_| run_exchanges(&mut cluster));
-        assert_eq!(shard(&cluster, 1).is_unverified(), level == FormatLevel::V2, "placeholders need level 3");
-        cluster.get(2, &k, 2).unwrap_failure();
-        cluster.nodes[0].disk.bad_blocks.clear();
-        (0..2).for_each(|_| run_exchanges(&mut cluster));
-        assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()).len(), 2);
-        assert_eq!(lost_counts(&cluster), [0; 3]);
-        assert_converged(&cluster, &[k]);
-    }
+    let mut cluster = three_nodes(Durability::Sync);
+    let k = address("k");
+    put(&mut cluster, 0, &k, 1, "v");
+    drop_merges_to(&mut cluster, 2);
+    put(&mut cluster, 0, &k, 2, "w");
+    damage(&mut cluster, &[0], &k);
+    cluster.swap_disk(1, TestDisk::default());
+    heal_network(&mut cluster);
+    (0..2).for_each(|_| run_exchanges(&mut cluster));
+    assert!(!shard(&cluster, 1).is_unverified());
+    cluster.get(2, &k, 2).unwrap_failure();
+    cluster.nodes[0].disk.bad_blocks.clear();
+    (0..2).for_each(|_| run_exchanges(&mut cluster));
+    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()).len(), 2);
+    assert_eq!(lost_counts(&cluster), [0; 3]);
+    assert_converged(&cluster, &[k]);
 }

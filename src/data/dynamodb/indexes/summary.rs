@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_model::item_store::read_page;
 use quorate_model::registers::Snapshot;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Consistency};
 use quorate_protocol::wire::{GetRequest, RangeRequest};
@@ -77,7 +76,7 @@ fn summary_of<S: Store>(table: &LeasedTable<S>, index: &IndexDefinition, envelop
     let image = envelope.content.image.as_ref()?;
     let entries = vec![envelope.content.entry_in(index)?];
     let bytes_min = ITEM_BYTES_MIN.max(SIZE_RATIO_MIN * index.shown_size(schema, image));
-    if item_size(image) < bytes_min || table.store.format_level() < FormatLevel::V3 {
+    if item_size(image) < bytes_min {
         return None;
     }
     let shown = index.shown(schema, image).map(|(name, value)| (name.clone(), value.clone())).collect();

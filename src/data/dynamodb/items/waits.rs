@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use crate::tables::LeasedTable;
 use crate::{Error, Store};
 
-/// The pause instead of a request that has failed, as it does at an owner of release 0.3: about the time of a commit.
+/// The pause instead of a request that has failed: about the time of a commit.
 const RETRY_DELAY: Duration = Duration::from_millis(16);
 
 /// The writers of one node that wait, by their items.

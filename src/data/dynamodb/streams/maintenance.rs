@@ -141,7 +141,7 @@ pub(super) async fn mark_log<S: Store>(store: &S, log: &Log) -> Result<u64, Erro
         return Ok(end.next.saturating_sub(1));
     }
     match log.put(store, end.next, &Slot::Records(Vec::new())).await {
-        // At format level 2, a full disk refuses even this slot. The earlier ones can still be trimmed.
+        // A full disk can refuse even this slot. The earlier ones can still be trimmed.
         Err(error) if error.kind == ErrorKind::InsufficientStorage => Ok(end.next - 1),
         result => result.map(|_| end.next),
     }

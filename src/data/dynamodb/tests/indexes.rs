@@ -14,7 +14,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, join, join_all, select};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::FailureCode;
@@ -427,10 +426,12 @@ fn large_item_is_not_fetched_while_its_summary_is_current() {
         let scan = || assert_eq!(things.read("Scan", &json!({"IndexName": "multi"})).unwrap()["Items"][0]["x"]["S"], x);
         things.cost([things.table.storage(); 2], scan)[0]
     };
-    things.cluster.state().format_level = FormatLevel::V2;
+    // The writer fails to store the summary.
+    let index = things.table.indexes.iter().find(|index| index.name.as_str() == "multi").unwrap();
+    things.set_fault(0, RequestKind::Get, index.id.storage(), Fault::Fail(FailureCode::NotApplied));
     things.put(&large("old"));
-    assert_eq!([cost("old"), cost("old")], [[0, 1, 0]; 2]);
-    things.cluster.state().format_level = FormatLevel::V3;
+    things.cluster.advance(SECOND);
+    things.cluster.set_hook(|_| None);
     assert_eq!([cost("old"), cost("old")], [[0, 1, 0], [1, 0, 0]], "a reader adds the summary");
     things.put(&large("new"));
     assert_eq!(cost("new"), [1, 0, 0], "a writer replaces it");

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::test_util::evaluate;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::index_order;
 use quorate_protocol::register::{Change, Condition, RegisterState};
 use quorate_protocol::replica::{ItemKey, ScanOrder};
@@ -83,7 +82,6 @@ pub(crate) struct State {
     pub(crate) guesses: Option<BTreeMap<Address, Siblings>>,
     /// Whether searches for empty partitions find any.
     pub(crate) finds_empty_partitions: bool,
-    pub(crate) format_level: FormatLevel,
     pub(super) now: Duration,
     pub(super) hook: Hook,
     pub(super) requests: Vec<StoreRequest>,
@@ -209,7 +207,6 @@ impl Shared {
             unreadable: None,
             guesses: None,
             finds_empty_partitions: false,
-            format_level: FormatLevel::LATEST,
             now: Duration::ZERO,
             hook: Box::new(|_| None),
             requests: Vec::new(),
@@ -451,10 +448,6 @@ impl RegisterStore for TestStore {
 
     fn purpose(&self) -> WritePurpose {
         self.purpose
-    }
-
-    fn format_level(&self) -> FormatLevel {
-        self.shared.lock().format_level
     }
 
     fn local_error(failure: Failure) -> Failure {

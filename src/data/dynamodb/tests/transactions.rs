@@ -785,7 +785,7 @@ fn writers_that_wait_for_a_slow_transaction_share_few_requests() {
         count
     };
     assert!(requests_while_held(true) <= 8);
-    assert!(requests_while_held(false) > 8, "without waits, as at an owner of release 0.3, the node polls");
+    assert!(requests_while_held(false) > 8, "if its waits fail, the node polls");
 }
 
 #[test]

@@ -122,7 +122,6 @@ pub(super) struct Logs {
     pub(super) replicas: u8,
     write_time_max: Duration,
     polls: u64,
-    pub(super) poll_wait: Duration,
     pub(super) bugs: Bugs,
 }
 
@@ -141,7 +140,6 @@ impl Logs {
             replicas,
             write_time_max,
             polls: 0,
-            poll_wait: POLL_WAIT,
             bugs: Bugs::default(),
         }
     }
@@ -249,7 +247,7 @@ impl Logs {
         let (id, _) = self.pollable(waiting_bytes).find(|(_, at)| *at <= now)?;
         self.polls += 1;
         let number = self.polls;
-        let wait = self.poll_wait.min(self.write_time_max);
+        let wait = POLL_WAIT.min(self.write_time_max);
         let log = self.log_mut(id)?;
         log.poll = Some(number);
         // The first poll does not wait, so that a resumed watch learns of losses and new members at once.

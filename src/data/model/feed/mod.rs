@@ -75,11 +75,6 @@ pub trait FeedStore: ScanStore + SpawningStore {
         self.feed_cluster().map(|cluster| cluster.members).unwrap_or_default()
     }
 
-    /// Returns the time for which a watch's polls wait for an entry.
-    fn poll_wait(&self) -> Duration {
-        POLL_WAIT
-    }
-
     /// Returns a time within which every write has been acknowledged or has failed.
     fn write_time_max(&self) -> Duration {
         2 * Duration::from_millis(BUDGET_MS_MAX.into())
@@ -95,8 +90,6 @@ pub struct FeedCluster {
     pub members: Vec<NodeId>,
     /// The replication factor.
     pub replicas: u8,
-    /// The result of [`quorate_protocol::formats::FormatLevel::overlapping_read_quorum`].
-    pub read_quorum: u8,
 }
 
 /// The point at which a [`Watch`] begins.
@@ -232,7 +225,6 @@ impl Bugs {
 pub struct Watch<S: FeedStore> {
     store: S,
     reader: Reader,
-    read_quorum: u8,
     /// Each request is a task, because a future that its caller suspends could block other users of the store. The
     /// reader bounds their number.
     sender: mpsc::UnboundedSender<(Response, Option<S::Error>)>,
@@ -261,10 +253,9 @@ impl<S: FeedStore> Watch<S> {
             write_time_max: store.write_time_max(),
         };
         let mut reader = Reader::new(scope, start, store.instant())?;
-        reader.set_poll_wait(store.poll_wait());
         reader.add_members(&cluster.members)?;
         let (sender, responses) = mpsc::unbounded_channel();
-        Ok(Self { store, reader, read_quorum: cluster.read_quorum, sender, responses })
+        Ok(Self { store, reader, sender, responses })
     }
 
     /// Delays the first checkpoint after a cursor until all logs have replied, or for half a second. A cursor that has
@@ -327,12 +318,10 @@ impl<S: FeedStore> Watch<S> {
         }
     }
 
-    /// Follows changes of N and the quorums, and finds the cluster even if every member in the cursor has left.
+    /// Follows changes of N, and finds the cluster even if every member in the cursor has left.
     fn refresh_cluster(&mut self) -> Result<(), WatchError<S::Error>> {
         let cluster = self.store.feed_cluster().map_err(WatchError::Store)?;
-        self.read_quorum = cluster.read_quorum;
         self.reader.set_replicas(cluster.replicas);
-        self.reader.set_poll_wait(self.store.poll_wait());
         Ok(self.reader.add_members(&cluster.members)?)
     }
 
@@ -341,7 +330,7 @@ impl<S: FeedStore> Watch<S> {
             result.map_or_else(|error| (None, Some(error)), |reply| (Some(reply), None))
         }
         let store = self.store.clone();
-        let consistency = Consistency::strict(self.read_quorum);
+        let consistency = Consistency::strict(Consistency::OVERLAPPING);
         let response = async move {
             match request {
                 Request::Changes(poll, request) => {

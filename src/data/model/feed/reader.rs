@@ -134,10 +134,6 @@ impl Reader {
         self.logs.replicas = replicas;
     }
 
-    pub(super) const fn set_poll_wait(&mut self, wait: Duration) {
-        self.logs.poll_wait = wait;
-    }
-
     /// Returns the lag of the checkpoint that has just been taken.
     pub(super) fn lag(&self, now: Instant) -> Option<Duration> {
         if self.snapshot.is_some() { None } else { self.complete_at.map(|at| now.since(at)) }

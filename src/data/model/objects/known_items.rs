@@ -24,7 +24,6 @@ impl fmt::Display for UnknownItem {
             "this version of Quorate does not know the item {address:?} of the internal table {table}; use the same \
              version on nodes and clients"
         )?;
-        // Nodes of release 0.2 let clients write any key of these tables.
         if TableOwner::of(table.as_bytes()) == TableOwner::ObjectStore {
             let key = STANDARD.encode(address.key());
             let sort = STANDARD.encode(address.sort());

@@ -24,15 +24,13 @@ use super::read::ObjectInfo;
 use super::record::FormatError;
 use super::store::{ObjectStore, StoreError, store_error, successor, with_sort_key};
 use super::upload::{FIRST_NAME, first_manifest_address};
-use crate::item_store::REREADS_MAX;
+use crate::item_store::{QuorumOptions, REREADS_MAX};
 use crate::registers::RegisterStore;
 
 /// The time after which a page fails. AWS's SDKs wait 30 seconds or more for a response.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(20);
 /// The memory for labels at which a page ends. Only a page whose objects average over 4 KiB of labels reaches it.
 const LABEL_BUDGET_BYTES: usize = 4 << 20;
-/// The suffix with which release 0.3 marks a page that has ended within a group, which a plain name would skip.
-const RESUME_SUFFIX: &str = "[quorate:resume]";
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -185,11 +183,7 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
 
     /// Returns the first sort key of the page that follows `marker`.
     fn start_of(&self, marker: &str) -> Option<Bytes> {
-        let group_of = |name: &str| self.group_of(&name.to_owned().into());
-        if let Some(name) = marker.strip_suffix(RESUME_SUFFIX).filter(|name| group_of(name).is_some()) {
-            return successor(name.as_bytes());
-        }
-        let group = group_of(marker).filter(|group| group.len() <= SORT_KEY_BYTES_MAX);
+        let group = self.group_of(&marker.to_owned().into()).filter(|group| group.len() <= SORT_KEY_BYTES_MAX);
         group.map_or_else(|| successor(marker.as_bytes()), |group| Some(end_of_prefix(&group)))
     }
 
@@ -198,7 +192,7 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
         let from = from.map(|from| from.max(prefix).max(FIRST_NAME));
         let Some(from) = from.filter(|from| from.starts_with(prefix)) else { return Ok(None) };
         let first = with_sort_key(&self.first, Bytes::copy_from_slice(from))?;
-        let consistency = self.objects.quorum().read();
+        let consistency = QuorumOptions::MAJORITY.read();
         Ok(Some(RangeRequest { until: end_of_prefix(prefix), consistency, ..RangeRequest::from(first) }))
     }
 

@@ -9,8 +9,8 @@
 //!
 //! # Limitations
 //!
-//! A tombstone has no record if GC fails between its two writes, or runs on a node of release 0.3. A restore that is
-//! running at that time leaves the object out, and counts it as a concurrent change.
+//! A tombstone has no record if GC fails between its two writes. A restore that is running at that time leaves the
+//! object out, and counts it as a concurrent change.
 
 use std::io;
 use std::task::{Poll, ready};

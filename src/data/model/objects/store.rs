@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-use quorate_protocol::types::{Address, Expiry, Strictness};
+use quorate_protocol::types::{Address, Expiry};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode, WritePurpose};
 
@@ -58,15 +58,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         Self { items: self.items.with_purpose(purpose), ..self.clone() }
     }
 
-    /// Returns strict majority quorums, so that any two quorums overlap.
-    pub(super) fn quorum(&self) -> QuorumOptions {
-        let majority = self.items.majority();
-        QuorumOptions { r: majority, w: majority, strictness: Strictness::Strict }
-    }
-
     /// Reads an item from a majority of its owners.
     pub(super) async fn read(&self, address: Address) -> Result<GetReply, StoreError<I>> {
-        self.items.get(self.quorum().get(address)).await.map_err(store_error)
+        self.items.get(QuorumOptions::MAJORITY.get(address)).await.map_err(store_error)
     }
 
     /// Returns the record that was decoded from the item at `address`, or reports the item and returns `None`.
@@ -117,7 +111,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Writes a chunk at an address that has not been used before.
     pub(super) async fn write_chunk(&self, address: Address, chunk: Chunk) -> Result<(), StoreError<I>> {
         let target = (address, self.items.new_write_id());
-        let mut request = self.quorum().put(target, WriteMode::Put, (Bytes::new(), Expiry::NEVER), Bytes::new());
+        let mut request =
+            QuorumOptions::MAJORITY.put(target, WriteMode::Put, (Bytes::new(), Expiry::NEVER), Bytes::new());
         request.checksum = checksum(&request.address, request.write_id, false, &chunk);
         let body = request.encode_in_place(chunk.into_buffer(), HEADROOM_BYTES);
         self.items.put_encoded(request, body).await.map(drop).map_err(store_error)
@@ -139,7 +134,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<(), StoreError<I>> {
         let write_id = self.items.new_write_id();
         // Objects never expire, because a manifest must be deleted before its chunks. Their tables have no default TTL.
-        let request = self.quorum().put((address, write_id), mode, (value, Expiry::NEVER), token);
+        let request = QuorumOptions::MAJORITY.put((address, write_id), mode, (value, Expiry::NEVER), token);
         self.items.put(request).await.map(drop).map_err(store_error)
     }
 
@@ -147,7 +142,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     pub(super) async fn put_expiring(&self, address: Address, value: Bytes, ttl_ms: u64) -> Result<(), StoreError<I>> {
         let ttl = Expiry::relative(Duration::from_millis(ttl_ms)).expect("a grace period is a valid TTL");
         let target = (address, self.items.new_write_id());
-        let request = self.quorum().put(target, WriteMode::Replace, (value, ttl), Bytes::new());
+        let request = QuorumOptions::MAJORITY.put(target, WriteMode::Replace, (value, ttl), Bytes::new());
         self.items.put(request).await.map(drop).map_err(store_error)
     }
 
@@ -165,7 +160,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         request: RangeRequest,
         mut skipped: Option<&mut SkippedItems<I>>,
     ) -> Result<(Vec<(Bytes, GetReply)>, Option<Bytes>), StoreError<I>> {
-        let request = RangeRequest { consistency: self.quorum().read(), ..request };
+        let request = RangeRequest { consistency: QuorumOptions::MAJORITY.read(), ..request };
         let on_unreadable = |sort, error| {
             let Some(skipped) = &mut skipped else { return Err(error) };
             skipped.push((sort, store_error(error)));

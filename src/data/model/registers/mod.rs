@@ -20,7 +20,6 @@ mod wakeups;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, Instant, WriteId};
 use quorate_protocol::wire::{
@@ -76,14 +75,9 @@ pub trait RegisterStore: ItemStore {
         self.clone()
     }
 
-    /// Returns the purpose that writes state. It is [`WritePurpose::Store`] until format level 3 is enabled.
+    /// Returns the purpose that writes state.
     fn purpose(&self) -> WritePurpose {
         WritePurpose::Store
-    }
-
-    /// Returns the level whose formats may be stored. By default, it is the one that every node can read.
-    fn format_level(&self) -> FormatLevel {
-        FormatLevel::OLDEST
     }
 
     /// Reserves memory for one more concurrent write of `bytes` until the guard is dropped. Returns `None` if memory is
@@ -181,11 +175,8 @@ impl Snapshot {
         Self::from_reply::<S>(store.get(request).await?)
     }
 
-    /// Returns a guess of a linearizable item, if the store has one and the owners can check it.
+    /// Returns a guess of a linearizable item, if the store has one.
     pub async fn guess<S: RegisterStore>(store: &S, address: &Address) -> Option<Self> {
-        if store.format_level() < FormatLevel::V3 {
-            return None;
-        }
         let reply = store.guess(address).await?;
         let checksum = reply.versions.first().map_or(0, |version| version.origin.checksum);
         Some(Self { guessed_checksum: Some(checksum), ..Self::from_reply::<S>(reply).ok()? })

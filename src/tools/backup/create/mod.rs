@@ -89,11 +89,7 @@ struct BackupJob<'a> {
 pub async fn create(cluster: &Cluster<'_>, repository: &Repository, depth: VerifyDepth) -> Result<BackupManifest> {
     let mut markers = Vec::new();
     let attempt = async {
-        let mut snapshots_left = if cluster.client.supports_snapshots() { SNAPSHOTS_MAX } else { 0 };
-        if snapshots_left == 0 {
-            let message = "this backup is not a snapshot; upgrade all nodes, and run `quorate cluster enable-formats`";
-            cluster.progress.warn(message.to_owned());
-        }
+        let mut snapshots_left = SNAPSHOTS_MAX;
         loop {
             let (mut job, marker) = start(cluster, repository, depth).await?;
             markers.push(marker);

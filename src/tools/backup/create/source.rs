@@ -163,7 +163,7 @@ impl<'a> Source<'a> {
             if let Some(snapshot) = self.snapshot {
                 return Ok(Box::pin(snapshot.read(&[(address, *listed_hash)])).await?.remove(0).reply);
             }
-            Ok(self.store.get(GetRequest { address: address.clone(), consistency: self.consistency(address) }).await?)
+            Ok(self.store.get(GetRequest { address: address.clone(), consistency: Self::consistency(address) }).await?)
         })
         .await
     }
@@ -179,7 +179,7 @@ impl<'a> Source<'a> {
                 return Ok(snapshot.read(&items).await?.into_iter().map(|item| Some(item.reply)).collect());
             }
             let limit = batch.len().try_into().unwrap_or(u16::MAX);
-            let consistency = self.consistency(&first.address);
+            let consistency = Self::consistency(&first.address);
             let range = RangeRequest { limit, consistency, ..RangeRequest::from(first.address.clone()) };
             let mut page = self.store.range(range).await?.items;
             let mut take =
@@ -195,12 +195,8 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the quorum at which a live read sees every write that a write quorum of owners has.
-    fn consistency(&self, address: &Address) -> Consistency {
-        Consistency::strict(if address.table().is_linearizable() {
-            0
-        } else {
-            self.cluster.client.overlapping_read_quorum()
-        })
+    fn consistency(address: &Address) -> Consistency {
+        Consistency::strict(if address.table().is_linearizable() { 0 } else { Consistency::OVERLAPPING })
     }
 }
 

@@ -18,7 +18,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, select};
 use quorate_model::item_store::ItemStore as _;
 use quorate_model::snapshot::SnapshotReader;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
 use quorate_protocol::wire::{
@@ -94,11 +93,8 @@ impl BackupWorkload {
 
     /// Starts the backup that must succeed.
     pub(crate) fn start_audit(&mut self, sim: &mut SimCluster) {
-        let has_snapshots =
-            |node: &crate::node::SimNode| node.removed || node.view.formats.enabled() >= FormatLevel::V3;
         if let Some(client) = self.clients.first_mut()
             && is_within_tolerance(sim)
-            && sim.nodes.iter().all(has_snapshots)
         {
             client.task = Some(client.pause(Duration::ZERO));
             self.step(sim);

@@ -146,7 +146,6 @@ impl Frontend {
     pub(super) fn poll(&mut self, node: &SimNode, now: u64) {
         let clocks = node.clocks(now);
         self.store.set_time(clocks.instant, WallTime::from_millis(clocks.wall_time.as_millis() + self.clock_error_ms));
-        self.store.state().format_level = node.view.formats.enabled();
         self.view.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&node.view);
         // The HTTP server cancels the request of a client that has left.
         self.calls.retain(|(connection, _)| !connection.is_closed());

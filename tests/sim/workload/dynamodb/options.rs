@@ -128,8 +128,6 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
     options.nemesis.interval_ms = options.nemesis.interval_ms.max(options.nemesis.duration_ms_max / 2);
     options.load.budget_ms_min = options.load.budget_ms_min.min(100);
     options.load.budget_ms_max = options.load.budget_ms_max.min(400);
-    // These scenarios run at the newest format level.
-    options.nemesis.kinds.retain(|kind| *kind != Fault::RollBack);
     options.load.dynamodb = DynamoDbOptions {
         scenario,
         clients: rng.pick(&[3, 6, 8]),

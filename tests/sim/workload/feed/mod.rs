@@ -215,7 +215,7 @@ impl FeedWorkload {
             }
             let running: Vec<u16> = (0..sim.options.nodes).filter(|at| sim.nodes[usize::from(*at)].running).collect();
             let node = sim.workload.rng.pick(&running);
-            let consistency = Consistency::strict(feed_cluster(sim, node).read_quorum);
+            let consistency = Consistency::strict(Consistency::OVERLAPPING);
             requests::send(sim, Sender::Audit(item), ItemRequest::Get(GetRequest { address, consistency }), node);
         }
         match problem {

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use quorate_model::feed::{FeedCluster, FeedError, Watch, WatchCheckpoint, WatchError, WatchEvent, WatchStart};
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Address, ClusterId, Consistency, Instant, TableName, WallTime};
+use quorate_protocol::types::{Address, ClusterId, Instant, TableName, WallTime};
 use quorate_protocol::wire::{GetReply, LogStatus};
 
 use super::faults;
@@ -315,6 +315,5 @@ pub(super) fn feed_cluster(sim: &SimCluster, node: u16) -> FeedCluster {
         id: ClusterId::new(options.seed.into()),
         members: requests::visible_members(sim, node).active.into_iter().collect(),
         replicas: sim.nodes[usize::from(node)].view.replicas(),
-        read_quorum: Consistency::OVERLAPPING,
     }
 }

@@ -5,7 +5,6 @@
 //! The replica therefore stores a [`Placeholder`], which is repaired like any corrupt record.
 
 use bytes::Bytes;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{ItemKey, Mutation, Placeholder, decode_verified};
 use quorate_protocol::types::Address;
@@ -27,9 +26,6 @@ pub(crate) enum PeerCopy {
 impl ShardContext<'_> {
     /// Returns the failed read of this input, if exchanges need not wait for the copy's repair.
     fn irreparable_read(&self, key: &ItemKey) -> Option<&FailedRead> {
-        if self.env.view.formats.enabled() < FormatLevel::V3 {
-            return None;
-        }
         let item = self.local.repairs.items.get(key)?;
         item.read.as_ref().filter(|read| item.is_irreparable || read.survivors(key).is_some())
     }

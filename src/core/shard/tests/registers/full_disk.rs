@@ -23,7 +23,7 @@ fn failure_of(scenario: &mut Scenario, request: &UpdateRequest) -> Option<Failur
 
 /// Regression test: a client could fill the reserve by adding tags to its objects.
 #[test]
-fn full_disks_accept_only_rewrites_that_do_not_enlarge_a_manifest() {
+fn full_disks_accept_only_rewrites_of_a_manifest_that_free_space() {
     for level in [DiskLevel::Reserve, DiskLevel::Emergency] {
         let mut scenario = Scenario::new(three_nodes(Durability::Os));
         scenario.k = table_address(OBJECTS_TABLE, "k");
@@ -34,9 +34,11 @@ fn full_disks_accept_only_rewrites_that_do_not_enlarge_a_manifest() {
         }
         let unchanged = Condition::Revision(found.revision().unwrap());
         let preserved_time = Some(found.versions[0].write_time());
-        for (bytes, expected) in [(11, Some(FailureCode::DiskFull)), (10, None)] {
-            let change = Change::Put { value: vec![7; bytes].into(), expires_at: Expiry::NEVER, preserved_time };
-            assert_eq!(failure(&mut scenario, unchanged, change), expected, "{bytes} bytes at {level:?}");
+        let change = Change::Put { value: vec![7; 10].into(), expires_at: Expiry::NEVER, preserved_time };
+        for (purpose, expected) in [(WritePurpose::Store, Some(FailureCode::DiskFull)), (WritePurpose::FreeSpace, None)]
+        {
+            let request = UpdateRequest { purpose, ..scenario.request(unchanged, change.clone()) };
+            assert_eq!(failure_of(&mut scenario, &request), expected, "{purpose:?} at {level:?}");
         }
     }
 }

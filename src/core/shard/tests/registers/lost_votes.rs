@@ -1,11 +1,9 @@
 //! Tests of I17 (votes are durable) with faults that Paxos alone does not tolerate.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::types::Durability;
 use quorate_protocol::wire::{Body as _, CompareReply, Kind, RangeRequest, ScanRequest};
@@ -13,7 +11,7 @@ use quorate_protocol::wire::{Body as _, CompareReply, Kind, RangeRequest, ScanRe
 use super::{ALL, Scenario, check_on, number};
 use crate::tests::anti_entropy::{corrupt_record, heal_network, locate, run_exchanges, shard, three_nodes};
 use crate::tests::cluster::{Response, TestCluster, TestDisk, address, put_request};
-use crate::tests::purge::{isolate, restart};
+use crate::tests::purge::isolate;
 use crate::tests::rebalance::{change_layout, finish_rebalance, owners, three_owners_of};
 use crate::{InjectedBug, VoteState};
 
@@ -25,16 +23,8 @@ enum Loss {
     Corrupt,
 }
 
-fn at_latest_level(mut cluster: TestCluster) -> TestCluster {
-    for at in 0..cluster.nodes.len() {
-        Arc::make_mut(&mut cluster.views[at]).formats = ClusterFormats::at(FormatLevel::LATEST);
-        restart(&mut cluster, at);
-    }
-    cluster
-}
-
 fn three_owners() -> TestCluster {
-    at_latest_level(three_nodes(Durability::Os))
+    three_nodes(Durability::Os)
 }
 
 impl Scenario {
@@ -147,7 +137,7 @@ fn majority_loss_blocks_listings_but_not_ordinary_tables() {
 #[test]
 fn move_does_not_hide_a_majority_loss() {
     check_on(
-        || at_latest_level(three_owners_of(5)),
+        || three_owners_of(5),
         &[InjectedBug::IgnoreMajorityLoss],
         vec![0, 1, 2],
         |s| {

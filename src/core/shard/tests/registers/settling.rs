@@ -129,20 +129,6 @@ fn i24_ballot_of_an_old_proposal_is_not_reused() {
 }
 
 #[test]
-fn i24_proposal_of_release_0_3_is_never_final() {
-    for read in READS {
-        check(&[InjectedBug::TakeUnmarkedForOpen], [Some(1); 2], |s| {
-            s.cluster.nodes[0].shard.as_mut().unwrap().propose_unmarked();
-            s.k = table_address("t.cas", "old");
-            s.add(0, &ALL);
-            s.cluster.purge();
-            s.lose_add(0, 10, &[]);
-            [read(s, 1, &[1, 2]), final_value(s)]
-        });
-    }
-}
-
-#[test]
 fn i24_paused_coordinator_does_not_propose_a_write_again_after_its_deadline() {
     check(&[InjectedBug::ProposeAfterDeadline], [Some(1); 2], |s| {
         let id = s.send_add(0, 10);

@@ -1,9 +1,6 @@
 //! Tests of I41 (only agreed deletes are skipped).
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::register::{Ballot, ProposalKind};
 use quorate_protocol::replica::{Batch, DigestCodec, Mutation, RANGE_ROWS_MAX, ScanOrder};
@@ -13,9 +10,7 @@ use quorate_protocol::wire::{Body, Header, Kind, RangeRequest, ScanReply, ScanRe
 
 use super::{ALL, Scenario, check};
 use crate::InjectedBug;
-use crate::tests::anti_entropy::run_exchanges;
 use crate::tests::cluster::Response;
-use crate::tests::purge::restart;
 
 fn partition(s: &Scenario) -> PartitionId {
     ScanOrder::of(&s.cluster.views[0].layout).partition(&s.k)
@@ -71,21 +66,13 @@ fn possible_copies(s: &mut Scenario) -> Vec<Siblings> {
     copies
 }
 
-/// An exhaustive model: every pair of copies, with and without the proposer, at both format levels, from the disk and
-/// from the cache of either owner. An item may be omitted exactly if a get would find it absent without a round.
+/// An exhaustive model: every pair of copies, with and without the proposer, from the disk and from the cache of either
+/// owner. An item may be omitted exactly if a get would find it absent without a round.
 #[test]
 fn i41_listings_omit_an_item_only_if_the_quorum_proves_it_absent() {
-    for (peer, level) in [(0, FormatLevel::V3), (2, FormatLevel::V3), (2, FormatLevel::V2)] {
+    for peer in [0, 2] {
         check(&[InjectedBug::OmitDisputedTombstone], Vec::new(), |s| {
             let copies = possible_copies(s);
-            if level == FormatLevel::V2 {
-                for at in 0..3 {
-                    Arc::make_mut(&mut s.cluster.views[at]).formats = ClusterFormats::at(level);
-                    restart(&mut s.cluster, at);
-                }
-                run_exchanges(&mut s.cluster);
-                s.cluster.inject_bug(s.bug);
-            }
             s.cluster.crash(2 - peer);
             let pairs = (0..copies.len()).flat_map(|a| (0..copies.len()).map(move |b| [a, b]));
             let mut wrong = Vec::new();

@@ -78,13 +78,6 @@ fn page_of_directories_takes_one_range_read() {
 }
 
 #[test]
-fn marker_of_release_0_3_resumes_within_its_directory() {
-    let fixture = Fixture::new();
-    store(&fixture, "z/live", State::Live);
-    assert_eq!(pages(&fixture, ListOptions { after: "z/[quorate:resume]".to_owned(), ..directories() }), [["z/"]]);
-}
-
-#[test]
 fn options_longer_than_any_name_are_accepted() {
     let (fixture, long) = (Fixture::new(), format!("{}/", "a".repeat(70_000)));
     store(&fixture, "b/c", State::Live);

@@ -46,12 +46,7 @@ impl ScanStore for TestStore {
 
 impl FeedStore for TestStore {
     fn feed_cluster(&self) -> Result<FeedCluster, Failure> {
-        Ok(FeedCluster {
-            id: ClusterId::new(1),
-            members: (0..3).map(NodeId::new).collect(),
-            replicas: 3,
-            read_quorum: 2,
-        })
+        Ok(FeedCluster { id: ClusterId::new(1), members: (0..3).map(NodeId::new).collect(), replicas: 3 })
     }
 
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, Failure> {

@@ -1,7 +1,5 @@
 //! Tests of touches, which change only the expiry of an item (see `requests::touch`).
 
-mod level2;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,6 +42,15 @@ fn timed_id(cluster: &TestCluster, unique: u64) -> u128 {
 
 fn read(cluster: &mut TestCluster, address: &Address) -> GetReply {
     cluster.get(0, address, 3).unwrap_get()
+}
+
+#[test]
+fn touch_without_an_expiry_is_rejected() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
+    let request = PutRequest { expires_at: Expiry::NEVER, ..touch(&k, 2, MINUTE) };
+    assert_eq!(cluster.put(0, &request).unwrap_failure().code, FailureCode::BadInput);
 }
 
 #[test]
@@ -327,10 +334,8 @@ impl ShuffledCluster {
         }
         let mut touches = Vec::new();
         for _ in 0..2 {
-            let is_preparation = self.below(3) == 0;
             let request = touch(k, self.new_id(), 60 * MINUTE);
-            let expires_at = if is_preparation { Expiry::NEVER } else { request.expires_at };
-            touches.push(self.send(PutRequest { expires_at, ..request }));
+            touches.push(self.send(request));
             (0..self.below(4)).for_each(|_| self.deliver_one());
         }
         for id in touches {
