@@ -326,7 +326,7 @@ fn forged_flags_grant_nothing() {
     let tables = ["payroll", "quorate.object-chunks", "quorate.audit"];
     let requests: Vec<_> =
         tables.into_iter().flat_map(|table| [get(table), put(table, None)]).chain([restore]).collect();
-    for flags in 0..=0xff {
+    for flags in (0..=0xff).chain((8..14).map(|bit| 1 << bit)) {
         let with_flags = |mut request: Frame| {
             request.header.flags = flags;
             request

@@ -278,11 +278,7 @@ impl EpochTracker {
                 self.persist_peer_epochs();
             }
         }
-        let mut absent = self.absent_members(now, from);
-        if !inherited.is_empty() {
-            absent.push(AbsentMember { node: AbsentMember::REQUESTER, timed_out: false, epochs: inherited });
-        }
-        EpochCheckReply { unknown, absent }
+        EpochCheckReply { unknown, absent: self.absent_members(now, from), inherited }
     }
 
     fn absent_members(&self, now: Instant, requester: NodeId) -> Vec<AbsentMember> {
@@ -305,8 +301,7 @@ impl EpochTracker {
         self.merge_absent(&reply.absent);
         let unknown: Vec<DiskEpoch> =
             reply.unknown.iter().copied().filter(|epoch| !self.history.covers(*epoch)).collect();
-        let inherited = reply.absent.iter().find(|member| member.node == AbsentMember::REQUESTER);
-        let has_inherited = inherited.is_some_and(|member| self.history.inherit(&member.epochs));
+        let has_inherited = self.history.inherit(&reply.inherited);
         if unknown.is_empty() {
             if has_inherited {
                 self.persist_history();

@@ -399,7 +399,7 @@ fn history_stays_bounded_when_a_peer_invents_epochs() {
     let tracker = cluster.trackers[2].as_mut().unwrap();
     for round in 0..50 {
         let unknown = (0..1_000).map(|at| DiskEpoch { process: 1_000_000 + round * 1_000 + at, counter: 1 }).collect();
-        tracker.handle_check_reply(cluster.now, id(0), &EpochCheckReply { unknown, absent: Vec::new() });
+        tracker.handle_check_reply(cluster.now, id(0), &EpochCheckReply { unknown, ..EpochCheckReply::default() });
         let checks: Vec<usize> = tracker
             .drain()
             .filter_map(|output| match output {

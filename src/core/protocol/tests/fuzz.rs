@@ -502,7 +502,7 @@ fn control() {
     let shard = ShardStatsReply { gets: verb.clone(), puts: verb, ..ShardStatsReply::default() };
     let epochs = vec![DiskEpoch { process: 7, counter: 3 }; 3];
     let absent = AbsentMember { node: NodeId::new(4), timed_out: true, epochs: epochs.clone() };
-    let check_reply = EpochCheckReply { unknown: epochs.clone(), absent: vec![absent; 2] };
+    let check_reply = EpochCheckReply { unknown: epochs.clone(), absent: vec![absent; 2], inherited: epochs.clone() };
     let report = Err(PurgeBlocker::Exchange(PartitionId::new(3), NodeId::new(4)));
     let gossip = PurgeGossip {
         state: PurgeState::default(),

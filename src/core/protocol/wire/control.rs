@@ -266,6 +266,8 @@ pub struct EpochCheckReply {
     /// The members that the replying peer cannot reach. Each entry includes the member's last known write progress,
     /// which is used to detect a disk rollback.
     pub absent: Vec<AbsentMember>,
+    /// The epochs of the requester's own earlier data directories that its request lacks. It adds them to its history.
+    pub inherited: Vec<DiskEpoch>,
 }
 
 /// An entry in the reply to a disk rollback check that names a member the replying peer cannot reach, with that
@@ -279,12 +281,6 @@ pub struct AbsentMember {
     pub timed_out: bool,
     /// The last known write progress markers of the member's data directory, used to detect a rollback.
     pub epochs: Vec<DiskEpoch>,
-}
-
-impl AbsentMember {
-    /// The ID of the entry that lists the epochs of the requester's own earlier directories. No member has this ID, so
-    /// release 0.3 skips the entry.
-    pub const REQUESTER: NodeId = NodeId::new(0);
 }
 
 /// The status of one node's copy of a partition.

@@ -17,7 +17,7 @@ pub const HEADER_BYTES: usize = 36;
 const LENGTH_BYTES: usize = 4;
 
 /// The mask of the flags that a receiver must understand. Other unknown flags may be ignored.
-const FLAGS_CRITICAL: u16 = 0xff00;
+const FLAGS_CRITICAL: u16 = 0xc000;
 /// The client request was forwarded by a node that does not own its key, and must not be forwarded again.
 const FLAG_FORWARDED: u16 = 1;
 /// The receiver must fsync before it acknowledges, regardless of its durability setting.
@@ -26,7 +26,7 @@ const FLAG_FSYNC: u16 = 2;
 /// reply, it confirms that the write's ID was stored with the item, so that duplicate attempts take no effect.
 const FLAG_REPEAT: u16 = 4;
 /// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
-/// values elsewhere. On a `Scan` and its reply, it selects the [`ShortScanReply`](super::ShortScanReply).
+/// values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
 /// On an `Update`: [`ReceiptKey::Caller`].
 const FLAG_MATCH_CALLER: u16 = 16;
@@ -36,22 +36,33 @@ const FLAG_UNROUTED: u16 = 32;
 const FLAG_BATCHED_ACKS: u16 = 64;
 /// On a client's `Hello`: the session carries data requests, even if it was opened to the control port.
 const FLAG_DATA_SESSION: u16 = 128;
-/// On a `Scan` of a quorum: the reply may omit agreed tombstones. No other bit that release 0.3 ignores is free.
-const FLAG_OMIT_TOMBSTONES: u16 = FLAG_DATA_SESSION;
-/// On an `Accept`, since format level 3: [`WritePurpose::FreeSpace`].
+/// On an `Accept`: [`WritePurpose::FreeSpace`].
 const FLAG_FREES_SPACE: u16 = 256;
+/// On a `Scan` of a quorum: the reply may omit agreed tombstones.
+const FLAG_OMIT_TOMBSTONES: u16 = 512;
+/// On a `Scan` between owners and on its reply: the reply is a [`ShortScanReply`](super::ShortScanReply).
+const FLAG_SHORT_SCAN: u16 = 1024;
+/// On a `Pong`: the large requests of the replying shard wait for its links.
+const FLAG_BACKLOG: u16 = 2048;
+/// The flags that a client must not set.
+const FLAGS_NODES_ONLY: u16 = FLAG_FORWARDED
+    | FLAG_FSYNC
+    | FLAG_HEADER_ONLY
+    | FLAG_BATCHED_ACKS
+    | FLAG_FREES_SPACE
+    | FLAG_SHORT_SCAN
+    | FLAG_BACKLOG;
 
 /// The fixed-size header of a wire frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// The raw [`Kind`] of the frame, which may be unknown to this build.
     pub kind: u8,
-    /// Flag bits such as [`Header::forwarded`]. The receiver must understand any that are set in the upper byte.
+    /// Flag bits such as [`Header::forwarded`]. A receiver ignores unknown ones, except the top two.
     pub flags: u16,
     /// The sender's ID for the request, which the reply echoes.
     pub correlation: u64,
-    /// The time that the sender will wait for the reply, in milliseconds from sending. It is zero in a reply, but see
-    /// [`Header::reports_backlog`].
+    /// The time that the sender will wait for the reply, in milliseconds from sending. It is zero in a reply.
     pub budget_ms: u32,
     /// The version number of the sender's partition layout, or 0 for none. Requests between replicas carry the ID of
     /// the partition's replica configuration instead.
@@ -167,21 +178,32 @@ impl Header {
     /// Returns whether the frame has a flag that only requests between nodes may have.
     #[must_use]
     pub const fn has_node_flags(&self) -> bool {
-        self.flags & (FLAG_FORWARDED | FLAG_FSYNC | FLAG_HEADER_ONLY | FLAG_BATCHED_ACKS | FLAG_FREES_SPACE) != 0
+        self.flags & FLAGS_NODES_ONLY != 0
     }
 
     /// Returns whether this is a scan whose sender needs no tombstones, unlike a backup or a restore.
     #[must_use]
     pub const fn omits_tombstones(&self) -> bool {
-        self.kind == Kind::Scan as u8 && self.flags & FLAG_OMIT_TOMBSTONES != 0
+        self.flags & FLAG_OMIT_TOMBSTONES != 0
     }
 
-    /// Lets the reply to a scan omit the tombstones on which its quorum agrees. Has no effect on other kinds of frames.
+    /// Lets the reply to a scan omit the tombstones on which its quorum agrees. Other requests ignore the flag.
     #[must_use]
     pub const fn without_tombstones(mut self) -> Self {
-        if self.kind == Kind::Scan as u8 {
-            self.flags |= FLAG_OMIT_TOMBSTONES;
-        }
+        self.flags |= FLAG_OMIT_TOMBSTONES;
+        self
+    }
+
+    /// Returns whether this is a request for a [`ShortScanReply`](super::ShortScanReply), or such a reply.
+    #[must_use]
+    pub const fn is_short_scan(&self) -> bool {
+        self.flags & FLAG_SHORT_SCAN != 0
+    }
+
+    /// Sets the result of [`Header::is_short_scan`].
+    #[must_use]
+    pub const fn as_short_scan(mut self) -> Self {
+        self.flags |= FLAG_SHORT_SCAN;
         self
     }
 
@@ -241,24 +263,22 @@ impl Header {
     }
 
     /// Returns whether this is a `Pong` of a shard whose large requests wait for its links.
-    ///
-    /// All flags that a receiver may ignore are taken, so the budget is nonzero instead.
     #[must_use]
     pub const fn reports_backlog(&self) -> bool {
-        self.kind == Kind::Pong.as_u8() && self.budget_ms != 0
+        self.flags & FLAG_BACKLOG != 0
     }
 
     /// Sets the result of [`Header::reports_backlog`] for a `Pong`.
     #[must_use]
     pub const fn with_backlog(mut self) -> Self {
-        self.budget_ms = 1;
+        self.flags |= FLAG_BACKLOG;
         self
     }
 
     /// Returns the frame's critical flags that this build does not support.
     #[must_use]
     pub const fn unknown_critical_flags(&self) -> u16 {
-        self.flags & FLAGS_CRITICAL & !FLAG_FREES_SPACE
+        self.flags & FLAGS_CRITICAL
     }
 
     /// Returns whether the frame's sender was using the given partition layout.

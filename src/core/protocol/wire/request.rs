@@ -190,7 +190,7 @@ pub struct ScanReply {
 }
 
 /// An owner's reply to the coordinator of a scan, with a digest in place of the deleted items.
-/// The request and the reply have the flag [`Header::wants_header_only`](super::Header::wants_header_only).
+/// The request and the reply have the flag [`Header::is_short_scan`](super::Header::is_short_scan).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShortScanReply {
     /// The wrapping sum of the hashes of the omitted records.

@@ -188,7 +188,7 @@ impl Scans {
             return Err(unverified_failure(partition));
         }
         let correlation = header.correlation;
-        let is_short = header.wants_header_only();
+        let is_short = header.is_short_scan();
         let range = ScanRange { rows_max: if is_short { RANGE_ROWS_MAX } else { 0 }, ..range };
         let scope = scope_of(RunKind::PeerScan, partition, &range);
         match scope.as_ref().and_then(|scope| Some((scope, cx.find_run(scope)?))) {
@@ -332,7 +332,7 @@ impl Scans {
         }
         let Some(mut scan) = self.coordinated.remove(&scan_id) else { return };
         let decode = |frame: &Frame| {
-            if frame.header.wants_header_only() {
+            if frame.header.is_short_scan() {
                 return ShortScanReply::decode_for(&scan.request, frame.body.clone()).ok();
             }
             let page = ScanReply::decode_for(&scan.request, frame.body.clone()).ok()?;
@@ -444,7 +444,7 @@ impl CoordinatedScan {
         let mut header = cx.env().request_header(Kind::Scan, correlation, budget, partition).as_forwarded();
         let mut request = self.request.clone();
         if is_short {
-            header = header.with_header_only();
+            header = header.as_short_scan();
         } else if !self.local.items.is_empty() {
             request.limit = u16::MAX;
         }
@@ -580,7 +580,7 @@ fn reply_short(
     digest: u64,
     page: ScanReply,
 ) {
-    let header = cx.env().response_header(Kind::ScanReply, correlation).with_header_only();
+    let header = cx.env().response_header(Kind::ScanReply, correlation).as_short_scan();
     let reply = ShortScanReply { digest, proposer: cx.reported_proposer(partition), page };
     cx.env_mut().reply(source, Frame::encode(header, &reply));
 }

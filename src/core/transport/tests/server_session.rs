@@ -80,7 +80,7 @@ async fn unknown_kinds_and_critical_flags_return_unsupported() {
     conn.send(StreamClass::Normal, changed(1, 5, 250)).await;
     conn.send(StreamClass::Bulk, changed(2, 6, 0x80)).await;
     // A flag that is not critical is ignored.
-    conn.send(StreamClass::Normal, changed(3, 7, 0x80)).await;
+    conn.send(StreamClass::Normal, changed(3, 6, 0x20)).await;
     conn.wait_for_replies(3).await;
     let mut frames = conn.received.frames.lock().unwrap().clone();
     frames.sort_by_key(|frame| frame.header.correlation);
