@@ -224,7 +224,7 @@ impl Siblings {
     ///
     /// A removed dot enters the version vector, which then also covers its actor's earlier writes. That is safe because
     /// items are replicated whole, so each of those is either replaced already or still a version of this item.
-    pub fn drop_duplicates(&mut self, initial_policy: ConflictPolicy) {
+    pub(super) fn drop_duplicates(&mut self, initial_policy: ConflictPolicy) {
         let Self { versions, receipts, vector, .. } = self;
         versions.retain(|version| {
             let Some(closed_at) = receipts.closed_at(version.origin.write_id) else { return true };
