@@ -219,7 +219,7 @@ impl TableAdmin {
         warnings.extend(missing.values().next().map(|error| format!("the list lacks some partitions: {error}")));
         let missing_partitions = u32::try_from(missing.len()).unwrap_or(u32::MAX);
         let tables = tables.into_iter().map(listed).collect();
-        Ok(TableListing { tables, dynamodb: Vec::new(), other, missing_partitions, warnings })
+        Ok(TableListing { tables, dynamodb: Vec::new(), buckets: Vec::new(), other, missing_partitions, warnings })
     }
 
     async fn partition_usage(&self, partition: PartitionId) -> Result<PartitionUsage, ClientError> {

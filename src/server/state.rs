@@ -8,18 +8,20 @@ use std::time::Duration;
 
 use quorate_config::ServerConfig;
 use quorate_frontend::{BufferKind, CertificateStatus, ClientCertificates, ClientHandshake, HttpCounters, NodeMemory};
+use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{ClusterMetadata, Member, ReplicaRole};
 use quorate_protocol::settings::{NodeSettings, Setting};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, HostPort, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    ChunkUsage, ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, NodeDetails, NodeFormats,
-    NodeHealth, NodeMoves, NodePerformance, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus,
-    PurgeSummary, ReplicaHealth,
+    ChunkUsage, ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, LISTED_BUCKETS_MAX, NodeDetails,
+    NodeFormats, NodeHealth, NodeMoves, NodePerformance, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy,
+    PeerStatus, PurgeSummary, ReplicaHealth,
 };
 use quorate_report::findings::expiring_credentials;
 use quorate_shard::{DiskLevel, DiskSpace};
@@ -118,6 +120,8 @@ pub(crate) struct NodeShared {
     pub(crate) merged_policies: AtomicUsize,
     /// The storage quotas and rate quotas in effect.
     pub(crate) quotas: QuotaControl,
+    /// The latest usage of the buckets that this node measures.
+    pub(crate) bucket_usage: Mutex<BTreeMap<BucketName, BucketUsage>>,
     /// The age of the latest success of each kind of background job.
     pub(crate) job_ages: Mutex<BTreeMap<&'static str, Duration>>,
     /// The check of sessions against the format levels.
@@ -225,6 +229,7 @@ impl NodeShared {
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
             quotas: QuotaControl::default(),
+            bucket_usage: Mutex::default(),
             job_ages: Mutex::default(),
             format_gate: FormatGate::default(),
             quarantine: Quarantine::default(),
@@ -711,7 +716,16 @@ impl NodeShared {
         NodeDetails {
             settings: cluster.chain(settings).chain(url).map(|(name, value)| (name.to_owned(), value)).collect(),
             round_trips: self.round_trips(self.view().as_deref()),
+            buckets: self.measured_buckets(),
         }
+    }
+
+    fn measured_buckets(&self) -> BTreeMap<String, Usage> {
+        let entry = |(name, &BucketUsage { objects, bytes }): (&BucketName, &BucketUsage)| {
+            (name.to_string(), Usage { items: objects, live_items: objects, bytes })
+        };
+        let usage = self.bucket_usage.lock().unwrap_or_else(PoisonError::into_inner);
+        usage.iter().take(LISTED_BUCKETS_MAX).map(entry).collect()
     }
 
     /// Explains why the shards are not connected to a member whose control link is up.

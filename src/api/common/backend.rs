@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_model::item_store::Attempt;
 use quorate_model::jobs::JobOwners;
-use quorate_model::objects::BucketName;
+use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::register::ReceiptKey;
@@ -98,6 +98,9 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns this node's [`JobOwners::rank`] among the members that are alive and connected to it.
     fn job_rank(&self, owners: JobOwners) -> Option<usize>;
+
+    /// Locks the latest usage of the buckets that this node measures.
+    fn bucket_usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>>;
 
     /// Sets the metric of the latest success for some kinds of background jobs.
     fn record_job_ages(&self, ages: BTreeMap<&'static str, Duration>);

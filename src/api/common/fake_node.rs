@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use quorate_config::memory_plan::MemoryPlan;
 use quorate_model::item_store::Attempt;
 use quorate_model::jobs::JobOwners;
-use quorate_model::objects::BucketName;
+use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
@@ -98,6 +98,7 @@ pub struct FakeBackend {
     view: Option<Arc<View>>,
     state: Arc<Mutex<State>>,
     counters: Arc<HttpCounters>,
+    bucket_usage: Arc<Mutex<BTreeMap<BucketName, BucketUsage>>>,
     memory: NodeMemory,
     started: std::time::Instant,
     /// Wakes the polls of the feed log.
@@ -141,6 +142,7 @@ impl FakeBackend {
             view: None,
             state: Arc::default(),
             counters: Arc::default(),
+            bucket_usage: Arc::default(),
             memory: NodeMemory::new(MemoryPlan::largest()),
             written: Arc::default(),
             started: std::time::Instant::now(),
@@ -518,6 +520,10 @@ impl Backend for FakeBackend {
 
     fn job_rank(&self, _: JobOwners) -> Option<usize> {
         Some(0)
+    }
+
+    fn bucket_usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
+        self.bucket_usage.lock().unwrap()
     }
 
     fn record_job_ages(&self, _: BTreeMap<&'static str, Duration>) {}

@@ -14,13 +14,17 @@ use futures_util::{StreamExt as _, stream};
 use quorate_dynamodb::sweeper::read_status;
 use quorate_dynamodb::tables::{TableDefinition, list_definitions};
 use quorate_frontend::{Backend, ClientIdentity, NodeItemStore, ShardClient};
+use quorate_model::objects::ObjectStore;
 use quorate_pki::Role;
 use quorate_protocol::access::Resource;
 use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, PartitionId, TableName, counted_name, plural};
-use quorate_protocol::wire::{Failure, ListedTable, RANGE_ITEMS_MAX, ScanRequest, TableListing, UsageRequest};
+use quorate_protocol::wire::{
+    Failure, LISTED_BUCKETS_MAX, ListedTable, NodeDetails, RANGE_ITEMS_MAX, ScanRequest, TableListing, UsageRequest,
+};
+use quorate_report::tables::bucket_usage;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The number of partitions whose usage is requested concurrently.
@@ -148,20 +152,43 @@ impl TableLister<'_> {
         (found, Usage { items: live_items, live_items, bytes: tracked.other().bytes.saturating_sub(attributed.bytes) })
     }
 
-    /// Like [`Self::native`], but adds the tables of the DynamoDB API.
-    pub async fn all(&self) -> Result<TableListing, Failure> {
-        let (listing, dynamodb) = tokio::join!(self.native(), timeout_at(self.deadline, self.dynamodb()));
+    /// Like [`Self::native`], but adds the tables of the DynamoDB API, and the buckets with the sizes that the members
+    /// report in their `details`.
+    pub async fn all(&self, details: &[NodeDetails]) -> Result<TableListing, Failure> {
+        let (listing, dynamodb, buckets) = tokio::join!(
+            self.native(),
+            timeout_at(self.deadline, self.dynamodb()),
+            timeout_at(self.deadline, self.buckets(details))
+        );
         let mut listing = listing?;
         match dynamodb.unwrap_or_else(|_| Err("timed out".to_owned())) {
             Ok(tables) => listing.dynamodb = tables,
             Err(error) => listing.warnings.push(format!("the list lacks the DynamoDB tables: {error}")),
         }
+        match buckets.unwrap_or_else(|_| Err("timed out".to_owned())) {
+            Ok(buckets) => listing.buckets = buckets,
+            Err(error) => listing.warnings.push(format!("the list lacks the buckets: {error}")),
+        }
+        if listing.buckets.len() > LISTED_BUCKETS_MAX {
+            listing.buckets.truncate(LISTED_BUCKETS_MAX);
+            listing.warnings.push(format!("the list has only the first {LISTED_BUCKETS_MAX} buckets"));
+        }
         Ok(listing)
     }
 
+    fn store(&self) -> NodeItemStore {
+        NodeItemStore::new(self.shards.clone(), ClientIdentity::Principal(self.principal.clone()), self.timeout)
+    }
+
+    async fn buckets(&self, details: &[NodeDetails]) -> Result<Vec<ListedTable>, String> {
+        let buckets = ObjectStore::new(self.store()).buckets().await.map_err(|error| error.to_string())?;
+        let names = buckets.iter().map(|bucket| bucket.name.as_str());
+        let readable = names.filter(|name| self.backend.may_read(self.principal, Resource::Bucket(name)));
+        Ok(readable.map(|name| ListedTable { name: name.to_owned(), usage: bucket_usage(details, name) }).collect())
+    }
+
     async fn dynamodb(&self) -> Result<Vec<ListedTable>, String> {
-        let client = ClientIdentity::Principal(self.principal.clone());
-        let store = &NodeItemStore::new(self.shards.clone(), client, self.timeout);
+        let store = &self.store();
         let mut tables = list_definitions(store).await.map_err(|error| error.message)?;
         tables.retain(|table| self.backend.may_read(self.principal, Resource::DynamoDb(table.name.as_str())));
         let describe = |table: TableDefinition| async move {

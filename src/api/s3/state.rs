@@ -46,7 +46,7 @@ impl S3Shared {
 
     /// Returns a snapshot of the counters.
     pub fn stats(&self) -> ObjectStats {
-        self.counters.stats(self.transfers.used())
+        self.counters.stats(self.transfers.used(), self.backend.bucket_usage().clone())
     }
 
     /// Returns an item store whose requests count against the quotas of `client`.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_frontend::RateLimitedLog;
 use quorate_model::objects::{BucketName, BucketUsage, GcStats, LifecycleStats};
@@ -34,7 +33,6 @@ pub(crate) struct ObjectCounters {
     gc_failures: AtomicU64,
     undecodable: AtomicU64,
     undecodable_log: RateLimitedLog,
-    usage: Mutex<BTreeMap<BucketName, BucketUsage>>,
 }
 
 impl ObjectCounters {
@@ -75,13 +73,8 @@ impl ObjectCounters {
         }
     }
 
-    /// Locks the latest usage of the buckets that this node measures.
-    pub(crate) fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a snapshot of the counters.
-    pub(crate) fn stats(&self, transfer_bytes: usize) -> ObjectStats {
+    pub(crate) fn stats(&self, transfer_bytes: usize, usage: BTreeMap<BucketName, BucketUsage>) -> ObjectStats {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ObjectStats {
             received_bytes: read(&self.received_bytes),
@@ -92,7 +85,7 @@ impl ObjectCounters {
             expired: read(&self.expired),
             gc_failures: read(&self.gc_failures),
             undecodable: read(&self.undecodable),
-            usage: self.usage().clone(),
+            usage,
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::state::S3Shared;
 impl S3Shared {
     /// Runs object GC, lifecycle rules and the measurement of buckets on the current runtime, until it stops.
     ///
-    /// A node without an S3 listener needs them too, because the Rust client also stores objects.
+    /// A node without an S3 listener needs them too, because it also owns the manifests of buckets.
     pub fn spawn_tasks(self: Arc<Self>) {
         spawn_restarting(move || self.clone().run_jobs());
     }
@@ -53,7 +53,7 @@ impl ObjectJobHost for S3Shared {
     }
 
     fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
-        self.counters.usage()
+        self.backend.bucket_usage()
     }
 
     fn record(&self, bucket: &str, event: ObjectJobEvent<'_>) {

@@ -7,7 +7,7 @@ use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::settings::TableDefaults;
 use quorate_protocol::types::{Strictness, TableName, TableOwner, plural};
-use quorate_protocol::wire::{ListedTable, TableListing};
+use quorate_protocol::wire::{ListedTable, NodeDetails, TableListing};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -51,12 +51,32 @@ pub fn table_row(all: &Tables, defaults: TableDefaults, name: &str, usage: Usage
 /// Formats a table of the DynamoDB API, by the name that its grants have.
 #[must_use]
 pub fn dynamodb_row(table: &ListedTable) -> Vec<TableCell> {
-    let name = format!("dynamodb:{}", table.name);
-    let mut row = Vec::from([&name, "hash", "linearizable", Strictness::Strict.as_str()].map(TableCell::new));
+    model_row(&format!("dynamodb:{}", table.name), "hash", table.usage)
+}
+
+/// Formats a bucket, by the name that its grants have.
+#[must_use]
+pub fn bucket_row(bucket: &ListedTable) -> Vec<TableCell> {
+    model_row(&format!("bucket:{}", bucket.name), "key", bucket.usage)
+}
+
+fn model_row(name: &str, order: &str, usage: Option<Usage>) -> Vec<TableCell> {
+    let mut row = Vec::from([name, order, "linearizable", Strictness::Strict.as_str()].map(TableCell::new));
     row.resize_with(COLUMNS.len() - 2, TableCell::none);
-    let figures = table.usage.map(|usage| [usage.live_items.to_string(), units::bytes(usage.bytes)]);
-    row.extend(figures.map_or_else(|| [TableCell::none(), TableCell::none()], |figures| figures.map(TableCell::new)));
+    row.extend(usage_cells(usage));
     row
+}
+
+/// Formats the number of items and their size, which are unknown until they have been counted.
+#[must_use]
+pub fn usage_cells(usage: Option<Usage>) -> [TableCell; 2] {
+    let figures = usage.map(|usage| [usage.live_items.to_string(), units::bytes(usage.bytes)]);
+    figures.map_or_else(|| [TableCell::none(), TableCell::none()], |figures| figures.map(TableCell::new))
+}
+
+/// Returns the latest measurement of a bucket, which only the first owner of its manifests has in its details.
+pub fn bucket_usage<'a>(details: impl IntoIterator<Item = &'a NodeDetails>, bucket: &str) -> Option<Usage> {
+    details.into_iter().find_map(|node| node.buckets.get(bucket).copied())
 }
 
 /// Returns the quorum that applies to a table. Linearizable tables and those of the data models count only owners.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use quorate_frontend::{
     StorageMeter,
 };
 use quorate_model::jobs::JobOwners;
-use quorate_model::objects::BucketName;
+use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::membership::MemberState;
@@ -122,6 +122,10 @@ impl Backend for NodeShared {
             self.links().get(&node).is_some_and(quorate_transport::Link::is_up)
                 && self.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive)
         })
+    }
+
+    fn bucket_usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
+        self.bucket_usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn record_job_ages(&self, ages: BTreeMap<&'static str, Duration>) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_frontend::{RetryPolicy, ShardClient, spawn, spawn_transient};
-use quorate_http::TableLister;
+use quorate_http::{MemberQuery, TableLister};
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
@@ -358,10 +358,15 @@ impl ControlHandler {
         }
         let principal = role.clone();
         self.reply_later(responder, Kind::TableListReply, async move {
+            let view = node.require_view()?;
             let shards = ShardClient::new(node.clone(), RetryPolicy::UnlessOverloaded, TableOwner::Node);
             let deadline = tokio::time::Instant::now() + TABLE_LIST_TIMEOUT;
             let timeout = node.config.request_timeout;
-            TableLister { backend: &*node, shards: &shards, principal: &principal, timeout, deadline }.all().await
+            // The buckets of a member that does not reply are listed without a size.
+            let details = queries::gather(&node, &view, MemberQuery::Details).await.result;
+            TableLister { backend: &*node, shards: &shards, principal: &principal, timeout, deadline }
+                .all(&details)
+                .await
         });
         Ok(())
     }

@@ -28,7 +28,11 @@ const PARTITIONS_MAX: usize = 5;
 const DOMINANT_SHARE: f64 = 0.8;
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 
-async fn gather<T: DeserializeOwned>(node: &NodeShared, view: &View, query: MemberQuery) -> Gathered<Vec<T>> {
+pub(crate) async fn gather<T: DeserializeOwned>(
+    node: &NodeShared,
+    view: &View,
+    query: MemberQuery,
+) -> Gathered<Vec<T>> {
     let members = view.roster.members();
     let replies = join_all(members.iter().map(|member| member_queries::send(node, member.id, query.clone()))).await;
     let mut gathered = Gathered { result: Vec::new(), warnings: Vec::new() };

@@ -19,7 +19,7 @@ use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::types::{ConflictPolicy, Strictness, TableName, TableOwner, plural};
 use quorate_protocol::wire::ListedTable;
 use quorate_report::tables::{
-    ALL_TABLES, APPLICATION_TABLES, COLUMNS, TableListJson, dynamodb_row, listed_tables, table_row,
+    ALL_TABLES, APPLICATION_TABLES, COLUMNS, TableListJson, bucket_row, dynamodb_row, listed_tables, table_row,
 };
 use serde_json::{Value as Json, json};
 
@@ -129,11 +129,12 @@ struct TableSetArgs {
     member: MemberArgs,
 }
 
-/// List the tables that have items or settings.
+/// List the tables that have items or settings, and the buckets.
 ///
 /// Item counts and sizes are approximate, and count one replica. The size includes keys, version metadata and
 /// recent tombstones, and is measured before compression. DynamoDB tables are shown as dynamodb:NAME, with the figures
-/// of `DescribeTable`, which can be minutes old.
+/// of `DescribeTable`, which can be minutes old. Buckets are shown as bucket:NAME, with the number and size of their
+/// objects at the last measurement.
 #[derive(Debug, Args)]
 struct TableListArgs {
     /// Also list the internal tables of buckets and of the DynamoDB API.
@@ -443,11 +444,13 @@ async fn list(client: &Client, json: bool, owners: &[TableOwner]) -> anyhow::Res
             (name.clone(), json!({ "items": usage.map(|it| it.live_items), "bytes": usage.map(|it| it.bytes) }))
         };
         list["dynamodb"] = Json::Object(listing.dynamodb.iter().map(entry).collect());
+        list["buckets"] = Json::Object(listing.buckets.iter().map(entry).collect());
         output::print_json(&list)?;
         return Ok(CommandOutcome::Success);
     }
     let rows = listed.into_iter().map(|(name, usage)| table_row(&all, defaults, name, usage));
-    let rows: Vec<_> = rows.chain(listing.dynamodb.iter().map(dynamodb_row)).collect();
+    let rows = rows.chain(listing.dynamodb.iter().map(dynamodb_row));
+    let rows: Vec<_> = rows.chain(listing.buckets.iter().map(bucket_row)).collect();
     if rows.is_empty() {
         output::print_stderr("found no table with items or settings");
     } else {

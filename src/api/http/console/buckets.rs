@@ -4,27 +4,40 @@ use quorate_model::json::format_time;
 use quorate_model::objects::{BucketName, ListOptions, ObjectListing, ObjectStore};
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_report::cell::{TableCell, TableColumn};
+use quorate_report::tables::{bucket_usage, usage_cells};
 use quorate_report::units;
 
 use super::page::{Cell, Element, Page, Panel};
 use super::query::Link;
 use super::text::label;
-use super::{DataRequest, PAGE_ROWS, bad_input};
+use super::{DataRequest, PAGE_ROWS, bad_input, snapshot};
 use crate::error::ApiError;
 
 pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
+    let snapshot = snapshot::get(&request.state).await?;
     let elements = match ObjectStore::new(request.store()).buckets().await {
         Ok(mut buckets) => {
             buckets.retain(|it| request.state.backend.may_read(&request.principal, Resource::Bucket(it.name.as_str())));
             let rows = buckets.iter().map(|bucket| {
                 let name = bucket.name.as_str();
+                let [objects, size] = usage_cells(bucket_usage(snapshot.details.values(), name));
                 vec![
                     Cell::data(name).with_link(Link::to("bucket").with("bucket", name)),
+                    Cell::from(objects),
+                    Cell::from(size),
                     Cell::new(format_time(bucket.created)),
                 ]
             });
-            let columns = [TableColumn::text("BUCKET", 0), TableColumn::number("CREATED", 0)];
-            Element::paged_table(&columns, rows, &request.query, &Link::to("buckets"))?
+            let columns = [
+                TableColumn::text("BUCKET", 0),
+                TableColumn::number("OBJECTS", 0),
+                TableColumn::number("SIZE", 0),
+                TableColumn::number("CREATED", 0),
+            ];
+            let mut elements = Element::paged_table(&columns, rows, &request.query, &Link::to("buckets"))?;
+            elements
+                .push(Element::note("The figures come from a periodic listing of each bucket, and can lag behind."));
+            elements
         }
         Err(error) => vec![Element::error(error)],
     };

@@ -684,7 +684,11 @@ fn administrative_messages_are_pinned() {
         encode_control(&[wire::CompactRequest::Start, wire::CompactRequest::Progress]),
         encode_control(&progress),
         encode_control(&PurgeReport { members: 2, wall_time: WallTime::from_millis(3), disturbed: true }),
-        encode_control(&wire::NodeDetails { settings: vec![(name(), name())], round_trips: vec![(name(), timeout)] }),
+        encode_control(&wire::NodeDetails {
+            settings: vec![(name(), name())],
+            round_trips: vec![(name(), timeout)],
+            buckets: [(name(), quorate_protocol::merkle::Usage { items: 1, live_items: 1, bytes: 2 })].into(),
+        }),
     ];
     assert_pinned("administration", &corpus.map(Vec::from));
 }

@@ -2,6 +2,7 @@
 //! the frame size limit.
 
 use core::time::Duration;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BackupStatus, NodeFault, ReplicaHealth, WireError};
 use crate::formats::{ClusterFormats, FormatLevel};
+use crate::merkle::Usage;
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
 use crate::settings::{NodeSettings, TableDefaults};
@@ -317,6 +319,9 @@ pub struct NodeDetails {
     pub settings: Vec<(String, String)>,
     /// The name and round-trip time of each connected peer.
     pub round_trips: Vec<(String, Duration)>,
+    /// The number and size of the objects of each bucket that this node measures, by the name of the bucket. A reader
+    /// shows them only to a principal that may read the bucket.
+    pub buckets: BTreeMap<String, Usage>,
 }
 
 /// An administrator's request about the compaction of all of a node's data.

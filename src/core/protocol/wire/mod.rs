@@ -86,7 +86,8 @@ pub use trace::{
 };
 pub use update::{Decision, ITEM_WAIT_MAX, UpdateReply, UpdateRequest, WaitRequest, WritePurpose};
 pub use usage::{
-    EmptyCopies, ListedTable, ScanQuorum, TABLE_LIST_TIMEOUT, TableListing, UsageRequest, decode_usage_reply,
+    EmptyCopies, LISTED_BUCKETS_MAX, ListedTable, ScanQuorum, TABLE_LIST_TIMEOUT, TableListing, UsageRequest,
+    decode_usage_reply,
 };
 pub use vote::{PeekRequest, PrepareRequest, Vote};
 

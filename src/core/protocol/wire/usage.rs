@@ -13,6 +13,8 @@ use crate::types::PartitionId;
 
 /// The time after which a node returns a [`TableListing`] with whatever it has.
 pub const TABLE_LIST_TIMEOUT: core::time::Duration = core::time::Duration::from_secs(10);
+/// The number of buckets in a [`TableListing`], and in the details of one node. Their entries take less than 1 MiB.
+pub const LISTED_BUCKETS_MAX: usize = 10_000;
 
 /// A request for the usage of one node's copy of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +46,8 @@ pub struct TableListing {
     pub tables: Vec<ListedTable>,
     /// The tables of the DynamoDB API, with the figures of `DescribeTable`.
     pub dynamodb: Vec<ListedTable>,
+    /// The buckets, whose items are their objects.
+    pub buckets: Vec<ListedTable>,
     /// The items that are not attributed to a table.
     pub other: Usage,
     /// The number of partitions that no owner has reported.
@@ -57,7 +61,7 @@ pub struct TableListing {
 pub struct ListedTable {
     /// The name.
     pub name: String,
-    /// The size, counting one replica. It is `None` until a DynamoDB table has been counted.
+    /// The size, counting one replica. It is `None` until a DynamoDB table or a bucket has been counted.
     pub usage: Option<Usage>,
 }
 
