@@ -17,7 +17,6 @@ use quorate_protocol::wire::{
 
 use crate::admin::AdminClient;
 use crate::batch::Batch;
-use crate::bucket::Bucket;
 use crate::cert_reload;
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
@@ -154,13 +153,9 @@ impl Client {
         Record::new(&self.0, address)
     }
 
-    /// Returns a handle to a bucket of objects. The name is validated when the handle is used.
-    #[must_use]
-    pub fn bucket(&self, name: impl Into<String>) -> Bucket {
-        Bucket::new(self.objects(), name.into())
-    }
-
-    /// Returns the lower-level object API, which also lists buckets and manages multipart uploads.
+    /// Returns the object store, which runs in this process for backups and restores. Applications use the S3 API.
+    ///
+    /// Reading needs `read` on `bucket:*`, and writing needs `admin`.
     #[must_use]
     pub fn objects(&self) -> ObjectStore<ClientItemStore> {
         ObjectStore::new(ClientItemStore::for_objects(&self.0))

@@ -116,7 +116,6 @@
 //! | `set` | Keys with many values, and a cursor over them |
 //! | `record` | Items with individually updatable attributes |
 //! | `row` | Keys with columns grouped in families |
-//! | `bucket`, `object_body` | Objects of any size, and the sources of their bytes |
 //! | `item_store` | The `ItemStore` implementation that the data models use |
 //! | `clock` | The local wall clock, against which absolute expiry times are checked |
 //! | `tables` | Table settings, and operations on all items of a table |
@@ -128,7 +127,6 @@
 mod admin;
 mod attempts;
 mod batch;
-mod bucket;
 mod cert_reload;
 mod client;
 mod clock;
@@ -143,7 +141,6 @@ mod keys;
 mod latency;
 mod liveness;
 mod node;
-mod object_body;
 mod options;
 mod policy_session;
 mod range;
@@ -167,13 +164,11 @@ mod watch;
 
 pub use admin::AdminClient;
 pub use batch::{Batch, BatchRequest, BatchResponse};
-pub use bucket::Bucket;
 pub use client::Client;
 pub use clock::wall_clock_now;
 pub use error::ClientError;
 pub use item_store::ClientItemStore;
 pub use keys::{KeysPage, TableItem, TableScanRequest};
-pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use policy_session::PolicySession;
 pub use quorate_model::expiry::Ttl;

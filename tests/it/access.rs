@@ -7,7 +7,9 @@ use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_protocol::access::{AccessLevel, AccessPolicy};
 use quorate_protocol::register::{Change, Condition, ReceiptKey};
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, NodeId, PartitionId, WallTime, WriteId};
+use quorate_protocol::types::{
+    Address, Consistency, Expiry, Hlc, NodeId, OBJECTS_TABLE, PartitionId, WallTime, WriteId,
+};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body, ChangesRequest, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, LogStart, PutRequest,
@@ -292,11 +294,11 @@ fn no_reply_leaks_key_names() {
         "put key hidden --table payroll",
         "put key hidden --table payroll.cas",
         "put hidden v",
-        "object put hidden/hidden carol.toml",
         "put key v --table own",
     ] {
         as_app(&cluster, line);
     }
+    cluster.put_object("hidden/hidden", b"hidden").unwrap();
     assert_eq!(denials(), without_data);
 
     let mut control = Connection::open(&cluster, "carol", cluster.address(0));
@@ -360,17 +362,13 @@ fn admin_grant_covers_settings_and_drop_of_its_table_only() {
 #[ignore = "system"]
 fn objects_over_quic_need_a_grant_on_all_buckets() {
     let cluster = start(ONE_NODE);
-    as_app(&cluster, "object put photos/cat carol.toml");
     cluster.access("grant carol admin table:* bucket:photos").expect_code(0);
-    as_carol(&cluster, "object get photos/cat").expect_code(DENIED).expect_stderr(&["through S3", "read 'bucket:*'"]);
+    let mut carol = Connection::to_shard(&cluster, "carol", 0);
+    let denial = carol.expect_denied(&get(OBJECTS_TABLE));
+    assert!(denial.contains("through S3") && denial.contains("read 'bucket:*'"), "{denial}");
     as_carol(&cluster, "export").expect_code(DENIED);
     cluster.access("grant carol read bucket:*").expect_code(0);
-    as_carol(&cluster, "object get photos/cat").expect_code(0);
-    as_carol(&cluster, "object rm photos/cat").expect_code(DENIED);
-    cluster.access("grant carol write bucket:*").expect_code(0);
-    for line in ["object put photos/cat client.toml", "object rm photos/cat", "object rm photos"] {
-        as_carol(&cluster, line).expect_code(0);
-    }
+    as_carol(&cluster, "get photos --table quorate.objects.cas").expect_code(4);
 }
 
 #[test]

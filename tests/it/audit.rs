@@ -3,6 +3,7 @@
 use std::fs;
 
 use quorate_client::{AdminClient, Client, ClientOptions};
+use quorate_model::objects::BucketName;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{CompactRequest, TableChange};
@@ -64,10 +65,15 @@ fn each_command_is_listed_once_in_order_and_without_secrets() {
     run("compact");
     run(&format!("cluster rotate-tokens {} --admin ops", cluster.address(0)));
     run("cluster pause");
-    let put = "object put photos/a client.toml";
-    for line in ["put k v --table t", "table drop t --yes", put, put, "object rm photos/a", "object rm photos"] {
+    for line in ["put k v --table t", "table drop t --yes"] {
         app(&cluster, line).expect_code(0);
     }
+    for content in [b"old", b"new"] {
+        cluster.put_object("photos/a", content).unwrap();
+    }
+    cluster.delete_object("photos/a");
+    let bucket = BucketName::new("photos").unwrap();
+    cluster.with_client(async |client| client.objects().delete_bucket(&bucket).await).unwrap();
     let text = wait_for_last_lines(
         &cluster,
         &[

@@ -29,9 +29,10 @@ fn second_backup_transfers_only_changes() {
 
     source.fill("t", 995..1004, 1);
     source.fill("t.cas", 0..1, 1);
-    for line in ["delete k1 --table t", "delete k1 --table t.cas", "object rm photos/deleted"] {
+    for line in ["delete k1 --table t", "delete k1 --table t.cas"] {
         source.run(line);
     }
+    source.delete_object("photos/deleted");
     let next = source.create(&repository);
     assert_counts(&next, &[("items", 1102), ("objects", 2), ("changed", 10), ("deleted", 3)]);
     let [full, incremental] = [&first, &next].map(|backup| {

@@ -276,7 +276,7 @@ fn full_repository_recovers_under_the_packaged_service() {
     assert!(repository.proxied(source.backup(&repository, "create")).run_until(15, S3Request::is_write));
     assert!(!run("--keep-last 9"));
     assert_eq!(store.hosted_files("r/"), files);
-    (0..20).for_each(|n| drop(source.run(&format!("object rm bulk/{n}"))));
+    (0..20).for_each(|n| source.delete_object(&format!("bulk/{n}")));
 
     // Finished backups fill it, until the operator keeps fewer.
     let successes = (1..9).take_while(|seed| {

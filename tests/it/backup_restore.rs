@@ -29,7 +29,7 @@ fn restore_shows_the_same_records_cells_and_object_times() {
     source.create(&repository);
     target.restore(&repository, "latest");
     assert_same(&target.contents(), &source.contents());
-    for line in ["record get ann", "row get row --versions 3", "set list ann --table friends", "object ls photos -r"] {
+    for line in ["record get ann", "row get row --versions 3", "set list ann --table friends"] {
         assert_eq!(target.run(line).text(), source.run(line).text());
     }
     let first_part = |site: &Site| site.s3.request("GET", "/photos/multipart?partNumber=1", None, &[]).expect(206).body;
@@ -59,8 +59,8 @@ fn restored_bucket_is_public_and_expires_objects_only_on_request() {
         log.contains(r#""bucket.configure","target":"photos acl=public-read"#).then_some(()).ok_or(log)
     });
     site.create(&repository);
-    site.run("object rm photos/a");
-    site.run("object rm photos");
+    site.delete_object("photos/a");
+    site.delete_object("photos");
 
     let restore = |flags: &str| site.backup(&repository, &format!("restore latest --yes {flags}")).run().expect_code(0);
     restore("--bucket photos").expect_stderr(&["--exact-bucket-config"]);
@@ -113,8 +113,8 @@ fn one_table_leaves_the_others_alone() {
     let renamed: Vec<_> = target.contents().iter().map(|line| line.replace("monday", "carts")).collect();
     assert!(!target.run("access list").text().contains("shop"));
     site.run("table drop cart --yes");
-    site.run("object rm carts/a");
-    site.run("object rm carts");
+    site.delete_object("carts/a");
+    site.delete_object("carts");
     assert_same(&renamed, &site.contents());
     assert_eq!(target.run("keys --table monday").text().lines().count(), 10);
 }
@@ -182,7 +182,7 @@ fn one_bucket_or_object_is_restored_into_a_live_cluster() {
     for path in ["photos/a", "photos/ab", "photos/new", "photos2/a", "photos2/new"] {
         site.put_object(path, b"new");
     }
-    site.run("object rm photos/deleted");
+    site.delete_object("photos/deleted");
     let (new, others) = (site.objects("photos"), site.objects("photos2"));
     let restore = |options: &str| {
         site.restore(&repository, &format!("latest --bucket photos {options}"));
@@ -214,7 +214,7 @@ fn change_of_only_tags_is_backed_up_and_rolled_back() {
     assert_counts(&site.restore(&repository, "latest --bucket photos --existing skip"), &[("skipped", 1)]);
     site.restore(&repository, "latest --bucket photos --existing replace");
     assert_eq!(site.objects("photos"), saved);
-    assert!(site.run("object info photos/a").text().contains("tag state=saved"));
+    assert!(site.s3.request("GET", "/photos/a?tagging=", None, &[]).to_string().contains("<Value>saved</Value>"));
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn revisions_increase_although_the_source_clock_was_ahead() {
     let fence = |site: &Site| number(&site.run("lock job -- printenv QUORATE_FENCE").text());
     source.run("put k v --table t.cas");
     source.run("put ordinary v");
-    source.put_object("photos/cat", b"cat");
+    source.cluster.put_object("photos/cat", b"cat").unwrap();
     fence(&source);
     source.create(&repository);
     // Only the revisions differ from the first backup.
@@ -346,7 +346,7 @@ fn text_from_users_is_escaped_unless_it_is_piped_data() {
     for failing in ["import", "get k --timeout"] {
         assert_escaped(&site.command(&format!("{failing} {text}")).run().stderr);
     }
-    for line in ["get k", "range k", "object get photos/a -", "export --table default"] {
+    for line in ["get k", "range k", "export --table default"] {
         assert!(site.run(line).text().contains("\u{9b}2J\u{202e}"), "{line}");
         let arguments: Vec<_> = ["--profile", "admin.toml"].into_iter().chain(line.split(' ')).collect();
         let terminal = TerminalSize { columns: 80, rows: 24 };
@@ -446,7 +446,7 @@ fn skipping_restore_keeps_the_deletes_of_objects_but_ignores_failed_writes() {
     site.create(&repository);
     set_cors(0);
     for path in ["photos/rewritten", "photos/absent", "photos/lost", "gone/a"] {
-        site.run(&format!("object rm {path}"));
+        site.delete_object(path);
     }
     let stats = restore_with_interference(&site, &repository, || {
         site.put_object("photos/rewritten", b"new");
@@ -457,7 +457,7 @@ fn skipping_restore_keeps_the_deletes_of_objects_but_ignores_failed_writes() {
         set_cors(0);
         site.s3.request_with("PUT", "/photos/lost", Some(("if-match", "\"other\"")), b"new").expect(404);
         let name = ObjectName::new("lost").unwrap();
-        let upload = runtime.block_on(objects.create_upload((&bucket, &name), ObjectLabels::default(), "")).unwrap();
+        let upload = runtime.block_on(objects.create_upload((&bucket, &name), ObjectLabels::default(), None)).unwrap();
         runtime.block_on(objects.abort(&bucket, &name, upload)).unwrap();
     });
     let stats = stats.unwrap();
@@ -465,7 +465,7 @@ fn skipping_restore_keeps_the_deletes_of_objects_but_ignores_failed_writes() {
     for path in deleted.into_iter().chain(["gone"]) {
         site.s3.request("GET", &format!("/{path}"), None, b"").expect(404);
     }
-    assert!(site.run("object get photos/lost").stdout == random_bytes(0, 50_000));
+    assert!(site.s3.request("GET", "/photos/lost", None, b"").expect(200).body == random_bytes(0, 50_000));
     assert!(runtime.block_on(objects.bucket_config(&bucket)).unwrap().1.is_default());
     assert_counts(&site.restore(&repository, "latest --existing skip"), &[("restored", 4), ("concurrent", 0)]);
 }

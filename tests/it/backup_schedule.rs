@@ -48,8 +48,8 @@ fn commands_of_the_runbook_undo_each_mistake() {
     client.call("DeleteTable", json!({ "TableName": "Orders" })).unwrap();
     site.fill("prices", 3..8, 1);
     put("Invoices", "bad");
-    site.run("object rm photos/2026/a");
-    site.run("object rm photos/2026/b");
+    site.delete_object("photos/2026/a");
+    site.delete_object("photos/2026/b");
     wait_for("the table is deleted", || match client.call("DescribeTable", json!({ "TableName": "Orders" })) {
         Ok(table) => Err(table.to_string()),
         Err(_) => Ok(()),

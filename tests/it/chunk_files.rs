@@ -13,11 +13,12 @@ use crate::access_web::s3_client;
 use crate::clock_skew::set_clock;
 use crate::findings::{FAILING_CHUNK_DIR, FULL_CHUNK_DIR, wait_for_agreement};
 use crate::full_disk::SmallDisk;
-use crate::objects::{MIB, split_content};
+use crate::objects::MIB;
 use crate::support::backup::files_below;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, runtime};
-use crate::support::command::{CommandOutput, shell};
+use crate::support::command::shell;
 use crate::support::http::item_path;
+use crate::support::objects::{split_content, upload};
 use crate::support::process::{Process, Signal};
 use crate::{wait_for, wait_for_slowly};
 
@@ -74,16 +75,16 @@ fn check_files(cluster: &TestCluster, node: usize, directory: &Path, objects: &O
     }
 }
 
-/// Downloads every object with the command line, and compares it.
+/// Downloads every object, and compares it.
 fn assert_objects(cluster: &TestCluster, objects: &Objects) {
     for (name, expected) in objects {
-        let found = cluster.quorate().args(["object", "get", &format!("{BUCKET}/{name}")]).run().expect_code(0);
-        assert!(found.stdout == *expected, "{name} differs");
+        let found = cluster.get_object(&format!("{BUCKET}/{name}")).expect("read the object");
+        assert!(found == *expected, "{name} differs");
     }
 }
 
-fn put(cluster: &TestCluster, name: &str, content: &[u8]) -> CommandOutput {
-    cluster.quorate().args(["object", "put", &format!("{BUCKET}/{name}")]).stdin(content).run()
+fn put(cluster: &TestCluster, name: &str, content: &[u8]) -> Result<(), String> {
+    cluster.put_object(&format!("{BUCKET}/{name}"), content).map_err(|error| format!("{error:#}"))
 }
 
 fn set_chunk_dir(cluster: &mut TestCluster, node: usize, path: &Path) {
@@ -127,10 +128,6 @@ fn objects_and_files_match_after_crashes_and_damage() {
     // Each node is killed during an upload, once the first chunks have reached its disk.
     for (node, directory) in directories.iter().enumerate() {
         let client = cluster.client(&runtime);
-        let bucket = client.bucket(BUCKET);
-        if node == 0 {
-            runtime.block_on(bucket.create()).unwrap();
-        }
         let name = format!("object-{node}");
         let object = content(8 * MIB, node as u64);
         let before = file_hashes(directory).map_or(0, |hashes| hashes.len());
@@ -143,7 +140,8 @@ fn objects_and_files_match_after_crashes_and_damage() {
                 });
                 victim.kill();
             });
-            runtime.block_on(bucket.put(&name, stream::iter(split_content(&object)))).expect("two nodes are a quorum");
+            let pieces = stream::iter(split_content(&object));
+            runtime.block_on(upload(&client, &format!("{BUCKET}/{name}"), pieces)).expect("two nodes are a quorum");
         });
         objects.insert(name, object);
         cluster.start_node(node);
@@ -183,7 +181,7 @@ fn objects_and_files_match_after_crashes_and_damage() {
     // A node is killed when object GC starts to delete the chunks of a deleted and of a replaced object.
     s3.request("DELETE", &format!("/{BUCKET}/object-0"), None, &[]).expect(204);
     let replacement = content(2 * MIB, 10);
-    put(&cluster, "object-1", &replacement).expect_code(0);
+    put(&cluster, "object-1", &replacement).unwrap();
     let deleted = [objects.remove("object-0"), objects.insert("object-1".to_owned(), replacement)];
     let deleted: Vec<_> = deleted.iter().flatten().flat_map(|object| object.chunks(MIB)).map(xxh3_64).collect();
     cluster.nodes.iter_mut().for_each(Process::kill);
@@ -219,7 +217,7 @@ fn chunk_directory_is_moved_and_its_loss_is_a_lost_disk() {
     cluster.nodes[0].set_env("QUORATE_SEEDS", seed);
     cluster.launch();
     let objects = Objects::from([("cat".to_owned(), content(4 * MIB, 1))]);
-    put(&cluster, "cat", &objects["cat"]).expect_code(0);
+    put(&cluster, "cat", &objects["cat"]).unwrap();
     let [root, default, hdd] = ["", "n1/chunks", "hdd"].map(|name| cluster.path(name));
     let run = |line: &str| drop(shell(line, &root).expect_code(0));
     wait_for_slowly("n1 has the files", || check_files(&cluster, 0, &default, &objects));
@@ -326,7 +324,7 @@ fn failing_chunk_disk_delays_the_exit_but_not_the_clean_shutdown_marker() {
     set_chunk_dir(&mut cluster, 0, &disk.0.path().join("mount"));
     cluster.launch();
     let objects = Objects::from([("cat".to_owned(), content(MIB, 1))]);
-    put(&cluster, "cat", &objects["cat"]).expect_code(0);
+    put(&cluster, "cat", &objects["cat"]).unwrap();
     disk.run("fsfreeze --freeze mount");
     cluster.nodes[0].signal(Signal::TERM);
     cluster.nodes[0].wait_for_log("all writes are durable; closing the chunk directory");
@@ -351,15 +349,16 @@ fn fill_and_empty(mount_options: &str) {
     let refusal = wait_for("an upload is refused for the full directory", || {
         let name = stored.len().to_string();
         let was_full = is_full(&cluster);
-        let output = put(&cluster, &name, &object);
-        match output.code {
-            Some(0) => drop(stored.insert(name, object.clone())),
-            _ if was_full => return Ok(output),
-            _ => {}
+        match put(&cluster, &name, &object) {
+            Ok(()) => {
+                stored.insert(name, object.clone());
+                Err(format!("{} objects are stored", stored.len()))
+            }
+            Err(error) if was_full => Ok(error),
+            Err(error) => Err(error),
         }
-        Err(output.to_string())
     });
-    refusal.expect_stderr(&["chunk directory", "n1"]);
+    assert!(refusal.contains("chunk directory") && refusal.contains("n1"), "{refusal}");
     let status = wait_for_agreement(&cluster, "client.toml", &[0], FULL_CHUNK_DIR);
     assert!(status.contains("the chunk directory of n1 is nearly full"), "{status}");
     let status = cluster.quorate().args(["status", "--verbose"]).run().text();
@@ -372,7 +371,7 @@ fn fill_and_empty(mount_options: &str) {
     // The node also starts, and deletes, if something else has taken the reserve.
     shell("for n in $(seq 99); do head -c 1M /dev/zero > ballast-$n; done; true", &directory).expect_code(0);
     for name in stored.keys() {
-        cluster.quorate().args(["object", "rm", &format!("{BUCKET}/{name}")]).run().expect_code(0);
+        cluster.delete_object(&format!("{BUCKET}/{name}"));
     }
     cluster.nodes[0].kill();
     start_later(&mut cluster, 180);
@@ -383,10 +382,7 @@ fn fill_and_empty(mount_options: &str) {
     // There is no ballast if the uploads took the last inode before the node measured again.
     shell("rm -f ballast-*", &directory).expect_code(0);
     wait_for("the node accepts chunks again", || if is_full(&cluster) { Err(String::new()) } else { Ok(()) });
-    wait_for("an upload succeeds", || match put(&cluster, "again", &object) {
-        output if output.code == Some(0) => Ok(()),
-        output => Err(output.to_string()),
-    });
+    wait_for("an upload succeeds", || put(&cluster, "again", &object));
 }
 
 #[test]

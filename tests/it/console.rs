@@ -51,10 +51,10 @@ fn fill(cluster: &TestCluster) {
         "set add tags blue",
         "row put site meta:lang=en",
         "put --table jobs.cas leader ann",
-        "object put photos/pets/cat.jpg client.toml",
     ] {
         cluster.quorate().args(line.split(' ')).run().expect_code(0);
     }
+    cluster.put_object("photos/pets/cat.jpg", b"cat").expect("put the object");
     access(cluster, "grant app admin dynamodb:*");
     let dynamodb = DynamoDbClient::new(cluster.dynamodb_address(0), &access(cluster, "key add app --json").json());
     wait_for("n1 knows the key", || dynamodb.call("DescribeLimits", json!({})).map_err(|error| error.message));
@@ -132,7 +132,7 @@ fn hostile_keys_and_values_are_shown_as_text() {
         assert_eq!(output.expect_code(0).text().trim_end(), HOSTILE, "{command}");
     }
     assert_inert(&page(&http, "/console/table?table=t"));
-    cluster.quorate().args(["object", "put", &format!("photos/{HOSTILE}"), "client.toml"]).run().expect_code(0);
+    cluster.put_object(&format!("photos/{HOSTILE}"), b"cat").unwrap();
     let prefix = utf8_percent_encode(HOSTILE, NON_ALPHANUMERIC);
     assert_inert(&page(&http, &format!("/console/bucket?bucket=photos&prefix={prefix}")));
     assert_inert(&page(&http, &format!("/console/table?table=t&show=values&prefix={prefix}")));

@@ -260,7 +260,11 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk; 3]);
     let name = format!("photos/{}", "n".repeat(1_024));
-    cluster.quorate().args(["object", "put", &name]).stdin(&value(0)).run().expect_code(0);
+    cluster.put_object(&name, &value(0)).unwrap();
+    let address = cluster.s3_address(0).to_string();
+    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
+    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    let s3 = s3_client(&cluster, "app");
     raise_reserves(&mut cluster);
     let rejected = cluster.http(0).put(&item_path("t", "k"), None, b"v");
     let rejected = rejected.expect_error(
@@ -269,8 +273,15 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
         &["the disk of n1", "free bytes: ", "disk_reserve", "free up disk space"],
     );
     assert_eq!(rejected.json()["error"]["retryable"], true);
-    cluster.quorate().args(["object", "rm", &name]).run().expect_code(0);
-    cluster.quorate().args(["object", "rm", &name]).run().expect_code(4);
+    // Like an SDK, retry after a server error. The nodes may still be connecting.
+    for (method, status) in [("HEAD", 200), ("DELETE", 204), ("HEAD", 404)] {
+        let response =
+            wait_for("the node serves the request", || match s3.request(method, &format!("/{name}"), None, &[]) {
+                response if response.status < 500 => Ok(response),
+                response => Err(response.to_string()),
+            });
+        response.expect(status);
+    }
 }
 
 /// One upload is to the key of an object that stays, so object GC has to rewrite that manifest.

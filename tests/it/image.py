@@ -118,9 +118,10 @@ def check_backup_cron_job(kubelet, dev):
     """Runs the container of the CronJob, with the development cluster `dev` as the S3 server."""
     roots = "/etc/ssl/certs/ca-certificates.crt"
     assert ssl.create_default_context(cafile=kubelet.engine.root + roots).get_ca_certs()
-    # The first object creates the bucket.
-    dev.exec("quorate", "object", "put", "backups/unrelated", roots).check_returncode()
     key = find_json(dev.exec(*"quorate access key add dev --json".split()).stdout)
+    signature = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{key['access_key']}:{key['secret_key']}"]
+    signature += ["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--data", ""]
+    run("curl", "--fail-with-body", "--noproxy", "*", *signature, "--request", "PUT", f"http://{dev.ip}:7400/backups")
     settings = {
         "QUORATE_BACKUP_REPOSITORY": "s3://backups/daily",
         "AWS_ENDPOINT_URL": f"http://{dev.ip}:7400",

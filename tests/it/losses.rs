@@ -44,7 +44,7 @@ fn object_without_an_intact_chunk_is_named_until_the_loss_is_accepted() {
     cluster.create_with_nodes(3, &[]).expect_code(0);
     cluster.wait_ready(&[0, 1, 2]);
     let content = crate::chunk_files::content(1 << 20, 1);
-    admin(&cluster, "object put photos/cat").stdin(&content).run().expect_code(0);
+    cluster.put_object("photos/cat", &content).unwrap();
     wait_for("every owner has the chunk", || {
         let has_chunk = |node| cluster.status(node)["node"]["live_bytes"].as_u64() >= Some(1 << 20);
         (0..3).all(has_chunk).then_some(()).ok_or_else(String::new)
@@ -52,8 +52,8 @@ fn object_without_an_intact_chunk_is_named_until_the_loss_is_accepted() {
     for file in NAMES.iter().flat_map(|name| chunk_files(&cluster.path(name).join("chunks"))) {
         fs::write(file, vec![0; content.len()]).unwrap();
     }
-    admin(&cluster, "object put photos/dog").stdin(&content).run().expect_code(0);
-    assert_ne!(admin(&cluster, "object get photos/cat").run().code, Some(0));
+    cluster.put_object("photos/dog", &content).unwrap();
+    assert!(cluster.get_object("photos/cat").is_err());
     let wait_until_named = |cluster: &TestCluster| {
         wait_for_slowly("only the object is listed", || {
             let json = admin(cluster, "cluster losses --json").run().json();
@@ -89,5 +89,5 @@ fn object_without_an_intact_chunk_is_named_until_the_loss_is_accepted() {
     wait_for_success(&cluster, "cluster accept-loss --yes");
     wait_for_success(&cluster, "cluster losses");
     wait_for_success(&cluster, "status --check");
-    assert!(admin(&cluster, "object get photos/dog").run().expect_code(0).stdout == content);
+    assert!(cluster.get_object("photos/dog").unwrap() == content);
 }

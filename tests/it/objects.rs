@@ -1,27 +1,26 @@
-//! Object storage through the Rust client and the command line, including node crashes, resumed transfers and garbage
-//! collection.
+//! The object store, including node crashes, undecodable manifests and garbage collection.
 
-use std::sync::{Arc, Mutex};
-use std::{fs, io};
+use std::fs;
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_client::{Client, wall_clock_now};
-use quorate_model::objects::{ObjectError, ObjectLabels};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc, WriteId};
 use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
+use serde_json::json;
 
 use crate::access_web::{s3_client, start_cluster};
 use crate::clock_skew::set_clock;
 use crate::formats::admin;
 use crate::overload::shard_address;
-use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::objects::{parse_path, split_content, upload};
 use crate::support::raw_frames::{RawConnection, frame};
 use crate::{wait_for, wait_for_slowly};
 
 pub(crate) const MIB: usize = 1 << 20;
-const WRITE_CHUNK_BYTES: usize = 300_000;
 
 /// Returns pseudorandom bytes that are determined by `seed`.
 fn content(bytes: usize, seed: u64) -> Bytes {
@@ -33,22 +32,13 @@ fn content(bytes: usize, seed: u64) -> Bytes {
     (0..bytes.div_ceil(8)).flat_map(|_| next()).take(bytes).collect::<Vec<u8>>().into()
 }
 
-pub(crate) fn split_content(content: &Bytes) -> Vec<io::Result<Bytes>> {
-    (0..content.len())
-        .step_by(WRITE_CHUNK_BYTES)
-        .map(|at| Ok(content.slice(at..content.len().min(at + WRITE_CHUNK_BYTES))))
-        .collect()
-}
-
 #[test]
 #[ignore = "system"]
 fn upload_and_download_each_survive_a_node_crash() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let (runtime, original) = (runtime(), content(48 * MIB + 7, 1));
     let client = cluster.client(&runtime);
-    let bucket = client.bucket("photos");
-    runtime.block_on(bucket.create()).expect("create the bucket");
-    runtime.block_on(bucket.put("cat", stream::iter(split_content(&content(5 * MIB, 2))))).expect("upload the object");
+    cluster.put_object("photos/cat", &content(5 * MIB, 2)).expect("upload the object");
 
     // Kill a node when the upload has consumed half of its input.
     let shared = Mutex::new(&mut cluster);
@@ -60,12 +50,13 @@ fn upload_and_download_each_survive_a_node_crash() {
         }
         chunk
     });
-    let info = runtime.block_on(bucket.put("cat", stream::iter(dying))).expect("two nodes are a quorum");
+    let info = runtime.block_on(upload(&client, "photos/cat", stream::iter(dying))).expect("two nodes are a quorum");
     assert_eq!(info.size, original.len() as u64);
     cluster.start_node(0);
     cluster.wait_all_ready();
 
-    let object = runtime.block_on(bucket.open("cat")).expect("open the object");
+    let (bucket, name) = parse_path("photos/cat");
+    let object = runtime.block_on(client.objects().open(&bucket, &name)).expect("open the object");
     assert_eq!(object.info().etag, info.etag);
     let mut fetched = Vec::new();
     let mut bytes = Box::pin(object.read(0..u64::MAX));
@@ -79,41 +70,6 @@ fn upload_and_download_each_survive_a_node_crash() {
     assert!(fetched == original, "the download differs from the upload");
     cluster.start_node(1);
     cluster.wait_all_ready();
-}
-
-#[test]
-fn command_line_stores_lists_fetches_and_deletes() {
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let object = |arguments: &[&str]| cluster.quorate().arg("object").args(arguments).run();
-    object(&["ls"]).expect_code(4);
-    object(&["get", "photos/cat.jpg"]).expect_stderr(&["the bucket photos does not exist"]);
-    let original = content(3 * MIB + 11, 3);
-    fs::write(cluster.path("cat.jpg"), &original).expect("write the file");
-    let file = path_string(&cluster.path("cat.jpg"));
-    object(&["put", "photos/2026/cat.jpg", &file, "--content-type", "image/jpeg", "--meta", "Who=Tom"]).expect_code(0);
-    cluster.quorate().args(["object", "put", "photos/list"]).stdin(b"cat").run().expect_code(0);
-    assert_eq!(object(&["get", "photos/list"]).expect_code(0).stdout, b"cat");
-
-    let listed = object(&["ls", "photos"]).expect_code(0).text();
-    assert!(listed.starts_with("\t\t2026/\n") && listed.ends_with("\t3\tlist\n"), "{listed}");
-    assert_eq!(object(&["ls", "photos", "--recursive"]).expect_code(0).text().lines().count(), 2);
-    let usage = object(&["du", "--json"]).expect_code(0).json();
-    assert!(usage["bucket"] == "photos" && usage["objects"] == 2 && usage["bytes"] == 3 * MIB + 14, "{usage}");
-    assert_eq!(object(&["du", "photos/l"]).expect_code(0).text(), "3 B\t1 object\tphotos/l\n");
-    object(&["ls", "photos/2027"]).expect_code(4);
-    let info = object(&["info", "photos/2026/cat.jpg"]).expect_code(0).text();
-    assert!(info.contains("content-type: image/jpeg\n") && info.contains("meta who=Tom\n"), "{info}");
-
-    let copy = cluster.path("copy.jpg");
-    object(&["get", "photos/2026/cat.jpg", &path_string(&copy)]).expect_code(0);
-    assert!(fs::read(&copy).expect("read the download") == original);
-    object(&["rm", "photos"]).expect_stderr(&["the bucket photos is not empty"]);
-    object(&["rm", "photos/2026/cat.jpg"]).expect_code(0);
-    object(&["rm", "photos/2026/cat.jpg"]).expect_code(4);
-    object(&["rm", "photos/list"]).expect_code(0);
-    object(&["rm", "photos"]).expect_code(0);
-    object(&["ls"]).expect_code(4);
-    object(&["put", "Photos/cat", &file]).expect_stderr(&["invalid bucket name"]);
 }
 
 #[test]
@@ -134,7 +90,8 @@ fn undecodable_manifest_is_skipped_counted_logged_and_deleted() {
         assert_eq!(reply.kind(), Some(Kind::UpdateReply), "{reply:?}");
     });
     assert!(!send("GET", "/photos", 200).contains("junk"));
-    cluster.quorate().args(["object", "ls", "photos"]).run().expect_stderr(&["skipped \"junk\""]);
+    let page = cluster.http(0).get("/console/bucket?bucket=photos").expect(200).to_string();
+    assert!(page.contains(">junk<") && page.contains(">undecodable<"), "{page}");
     cluster.nodes[0].wait_for_log(r#""key":"photos","sort":"junk""#);
     wait_for("the record is counted", || {
         let page = cluster.http(0).get("/metrics").to_string();
@@ -162,44 +119,6 @@ fn object_tables_reject_plain_writes() {
     cluster.quorate().args(["get", "photos", "--table", "quorate.objects.cas"]).run().expect_code(4);
 }
 
-#[test]
-#[ignore = "system"]
-fn interrupted_upload_and_download_resume() {
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let (runtime, original) = (runtime(), content(70 * MIB, 4));
-    let file = cluster.path("big");
-    fs::write(&file, &original).expect("write the file");
-    let client = cluster.client(&runtime);
-    let bucket = client.bucket("photos");
-    runtime.block_on(bucket.create()).expect("create the bucket");
-    // Cancel the upload during its second part.
-    let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
-    let progress = move |bytes: u64| {
-        if bytes > 65 * MIB as u64 {
-            tx.send(()).unwrap_or_default();
-        }
-    };
-    runtime.block_on(async {
-        tokio::select! {
-            put = bucket.put_file("big", ObjectLabels::default(), &file, progress) => panic!("not canceled: {put:?}"),
-            _ = rx.recv() => {}
-        }
-    });
-    assert!(matches!(runtime.block_on(bucket.open("big")), Err(ObjectError::NoSuchObject(..))));
-
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let recorded = seen.clone();
-    let progress = move |bytes| recorded.lock().expect("not poisoned").push(bytes);
-    runtime.block_on(bucket.put_file("big", ObjectLabels::default(), &file, progress)).expect("upload the object");
-    assert_eq!(seen.lock().expect("not poisoned").first(), Some(&(64 * MIB as u64)), "the first part is skipped");
-
-    let target = cluster.path("copy");
-    let etag = runtime.block_on(bucket.open("big")).expect("open the object").info().etag.replace('-', "");
-    fs::write(cluster.path(&format!(".copy.{etag}.quorate-partial")), &original[..33 * MIB]).expect("write the file");
-    cluster.quorate().args(["object", "get", "photos/big", &path_string(&target)]).run().expect_code(0);
-    assert!(fs::read(&target).expect("read the download") == original);
-}
-
 /// Returns the number of object chunks in the cluster.
 fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
     let table = quorate_protocol::types::TableName::new("quorate.object-chunks".into()).expect("a valid name");
@@ -216,15 +135,10 @@ fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<us
 fn chunks_of_a_replaced_object_are_garbage_collected() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let (runtime, new) = (runtime(), content(3 * MIB, 6));
-    {
-        let client = cluster.client(&runtime);
-        let bucket = client.bucket("photos");
-        runtime.block_on(bucket.create()).expect("create the bucket");
-        for original in [&content(5 * MIB, 5), &new] {
-            runtime.block_on(bucket.put("cat", stream::iter(split_content(original)))).expect("upload the object");
-        }
-        assert_eq!(count_chunks(&client, &runtime), Ok(8));
+    for original in [&content(5 * MIB, 5), &new] {
+        cluster.put_object("photos/cat", original).expect("upload the object");
     }
+    assert_eq!(count_chunks(&cluster.client(&runtime), &runtime), Ok(8));
     // A scan lists tombstones until they are purged.
     admin(&cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
     // Advance all clocks by two hours.
@@ -239,9 +153,7 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
         3 => Ok(()),
         count => Err(format!("{count} chunks")),
     });
-    let object = runtime.block_on(client.bucket("photos").open("cat")).expect("open the object");
-    let read: Vec<Bytes> = runtime.block_on(object.read(0..u64::MAX).try_collect()).expect("read the object");
-    assert!(read.concat() == new);
+    assert!(cluster.get_object("photos/cat").expect("read the object") == new);
 
     // Buckets are measured at the same interval, so this adds no waiting.
     let series = format!("quorate_bucket_bytes{{bucket=\"photos\"}} {}\n", new.len());
@@ -251,6 +163,19 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
             count => Err(format!("{count} nodes")),
         }
     });
+    wait_for("the list of tables has the bucket's size", || {
+        let list = admin(&cluster, "table list --json").run().expect_code(0).json();
+        let is_listed = list["buckets"] == json!({"photos": {"items": 1, "bytes": new.len()}});
+        if is_listed { Ok(()) } else { Err(list.to_string()) }
+    });
+    assert!(admin(&cluster, "table list").run().expect_code(0).text().contains("bucket:photos"));
+    let size = format!(">{}<", quorate_report::units::bytes(new.len() as u64));
+    for http in cluster.http_clients() {
+        wait_for("the console of every node has the bucket's size", || {
+            let page = http.get("/console/buckets").expect(200).to_string();
+            if page.contains(&size) { Ok(()) } else { Err(page) }
+        });
+    }
 }
 
 #[test]
@@ -258,14 +183,14 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
 fn export_omits_and_import_refuses_the_object_tables() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
-    run("object put photos/cat client.toml").expect_code(0);
+    cluster.put_object("photos/cat", b"cat").expect("upload the object");
     let exported = run("export").expect_code(0).expect_stderr(&["objects in 1 bucket", "quorate backup"]);
     assert_eq!(exported.item_lines(), [""; 0]);
     run("export --table quorate.objects.cas").expect_code(1).expect_stderr(&["quorate backup"]);
     let line = r#"{"table":"quorate.objects.cas","key":"photos","sort":"cat","value":"x"}"#;
     fs::write(cluster.path("all.jsonl"), line).expect("write the file");
     run("import all.jsonl --existing replace").expect_code(1).expect_stderr(&["reserved for object storage"]);
-    run("object info photos/cat").expect_code(0);
+    assert_eq!(cluster.get_object("photos/cat").expect("read the object"), b"cat");
     run("table drop quorate.objects.cas --yes --admin ops")
         .expect_code(1)
         .expect_stderr(&["cannot drop quorate.objects.cas"]);

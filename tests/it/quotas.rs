@@ -192,8 +192,10 @@ fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
     assert_refused(s3.request("PUT", "/photos/d", Some("/photos/a"), b""));
     assert_refused(s3.request("PUT", &part(2), None, &vec![0; 21 * KIB]));
     assert_refused(s3.request("PUT", &part(2), Some("/photos/a"), b""));
-    let put = || site.command("object put photos/d").stdin(&vec![0; 21 * KIB]).run();
-    put().expect_code(1).expect_stderr(&["storage quota"]);
+    // A restore writes over QUIC.
+    let put = || site.cluster.put_object("photos/d", &vec![0; 21 * KIB]);
+    let refusal = format!("{:#}", put().unwrap_err());
+    assert!(refusal.contains("storage quota"), "{refusal}");
 
     site.run("quota set bucket:photos 0");
     assert_refused(s3.request("POST", "/photos/e?uploads=", None, b""));
@@ -205,10 +207,10 @@ fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
     s3.request("DELETE", &format!("/photos/c?uploadId={aborted}"), None, b"").expect(204);
     s3.request("DELETE", "/photos/a?tagging=", None, b"").expect(204);
     s3.request("DELETE", "/photos/a", None, b"").expect(204);
-    site.run("object rm photos/b");
+    site.delete_object("photos/b");
     wait_for_usage(&site, |usage| usage == 0);
     site.run("quota remove bucket:photos");
-    put().expect_code(0);
+    put().unwrap();
 }
 
 #[test]

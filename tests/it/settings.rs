@@ -131,8 +131,7 @@ fn restore_raises_the_value_limit_and_a_low_limit_spares_objects() {
     target.run("cluster set value_bytes_max=1KiB --allow-oversized-values");
     target.cluster.http(0).get(&path).expect(200);
     target.cluster.http(0).put(&path, None, &[0; 1_025]).expect_error(413, "too_large", &["1024"]);
-    fs::write(target.cluster.path("photo"), random_bytes(2, 3 << 19)).unwrap();
-    target.run("object put photos/cat photo");
+    target.put_object("photos/cat", &random_bytes(2, 3 << 19));
 }
 
 #[test]

@@ -274,7 +274,7 @@ fn backup_has_what_is_deleted_or_moved_away_after_its_instant() {
     let backup = start_stalled(&source, &repository, "");
 
     source.fill("t", 0..200, 1);
-    source.run("object rm photos/large");
+    source.delete_object("photos/large");
     runtime().block_on(delete_chunks(&source, chunks));
     clients[0].call("DeleteTable", json!({ "TableName": "Bank" })).unwrap();
     wait_for("the removal of chunk files waits", || match total(&source, "quorate_snapshot_postponed_files") {
@@ -429,7 +429,7 @@ fn unreadable_item_and_object_are_named_and_their_last_backup_is_kept() {
     repository.run("verify --read-data");
     assert!(source.command("status").run().text().contains("incomplete"));
 
-    source.run("object rm photos/cat");
+    source.delete_object("photos/cat");
     wait_for("the loss of the item is accepted", || {
         source.command("cluster accept-loss --yes").run();
         let output = source.command("get bad --table t").run();

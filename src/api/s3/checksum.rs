@@ -296,7 +296,7 @@ impl BodyHasher {
 pub(super) fn multipart_etag<'a>(etags: impl ExactSizeIterator<Item = &'a str>) -> String {
     let (mut md5, count) = (Md5::new(), etags.len());
     for etag in etags {
-        // Parts uploaded by the Rust client have no MD5, so hash the text of their ETag instead.
+        // The parts of an unfinished restore have no MD5, so hash the text of their ETag instead.
         md5.update(unhex(etag).unwrap_or_else(|| etag.as_bytes().to_vec()));
     }
     format!("{}-{count}", to_hex(&md5.finalize()))

@@ -27,7 +27,7 @@ pub(super) fn xml_body(body: Body) -> Response {
     response
 }
 
-/// Sets a header, unless `value` contains control characters, which only a native client can have stored.
+/// Sets a header, unless `value` contains control characters, which only a restore can have stored.
 pub(super) fn set_header(headers: &mut HeaderMap, name: impl IntoHeaderName, value: impl TryInto<HeaderValue>) {
     if let Ok(value) = value.try_into() {
         headers.insert(name, value);

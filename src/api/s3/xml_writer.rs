@@ -78,7 +78,7 @@ impl XmlWriter {
         self.value(name, &humantime::format_rfc3339_millis(to_system_time(at)))
     }
 
-    /// Writes an ETag in literal quotes. A native client can store any text in it.
+    /// Writes an ETag in literal quotes. A restore can store any text in it.
     pub(super) fn etag(&mut self, etag: &str) -> &mut Self {
         self.document.extend(["<ETag>\"", &partial_escape(etag), "\"</ETag>"]);
         self

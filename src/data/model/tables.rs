@@ -65,7 +65,7 @@ pub fn require_droppable(table: &TableName) -> Result<(), Failure> {
         return Ok(());
     }
     let name = table.as_str();
-    let message = format!("cannot drop {name}: it is an internal table; to delete objects, use `quorate object rm`");
+    let message = format!("cannot drop {name}: it is an internal table; to delete objects, use the S3 API");
     Err(Failure::new(FailureCode::BadInput, message))
 }
 

@@ -181,7 +181,7 @@ fn writes_to(frame: &Frame, table: &str) -> bool {
     matches!(access, Some((Resource::Table(name), _)) if name == table.as_bytes())
 }
 
-/// Describes a write to a bucket's record. The Rust client runs the object store itself, and sends only item requests.
+/// Describes a write to a bucket's record. A restore runs the object store itself, and sends only item requests.
 fn bucket_actions(frame: &Frame) -> Option<Vec<Action>> {
     let request = UpdateRequest::decode(frame.body.clone()).ok()?;
     let name = match request.change {

@@ -101,8 +101,8 @@ impl Meters {
         }
     }
 
-    /// Admits an update of a client that runs the object store itself. Of its writes, only upload records and manifests
-    /// name their bucket.
+    /// Admits an update of a restore, which runs the object store itself. Of its writes, only upload records and
+    /// manifests name their bucket.
     fn admit_object_update(&self, body: &Bytes) -> Result<(), Failure> {
         if !self.buckets.is_empty()
             && let Ok(UpdateRequest { address, change: Change::Put { value, .. }, .. }) =

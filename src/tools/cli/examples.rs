@@ -201,40 +201,6 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
-        "object put",
-        &[
-            (
-                "quorate object put photos/2026/cat.jpg cat.jpg --content-type image/jpeg",
-                "Upload a file, replacing any existing object",
-            ),
-            ("quorate object put backup/src.tar", "Upload standard input, up to 5 TiB"),
-        ],
-    ),
-    (
-        "object get",
-        &[
-            ("quorate object get photos/2026/cat.jpg cat.jpg", "Download to a file, or resume an interrupted download"),
-            ("quorate object get backup/src.tar", "Download to standard output"),
-        ],
-    ),
-    (
-        "object ls",
-        &[
-            ("quorate object ls", "List the buckets"),
-            ("quorate object ls photos/2026/", "List a prefix like a directory"),
-            ("quorate object ls photos --recursive --json", "List every object of a bucket as JSON"),
-        ],
-    ),
-    ("object du", &[("quorate object du", "Show the size and number of objects of every bucket")]),
-    (
-        "object rm",
-        &[
-            ("quorate object rm photos/2026/cat.jpg", "Delete an object"),
-            ("quorate object rm photos", "Delete an empty bucket"),
-        ],
-    ),
-    ("object info", &[("quorate object info photos/2026/cat.jpg", "Show the size, ETag, content type and metadata")]),
-    (
         "access grant",
         &[
             (

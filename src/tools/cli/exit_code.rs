@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use quorate_backup::BackupError;
 use quorate_client::{ClientError, FeedError};
 use quorate_dynamodb::ErrorKind;
-use quorate_model::objects::ObjectError;
 use quorate_protocol::types::TableKindError;
 use quorate_server::node::NodeError;
 
@@ -112,8 +111,7 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if error.is::<PermanentError>() {
         return EXIT_PERMANENT_ERROR;
     }
-    if is_unknown_outcome(error) || matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_)))
-    {
+    if is_unknown_outcome(error) {
         return EXIT_QUORUM_NOT_MET;
     }
     if let Some(error) = error.downcast_ref::<FeedError>() {
@@ -135,18 +133,12 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
             _ => 1,
         };
     }
-    let client = |e: &(dyn std::error::Error + 'static)| {
-        let object_error = e.downcast_ref::<ObjectError<ClientError>>().and_then(|error| match error {
-            ObjectError::Store(error) => Some(&**error),
-            _ => None,
-        });
-        match e.downcast_ref::<ClientError>().or(object_error)? {
-            ClientError::TableKind(_) => Some(EXIT_USAGE),
-            ClientError::ConditionFailed(_) => Some(EXIT_CONDITION_FAILED),
-            ClientError::OutcomeUnknown { .. } => Some(EXIT_QUORUM_NOT_MET),
-            other if other.is_access_denied() => Some(EXIT_ACCESS_DENIED),
-            other => other.is_quorum_not_met().then_some(EXIT_QUORUM_NOT_MET),
-        }
+    let client = |e: &(dyn std::error::Error + 'static)| match e.downcast_ref::<ClientError>()? {
+        ClientError::TableKind(_) => Some(EXIT_USAGE),
+        ClientError::ConditionFailed(_) => Some(EXIT_CONDITION_FAILED),
+        ClientError::OutcomeUnknown { .. } => Some(EXIT_QUORUM_NOT_MET),
+        other if other.is_access_denied() => Some(EXIT_ACCESS_DENIED),
+        other => other.is_quorum_not_met().then_some(EXIT_QUORUM_NOT_MET),
     };
     error.chain().find_map(client).unwrap_or(1)
 }

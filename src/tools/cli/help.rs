@@ -11,8 +11,8 @@ const GROUPS: [(&str, &[&str]); 3] = [
     (
         "Data commands",
         &[
-            "get", "put", "delete", "touch", "add", "resolve", "range", "keys", "scan", "set", "record", "row",
-            "object", "lock", "watch", "import", "export",
+            "get", "put", "delete", "touch", "add", "resolve", "range", "keys", "scan", "set", "record", "row", "lock",
+            "watch", "import", "export",
         ],
     ),
     (

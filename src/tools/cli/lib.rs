@@ -45,7 +45,6 @@ mod get;
 mod import;
 mod key;
 mod lock;
-mod object;
 mod probe;
 mod put;
 mod range;
@@ -119,7 +118,6 @@ enum Command {
     Record(record::RecordArgs),
     Row(row::RowArgs),
     Lock(lock::LockArgs),
-    Object(object::ObjectArgs),
     Access(access::AccessArgs),
     Quota(access::quota::QuotaArgs),
     Delete(delete::DeleteArgs),
@@ -199,7 +197,6 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Record(args) => record::run(&args, &connector),
         Command::Row(args) => row::run(&args, &connector),
         Command::Lock(args) => lock::run(&args, &connector),
-        Command::Object(args) => object::run(&args, &connector),
         Command::Access(args) => access::run(args, &connector),
         Command::Quota(args) => access::quota::run(args, &connector),
         Command::Delete(args) => delete::run(&args, &connector),

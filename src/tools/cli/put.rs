@@ -144,7 +144,7 @@ fn read_bounded(source: impl Read, name: &str) -> anyhow::Result<Bytes> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(UsageError(format!(
             "{name} exceeds the maximum value size of {VALUE_BYTES_MAX} bytes; split it over several sort keys or \
-             use `quorate object put`"
+             store it as an object through the S3 API"
         ))
         .into());
     }

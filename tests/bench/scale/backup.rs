@@ -6,7 +6,7 @@ use crate::cli::Cli;
 use crate::cluster::{Cluster, default_nodes};
 use crate::load::{Keys, fill, for_each, get, scatter, value};
 use crate::slow_node::p99_ms;
-use crate::storage::{OBJECT_MIB, put_objects};
+use crate::storage::{OBJECT_MIB, create_bucket, put_objects};
 use crate::{KIB, MIB, Options, median, mib, report, report_at_least};
 
 const KEYS: Keys = Keys::Distinct("items");
@@ -27,9 +27,8 @@ pub(crate) async fn backup_and_restore(options: &Options) -> Result<()> {
     let speedup = export.seconds / items_only.seconds;
     report_at_least("Items per second, full backup / export", speedup, 1.0, format!("{items_only}, {export}"));
 
-    let bucket = cluster.client.bucket("objects");
-    bucket.create().await?;
-    put_objects(&bucket, 0..objects).await?;
+    let bucket = create_bucket(&cluster.client).await?;
+    put_objects(&cluster.client, &bucket, 0..objects).await?;
     let create = cli.init("all").await?;
     let full = cli.measure(&create).await?;
     for_each((0..items).step_by(100), 64, async |number| {

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures_util::stream;
 use quorate_bench::cluster::LocalClusterOptions;
-use quorate_client::Bucket;
+use quorate_client::Client;
+use quorate_model::objects::{BucketName, ObjectCondition, ObjectLabels, ObjectName};
 use tokio::task::JoinHandle;
 
 use crate::cluster::{Cluster, Servers as _, model_nodes};
@@ -33,13 +34,17 @@ pub(crate) async fn delete_everything(options: &Options) -> Result<[JoinHandle<R
     let values = tokio::spawn(report_reclaimed(cluster, "values of 64 KiB", before));
 
     let cluster = Cluster::start(&node).await?;
-    let (bucket, count) = (cluster.client.bucket("space"), options.scaled(32));
-    bucket.create().await?;
-    put_objects(&bucket, 0..count).await?;
+    let bucket = create_bucket(&cluster.client).await?;
+    let count = options.scaled(32);
+    put_objects(&cluster.client, &bucket, 0..count).await?;
     cluster.wait_until_idle().await?;
     let before = cluster.stored_bytes("n1")?;
     for number in 0..count {
-        bucket.remove(&number.to_string()).await?;
+        cluster
+            .client
+            .objects()
+            .delete(&bucket, &ObjectName::new(&number.to_string())?, &ObjectCondition::None)
+            .await?;
     }
     Ok([values, tokio::spawn(report_reclaimed(cluster, "objects", before))])
 }
@@ -61,12 +66,12 @@ async fn report_reclaimed(cluster: Cluster, data: &str, before: f64) -> Result<(
 
 pub(crate) async fn write_amplification(options: &Options) -> Result<()> {
     let cluster = Cluster::start(&model_nodes(options, 1)).await?;
-    let (bucket, count) = (cluster.client.bucket("objects"), options.scaled(1024 / OBJECT_MIB));
-    bucket.create().await?;
-    put_objects(&bucket, 0..count).await?;
+    let bucket = create_bucket(&cluster.client).await?;
+    let count = options.scaled(1024 / OBJECT_MIB);
+    put_objects(&cluster.client, &bucket, 0..count).await?;
     cluster.wait_until_idle().await?;
     let before = cluster.usage()?;
-    put_objects(&bucket, count..2 * count).await?;
+    put_objects(&cluster.client, &bucket, count..2 * count).await?;
     cluster.wait_until_idle().await?;
     let (used, mebibytes) = (cluster.usage()? - before, (count * OBJECT_MIB) as f64);
     let measurements = format!("{}; {:.1} ms of CPU per MiB", mib(used.written), used.cpu_us / 1e3 / mebibytes);
@@ -74,10 +79,21 @@ pub(crate) async fn write_amplification(options: &Options) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn put_objects(bucket: &Bucket, numbers: Range<u64>) -> Result<()> {
+pub(crate) async fn create_bucket(client: &Client) -> Result<BucketName> {
+    let bucket = BucketName::new("objects")?;
+    client.objects().create_bucket(&bucket).await?;
+    Ok(bucket)
+}
+
+pub(crate) async fn put_objects(client: &Client, bucket: &BucketName, numbers: Range<u64>) -> Result<()> {
     for_each(numbers, 2, async |number| {
         let chunks = (0..OBJECT_MIB).map(move |chunk| Ok(value(number * OBJECT_MIB + chunk, MIB)));
-        bucket.put(&number.to_string(), stream::iter(chunks)).await?;
+        let name = ObjectName::new(&number.to_string())?;
+        let etag = || Ok(number.to_string());
+        let objects = client.objects();
+        objects
+            .put((bucket, &name), &ObjectCondition::None, ObjectLabels::default(), stream::iter(chunks), etag)
+            .await?;
         Ok(())
     })
     .await

@@ -15,6 +15,7 @@ use quorate_frontend::NodeItemStore;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::{CliCommand, CommandOutput, shell_with_timeout};
 use crate::support::fault_proxy::{LinkFault, ProxyPeer};
+use crate::support::http::HttpClient;
 use crate::support::process::Signal;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::s3::S3Client;
@@ -307,8 +308,10 @@ fn back_up(fill: &str, speed: u32) {
     for node in [2, 0] {
         s3.run(&format!("head -c 60000000 /dev/urandom > tree/large{node}")).expect_code(0);
         let stored = |s3: &S3Cluster| {
-            let list = s3.cluster.quorate().args(["object", "ls", "backup/data/", "--recursive"]).run();
-            list.text().lines().count()
+            let http = HttpClient::new(s3.cluster.s3_address(0));
+            let client = S3Client { http, key_id: s3.id.clone(), secret: s3.secret.clone() };
+            let listing = client.request("GET", "/backup?prefix=data/", None, &[]).expect(200).body;
+            String::from_utf8_lossy(&listing).matches("<Key>").count()
         };
         let before = stored(&s3);
         let line = format!("{}{restic} --limit-upload {speed} backup tree", s3.environment());

@@ -36,7 +36,7 @@ OMITTED = {
     "the element is refused in a request": """.*Grantee.EmailAddress GetObjectAcl.Grants.Grantee.URI
         .*Rules.(Transitions|Noncurrent.*|Filter.Tag|Filter.And.Tags|Expiration.ExpiredObjectDeleteMarker)""",
     "it would cost every request a read of the lifecycle rules": r"\w+.(Expiration|AbortDate|AbortRuleId)",
-    "only a native client can store such metadata; labels.rs has the test": ".*MissingMeta",
+    "only a restore can store such metadata; labels.rs has the test": ".*MissingMeta",
 }
 # Amazon S3 differs from its own reference here.
 STATUS = {"PutBucketPolicy": 204}

@@ -105,7 +105,14 @@ impl Site {
 
     /// Stores the object `BUCKET/NAME`, and creates the bucket if needed.
     pub(crate) fn put_object(&self, path: &str, content: &[u8]) {
-        self.command(&format!("object put {path}")).stdin(content).run().expect_code(0);
+        let (bucket, _) = path.split_once('/').expect("expected BUCKET/NAME");
+        self.s3.request("PUT", &format!("/{bucket}"), None, &[]).expect(200);
+        self.s3.request("PUT", &format!("/{path}"), None, content).expect(200);
+    }
+
+    /// Deletes the object `BUCKET/NAME`, or the empty bucket `BUCKET`.
+    pub(crate) fn delete_object(&self, path: &str) {
+        self.s3.request("DELETE", &format!("/{path}"), None, &[]).expect(204);
     }
 
     /// Stores a little of every kind of data. It compresses to a few kilobytes.
@@ -133,7 +140,6 @@ impl Site {
             "record set ann city=old",
             "record set other city=new",
             "record set other zip:=[18446744073709551616.10,{}] note:=null",
-            "object put photos/empty --content-type image/png --meta camera=x1",
         ] {
             self.run(line);
         }
@@ -142,7 +148,12 @@ impl Site {
         http.put("/v1/kv/default/%FF%00/%00%FE", None, &[0, 255]).expect(200);
 
         let pattern = |bytes: usize| (0..251).collect::<Vec<u8>>().repeat(bytes / 251 + 1);
-        self.s3.request("PUT", "/unused", None, &[]).expect(200);
+        for bucket in ["/photos", "/unused"] {
+            self.s3.request("PUT", bucket, None, &[]).expect(200);
+        }
+        let metadata = ("x-amz-meta-camera", "x1");
+        let target = self.s3.presign("PUT", "/photos/empty", Some(metadata));
+        self.s3.http.request("PUT", &target, &[metadata, ("content-type", "image/png")], &[]).expect(200);
         for (name, bytes) in [("tiny", 1), ("dir/small", 20_000), ("large", (1 << 20) + 1)] {
             self.s3.request("PUT", &format!("/photos/{name}"), None, &pattern(bytes)).expect(200);
         }
@@ -158,7 +169,7 @@ impl Site {
             let fields = ["ETag", "ChecksumSHA256"].map(|tag| format!("<{tag}>{}</{tag}>", elements(&copied, tag)[0]));
             format!("<Part><PartNumber>{part}</PartNumber>{}</Part>", fields.concat())
         });
-        self.run("object rm photos/part");
+        self.delete_object("photos/part");
         let parts = format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", parts.concat());
         self.s3.request("POST", &format!("/photos/multipart?uploadId={upload}"), None, parts.as_bytes()).expect(200);
         self.tag_object("photos/multipart", "kept");

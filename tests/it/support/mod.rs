@@ -8,6 +8,7 @@
 //! | `pty` | Execution on a pseudo terminal |
 //! | `http` | An HTTP client that uses the bearer token |
 //! | `s3` | An S3 client that uses presigned URLs |
+//! | `objects` | Objects over QUIC, for clusters without S3 |
 //! | `dynamodb` | A DynamoDB client that signs its requests, and clusters that serve it |
 //! | `s3_proxy` | A command that is held at a chosen S3 request |
 //! | `backup` | Backup repositories, and clusters whose contents can be compared |
@@ -24,6 +25,7 @@ pub(crate) mod command;
 pub(crate) mod dynamodb;
 pub(crate) mod fault_proxy;
 pub(crate) mod http;
+pub(crate) mod objects;
 pub(crate) mod process;
 pub(crate) mod proxied_cluster;
 pub(crate) mod pty;

@@ -412,7 +412,7 @@ async fn put_multipart(
     (bucket, name): (&BucketName, &ObjectName),
     content_id: u64,
 ) -> Result<(), ObjectError<RequestFailed>> {
-    let upload = objects.create_upload((bucket, name), ObjectLabels::default(), "").await?;
+    let upload = objects.create_upload((bucket, name), ObjectLabels::default(), None).await?;
     // The first upload of the part is not selected. Object GC deletes its chunks while the object exists.
     for attempt in [content_id ^ 1, content_id] {
         objects.put_part((bucket, name, upload), 1, content(attempt), || Ok(attempt.to_string())).await?;

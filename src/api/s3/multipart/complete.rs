@@ -130,7 +130,7 @@ fn object_digest(mode: Option<&ChecksumMode>, parts: &[ListedPart]) -> ObjectDig
     let mut digest = ObjectDigest::from(multipart_etag(parts.iter().map(|part| part.etag.as_str())));
     let (algorithm, checksum_type) =
         mode.map_or(("crc64nvme", ChecksumType::FullObject), |mode| (&mode.algorithm, mode.checksum_type));
-    // Parts from the Rust client have no checksums.
+    // The parts of an unfinished restore have no checksums.
     let Some((header, value)) = checksum_header(algorithm).zip(combine(algorithm, checksum_type, parts)) else {
         return digest;
     };

@@ -65,7 +65,7 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     labels.tags = parse_tags(request)?;
     let target = (request.bucket(), request.key());
     UploadSpace::reserve(request, 0).await?;
-    let id = request.objects().create_upload_with_checksum(target, labels, mode.clone()).await.map_err(to_s3_error)?;
+    let id = request.objects().create_upload(target, labels, mode.clone()).await.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("InitiateMultipartUploadResult");
     xml.text("Bucket", request.bucket().as_str()).text("Key", request.key().as_str()).text("UploadId", &format_id(id));
     let mut response = xml.respond();

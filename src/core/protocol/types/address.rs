@@ -54,7 +54,7 @@ pub enum TableKindError {
     /// The table belongs to the object store, and the write does not.
     #[error(
         "table {0:?} is reserved for object storage, and writing to it directly could lose objects; use \
-         `quorate object` or another table"
+         the S3 API or another table"
     )]
     ObjectTable(TableName),
     /// The table belongs to the DynamoDB API, and the write does not.

@@ -119,8 +119,8 @@ impl From<String> for ObjectDigest {
 
 impl ObjectLabels {
     /// Creates object metadata that consists only of a `content-type` header.
-    #[must_use]
-    pub fn with_content_type(content_type: &str) -> Self {
+    #[cfg(test)]
+    pub(super) fn with_content_type(content_type: &str) -> Self {
         Self { headers: [("content-type".to_owned(), content_type.to_owned())].into(), ..Self::default() }
     }
 

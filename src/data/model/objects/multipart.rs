@@ -58,27 +58,15 @@ pub struct PartSelection {
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
-    /// Starts a multipart upload and returns its ID. `resume_key` is an arbitrary string by which the caller can find
-    /// the upload again.
-    pub async fn create_upload(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        labels: ObjectLabels,
-        resume_key: &str,
-    ) -> Result<u128, StoreError<I>> {
-        labels.validate()?;
-        self.start_upload((bucket, name), labels, resume_key, None).await
-    }
-
     /// Starts a multipart upload with the given [`Upload::checksum`], and returns its ID.
-    pub async fn create_upload_with_checksum(
+    pub async fn create_upload(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         labels: ObjectLabels,
         checksum: Option<ChecksumMode>,
     ) -> Result<u128, StoreError<I>> {
         labels.validate()?;
-        self.start_upload((bucket, name), labels, "", checksum).await
+        self.start_upload((bucket, name), labels, checksum).await
     }
 
     /// Starts a multipart upload whose labels are already validated.
@@ -86,21 +74,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         labels: ObjectLabels,
-        resume_key: &str,
         checksum: Option<ChecksumMode>,
     ) -> Result<u128, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let (id, now) = (self.items.random_id(), self.items.now().as_millis());
-        let (name_text, resume_key) = (name.to_string(), resume_key.to_owned());
         let upload = Upload {
-            name: name_text,
+            name: name.to_string(),
             id,
             created: now,
             touched: now,
             reserved: 0,
             multipart: Some(labels),
             checksum,
-            resume_key,
         };
         self.create_register(upload_address(bucket, name, id), upload.encode()).await?;
         Ok(id)

@@ -34,9 +34,8 @@ use super::tags::{TAG_BYTES_MAX, validate_tags};
 use super::upload::upload_address;
 use crate::registers::{self, RecentDeletes, RegisterStore};
 
-/// The resume key of a restore's multipart upload, and the ETag of its parts. No part that another client adds to the
-/// upload has this ETag.
-const RESTORE_TAG: &str = "restore";
+/// The ETag of the parts of a restore. No part that another client adds to the upload has this ETag.
+const PART_ETAG: &str = "restore";
 /// The time that object GC gets to write the record of a tombstone. It takes one request.
 const TOMBSTONE_RECORD_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of GC tombstone records that are read for one item. Each aborted upload adds two.
@@ -113,7 +112,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             let time = Some(snapshot.write_time);
             return self.put_with_time((bucket, name), condition, labels, source, etag, time).await.map(drop);
         }
-        let upload = self.start_upload((bucket, name), labels, RESTORE_TAG, None).await?;
+        let upload = self.start_upload((bucket, name), labels, None).await?;
         let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source).await;
         // An abort would fence the manifest while the cluster is failing, and might not get to record that tombstone.
         // If this fails too, object GC abandons the idle upload.
@@ -179,7 +178,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<(), StoreError<I>> {
         let mut selected = Vec::new();
         for (number, size) in (1..).zip(&snapshot.part_sizes) {
-            let part = self.put_part(upload, number, source.take(*size), || Ok(RESTORE_TAG.to_owned())).await?;
+            let part = self.put_part(upload, number, source.take(*size), || Ok(PART_ETAG.to_owned())).await?;
             selected.push(PartSelection { number, etag: Some(part.etag) });
         }
         let time = Some(snapshot.write_time);

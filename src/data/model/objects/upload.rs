@@ -36,7 +36,7 @@ pub(super) const FIRST_PART: &[u8] = &[0, 1];
 /// The number of bytes of an object name that fit in the sort key of an upload's in-progress marker. The marker's value
 /// holds the full name.
 const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
-/// The size limit of an upload record. Its labels fit a manifest, which leaves 40 KiB for the name and the resume key.
+/// The size limit of an upload record. Its labels fit a manifest, which leaves 40 KiB for the name.
 const UPLOAD_BYTES_MAX: usize = 64 << 10;
 
 /// The stored marker of an object upload in progress, which lets garbage collection find the chunks if the upload is
@@ -59,8 +59,6 @@ pub struct Upload {
     pub multipart: Option<ObjectLabels>,
     /// The kind of checksum that the client requested for a multipart object.
     pub checksum: Option<ChecksumMode>,
-    /// A string chosen by the client so that it can find and resume the upload.
-    pub resume_key: String,
 }
 
 /// The algorithm and type of a multipart object's checksum. The object store records them for the caller, which

@@ -140,7 +140,6 @@ impl<I: RegisterStore> ObjectStore<I> {
             reserved,
             multipart: None,
             checksum: None,
-            resume_key: String::new(),
         };
         let address = upload_address(bucket, name, id);
         self.create_register(address.clone(), upload.encode()).await?;

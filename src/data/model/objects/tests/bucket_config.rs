@@ -95,7 +95,7 @@ async fn objects_and_uploads_expire_at_the_midnight_after_their_age() {
     for name in ["aged", "dated", "other"] {
         fixture.put(name, &bytes(SIZE, 1)).unwrap();
         let name = object_name(name);
-        fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "").await.unwrap();
+        fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None).await.unwrap();
     }
     fixture.memory.advance(DAY / 2 - 1);
     for expected in [(0, 0), (0, 1), (0, 0), (1, 0), (1, 0), (0, 0)] {

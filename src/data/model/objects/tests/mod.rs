@@ -286,7 +286,7 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     let id = poll_once(fixture.objects.create_upload(
         (&fixture.bucket, &name),
         ObjectLabels::with_content_type("text/plain"),
-        "",
+        None,
     ))
     .unwrap();
     let part = |number: u16, content: &Bytes, etag: &str| {
@@ -344,7 +344,7 @@ async fn many_concurrent_parts_all_succeed() {
         let fixture = Fixture::new();
         let (name, content) = (object_name("a"), bytes(9, 1));
         let id =
-            poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "")).unwrap();
+            poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None)).unwrap();
         fixture.memory.advance(idle_ms);
         fixture.memory.interleave(1);
         let target = (&fixture.bucket, &name, id);
@@ -361,7 +361,7 @@ async fn concurrent_identical_completions_both_succeed() {
     let (fixture, name) = (Fixture::new(), object_name("a"));
     fixture.memory.interleave(4);
     for _ in 0..200 {
-        let id = fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "").await.unwrap();
+        let id = fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None).await.unwrap();
         let (target, selected) = ((&fixture.bucket, &name, id), [PartSelection { number: 1, etag: None }]);
         fixture.objects.put_part(target, 1, source(&bytes(9, 1)), || Ok("part".to_owned())).await.unwrap();
         let complete = || fixture.objects.complete(target, ALWAYS, &selected, |_| Ok("whole".to_owned()));
@@ -376,7 +376,7 @@ async fn concurrent_different_completions_leave_one_intact_object() {
     let (fixture, name) = (Fixture::new(), object_name("a"));
     fixture.memory.interleave(4);
     for _ in 0..50 {
-        let id = fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "").await.unwrap();
+        let id = fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None).await.unwrap();
         let target = (&fixture.bucket, &name, id);
         for number in 1..=3 {
             fixture
@@ -405,7 +405,7 @@ fn multipart_upload_is_abandoned_only_after_its_idle_period() {
     let fixture = Fixture::new();
     let name = object_name("a");
     let begin =
-        || poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "")).unwrap();
+        || poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), None)).unwrap();
     let (idle, aborted) = (begin(), begin());
     poll_once(fixture.objects.abort(&fixture.bucket, &name, aborted)).unwrap();
     assert!(matches!(
@@ -462,7 +462,7 @@ fn paging_continues_after_a_sort_key_of_maximum_length() {
     for name in &names {
         let etag = || Ok(String::new());
         poll_once(objects.put((bucket, name), ALWAYS, ObjectLabels::default(), source(&bytes(1, 0)), etag)).unwrap();
-        poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
+        poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), None)).unwrap();
     }
     poll_once(objects.delete(bucket, &names[0], ALWAYS)).unwrap();
     let uploads = poll_once(objects.uploads(bucket)).map(|uploads| uploads.len());
@@ -511,13 +511,14 @@ proptest! {
         let (fixture, prefix, mut expected) = (Fixture::new(), format!("{stem}{prefix}"), BTreeSet::new());
         fixture.memory.limit_pages(2);
         for (id, (name, created)) in (0..).zip(names) {
-            let (name, multipart, resume_key) = (format!("{stem}{name}"), Some(ObjectLabels::default()), String::new());
+            let name = format!("{stem}{name}");
+            let multipart = Some(ObjectLabels::default());
             expected.extend(name.strip_prefix(&prefix).map(|rest| match rest.find(delimiter) {
                 Some(at) if !delimiter.is_empty() => (name[..prefix.len() + at + delimiter.len()].to_owned(), None),
                 _ => (name.clone(), Some((created, id))),
             }));
             let address = upload::upload_address(&fixture.bucket, &object_name(&name), id);
-            let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum: None, resume_key };
+            let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum: None };
             poll_once(fixture.objects.create_register(address, upload.encode())).unwrap();
         }
         let mut found: Vec<(String, Option<(u64, u128)>)> = Vec::new();

@@ -15,7 +15,7 @@ impl Fixture {
     /// Starts an upload of `a`, and sends its part once for each of `seeds`.
     fn upload_attempts(&self, seeds: &[usize]) -> u128 {
         let name = object_name("a");
-        let id = poll_once(self.objects.create_upload((&self.bucket, &name), ObjectLabels::default(), "")).unwrap();
+        let id = poll_once(self.objects.create_upload((&self.bucket, &name), ObjectLabels::default(), None)).unwrap();
         for seed in seeds {
             poll_once(self.send_part(id, *seed)).unwrap();
         }

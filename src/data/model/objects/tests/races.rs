@@ -20,7 +20,7 @@ impl Fixture {
 
     pub(super) fn upload_one_part(&self) -> u128 {
         let (bucket, name) = (&self.bucket, &object_name("a"));
-        let id = poll_once(self.objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
+        let id = poll_once(self.objects.create_upload((bucket, name), ObjectLabels::default(), None)).unwrap();
         poll_once(self.objects.put_part((bucket, name, id), 1, source(&bytes(9, 9)), || Ok(String::new()))).unwrap();
         id
     }

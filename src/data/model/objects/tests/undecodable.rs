@@ -84,7 +84,7 @@ fn undecodable_bucket_upload_and_part_records_break_no_listing() {
         for sort in ["photos", "Invalid name"] {
             overwrite(fixture, Address::new("quorate.buckets.cas".into(), "all".into(), sort.into()).unwrap(), value);
         }
-        let id = poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
+        let id = poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), None)).unwrap();
         overwrite(fixture, upload::upload_address(bucket, name, 0), value);
         overwrite(fixture, upload::part_address(id, 1, 0), value);
         assert_eq!(poll_once(objects.buckets()).unwrap().len(), 1);
