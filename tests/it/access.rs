@@ -8,7 +8,7 @@ use quorate_protocol::access::{AccessLevel, AccessPolicy};
 use quorate_protocol::register::{Change, Condition, ReceiptKey};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{
-    Address, Consistency, Expiry, Hlc, NodeId, OBJECTS_TABLE, PartitionId, WallTime, WriteId,
+    Address, CHUNKS_TABLE, Consistency, Expiry, Hlc, NodeId, OBJECTS_TABLE, PartitionId, WallTime, WriteId,
 };
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
@@ -19,7 +19,9 @@ use quorate_protocol::wire::{
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
+use crate::access_web::{http_client, s3_client};
 use crate::rebalance::change;
+use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::{CliCommand, CommandOutput, shell};
 use crate::support::process::PROGRAM;
@@ -369,6 +371,63 @@ fn objects_over_quic_need_a_grant_on_all_buckets() {
     as_carol(&cluster, "export").expect_code(DENIED);
     cluster.access("grant carol read bucket:*").expect_code(0);
     as_carol(&cluster, "get photos --table quorate.objects.cas").expect_code(4);
+}
+
+#[test]
+#[ignore = "system"]
+fn write_on_all_buckets_stores_objects_only_through_s3() {
+    let site = Site::small();
+    let cluster = &site.cluster;
+    add_carol(cluster);
+    cluster.access("grant carol write table:* bucket:*").expect_code(0);
+    let s3 = s3_client(cluster, "carol");
+    let content = random_bytes(0, LARGE_OBJECT_BYTES);
+    s3.request("PUT", "/photos", None, b"").expect(200);
+    s3.request("PUT", "/photos/cat", None, &content).expect(200);
+
+    let update = |change| {
+        let manifest = Address::new(OBJECTS_TABLE.into(), "photos".into(), "cat".into()).unwrap();
+        frame(Kind::Update, 1, UpdateRequest::new(manifest, WriteId::new(1), Condition::None, change).to_body())
+    };
+    let mut carol = Connection::to_shard(cluster, "carol", 0);
+    for request in [update(Change::put("forged")), update(Change::Delete), put(CHUNKS_TABLE, None)] {
+        let denial = carol.expect_denied(&request);
+        assert!(denial.contains("grant carol admin 'bucket:*'"), "{denial}");
+    }
+    let http = http_client(cluster, "carol");
+    for method in ["PUT", "DELETE"] {
+        let response = http.request(method, &format!("/v1/kv/{OBJECTS_TABLE}/photos/cat"), &[], b"").expect(400);
+        assert!(response.to_string().contains("reserved for object storage"), "{response}");
+    }
+    assert!(s3.request("GET", "/photos/cat", None, b"").expect(200).body == content);
+    s3.request("DELETE", "/photos/cat", None, b"").expect(204);
+}
+
+#[test]
+#[ignore = "system"]
+fn objects_are_backed_up_with_read_and_restored_only_with_admin() {
+    let site = Site::small();
+    let repository = Repository::local();
+    add_carol(&site.cluster);
+    let backup = |line| repository.command(line).env("QUORATE_PROFILE", site.cluster.path("carol.toml")).run();
+    site.run("put k v --table carts");
+    site.put_object("photos/cat", &random_bytes(0, LARGE_OBJECT_BYTES));
+    let saved = site.contents();
+    site.run("access grant carol read table:* bucket:*");
+    assert_counts(&backup("create --json").expect_code(0).json(), &[("items", 1), ("objects", 1)]);
+
+    site.run("delete k --table carts");
+    site.delete_object("photos/cat");
+    site.delete_object("photos");
+    let emptied = site.contents();
+    site.run("access grant carol admin table:*");
+    site.run("access grant carol write bucket:*");
+    backup("restore latest --yes").expect_code(DENIED).expect_stderr(&["grant carol admin 'bucket:*'"]);
+    assert_same(&site.contents(), &emptied);
+
+    site.run("access grant carol admin bucket:*");
+    backup("restore latest --yes").expect_code(0);
+    assert_same(&site.contents(), &saved);
 }
 
 #[test]

@@ -53,7 +53,7 @@ pub enum AccessLevel {
     /// Writing and deleting.
     Write,
     /// Changing a table's settings, dropping it, and restoring items with their original write times. Changing a
-    /// bucket's configuration. Creating, changing and deleting a DynamoDB table.
+    /// bucket's configuration, and restoring objects. Creating, changing and deleting a DynamoDB table.
     Admin,
 }
 
@@ -271,8 +271,8 @@ impl<'a> Resource<'a> {
         let (resource, patterns) = match self {
             Self::Table(name) => match (TableClass::of(name).grant, escape(name)) {
                 (TableGrant::Table, name) => (format!("table {name}"), format!("table:{name}")),
-                (TableGrant::AllBuckets | TableGrant::AllBucketsAdmin, name) => (
-                    format!("table {name}, which all buckets share (grants on single buckets work only through S3)"),
+                (TableGrant::AllBuckets, name) => (
+                    format!("table {name}, which all buckets share (applications reach objects through S3)"),
                     "'bucket:*'".to_owned(),
                 ),
                 (TableGrant::AllDynamoDb, _) => (

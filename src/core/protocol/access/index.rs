@@ -66,7 +66,7 @@ impl GrantIndex {
             Resource::Table(name) => match TableClass::of(name).grant {
                 TableGrant::Table => matches(ResourceKind::Table, name),
                 // The keys of chunks do not name their bucket.
-                TableGrant::AllBuckets | TableGrant::AllBucketsAdmin => matches_all(ResourceKind::Bucket),
+                TableGrant::AllBuckets => matches_all(ResourceKind::Bucket),
                 TableGrant::AllDynamoDb => matches_all(ResourceKind::DynamoDb),
                 TableGrant::None => false,
             },

@@ -6,7 +6,7 @@
 use bytes::Buf as _;
 
 use super::grant::{AccessLevel, Resource};
-use crate::types::{BUCKETS_TABLE, TableClass, TableGrant, TableOwner};
+use crate::types::{TableClass, TableGrant};
 
 /// An operation on the table that the body of a frame names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,26 +37,17 @@ impl TableOperation {
             }
             Self::Administer => postcard::take_from_bytes::<&[u8]>(rest).ok()?.0,
         };
-        // The object store preserves write times in its ordinary operations. The exception is the write time of a
-        // bucket record, which selects the bucket's configuration.
-        let is_restore = |has_time| {
-            has_time == Some(true)
-                && (TableOwner::of(table) != TableOwner::ObjectStore || table == BUCKETS_TABLE.as_bytes())
-        };
         let level = match self {
             Self::Scan if table.is_empty() => return Some((Resource::Everything, AccessLevel::Read)),
             Self::Read | Self::Scan => AccessLevel::Read,
-            _ if matches!(TableClass::of(table).grant, TableGrant::AllBucketsAdmin | TableGrant::AllDynamoDb) => {
+            // A direct write bypasses the checks of the API that owns the table, so it is only for restores.
+            _ if matches!(TableClass::of(table).grant, TableGrant::AllBuckets | TableGrant::AllDynamoDb) => {
                 AccessLevel::Admin
             }
-            Self::Put if !is_restore(put_has_preserved_time(rest)) => AccessLevel::Write,
-            Self::Update => match update_restore_fields(rest) {
-                Some(fields) if fields.has_revision_floor || is_restore(Some(fields.has_preserved_time)) => {
-                    AccessLevel::Admin
-                }
-                _ => AccessLevel::Write,
-            },
-            Self::Put | Self::Administer => AccessLevel::Admin,
+            Self::Put if put_has_preserved_time(rest) == Some(true) => AccessLevel::Admin,
+            Self::Update if update_has_restore_field(rest) == Some(true) => AccessLevel::Admin,
+            Self::Put | Self::Update => AccessLevel::Write,
+            Self::Administer => AccessLevel::Admin,
         };
         Some((Resource::Table(table), level))
     }
@@ -85,13 +76,8 @@ fn put_has_preserved_time(mut rest: &[u8]) -> Option<bool> {
     Some(rest.len() > size_of::<u64>())
 }
 
-/// The fields of an update that only a restore may set.
-struct RestoreFields {
-    has_preserved_time: bool,
-    has_revision_floor: bool,
-}
-
-fn update_restore_fields(mut rest: &[u8]) -> Option<RestoreFields> {
+/// Returns whether an update has a preserved write time or a revision floor, which only a restore may set.
+fn update_has_restore_field(mut rest: &[u8]) -> Option<bool> {
     const CONDITION_REVISION: u8 = 3;
     const CONDITION_GUESSED_REVISION: u8 = 4;
     const CHANGE_PUT: u8 = 0;
@@ -117,5 +103,6 @@ fn update_restore_fields(mut rest: &[u8]) -> Option<RestoreFields> {
         }
         _ => false,
     };
-    Some(RestoreFields { has_preserved_time, has_revision_floor: !rest.is_empty() })
+    let has_revision_floor = !rest.is_empty();
+    Some(has_preserved_time || has_revision_floor)
 }

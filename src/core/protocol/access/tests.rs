@@ -7,7 +7,8 @@ use super::AccessLevel::{Admin, Read, Write};
 use super::*;
 use crate::register::{Change, Condition, Revision};
 use crate::types::{
-    Address, Consistency, DYNAMODB_CATALOG_TABLE, Expiry, Hlc, PartitionId, Strictness, TableName, WallTime, WriteId,
+    Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, Consistency, DYNAMODB_CATALOG_TABLE, Expiry, Hlc,
+    OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, PartitionId, Strictness, TableName, WallTime, WriteId,
 };
 use crate::wire::{
     AccessRule, Body, ChangesRequest, GetRequest, InspectRequest, Kind, LogStart, PutRequest, RangeRequest,
@@ -251,23 +252,67 @@ fn sample_bodies() -> Vec<Bytes> {
     bodies
 }
 
+/// Returns a request of every kind that can change `table`.
+fn write_requests(table: &'static str) -> Vec<(Kind, Bytes)> {
+    let address = Address::new(table.into(), "photos".into(), "cat".into()).unwrap();
+    let write_id = WriteId::new(1);
+    let mut requests = vec![
+        (Kind::ChangeTable, encode_control(&TableChange { name: table.to_owned(), expected: None, settings: None })),
+        (Kind::CheckTableAdmin, encode_control(&TableAdminCheck { name: table.to_owned(), starts_drop: true })),
+    ];
+    for preserved_time in [None, Some(Hlc::from_bits(1))] {
+        let expires_at = Expiry::NEVER;
+        for mode in [
+            WriteMode::Put,
+            WriteMode::Delete,
+            WriteMode::DeleteCurrent,
+            WriteMode::Replace,
+            WriteMode::Patch,
+            WriteMode::Touch,
+        ] {
+            let put = PutRequest {
+                address: address.clone(),
+                write_id,
+                mode,
+                consistency: Consistency::sloppy(1),
+                token: Bytes::new(),
+                checksum: 0,
+                value: Bytes::new(),
+                expires_at,
+                preserved_time,
+            };
+            requests.push((Kind::Put, put.to_body()));
+        }
+        let put = Change::Put { value: "v".into(), expires_at, preserved_time };
+        for change in [put, Change::Delete, Change::add(1), Change::Resolve] {
+            for condition in [Condition::None, Condition::Absent, Condition::Revision(Revision::new(1))] {
+                let update = UpdateRequest::new(address.clone(), write_id, condition, change.clone());
+                requests.push((Kind::Update, update.to_body()));
+            }
+        }
+    }
+    requests
+}
+
 #[test]
-fn writes_to_bucket_configurations_and_dynamodb_tables_need_the_admin_level() {
-    let backdated =
-        Change::Put { value: "v".into(), expires_at: Expiry::NEVER, preserved_time: Some(Hlc::from_bits(1)) };
-    for (table, expected) in [
-        ("quorate.bucket-config.cas", [Admin, Admin, Admin]),
-        ("quorate.buckets.cas", [Write, Write, Admin]),
-        ("quorate.objects.cas", [Write, Write, Write]),
-        ("quorate.ddb-catalog.cas", [Admin, Admin, Admin]),
-        ("quorate.ddb.0123456789abcdef0123456789abcdef.cas", [Admin, Admin, Admin]),
-    ] {
-        let levels = [Change::put("v"), Change::Delete, backdated.clone()].map(|change| {
-            let address = Address::new(table.into(), "all".into(), "photos".into()).unwrap();
-            let body = UpdateRequest::new(address, WriteId::new(1), Condition::None, change).to_body();
-            TableOperation::Update.required_access(&body).unwrap().1
-        });
-        assert_eq!(levels, expected, "{table}");
+fn writes_to_the_object_store_and_to_dynamodb_tables_need_the_admin_level() {
+    let objects = [BUCKETS_TABLE, BUCKET_CONFIGS_TABLE, OBJECTS_TABLE, PARTS_TABLE, CHUNKS_TABLE, OBJECT_GC_TABLE];
+    let dynamodb = [DYNAMODB_CATALOG_TABLE, "quorate.ddb.0123456789abcdef0123456789abcdef.cas"];
+    for table in objects.into_iter().chain(dynamodb) {
+        let resource = Resource::Table(table.as_bytes());
+        let requests = write_requests(table);
+        for kind in Kind::ALL {
+            let AccessRule::Table(operation) = kind.access_rule() else { continue };
+            let bodies: Vec<_> = requests.iter().filter(|(other, _)| other == kind).map(|(_, body)| body).collect();
+            let is_read = matches!(operation, TableOperation::Read | TableOperation::Scan);
+            assert_eq!(bodies.is_empty(), is_read, "add a request for {kind:?}");
+            for body in bodies {
+                assert_eq!(operation.required_access(body), Some((resource, Admin)), "{kind:?} {body:?}");
+            }
+        }
+        let address = Address::new(table.into(), "photos".into(), "cat".into()).unwrap();
+        let range = RangeRequest::from(address).to_body();
+        assert_eq!(TableOperation::Read.required_access(&range), Some((resource, Read)));
     }
 }
 

@@ -38,8 +38,7 @@ const OBJECT_RECEIPT_FACTOR: u32 = 6;
 
 const INTERNAL_TABLES: &[(&str, TableOwner, TableGrant, BackupRule)] = &[
     (BUCKETS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Buckets),
-    // A configuration can make objects public.
-    (BUCKET_CONFIGS_TABLE, TableOwner::ObjectStore, TableGrant::AllBucketsAdmin, BackupRule::Buckets),
+    (BUCKET_CONFIGS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Buckets),
     (OBJECTS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Objects),
     (PARTS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::ObjectContent),
     (CHUNKS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::ObjectContent),
@@ -180,10 +179,8 @@ impl TableOwner {
 pub enum TableGrant {
     /// A `table:` grant that matches the name.
     Table,
-    /// A grant on `bucket:*`, because all buckets share the table.
+    /// A grant on `bucket:*`, at the admin level for writes. All buckets share the table.
     AllBuckets,
-    /// A grant on `bucket:*`, at the admin level for writes.
-    AllBucketsAdmin,
     /// A grant on `dynamodb:*`, at the admin level for writes. Only the catalog knows the name for a table's ID.
     AllDynamoDb,
     /// No grant. Only nodes write the table, and only administrator certificates read it.
@@ -218,6 +215,13 @@ pub enum BackupRule {
 mod tests {
     use super::*;
     use crate::types::TableName;
+
+    #[test]
+    fn every_table_of_the_object_store_needs_the_grant_on_all_buckets() {
+        for (name, owner, grant, _) in INTERNAL_TABLES {
+            assert_eq!(*owner == TableOwner::ObjectStore, *grant == TableGrant::AllBuckets, "{name}");
+        }
+    }
 
     #[test]
     fn dynamodb_id_has_exactly_one_name() {

@@ -4,7 +4,6 @@
 //! policy could undo a withdrawal of public access. Both therefore take effect only if the operator asks for it.
 
 use quorate_model::objects::{BucketConfig, ObjectError};
-use quorate_protocol::types::{BUCKET_CONFIGS_TABLE, TableName};
 
 use super::{Collection, RestorePlan};
 use crate::error::{BackupError, Result};
@@ -43,10 +42,6 @@ impl RestorePlan<'_> {
                 cluster.progress.warn(format!("{collection} may publish or expire the restored objects ({active})"));
             }
             target.new_config = (wanted != current).then_some(wanted);
-        }
-        if self.targets.values().any(|target| target.new_config.is_some()) {
-            let table = TableName::new(BUCKET_CONFIGS_TABLE.into()).expect("the table name is valid");
-            cluster.retry(async || Ok(cluster.client.tables().check_admin(&table).await?)).await?;
         }
         Ok(())
     }

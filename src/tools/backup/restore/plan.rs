@@ -98,10 +98,10 @@ impl<'a> RestorePlan<'a> {
         if self.options.selection.is_none() {
             progress.warn("the backup was not made by an administrator, so it has no grants or credentials".to_owned());
         }
-        for collection in self.targets.keys() {
-            if let Collection::Table(table) = collection {
-                self.cluster.retry(async || Ok(client.tables().check_admin(table).await?)).await?;
-            }
+        // One grant covers all tables of the object store, so the check of its manifests stands for the others.
+        let tables: BTreeSet<_> = self.targets.keys().filter_map(Collection::table).collect();
+        for table in &tables {
+            self.cluster.retry(async || Ok(client.tables().check_admin(table).await?)).await?;
         }
         Ok(())
     }
