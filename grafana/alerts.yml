@@ -1,5 +1,9 @@
 # Alerting rules. Severity `page` needs immediate attention; `ticket` can wait for working hours.
 # Each `runbook` annotation gives the first step and the section of src/docs/operate/runbook.md with the full procedure.
+#
+# A condition that is a finding has no alert of its own. The exceptions are the faults during which the finding can be
+# late, milder or missing: a node that is down or unhealthy, lost or corrupt data, write stops, a missing backup, a
+# nearly full disk and an expiring certificate.
 groups:
   - name: quorate-requests
     rules:
@@ -44,35 +48,22 @@ groups:
           description: "A client creates siblings without merging them. At 64 versions, writes that add another are rejected."
           runbook: "Find the affected items, read each with `quorate get`, and write the merged value with `--context`. See src/docs/operate/runbook.md#too-many-siblings."
 
-  # The kinds that are left out have alerts of their own below.
   - name: quorate-findings
     rules:
       - alert: QuorateCriticalFinding
-        expr: >-
-          max by (cluster, kind) (quorate_findings{severity="critical",
-          kind!~"node_down|healing_blocked|node_unhealthy|.*_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
+        expr: max by (cluster, kind) (quorate_findings{severity="critical"}) > 0
         for: 1m
         labels: { severity: page }
         annotations: &finding
           summary: "{{ $labels.cluster }}: quorate status reports {{ $labels.kind }}"
           description: "The finding states its effect on users, and its remedies with the safest first."
-          runbook: "Run `quorate status`, or open the web console. See src/docs/operate/runbook.md#findings."
+          runbook: "Run `quorate status`, or open the web console. See src/docs/reference/findings.md#{{ $labels.kind }}, which links to the procedure."
       - alert: QuorateWarningFinding
-        expr: >-
-          max by (cluster, kind) (quorate_findings{severity="warning",
-          kind!~"node_down|node_unverified|metadata_mismatch|purge_stalled|ca_expiring|node_certificate_expiring"}) > 0
+        expr: max by (cluster, kind) (quorate_findings{severity="warning"}) > 0
+        # A restart causes brief warnings, such as `node_down` and `link_down`.
         for: 1h
         labels: { severity: ticket }
         annotations: *finding
-      - alert: QuorateHealingBlocked
-        # `node_down` is only a warning while healing is due, running or done. Release 0.3 always reports it as critical.
-        expr: max by (cluster) (quorate_findings{severity="critical", kind=~"node_down|healing_blocked"}) > 0
-        for: 1m
-        labels: { severity: page }
-        annotations:
-          summary: "{{ $labels.cluster }}: a node is down, and its copies are not being rebuilt"
-          description: "Another failure can make its partitions unavailable."
-          runbook: "Run `quorate status`, which names the node and the cause. See src/docs/operate/runbook.md#healing."
       - alert: QuorateHealingStalled
         # Both conditions reach back 5 minutes, which makes 15 with `for`.
         expr: >-
@@ -123,22 +114,6 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} fails the health check of its {{ $labels.component }}"
           description: "The node runs, but is unready until the fault ends."
           runbook: "Run `quorate status`, which names the fault. See src/docs/operate/runbook.md#unhealthy-node."
-      - alert: QuorateCannotReachPeer
-        expr: max by (cluster, node) (quorate_members{state="unreachable"}) > 0
-        for: 2m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot reach {{ $value }} of its peers"
-          description: "If all nodes report this, a member is down. If only some do, the network is partitioned."
-          runbook: "Run `quorate status`, which lists the failed connections, and check that the UDP ports are open. See src/docs/operate/runbook.md#node-down."
-      - alert: QuorateNodeUnverified
-        expr: quorate_unverified == 1
-        for: 15m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.node }} does not count toward read quorums"
-          description: "The node may have lost acknowledged writes. It counts again after anti-entropy has compared it with all other owners."
-          runbook: "Run `quorate status` and start any member that is down. See src/docs/operate/runbook.md#unverified-node."
       - alert: QuorateMajorityLoss
         expr: quorate_majority_loss_partitions > 0
         for: 0m
@@ -156,6 +131,7 @@ groups:
           description: "Too few copies are readable for a repair, so requests for those items and their objects fail."
           runbook: "Run `quorate cluster losses`, and check the disks of all owners before you accept the loss. See src/docs/operate/runbook.md#lost-data."
       - alert: QuorateNodeCannotVote
+        # A verified node can lack its vote too, which no finding reports.
         expr: quorate_cas_partitions_without_vote > 0 and on (cluster) sum by (cluster) (quorate_cas_operations_total) > 0
         for: 5m
         labels: { severity: ticket }
@@ -171,14 +147,6 @@ groups:
           summary: "{{ $labels.cluster }}: writes to .cas tables end with unknown outcomes"
           description: "Coordinators keep losing their majority after they have proposed a write. Clients must repeat or resolve such writes."
           runbook: "Run `quorate status` and start any member that is down. See src/docs/operate/runbook.md#linearizable-tables."
-      - alert: QuorateMetadataMismatch
-        expr: quorate_members_metadata_mismatch > 0
-        for: 15m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.node }} disagrees with {{ $value }} of its peers about the roster or layout"
-          description: "Metadata changes normally spread within seconds. A member has not received or has rejected a change."
-          runbook: "Run `quorate status` to see which members disagree, then read their logs. See src/docs/operate/runbook.md#metadata-mismatch."
       - alert: QuorateRebalanceStalled
         expr: >-
           max by (cluster, peer) (quorate_moves_waiting) > 0
@@ -189,14 +157,6 @@ groups:
           summary: "{{ $labels.cluster }}: rebalancing is waiting for {{ $labels.peer }} (partitions: {{ $value }})"
           description: "No data has been transferred for 15 minutes. The previous owners keep their copies in the meantime."
           runbook: "Run `quorate cluster progress`. Start {{ $labels.peer }} if it is down. See src/docs/operate/runbook.md#stalled-rebalance."
-      - alert: QuorateClockSkew
-        expr: abs(quorate_clock_skew_seconds) > 60
-        for: 5m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: the clock of {{ $labels.node }} is off by {{ $value | humanizeDuration }}"
-          description: "Expiry and last-writer-wins tables depend on the clock. Beyond five minutes, the node forwards such requests to other owners and is not ready."
-          runbook: "On {{ $labels.node }}, check `timedatectl` and `chronyc tracking`, and fix time synchronization. See src/docs/operate/runbook.md#clock-skew."
       - alert: QuorateRestartLoop
         expr: changes(process_start_time_seconds{job="quorate"}[30m]) > 3
         for: 0m
@@ -227,14 +187,6 @@ groups:
         for: 0m
         labels: { severity: page }
         annotations: *certificate
-      - alert: QuorateCertificateReloadFailing
-        expr: quorate_certificate_reload_failing == 1
-        for: 5m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot reload its certificate files"
-          description: "The node keeps using the certificate that it has loaded, but would fail to restart."
-          runbook: "Do not restart {{ $labels.node }}. Read the reason with `journalctl -u quorate -g certificate -n 5`, and install matching files. See src/docs/operate/runbook.md#certificate-problems."
 
   - name: quorate-replication
     rules:
@@ -255,18 +207,14 @@ groups:
           description: "Writes for the unreachable owner have fewer copies until anti-entropy repairs them."
           runbook: "Bring back the unreachable owner. On {{ $labels.node }}, check `df -h /var/lib/quorate`, and raise storage.hint_bytes_max if there is space. See src/docs/operate/runbook.md#hint-backlog."
       - alert: QuorateRepairOverdue
-        expr: quorate_repair_age_seconds > 6 * 3600
-        for: 10m
+        # The age is absent until every partition has been compared once. With `for`, it fires at six hours.
+        expr: quorate_repair_age_seconds > 5 * 3600 or quorate_partitions_unrepaired > 0
+        for: 1h
         labels: { severity: ticket }
-        annotations: &repair
+        annotations:
           summary: "{{ $labels.cluster }}: anti-entropy is overdue on {{ $labels.node }}"
           description: "Some partitions have not been compared with all other owners, so writes may have fewer copies than the replication factor."
           runbook: "Run `quorate status` and look for an unreachable member or a full disk. See src/docs/operate/runbook.md#overdue-anti-entropy."
-      - alert: QuoratePartitionsUnrepaired
-        expr: quorate_partitions_unrepaired > 0
-        for: 1h
-        labels: { severity: ticket }
-        annotations: *repair
       - alert: QuorateObjectGcFailing
         expr: increase(quorate_object_gc_failures_total[1h]) > 20
         for: 1h
@@ -275,14 +223,6 @@ groups:
           summary: "{{ $labels.cluster }}: object garbage collection is failing on {{ $labels.node }}"
           description: "Deleted and replaced objects still use disk space. No data is lost."
           runbook: "Run `quorate status`: deleting chunks requires a majority of their owners. See src/docs/operate/runbook.md#object-gc-failures."
-      - alert: QuoratePurgeStalled
-        expr: max by (cluster) (quorate_purge_horizon_age_seconds) > 3 * max by (cluster) (quorate_purge_after_seconds)
-        for: 30m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: tombstones are not being purged"
-          description: "The purge horizon is more than three times as old as purge_after. Nothing is lost, but deleted items use disk space and slow down range reads."
-          runbook: "Run `quorate status`, which names the cause. Bring back an unreachable member. See src/docs/operate/runbook.md#stalled-purge-horizon."
       - alert: QuorateLossyRepair
         expr: increase(quorate_lossy_repairs_total[1h]) > 0
         for: 0m
@@ -332,15 +272,8 @@ groups:
           summary: "{{ $labels.cluster }}: the chunk directory of {{ $labels.node }} is running out of space or inodes"
           description: "Below its reserve, a node rejects new chunks of objects."
           runbook: "On {{ $labels.node }}, run `df -h` and `df -i` on storage.chunk_dir. Grow the volume, add a node or delete objects. See src/docs/operate/runbook.md#chunk-directory."
-      - alert: QuorateChunkIoErrors
-        expr: increase(quorate_chunk_io_errors_total[10m]) > 0
-        for: 0m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot access some chunk files"
-          description: "Other replicas serve those chunks, but the disk may be failing."
-          runbook: "On {{ $labels.node }}, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. See src/docs/operate/runbook.md#chunk-directory."
       - alert: QuorateWriteStalls
+        # The finding `write_stall` omits stops that are shorter than 8 seconds.
         expr: >-
           quorate_writes_stopped == 1
           or sum by (cluster, node, instance, job) (increase(quorate_write_stalls_total{kind="stop"}[10m])) > 0
@@ -358,14 +291,6 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} is outgrowing its block cache"
           description: "Filters and indexes need over 80% of the block cache. Once they no longer fit, gets and puts need additional disk reads."
           runbook: "Check the memory with `free -h`, then raise storage.block_cache or add a node. See src/docs/operate/runbook.md#block-cache-too-small."
-      - alert: QuorateFsyncSlow
-        expr: histogram_quantile(0.99, sum by (cluster, node, le) (rate(quorate_fsync_seconds_bucket[10m]))) > 0.25
-        for: 15m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $labels.cluster }}: p99 fsync latency on {{ $labels.node }} is {{ $value | humanizeDuration }}"
-          description: "With durability sync, every write waits for an fsync."
-          runbook: "On {{ $labels.node }}, run `iostat -xz 5 3`. A busy disk is overloaded; an idle but slow one may be failing. See src/docs/operate/runbook.md#slow-disk."
 
   - name: quorate-feed
     rules:
@@ -467,19 +392,6 @@ groups:
 
   - name: quorate-backups
     rules:
-      - alert: QuorateBackupTooOld
-        # The rule of the finding `backup_stale`. Nodes of release 0.3 export no interval, and are backed up daily.
-        expr: >-
-          time() - max by (cluster, repository) (quorate_backup_last_success_timestamp_seconds)
-          > on (cluster) group_left () (
-          max by (cluster) (quorate_backup_interval_seconds + clamp_max(quorate_backup_interval_seconds + 1800, 7200))
-          or 0 * max by (cluster) (quorate_backup_last_success_timestamp_seconds) + 26 * 3600)
-        for: 5m
-        labels: { severity: page }
-        annotations:
-          summary: "{{ $labels.cluster }}: the last verified backup in {{ $labels.repository }} is {{ $value | humanizeDuration }} old"
-          description: "The scheduled backup has failed, has not run, or is still running. A restore would lose all later writes."
-          runbook: "Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the CronJob. See src/docs/operate/runbook.md#missing-backups."
       - alert: QuorateNeverBackedUp
         expr: max by (cluster) (quorate_backup_repositories) == 0
         for: 2h

@@ -4,7 +4,7 @@
 # 14.4 spends 2% of it in an hour.
 #
 # To change the objective, replace le="0.1" below with another bucket of quorate_request_seconds (such as 0.01, 0.025,
-# 0.05 or 0.25), and replace 0.001 in alerts.yml and in the "Error budget burn" panel.
+# 0.05 or 0.25), and replace 0.001 in alerts.yml.
 groups:
   - name: quorate-objective
     rules:

@@ -229,63 +229,6 @@ tests:
   - eval_time: 10m
     alertname: QuorateNodeDown
     exp_alerts: []
-- name: an unreachable member fires
-  interval: 1m
-  input_series:
-  - series: quorate_members{state="unreachable", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 2x10
-  - series: quorate_members{state="alive", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 5x5 3x10
-  alert_rule_test:
-  - eval_time: 6m
-    alertname: QuorateCannotReachPeer
-    exp_alerts: []
-  - eval_time: 10m
-    alertname: QuorateCannotReachPeer
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        node: n1
-        severity: ticket
-      exp_annotations:
-        summary: 'c: n1 cannot reach 2 of its peers'
-        description: If all nodes report this, a member is down. If only some do, the network is partitioned.
-        runbook: Run `quorate status`, which lists the failed connections, and check that the UDP ports
-          are open. See src/docs/operate/runbook.md#node-down.
-- name: a suspect member does not fire
-  interval: 1m
-  input_series:
-  - series: quorate_members{state="suspect", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 1x20
-  - series: quorate_members{state="unreachable", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: '0x20'
-  alert_rule_test:
-  - eval_time: 15m
-    alertname: QuorateCannotReachPeer
-    exp_alerts: []
-- name: a node that stays unverified fires
-  interval: 1m
-  input_series:
-  - series: quorate_unverified{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 1x30
-  alert_rule_test:
-  - eval_time: 10m
-    alertname: QuorateNodeUnverified
-    exp_alerts: []
-  - eval_time: 20m
-    alertname: QuorateNodeUnverified
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        node: n1
-        instance: a:1
-        job: quorate
-        severity: ticket
-      exp_annotations:
-        summary: 'c: n1 does not count toward read quorums'
-        description: The node may have lost acknowledged writes. It counts again after anti-entropy has
-          compared it with all other owners.
-        runbook: Run `quorate status` and start any member that is down. See src/docs/operate/runbook.md#unverified-node.
 - name: a majority loss fires at once
   interval: 1m
   input_series:
@@ -365,41 +308,6 @@ tests:
         summary: 'c: writes to .cas tables end with unknown outcomes'
         description: Coordinators keep losing their majority after they have proposed a write. Clients must repeat or resolve such writes.
         runbook: Run `quorate status` and start any member that is down. See src/docs/operate/runbook.md#linearizable-tables.
-- name: a lasting metadata mismatch fires
-  interval: 1m
-  input_series:
-  - series: quorate_members_metadata_mismatch{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 2x30
-  alert_rule_test:
-  - eval_time: 10m
-    alertname: QuorateMetadataMismatch
-    exp_alerts: []
-  - eval_time: 25m
-    alertname: QuorateMetadataMismatch
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        node: n1
-        instance: a:1
-        job: quorate
-        severity: ticket
-      exp_annotations:
-        summary: 'c: n1 disagrees with 2 of its peers about the roster or layout'
-        description: Metadata changes normally spread within seconds. A member has not received or has
-          rejected a change.
-        runbook: Run `quorate status` to see which members disagree, then read their logs. See src/docs/operate/runbook.md#metadata-mismatch.
-- name: a brief metadata mismatch does not fire
-  interval: 1m
-  input_series:
-  - series: quorate_members_metadata_mismatch{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 2x10 0x20
-  alert_rule_test:
-  - eval_time: 16m
-    alertname: QuorateMetadataMismatch
-    exp_alerts: []
-  - eval_time: 25m
-    alertname: QuorateMetadataMismatch
-    exp_alerts: []
 - name: a restart loop fires
   interval: 1m
   input_series:
@@ -548,41 +456,6 @@ tests:
         summary: 'c: n1 fails the health check of its data_disk'
         description: The node runs, but is unready until the fault ends.
         runbook: Run `quorate status`, which names the fault. See src/docs/operate/runbook.md#unhealthy-node.
-- name: a lasting certificate reload failure fires
-  interval: 1m
-  input_series:
-  - series: quorate_certificate_reload_failing{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 1x20
-  alert_rule_test:
-  - eval_time: 8m
-    alertname: QuorateCertificateReloadFailing
-    exp_alerts: []
-  - eval_time: 15m
-    alertname: QuorateCertificateReloadFailing
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        node: n1
-        instance: a:1
-        job: quorate
-        severity: ticket
-      exp_annotations:
-        summary: 'c: n1 cannot reload its certificate files'
-        description: The node keeps using the certificate that it has loaded, but would fail to restart.
-        runbook: Do not restart n1. Read the reason with `journalctl -u quorate -g certificate -n 5`,
-          and install matching files. See src/docs/operate/runbook.md#certificate-problems.
-- name: a brief certificate reload failure does not fire
-  interval: 1m
-  input_series:
-  - series: quorate_certificate_reload_failing{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 1x2 0x20
-  alert_rule_test:
-  - eval_time: 7m
-    alertname: QuorateCertificateReloadFailing
-    exp_alerts: []
-  - eval_time: 15m
-    alertname: QuorateCertificateReloadFailing
-    exp_alerts: []
 - name: hints older than an hour fire
   interval: 1m
   input_series:
@@ -633,12 +506,12 @@ tests:
   interval: 1m
   input_series:
   - series: quorate_repair_age_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 21000+60x60
+    values: 17400+60x80
   alert_rule_test:
-  - eval_time: 15m
+  - eval_time: 70m
     alertname: QuorateRepairOverdue
     exp_alerts: []
-  - eval_time: 40m
+  - eval_time: 71m
     alertname: QuorateRepairOverdue
     exp_alerts:
     - exp_labels:
@@ -659,10 +532,10 @@ tests:
     values: 5x100
   alert_rule_test:
   - eval_time: 50m
-    alertname: QuoratePartitionsUnrepaired
+    alertname: QuorateRepairOverdue
     exp_alerts: []
   - eval_time: 70m
-    alertname: QuoratePartitionsUnrepaired
+    alertname: QuorateRepairOverdue
     exp_alerts:
     - exp_labels:
         cluster: c
@@ -773,32 +646,6 @@ tests:
         description: Corrupt items are restored from other replicas, but the disk may
           be failing.
         runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. Stop no node unless `quorate cluster can-stop` allows it. See src/docs/operate/runbook.md#corruption.
-- name: a clock that is two minutes behind fires
-  interval: 1m
-  input_series:
-  - series: quorate_clock_skew_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 -120x20
-  - series: quorate_clock_skew_seconds{cluster="c", node="n2", instance="b:1", job="quorate"}
-    values: 37
-  alert_rule_test:
-  - eval_time: 8m
-    alertname: QuorateClockSkew
-    exp_alerts: []
-  - eval_time: 15m
-    alertname: QuorateClockSkew
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        node: n1
-        instance: a:1
-        job: quorate
-        severity: ticket
-      exp_annotations:
-        summary: 'c: the clock of n1 is off by 2m 0s'
-        description: Expiry and last-writer-wins tables depend on the clock. Beyond five minutes, the
-          node forwards such requests to other owners and is not ready.
-        runbook: On n1, check `timedatectl` and `chronyc tracking`, and fix time synchronization. See
-          src/docs/operate/runbook.md#clock-skew.
 - name: a disk that fills within a day fires
   interval: 1m
   input_series:
@@ -895,35 +742,6 @@ tests:
   - eval_time: 10m
     alertname: QuorateChunkDirNearlyFull
     exp_alerts: []
-- name: an I/O error of a chunk file fires
-  interval: 1m
-  input_series:
-  - series: quorate_chunk_io_errors_total{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 1x10
-  alert_rule_test:
-  - eval_time: 10m
-    alertname: QuorateChunkIoErrors
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        node: n1
-        instance: a:1
-        job: quorate
-        severity: ticket
-      exp_annotations:
-        summary: 'c: n1 cannot access some chunk files'
-        description: Other replicas serve those chunks, but the disk may be failing.
-        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`.
-          See src/docs/operate/runbook.md#chunk-directory.
-- name: an old I/O error of a chunk file does not fire
-  interval: 1m
-  input_series:
-  - series: quorate_chunk_io_errors_total{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0x5 1x30
-  alert_rule_test:
-  - eval_time: 30m
-    alertname: QuorateChunkIoErrors
-    exp_alerts: []
 - name: a nearly full disk fires
   interval: 1m
   input_series:
@@ -1009,31 +827,6 @@ tests:
   - eval_time: 15m
     alertname: QuorateWriteStalls
     exp_alerts: []
-- name: slow fsyncs fire
-  interval: 1m
-  input_series:
-  - series: quorate_fsync_seconds_bucket{le="0.25", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+90x40
-  - series: quorate_fsync_seconds_bucket{le="0.5", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+100x40
-  - series: quorate_fsync_seconds_bucket{le="+Inf", cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 0+100x40
-  alert_rule_test:
-  - eval_time: 10m
-    alertname: QuorateFsyncSlow
-    exp_alerts: []
-  - eval_time: 30m
-    alertname: QuorateFsyncSlow
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        node: n1
-        severity: ticket
-      exp_annotations:
-        summary: 'c: p99 fsync latency on n1 is 475ms'
-        description: With durability sync, every write waits for an fsync.
-        runbook: On n1, run `iostat -xz 5 3`. A busy disk is overloaded; an idle but slow one may be failing.
-          See src/docs/operate/runbook.md#slow-disk.
 - name: a blocked move fires
   interval: 1m
   input_series:
@@ -1228,28 +1021,6 @@ tests:
         summary: 'c: object garbage collection is failing on n1'
         description: Deleted and replaced objects still use disk space. No data is lost.
         runbook: 'Run `quorate status`: deleting chunks requires a majority of their owners. See src/docs/operate/runbook.md#object-gc-failures.'
-- name: a stalled purge horizon fires
-  interval: 1m
-  input_series:
-  - series: quorate_purge_horizon_age_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 3600+60x200
-  - series: quorate_purge_after_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
-    values: 3600x200
-  alert_rule_test:
-  - eval_time: 140m
-    alertname: QuoratePurgeStalled
-    exp_alerts: []
-  - eval_time: 160m
-    alertname: QuoratePurgeStalled
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        severity: ticket
-      exp_annotations:
-        summary: 'c: tombstones are not being purged'
-        description: The purge horizon is more than three times as old as purge_after. Nothing is lost,
-          but deleted items use disk space and slow down range reads.
-        runbook: Run `quorate status`, which names the cause. Bring back an unreachable member. See src/docs/operate/runbook.md#stalled-purge-horizon.
 - name: a lossy repair fires
   interval: 1m
   input_series:
@@ -1273,60 +1044,33 @@ tests:
         description: An administrator has accepted the loss. The item was replaced with the versions that survive, or removed.
         runbook: Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data
           with a recent export. See src/docs/operate/runbook.md#corruption.
-- name: an old backup fires unless any node knows a newer one in its repository
-  interval: 2m
+- name: a daily backup pages two hours after it was due
+  # The backup is 26 hours old at minute 20, and the next round of findings reports it.
+  interval: 1m
   input_series:
-  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n1", repository="/late"}
-    values: '-92400+0x20'
-  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n1", repository="/current"}
-    values: '-92400+0x20'
-  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n2", repository="/current"}
-    values: -92400+0x5 0x15
-  alert_rule_test:
-  - eval_time: 18m
-    alertname: QuorateBackupTooOld
-    exp_alerts: []
-  - eval_time: 30m
-    alertname: QuorateBackupTooOld
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        repository: /late
-        severity: page
-      exp_annotations:
-        summary: 'c: the last verified backup in /late is 1d 2h 10m 0s old'
-        description: The scheduled backup has failed, has not run, or is still running. A restore would lose
-          all later writes.
-        runbook: Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the
-          CronJob. See src/docs/operate/runbook.md#missing-backups.
-- name: the age at which a backup is too old follows the interval of its cluster
-  interval: 2m
+  - series: quorate_findings{cluster="c", node="n1", kind="backup_stale", severity="critical"}
+    values: _x21 1x10
+  promql_expr_test:
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing"})
+    eval_time: 21m
+    exp_samples: []
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing"})
+    eval_time: 22m
+    exp_samples:
+    - {labels: '{severity="page", kind="backup_stale"}', value: 1}
+- name: a backup with the default interval pages when it is an hour old
+  interval: 1m
   input_series:
-  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n1", repository="/r"}
-    values: '0x40'
-  - series: quorate_backup_interval_seconds{cluster="c", node="n1"}
-    values: '900x40'
-  - series: quorate_backup_last_success_timestamp_seconds{cluster="daily", node="n1", repository="/r"}
-    values: '-86400+0x40'
-  - series: quorate_backup_interval_seconds{cluster="daily", node="n1"}
-    values: '86400x40'
-  alert_rule_test:
-  - eval_time: 60m
-    alertname: QuorateBackupTooOld
-    exp_alerts: []
-  - eval_time: 70m
-    alertname: QuorateBackupTooOld
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        repository: /r
-        severity: page
-      exp_annotations:
-        summary: 'c: the last verified backup in /r is 1h 10m 0s old'
-        description: The scheduled backup has failed, has not run, or is still running. A restore would lose
-          all later writes.
-        runbook: Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the
-          CronJob. See src/docs/operate/runbook.md#missing-backups.
+  - series: quorate_findings{cluster="c", node="n1", kind="backup_stale", severity="critical"}
+    values: _x61 1x10
+  promql_expr_test:
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing"})
+    eval_time: 61m
+    exp_samples: []
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing"})
+    eval_time: 62m
+    exp_samples:
+    - {labels: '{severity="page", kind="backup_stale"}', value: 1}
 - name: a cluster without a backup fires after two hours
   interval: 2m
   input_series:
@@ -1393,45 +1137,85 @@ tests:
         description: Some of its requests are refused, and its clients have to retry them.
         runbook: Run `quorate quota list`, then slow the client down or raise the quota. See
           src/docs/operate/runbook.md#quota-exceeded.
-- name: a finding fires once for the cluster, unless it has an alert of its own
+- name: a finding fires once for the cluster
   interval: 1m
   input_series:
   - series: quorate_findings{cluster="c", node="n1", kind="no_quorum", severity="critical"}
-    values: '1x70'
+    values: 1x70
   - series: quorate_findings{cluster="c", node="n2", kind="no_quorum", severity="critical"}
-    values: '1x70'
-  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="critical"}
-    values: '1x70'
+    values: 1x70
   - series: quorate_findings{cluster="c", node="n1", kind="zone_failure_not_survived", severity="warning"}
-    values: '1x70'
-  - series: quorate_findings{cluster="c", node="n1", kind="purge_stalled", severity="warning"}
-    values: '1x70'
+    values: 1x70
   - series: quorate_findings{cluster="c", node="n1", kind="failure_tolerance", severity="info"}
-    values: '1x70'
+    values: 1x70
   alert_rule_test:
-  - eval_time: 2m
+  - eval_time: 1m
     alertname: QuorateCriticalFinding
     exp_alerts:
-    - exp_labels:
-        cluster: c
-        kind: no_quorum
-        severity: page
+    - exp_labels: {cluster: c, kind: no_quorum, severity: page}
       exp_annotations:
         summary: 'c: quorate status reports no_quorum'
         description: The finding states its effect on users, and its remedies with the safest first.
-        runbook: Run `quorate status`, or open the web console. See src/docs/operate/runbook.md#findings.
-  - eval_time: 65m
+        runbook: Run `quorate status`, or open the web console. See src/docs/reference/findings.md#no_quorum,
+          which links to the procedure.
+  - eval_time: 60m
     alertname: QuorateWarningFinding
     exp_alerts:
-    - exp_labels:
-        cluster: c
-        kind: zone_failure_not_survived
-        severity: ticket
+    - exp_labels: {cluster: c, kind: zone_failure_not_survived, severity: ticket}
       exp_annotations:
         summary: 'c: quorate status reports zone_failure_not_survived'
         description: The finding states its effect on users, and its remedies with the safest first.
-        runbook: Run `quorate status`, or open the web console. See src/docs/operate/runbook.md#findings.
-- name: a death that cannot be healed pages once
+        runbook: Run `quorate status`, or open the web console. See src/docs/reference/findings.md#zone_failure_not_survived,
+          which links to the procedure.
+- name: warnings that last an hour are tickets
+  interval: 1m
+  input_series:
+  - series: quorate_findings{cluster="c", node="n1", kind="chunk_dir_failing", severity="warning"}
+    values: 1x60
+  - series: quorate_findings{cluster="c", node="n1", kind="certificate_reload_failing", severity="warning"}
+    values: 1x60
+  - series: quorate_findings{cluster="c", node="n1", kind="clock_skew", severity="warning"}
+    values: 1x60
+  - series: quorate_findings{cluster="c", node="n1", kind="link_down", severity="warning"}
+    values: 1x60
+  - series: quorate_findings{cluster="c", node="n1", kind="metadata_mismatch", severity="warning"}
+    values: 1x60
+  - series: quorate_findings{cluster="c", node="n1", kind="node_unverified", severity="warning"}
+    values: 1x60
+  - series: quorate_findings{cluster="c", node="n1", kind="purge_stalled", severity="warning"}
+    values: 1x60
+  - series: quorate_findings{cluster="c", node="n1", kind="slow_disk", severity="warning"}
+    values: 1x60
+  promql_expr_test:
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing"})
+    eval_time: 59m
+    exp_samples: []
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing"})
+    eval_time: 60m
+    exp_samples:
+    - {labels: '{severity="ticket", kind="chunk_dir_failing"}', value: 1}
+    - {labels: '{severity="ticket", kind="certificate_reload_failing"}', value: 1}
+    - {labels: '{severity="ticket", kind="clock_skew"}', value: 1}
+    - {labels: '{severity="ticket", kind="link_down"}', value: 1}
+    - {labels: '{severity="ticket", kind="metadata_mismatch"}', value: 1}
+    - {labels: '{severity="ticket", kind="node_unverified"}', value: 1}
+    - {labels: '{severity="ticket", kind="purge_stalled"}', value: 1}
+    - {labels: '{severity="ticket", kind="slow_disk"}', value: 1}
+- name: the findings of a rolling restart fire no alert
+  # Each node is down for less than a minute, which is critical in a cluster that cannot heal.
+  interval: 1m
+  input_series:
+  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="critical"}
+    values: _ 1 stale _ 1 stale _ 1 stale
+  - series: quorate_findings{cluster="c", node="n1", kind="healing_blocked", severity="critical"}
+    values: _ 1 stale _ 1 stale _ 1 stale
+  - series: quorate_findings{cluster="c", node="n1", kind="link_down", severity="warning"}
+    values: _ 1x8 stale
+  promql_expr_test:
+  - expr: last_over_time(ALERTS{alertstate="firing"}[2h])
+    eval_time: 70m
+    exp_samples: []
+- name: a death that cannot be healed pages after a minute
   interval: 1m
   input_series:
   - series: up{cluster="c", node="n3", job="quorate"}
@@ -1444,26 +1228,15 @@ tests:
     values: _x5 1x10
   - series: quorate_findings{cluster="c", node="n1", kind="healing_blocked", severity="critical"}
     values: _x5 1x10
-  alert_rule_test:
-  - eval_time: 5m
-    alertname: QuorateHealingBlocked
-    exp_alerts: []
-  - eval_time: 6m
-    alertname: QuorateHealingBlocked
-    exp_alerts:
-    - exp_labels:
-        cluster: c
-        severity: page
-      exp_annotations:
-        summary: 'c: a node is down, and its copies are not being rebuilt'
-        description: Another failure can make its partitions unavailable.
-        runbook: Run `quorate status`, which names the node and the cause. See src/docs/operate/runbook.md#healing.
   promql_expr_test:
-  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
-    eval_time: 15m
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing", severity="page"})
+    eval_time: 5m
+    exp_samples: []
+  - expr: count by (severity, kind) (ALERTS{alertstate="firing", severity="page"})
+    eval_time: 6m
     exp_samples:
-    - labels: '{alertname="QuorateHealingBlocked"}'
-      value: 1
+    - {labels: '{severity="page", kind="node_down"}', value: 1}
+    - {labels: '{severity="page", kind="healing_blocked"}', value: 1}
 - name: a node that keeps returning is a ticket
   interval: 1m
   input_series:
@@ -1481,17 +1254,6 @@ tests:
         summary: 'c: n1 is mostly down, but keeps returning'
         description: It goes out once its downtime exceeds its uptime by heal_after.
         runbook: Run `quorate status`, and repair the node. See src/docs/operate/runbook.md#node-down.
-- name: a death pages on release 0.3
-  interval: 1m
-  input_series:
-  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="critical"}
-    values: 1x5
-  promql_expr_test:
-  - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
-    eval_time: 1m
-    exp_samples:
-    - labels: '{alertname="QuorateHealingBlocked"}'
-      value: 1
 - name: a blocked rebuild pages
   interval: 1m
   input_series:
@@ -1503,15 +1265,13 @@ tests:
   - expr: count by (alertname) (last_over_time(ALERTS{severity="page", alertstate="firing"}[2h]))
     eval_time: 1m
     exp_samples:
-    - labels: '{alertname="QuorateHealingBlocked"}'
+    - labels: '{alertname="QuorateCriticalFinding"}'
       value: 1
 - name: a healed death pages only once node_out is critical
   interval: 1m
   input_series:
   - series: up{cluster="c", node="n5", job="quorate"}
     values: '0x100'
-  - series: quorate_members{state="unreachable", cluster="c", node="n1"}
-    values: 1x100
   - series: quorate_hints_rejected_total{cluster="c", node="n1"}
     values: 0+1x100
   - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="warning"}

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quorate_report::findings::FindingKind;
 use quorate_server::metrics::{MetricKind, catalog};
 use serde_json::Value as Json;
 
@@ -250,6 +251,20 @@ fn every_alert_has_a_runbook_command_and_a_test() {
         assert!(cases.contains(&format!("alertname: {alert}\n")), "{alert} has no case in grafana/tests/alerts.yml");
         let fires = format!("alertname: {alert}\n    exp_alerts:\n");
         assert!(cases.contains(&fires), "{alert}: no case in which it fires");
+    }
+}
+
+#[test]
+fn finding_alerts_link_every_kind_to_its_procedure() {
+    let alerts = read("alerts.yml");
+    let (before, _) = alerts.split_once("#{{ $labels.kind }}").expect("the alerts link by kind");
+    let page = read(&format!("../{}", before.rsplit(' ').next().unwrap()));
+    for kind in FindingKind::ALL {
+        let heading = format!("`{}`\n", kind.as_str());
+        let section = page.split("\n## ").find(|section| section.starts_with(&heading));
+        // `tests/tidy.rs` checks that the page and the heading of each procedure exist.
+        let link = format!("(../operate/{})", kind.advice().procedure);
+        assert!(section.is_some_and(|section| section.contains(&link)), "{kind:?} has no section with {link}");
     }
 }
 

@@ -125,9 +125,9 @@ kinds! {
     ChunkDirFull = "chunk_dir_full", Critical, "runbook.md#chunk-directory",
         "the node rejects new chunks of objects; other writes, reads and deletes still work",
         ["grow the volume of `storage.chunk_dir`, or delete other files on it", "add a node, or delete objects"];
-    /// A clock is off by over five minutes.
+    /// A clock is off by over five minutes. Between one and five minutes, it is only a warning.
     ClockSkew = "clock_skew", Critical, "runbook.md#clock-skew",
-        "other owners must coordinate its writes to last-writer-wins tables and its requests with a TTL",
+        "beyond five minutes, other owners must coordinate its last-writer-wins writes and its requests with a TTL",
         ["check `timedatectl` and `chronyc tracking` on the node, and fix its time; it needs no restart"];
     /// The CA expires within 30 days. It is critical in the last 7.
     CaExpiring = "ca_expiring", Warning, "certificates.md",

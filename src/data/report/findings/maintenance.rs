@@ -135,7 +135,7 @@ fn name_list(names: &[String]) -> String {
     }
 }
 
-/// Returns the age from which a backup is stale, as in the alert `QuorateBackupTooOld`.
+/// Returns the age from which a backup is stale.
 ///
 /// It allows for one missed backup and half an hour, but for at most two hours.
 fn backup_late_age(interval: Duration) -> Duration {

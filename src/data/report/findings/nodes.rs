@@ -15,8 +15,10 @@ use crate::units;
 
 /// The time without a finished read or write from which a chunk directory is reported. Its node then stops writing.
 const CHUNK_STALL_MIN: Duration = Duration::from_secs(5);
-/// The time for which an I/O error in a chunk directory is reported, as in the alert `QuorateChunkIoErrors`.
+/// The time for which an I/O error in a chunk directory is reported.
 const CHUNK_ERROR_AGE_MAX: Duration = Duration::from_mins(10);
+/// The offset beyond which a clock is reported. It leaves time to act before [`HLC_AHEAD_MAX`] makes the node unready.
+const CLOCK_SKEW_WARNING: Duration = Duration::from_mins(1);
 /// The time for which a member must have been down before its removal is mentioned. It exceeds a reboot, a rollout and
 /// the replacement of a disk.
 const REMOVAL_ADVICE_AFTER: Duration = Duration::from_hours(1);
@@ -230,6 +232,7 @@ pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     let name = &status.name;
     let mut found: Vec<_> = status.health.faults.iter().map(|fault| fault_finding(name, fault)).collect();
     found.extend(data_problems(status));
+    found.extend(clock_skew(status));
     let has_fault = |component| status.health.faults.iter().any(|fault| fault.component == component);
     // Without descriptors, every file appears to be unreadable.
     let can_open_files = !has_fault(NodeComponent::Descriptors);
@@ -271,11 +274,6 @@ pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     if status.unverified {
         add(FindingKind::NodeUnverified, format!("{name} may be missing acknowledged writes"));
     }
-    let skew = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
-    if skew > HLC_AHEAD_MAX {
-        let direction = if status.clock_skew_ms > 0 { "ahead of" } else { "behind" };
-        add(FindingKind::ClockSkew, format!("the clock of {name} is {} {direction} most members", units::age(skew)));
-    }
     if let Some(derived) = status.health.derived_shards.filter(|derived| *derived > status.shards)
         && let Some(first) = status.settings.as_ref().map(|settings| settings.control_port)
     {
@@ -289,6 +287,17 @@ pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
         add(FindingKind::CertificateReloadFailing, format!("{name} cannot reload its certificate files"));
     }
     found
+}
+
+fn clock_skew(status: &NodeStatus) -> Option<Finding> {
+    let skew = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
+    if skew <= CLOCK_SKEW_WARNING {
+        return None;
+    }
+    let direction = if status.clock_skew_ms > 0 { "ahead of" } else { "behind" };
+    let summary = format!("the clock of {} is {} {direction} most members", status.name, units::age(skew));
+    let severity = if skew > HLC_AHEAD_MAX { Severity::Critical } else { Severity::Warning };
+    Some(Finding { severity, ..Finding::new(FindingKind::ClockSkew, summary) })
 }
 
 /// Returns the findings about the corrupt and lost data of a member.

@@ -86,6 +86,15 @@ impl Sample {
 }
 
 #[test]
+fn clock_skew_is_a_warning_after_one_minute_and_critical_after_five() {
+    let mut sample = Sample::new("---", 3);
+    for (seconds, expected) in [(37, None), (-120, Some(Severity::Warning)), (301, Some(Severity::Critical))] {
+        sample.status(1).clock_skew_ms = seconds * 1_000;
+        assert_eq!(sample.findings(FindingKind::ClockSkew).first().map(|finding| finding.severity), expected);
+    }
+}
+
+#[test]
 fn tolerance_counts_the_nodes_and_zones_that_may_fail() {
     for (zones, replicas, survived, fatal_zones) in [
         ("---", 3, "1 node; no zones are set", 0),
