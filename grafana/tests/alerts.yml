@@ -1165,7 +1165,8 @@ tests:
       exp_annotations:
         summary: 'c: quorate status reports zone_failure_not_survived'
         description: The finding states its effect on users, and its remedies with the safest first.
-        runbook: Run `quorate status`, or open the web console. See src/docs/reference/findings.md#zone_failure_not_survived,
+        runbook: Run `quorate status`, or open the web console.
+          See src/docs/reference/findings.md#zone_failure_not_survived,
           which links to the procedure.
 - name: warnings that last an hour are tickets
   interval: 1m

@@ -700,7 +700,7 @@ impl NodeShared {
     }
 
     /// Returns the name and round-trip time of each peer to which this node has an open gossip connection.
-    pub(crate) fn round_trips(&self, view: Option<&View>) -> Vec<(String, Duration)> {
+    fn round_trips(&self, view: Option<&View>) -> Vec<(String, Duration)> {
         let links = self.links();
         let peers = links.iter().filter_map(|(node, link)| Some((*node, link.peer()?)));
         let name = |node| view.map(|view| view.roster.name_of(node)).unwrap_or_default();

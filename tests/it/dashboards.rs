@@ -1,5 +1,5 @@
-//! Static checks of the files in `grafana/`. Every panel is documented and queries existing metrics, every metric is on
-//! a dashboard, and every alert has a runbook with a command.
+//! Static checks of the files in `grafana/`. Every panel is documented and queries existing metrics, every metric has a
+//! use, and every alert has a runbook with a command.
 //!
 //! The `prometheus` module tests the expressions against a real Prometheus.
 
@@ -12,9 +12,9 @@ use quorate_server::metrics::{MetricKind, catalog};
 use serde_json::Value as Json;
 
 /// The names of the dashboards, in reading order.
-const DASHBOARDS: [&str; 4] = ["cluster", "details", "node", "quorum"];
+const DASHBOARDS: [&str; 3] = ["cluster", "node", "quorum"];
 /// The Grafana unit IDs that panels may use.
-const UNITS: [&str; 8] = ["short", "s", "bytes", "Bps", "percentunit", "reqps", "cps", "dateTimeAsIso"];
+const UNITS: [&str; 7] = ["short", "s", "bytes", "Bps", "percentunit", "reqps", "cps"];
 
 /// Returns the path of a file or directory in `grafana/`.
 pub(crate) fn grafana(name: &str) -> PathBuf {
@@ -83,20 +83,35 @@ fn rule_lines() -> Vec<String> {
 }
 
 #[test]
-fn dashboards_show_exactly_the_metrics_in_the_catalog() {
-    let dashboards = dashboards();
-    let mut charted = BTreeSet::new();
-    for (file, dashboard) in &dashboards {
-        for panel in panels(dashboard) {
+fn every_panel_names_metrics_that_exist() {
+    for (file, dashboard) in dashboards() {
+        for panel in panels(&dashboard) {
             for name in expressions(panel).into_iter().flat_map(metrics_in) {
-                let row = catalog_entry(name);
-                charted.extend(row);
-                assert!(row.is_some(), "{file}.json, {:?}: unknown metric {name}", title(panel));
+                assert!(catalog_entry(name).is_some(), "{file}.json, {:?}: unknown metric {name}", title(panel));
             }
         }
     }
-    let unseen: Vec<_> = catalog().map(|metric| metric.name).filter(|name| !charted.contains(name)).collect();
-    assert!(unseen.is_empty(), "metrics missing from grafana/dashboards/: {unseen:?}");
+}
+
+#[test]
+fn every_metric_is_used_by_a_panel_alert_page_or_test() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    // The generated list and the cases of the alerts only repeat names.
+    let excluded = ["src/docs/reference/metrics.md", "grafana/tests"].map(|path| root.join(path));
+    let mut pending =
+        Vec::from(["grafana", "src/docs", "src/python/tests", "tests/bench", "tests/it"].map(|path| root.join(path)));
+    let mut used = BTreeSet::new();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            let entries = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
+            pending.extend(entries.filter(|path| !excluded.contains(path)));
+        } else {
+            let bytes = fs::read(&path).unwrap();
+            used.extend(metrics_in(&String::from_utf8_lossy(&bytes)).into_iter().filter_map(catalog_entry));
+        }
+    }
+    let unused: Vec<_> = catalog().map(|metric| metric.name).filter(|name| !used.contains(name)).collect();
+    assert!(unused.is_empty(), "delete these metrics, which nothing uses: {unused:?}");
 }
 
 #[test]
@@ -141,8 +156,8 @@ fn every_panel_has_a_unit_description_and_selectable_data_source() {
             }
             for target in &targets {
                 let expression = target["expr"].as_str().expect("a query has an expression");
-                // Alerts and recording rules cover the whole cluster.
-                let is_cluster_wide = expression.contains("ALERTS{") || expression.contains("quorate:");
+                // Alerts cover the whole cluster.
+                let is_cluster_wide = expression.contains("ALERTS{");
                 let chosen = expression.contains("cluster=\"$cluster\"")
                     && (is_cluster_wide || expression.contains("node=~\"$node\""));
                 assert!(chosen, "{location}: {expression} ignores the cluster or node variable");

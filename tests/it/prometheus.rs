@@ -14,7 +14,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
-use quorate_protocol::wire::SnapshotClass;
 use serde_json::Value as Json;
 
 use crate::bench_run::bench_command;
@@ -112,7 +111,7 @@ fn configuration(http_clients: &[HttpClient]) -> String {
 
 /// Substitutes the dashboard variables in a panel's expression, as Grafana does.
 fn expanded(expression: &str) -> String {
-    let variables = [("$__rate_interval", "10s"), ("$cluster", "dev"), ("$node", ".+"), ("$table", ".*")];
+    let variables = [("$__rate_interval", "10s"), ("$cluster", "dev"), ("$node", ".+")];
     let expanded = variables.iter().fold(expression.to_owned(), |text, (name, value)| text.replace(name, value));
     // `$1` is a capture group of `label_replace`, which Grafana leaves alone.
     assert!(!expanded.replace("$1", "").contains('$'), "unknown variable in {expression}");
@@ -184,32 +183,17 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
     assert!(broken.is_err(), "promtool must reject an invalid rule: {broken:?}");
 }
 
-/// Takes a snapshot every second, so that the panel of their pauses has data.
-fn take_snapshots(cluster: &TestCluster, stop: &AtomicBool) {
-    let runtime = crate::support::cluster::runtime();
-    let client = cluster.client(&runtime);
-    while !stop.load(Ordering::Relaxed) {
-        if let Ok(snapshot) = runtime.block_on(client.take_snapshot(SnapshotClass::Reader, 0)) {
-            runtime.block_on(snapshot.release());
-        }
-        thread::sleep(std::time::Duration::from_secs(1));
-    }
-}
-
 #[test]
 #[ignore = "system"]
 fn every_panel_and_recording_rule_returns_data_under_load() {
     let mut cluster = start_with_all_apis();
     let dynamodb = cluster.dynamodb_clients("reports", "read dynamodb:*");
     let s3 = crate::access_web::s3_client(&cluster, "app");
-    crate::backup_status::record(&cluster, "ops", "/backups", "first (snapshot)", 0).unwrap();
-    crate::formats::admin(&cluster, "quota set table:carts 1GiB").run().expect_code(0);
     let http_clients = cluster.http_clients();
     let prometheus = Prometheus::start(&cluster);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| load(&http_clients, &s3, &dynamodb[0], &stop));
-        scope.spawn(|| take_snapshots(&cluster, &stop));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check_all_queries(&prometheus)));
         stop.store(true, Ordering::Relaxed);
         if let Err(panic) = result {

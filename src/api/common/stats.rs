@@ -21,8 +21,6 @@ pub struct HttpCounters {
     pub watches_active: AtomicU64,
     /// The number of changes that watches have sent.
     pub watch_changes: AtomicU64,
-    /// The number of watches that were refused or ended because their cursor had expired.
-    pub watch_cursors_expired: AtomicU64,
 }
 
 impl HttpCounters {

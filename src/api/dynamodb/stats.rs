@@ -16,12 +16,8 @@ pub struct DynamoDbStats {
     pub server_errors: u64,
     /// The bytes that are charged to authenticated requests and their responses.
     pub memory_bytes: u64,
-    /// The number of deleted tables that this node has yet to purge.
-    pub purges_pending: u64,
     /// The number of items of deleted tables that this node has deleted.
     pub purged_items: u64,
-    /// The number of slices of purges that failed.
-    pub purge_failures: u64,
 }
 
 /// The requests for one operation.

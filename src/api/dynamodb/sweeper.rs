@@ -48,10 +48,7 @@ impl DynamoDbShared {
             {
                 tracing::warn!(%error, count, "a step of the DynamoDB sweeper failed; will retry");
             }
-            let mut stats = self.lock_stats();
-            stats.purges_pending = round.purges_pending;
-            stats.purged_items += round.purged_items;
-            stats.purge_failures += round.purge_failures;
+            self.lock_stats().purged_items += round.purged_items;
         }
     }
 }

@@ -657,8 +657,8 @@ impl Shard {
 
     /// Returns the state of the pins that the shard keeps for backups.
     #[must_use]
-    pub fn pin_stats(&self, now: Now) -> PinStats {
-        self.dispatcher.pins.stats(now.instant)
+    pub fn pin_stats(&self) -> PinStats {
+        self.dispatcher.pins.stats()
     }
 
     /// Returns the number and size of the shard's items. It is too low while a Merkle tree is being built.

@@ -38,7 +38,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, WriteBatch, WriteOption
 use crate::column_family::{CfName, ColumnFamily};
 use crate::database::{Database, DiskFailure};
 use crate::flusher::{flush, oldest_unflushed};
-use crate::sampling::{disk_stats, wal_sizes};
+use crate::sampling::{disk_stats, wal_bytes};
 use crate::space::{
     BlobUsage, PinnedBytes, REPLACED_BYTES_MIN, SpaceUsage, blob_usage, live_table_bytes, oldest_pin, scale,
     write_with_replaced,
@@ -316,7 +316,7 @@ impl<F: Fn() -> u64> Compactor<F> {
                 thread::park_timeout(POLL_INTERVAL.min(started.elapsed() * PAUSE_FACTOR));
             }
         }
-        if was_full && wal_sizes(&self.database).1 > self.disk_reserve() / 8 {
+        if was_full && wal_bytes(&self.database) > self.disk_reserve() / 8 {
             self.shrink_wal();
         }
     }

@@ -148,10 +148,10 @@ impl ItemCache {
         Some((Bytes::copy_from_slice(header), digest))
     }
 
-    /// Returns the cache's size, capacity, hits and misses.
+    /// Returns the cache's size, hits and misses.
     pub(crate) fn stats(&self) -> ItemCacheStats {
-        let (bytes, capacity_bytes) = (self.front.0.weight() + self.large.0.weight(), self.share_bytes * SHARES);
-        ItemCacheStats { bytes, capacity_bytes, hits: self.hits, misses: self.misses }
+        let bytes = self.front.0.weight() + self.large.0.weight();
+        ItemCacheStats { bytes, hits: self.hits, misses: self.misses }
     }
 
     /// Caches an encoded item that was read from RocksDB.

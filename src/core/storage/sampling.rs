@@ -22,13 +22,9 @@ use crate::{DiskStats, StorageStats};
 pub(crate) fn sample(database: &Database) -> StorageStats {
     let db = database.db();
     let db_property = |name| db.property_int_value(name).ok().flatten().unwrap_or_default();
-    let (log_files, log_bytes) = wal_sizes(database);
     let mut stats = StorageStats {
-        compactions: db_property(NUM_RUNNING_COMPACTIONS),
-        flushes: db_property(NUM_RUNNING_FLUSHES),
         background_errors: db_property(BACKGROUND_ERRORS),
-        log_files: log_files as u64,
-        log_bytes,
+        log_bytes: wal_bytes(database),
         disk: disk_stats(db.path()),
         ..StorageStats::default()
     };
@@ -96,10 +92,9 @@ pub(crate) fn wal_file_count(database: &Database) -> usize {
     wal_entries(database).count()
 }
 
-/// Returns the number of write-ahead log files and their total size in bytes.
-pub(crate) fn wal_sizes(database: &Database) -> (usize, u64) {
-    let bytes = |entry: DirEntry| entry.metadata().map_or(0, |metadata| metadata.len());
-    wal_entries(database).map(bytes).fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes))
+/// Returns the total size of the live write-ahead log files.
+pub(crate) fn wal_bytes(database: &Database) -> u64 {
+    wal_entries(database).map(|entry| entry.metadata().map_or(0, |metadata| metadata.len())).sum()
 }
 
 fn wal_entries(database: &Database) -> impl Iterator<Item = DirEntry> {

@@ -1,7 +1,7 @@
 //! Storage stats, sampled in the background so that a metrics scrape never waits for RocksDB or the disk.
 //!
 //! Reading a RocksDB property takes the lock under which flushes and compactions install their results, once for each
-//! of perhaps 100 column families. Counting log files reads a directory. The flusher thread therefore takes a sample
+//! of perhaps 100 column families. Measuring the log reads a directory. The flusher thread therefore takes a sample
 //! every two seconds and stores it here. Fsyncs and corruption are recorded immediately by the threads involved.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -100,8 +100,6 @@ pub struct StorageStats {
     pub table_bytes: u64,
     pub blob_bytes: u64,
     pub memtable_bytes: u64,
-    pub compactions: u64,
-    pub flushes: u64,
     pub compaction_pending_bytes: u64,
     pub write_delays: u64,
     pub write_stops: u64,
@@ -110,7 +108,6 @@ pub struct StorageStats {
     pub cache_bytes: u64,
     pub cache_capacity_bytes: u64,
     pub filter_and_index_bytes: u64,
-    pub log_files: u64,
     pub log_bytes: u64,
     pub fsync_times: Histogram<Seconds>,
     pub corrupt: u64,
@@ -143,12 +140,11 @@ pub struct DiskStats {
     pub size_bytes: u64,
 }
 
-/// The size, capacity, hits and misses of a shard's item cache.
+/// The size, hits and misses of a shard's item cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct ItemCacheStats {
     pub bytes: u64,
-    pub capacity_bytes: u64,
     pub hits: u64,
     pub misses: u64,
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use quinn::ConnectionStats;
 use quorate_protocol::types::NodeId;
@@ -73,7 +72,7 @@ impl TransportStats {
         TrackedConnection { stats: Arc::clone(self), id }
     }
 
-    /// Returns the current counter values. `round_trips` is left empty for the caller to fill in.
+    /// Returns the current counter values.
     #[must_use]
     pub fn snapshot(&self) -> QuicStats {
         let traffic = self.traffic();
@@ -143,8 +142,6 @@ pub struct QuicStats {
     pub received_bytes: u64,
     pub sent_packets: u64,
     pub lost_packets: u64,
-    /// The round-trip time to each cluster member with which this node has a connection for gossip and administration.
-    pub round_trips: Vec<(String, Duration)>,
     pub sessions: u64,
     pub sessions_rejected: u64,
     pub handshakes_challenged: u64,

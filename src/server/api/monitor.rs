@@ -27,7 +27,7 @@ use quorate_protocol::wire::{
     decode_control,
 };
 use quorate_s3::S3Shared;
-use quorate_transport::{Link, QuicStats, TransportStats};
+use quorate_transport::{Link, TransportStats};
 use tokio::sync::mpsc;
 
 use crate::cluster::membership::Gossip;
@@ -59,8 +59,6 @@ pub(crate) struct NodeMonitor {
     commands: mpsc::Sender<ControlCommand>,
     status: TtlCache<NodeStatus>,
     metrics_page: TtlCache<Bytes>,
-    /// The time that it took to render the latest metrics page.
-    last_scrape: Mutex<Option<Duration>>,
     urls: Mutex<BTreeMap<NodeId, MemberUrl>>,
 }
 
@@ -119,7 +117,6 @@ impl NodeMonitor {
             commands,
             status: TtlCache::default(),
             metrics_page: TtlCache::default(),
-            last_scrape: Mutex::default(),
             urls: Mutex::default(),
         }
     }
@@ -130,12 +127,7 @@ impl NodeMonitor {
 
     /// Returns the metrics in Prometheus text format. The page is at most [`CACHE_TTL`] old.
     fn metrics_page(&self, now: Instant) -> Bytes {
-        self.metrics_page.get_or_refresh(now, self.cache_validator(), || {
-            let started = Instant::now();
-            let page = render(&self.node_stats());
-            *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner) = Some(started.elapsed());
-            page.into()
-        })
+        self.metrics_page.get_or_refresh(now, self.cache_validator(), || render(&self.node_stats()).into())
     }
 
     /// Collects the statistics that the node's threads have published in memory, without waiting for any thread.
@@ -151,7 +143,6 @@ impl NodeMonitor {
             commit: self.shared.build.commit,
             shards: reports.map(|report| report.stats(now)).collect(),
             node_names: names.collect(),
-            layout_loaded: u64::from(view.is_some()),
             moves: self.moves(view.as_deref()),
             gossip: gossip.map(Gossip::counters).unwrap_or_default(),
             member_counts: gossip.map(Gossip::member_counts).unwrap_or_default(),
@@ -159,13 +150,12 @@ impl NodeMonitor {
             request_bytes: self.shared.admission.bytes() as u64,
             storage: self.shared.storage_stats.snapshot(),
             disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
-            quic: QuicStats { round_trips: self.shared.round_trips(view.as_deref()), ..self.stats.snapshot() },
+            quic: self.stats.snapshot(),
             http: self.shared.http.stats(),
             tables: self.shared.requests.table_totals(),
             watches: WatchStats {
                 active: self.shared.http.watches_active.load(Ordering::Relaxed),
                 changes: self.shared.http.watch_changes.load(Ordering::Relaxed),
-                cursors_expired: self.shared.http.watch_cursors_expired.load(Ordering::Relaxed),
                 polls_rejected: self.shared.admission.rejected_polls(),
             },
             objects: self.s3.stats(),
@@ -182,9 +172,6 @@ impl NodeMonitor {
             audit: self.shared.audit.stats(),
             dropped_log_lines: crate::log_queue::dropped_lines(),
             panics: crate::panic_hook::panics(),
-            certificate_renewals: self.shared.cert_reload.reloads(),
-            certificate_reload_failing: self.shared.cert_reload.is_failing(),
-            last_scrape: *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner),
         }
     }
 

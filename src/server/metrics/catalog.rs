@@ -18,8 +18,8 @@ use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
 
 use super::families::{
-    buckets, by_link, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, quotas, responses,
-    round_trips, tables,
+    bucket_bytes, by_link, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, quotas,
+    responses, round_trips, tables,
 };
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
@@ -276,9 +276,6 @@ const METRICS: &[Metric] = &[
     optional_gauge("quorate_purge_after_seconds", "The purge_after setting: the normal age of the horizon.", |n| {
         Some(n.status.purge.as_ref()?.purge_after.as_secs_f64())
     }),
-    optional_gauge("quorate_purge_epoch", "The purge epoch of this node.", |n| {
-        Some(f64::from(n.status.purge.as_ref()?.status.state.epoch.as_u32()))
-    }),
     family(
         "quorate_purge_blocked",
         Gauge,
@@ -313,9 +310,6 @@ const METRICS: &[Metric] = &[
     gauge("quorate_snapshot_pins", "Number of pins that the shards keep for backups.", |n| {
         n.sum(|s| s.pins.pins) as f64
     }),
-    gauge("quorate_snapshot_pin_oldest_seconds", "Age of the oldest pin.", |n| {
-        n.shards.iter().map(|shard| shard.pins.oldest_age).max().unwrap_or_default().as_secs_f64()
-    }),
     gauge("quorate_snapshot_postponed_files", "Number of chunk files that are kept only for pins.", |n| {
         n.sum(|s| s.pins.postponed_files) as f64
     }),
@@ -333,12 +327,6 @@ const METRICS: &[Metric] = &[
         },
     ),
     // The change feed.
-    optional_gauge("quorate_feed_log_bytes", "Size of the feed logs before compression.", |n| {
-        Some(n.status.health.feed?.bytes as f64)
-    }),
-    optional_gauge("quorate_feed_log_limit_bytes", "The feed.bytes_max setting: 0 if the feed logs are off.", |n| {
-        Some(n.status.health.feed?.bytes_max as f64)
-    }),
     optional_gauge("quorate_feed_log_age_seconds", "Time that the shortest feed log reaches back.", |n| {
         Some(n.status.health.feed?.retained.as_secs_f64())
     }),
@@ -353,9 +341,6 @@ const METRICS: &[Metric] = &[
     }),
     gauge("quorate_http_watches", "Number of open watches over HTTP.", |n| n.watches.active as f64),
     counter("quorate_http_watch_changes_total", "Number of changes sent by watches over HTTP.", |n| n.watches.changes),
-    counter("quorate_http_watch_cursors_expired_total", "Number of watches over HTTP whose cursor had expired.", |n| {
-        n.watches.cursors_expired
-    }),
     // Members and the layout.
     family(
         "quorate_members",
@@ -407,22 +392,11 @@ const METRICS: &[Metric] = &[
         "Size of the large requests that wait for the links to the member.",
         |n, out| by_link(n, out, |one, other| one + other, |link| link.queued_bytes as f64),
     ),
-    family(
-        "quorate_probe_seconds",
-        Distribution,
-        &[],
-        "Time from a failure detector probe until a direct or indirect reply.",
-        |n, out| out.push_histogram(&[], &n.gossip.probe_times),
-    ),
-    counter("quorate_probes_total", "Number of failure detector probes started.", |n| n.gossip.probes),
     counter("quorate_probes_failed_total", "Number of failure detector probes without a reply.", |n| {
         n.gossip.probes_failed
     }),
     counter("quorate_suspicions_total", "Number of times this node suspected a member of failure.", |n| {
         n.gossip.suspicions
-    }),
-    counter("quorate_refutations_total", "Number of times this node refuted a report that it had failed.", |n| {
-        n.gossip.refutations
     }),
     gauge(
         "quorate_clock_skew_seconds",
@@ -434,14 +408,7 @@ const METRICS: &[Metric] = &[
         "Factor by which this node extends probe timeouts because it is slow itself (Lifeguard). 1 is healthy.",
         |n| f64::from(n.gossip.health_now + 1),
     ),
-    counter("quorate_gossip_sent_total", "Number of gossip datagrams sent.", |n| n.gossip.sent),
-    counter("quorate_gossip_sent_bytes_total", "Bytes of gossip datagrams sent.", |n| n.gossip.sent_bytes),
     counter("quorate_gossip_malformed_total", "Number of malformed gossip messages received.", |n| n.gossip.malformed),
-    gauge(
-        "quorate_members_metadata_mismatch",
-        "Number of members whose roster or layout differs from this node's.",
-        |n| n.gossip.differing_now as f64,
-    ),
     gauge("quorate_member", "1 if the node belongs to a cluster.", |n| f64::from(u8::from(n.status.cluster.is_some()))),
     gauge("quorate_unverified", "1 if this node may have lost writes and does not count toward read quorums.", |n| {
         f64::from(u8::from(n.status.unverified))
@@ -464,9 +431,6 @@ const METRICS: &[Metric] = &[
             out.push(&["prepare"], n.sum(|s| s.request_stats.registers.prepare_rounds) as f64);
         },
     ),
-    family("quorate_cas_batch_size", Distribution, &[], "Number of requests per successful Paxos round.", |n, out| {
-        out.push_histogram(&[], &merge_histograms(n.request_stats().map(|s| &s.registers.batch_size)));
-    }),
     family(
         "quorate_cas_seconds",
         Distribution,
@@ -492,27 +456,15 @@ const METRICS: &[Metric] = &[
     gauge("quorate_lost_partitions", "Number of this node's partitions with lost items that cannot be named.", |n| {
         n.status.health.replicas.lost_partitions.len() as f64
     }),
-    gauge("quorate_corrupt_partitions", "Number of this node's partitions with corrupt or unreadable data.", |n| {
-        n.status.health.replicas.corrupt_partitions.len() as f64
-    }),
-    gauge("quorate_boot_generation", "Number of times a server has started on this data directory.", |n| {
-        n.status.generation.as_u64() as f64
-    }),
     counter(
         "quorate_disk_epoch_updates_total",
         "Number of disk epoch updates, which let peers detect a rollback of this node's data directory.",
         |n| n.disk_epoch_updates,
     ),
     gauge("quorate_partitions", "Number of partitions stored on this node.", |n| f64::from(n.status.partitions)),
-    family("quorate_layout_info", Gauge, &["layout"], "Always 1. The label is the current layout ID.", |n, out| {
-        if let Some(layout) = n.status.layout {
-            out.push(&[&layout.to_string()], 1.0);
-        }
-    }),
     optional_gauge("quorate_layout_number", "Version number of this node's current layout; 7.2 is 7.0002.", |n| {
         n.status.layout.map(|layout| f64::from(layout.major()) + f64::from(layout.minor()) / 10_000.0)
     }),
-    gauge("quorate_layout_loaded", "1 if this node has loaded a layout.", |n| n.layout_loaded as f64),
     family(
         "quorate_partitions_moving",
         Gauge,
@@ -546,9 +498,6 @@ const METRICS: &[Metric] = &[
             out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.times)));
         },
     ),
-    family("quorate_turn_inputs", Distribution, &[], "Number of inputs per shard loop iteration.", |n, out| {
-        out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.inputs)));
-    }),
     family(
         "quorate_queue_inputs",
         Distribution,
@@ -560,9 +509,6 @@ const METRICS: &[Metric] = &[
     ),
     family("quorate_commit_seconds", Distribution, &[], "Latency of RocksDB write batch commits.", |n, out| {
         out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_times)));
-    }),
-    family("quorate_commit_writes", Distribution, &[], "Number of records per RocksDB write batch.", |n, out| {
-        out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_writes)));
     }),
     // Storage.
     family("quorate_fsync_seconds", Distribution, &[], "Latency of write-ahead log fsyncs.", |n, out| {
@@ -604,9 +550,6 @@ const METRICS: &[Metric] = &[
     gauge("quorate_item_cache_bytes", "Memory used by the item caches of all shards.", |n| {
         n.shards.iter().map(|shard| shard.item_cache.bytes).sum::<u64>() as f64
     }),
-    gauge("quorate_item_cache_capacity_bytes", "Capacity of the item caches of all shards.", |n| {
-        n.shards.iter().map(|shard| shard.item_cache.capacity_bytes).sum::<u64>() as f64
-    }),
     family(
         "quorate_item_lookups_total",
         Counter,
@@ -618,8 +561,6 @@ const METRICS: &[Metric] = &[
             out.push(&["rocksdb"], sum(|items| items.misses) as f64);
         },
     ),
-    gauge("quorate_compactions_running", "Number of running compactions.", |n| n.storage.compactions as f64),
-    gauge("quorate_flushes_running", "Number of running memtable flushes.", |n| n.storage.flushes as f64),
     gauge("quorate_compaction_pending_bytes", "Estimated bytes that compaction still has to rewrite.", |n| {
         n.storage.compaction_pending_bytes as f64
     }),
@@ -639,7 +580,6 @@ const METRICS: &[Metric] = &[
     counter("quorate_background_errors_total", "Number of failed flushes and compactions.", |n| {
         n.storage.background_errors
     }),
-    gauge("quorate_wal_files", "Number of live write-ahead log files.", |n| n.storage.log_files as f64),
     gauge("quorate_wal_bytes", "Total size of the write-ahead log.", |n| n.storage.log_bytes as f64),
     gauge(
         "quorate_corrupt_column_families",
@@ -697,17 +637,6 @@ const METRICS: &[Metric] = &[
     counter("quorate_quic_received_bytes_total", "UDP bytes received over QUIC.", |n| n.quic.received_bytes),
     counter("quorate_quic_sent_packets_total", "Number of QUIC packets sent.", |n| n.quic.sent_packets),
     counter("quorate_quic_lost_packets_total", "Number of QUIC packets declared lost.", |n| n.quic.lost_packets),
-    family(
-        "quorate_quic_rtt_seconds",
-        Gauge,
-        &["peer"],
-        "Smoothed round-trip time of the control link to the member.",
-        |n, out| {
-            for (peer, rtt) in &n.quic.round_trips {
-                out.push(&[peer], rtt.as_secs_f64());
-            }
-        },
-    ),
     counter("quorate_sessions_total", "Number of QUIC sessions established.", |n| n.quic.sessions),
     counter(
         "quorate_sessions_rejected_total",
@@ -784,19 +713,9 @@ const METRICS: &[Metric] = &[
     gauge("quorate_dynamodb_memory_bytes", "Memory reserved for DynamoDB requests and their responses.", |n| {
         n.dynamodb.memory_bytes as f64
     }),
-    gauge(
-        "quorate_dynamodb_purges_pending",
-        "Number of deleted DynamoDB tables, indexes and streams that this node has yet to purge.",
-        |n| n.dynamodb.purges_pending as f64,
-    ),
     counter("quorate_dynamodb_purged_items_total", "Number of items removed from deleted DynamoDB tables.", |n| {
         n.dynamodb.purged_items
     }),
-    counter(
-        "quorate_dynamodb_purge_failures_total",
-        "Number of times the purge of a deleted DynamoDB table failed and had to be repeated.",
-        |n| n.dynamodb.purge_failures,
-    ),
     gauge(
         "quorate_dynamodb_backfills_pending",
         "Number of DynamoDB indexes that this node has yet to backfill.",
@@ -853,14 +772,6 @@ const METRICS: &[Metric] = &[
         },
     ),
     counter(
-        "quorate_dynamodb_transactions_recovered_total",
-        "Number of committed DynamoDB transactions that this node finished for another one.",
-        |n| n.dynamodb.database.transactions_recovered.get(),
-    ),
-    counter("quorate_dynamodb_stream_records_total", "Number of records appended to DynamoDB streams.", |n| {
-        n.dynamodb.database.stream_records.get()
-    }),
-    counter(
         "quorate_dynamodb_stream_cuts_total",
         "Number of times that a DynamoDB stream lost records early, because it was too large or its disks were full.",
         |n| n.dynamodb.database.stream_cuts.get(),
@@ -901,18 +812,11 @@ const METRICS: &[Metric] = &[
         |n| n.objects.undecodable,
     ),
     family(
-        "quorate_bucket_objects",
-        Gauge,
-        &["bucket"],
-        "Approximate number of objects in each bucket of which this node is the first live owner.",
-        |n, out| buckets(n, out, |usage| usage.objects),
-    ),
-    family(
         "quorate_bucket_bytes",
         Gauge,
         &["bucket"],
         "Approximate total size of the objects in each bucket of which this node is the first live owner.",
-        |n, out| buckets(n, out, |usage| usage.bytes),
+        bucket_bytes,
     ),
     family(
         "quorate_job_last_success_age_seconds",
@@ -964,12 +868,6 @@ const METRICS: &[Metric] = &[
     counter("quorate_access_denied_total", "Number of requests denied for a missing grant, token or key.", |n| {
         n.access_denials
     }),
-    counter("quorate_certificate_renewals_total", "Number of successful certificate reloads.", |n| {
-        n.certificate_renewals
-    }),
-    gauge("quorate_certificate_reload_failing", "1 if the certificate files on disk cannot be loaded.", |n| {
-        f64::from(u8::from(n.certificate_reload_failing))
-    }),
     family(
         "quorate_component_failing",
         Gauge,
@@ -996,18 +894,6 @@ const METRICS: &[Metric] = &[
     optional_gauge("quorate_backup_interval_seconds", "Time between two scheduled backups.", |n| {
         Some(n.status.backup_interval()?.as_secs_f64())
     }),
-    family(
-        "quorate_backup_last_complete_snapshot",
-        Gauge,
-        &["repository"],
-        "Whether the last verified backup is a snapshot that lacks no items.",
-        |n, out| {
-            for backup in n.status.backups.iter().flatten() {
-                let quality = backup.quality();
-                out.push(&[&backup.repository], f64::from(quality.is_snapshot && !quality.is_incomplete));
-            }
-        },
-    ),
     optional_gauge("quorate_backup_repositories", "Number of repositories with a verified backup.", |n| {
         n.status.backups.as_ref().map(|backups| backups.len() as f64)
     }),
@@ -1023,9 +909,6 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
-    gauge("quorate_audit_entries_queued", "Audit entries waiting to be written to the audit table.", |n| {
-        n.audit.queued as f64
-    }),
     counter("quorate_audit_entries_dropped_total", "Audit entries that were logged but could not be stored.", |n| {
         n.audit.dropped
     }),
@@ -1047,7 +930,4 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
-    optional_gauge("quorate_scrape_seconds", "Time taken to render the previous metrics page.", |n| {
-        n.last_scrape.map(|time| time.as_secs_f64())
-    }),
 ];

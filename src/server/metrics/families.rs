@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quorate_model::objects::BucketUsage;
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::types::{Histogram, Scale, Seconds};
 use quorate_protocol::wire::FailureCode;
@@ -86,9 +85,9 @@ pub(super) fn tables(stats: &NodeStats, out: &mut Samples, select: fn(&Operation
     }
 }
 
-/// Adds one measure of the largest buckets, and the sum of the rest under [`OTHER_LABEL`].
-pub(super) fn buckets(stats: &NodeStats, out: &mut Samples, select: fn(&BucketUsage) -> u64) {
-    let mut all: Vec<_> = stats.objects.usage.iter().map(|(bucket, usage)| (bucket, select(usage))).collect();
+/// Adds the sizes of the largest buckets, and the sum of the rest under [`OTHER_LABEL`].
+pub(super) fn bucket_bytes(stats: &NodeStats, out: &mut Samples) {
+    let mut all: Vec<_> = stats.objects.usage.iter().map(|(bucket, usage)| (bucket, usage.bytes)).collect();
     all.sort_by_key(|(_, value)| Reverse(*value));
     for (bucket, value) in all.iter().take(BUCKET_LABELS_MAX) {
         out.push(&[bucket.as_str()], *value as f64);

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! `catalog` is the single table of all metrics, with the name, type, labels, help text and source of each. To add a
-//! metric, add a row there and a panel to a dashboard in `grafana/`. A test fails if no dashboard shows a metric.
+//! metric, add a row there. A test fails if no panel, alert, page or test uses a metric.
 //!
 //! # Invariants
 //!

@@ -34,8 +34,6 @@ pub struct NodeStats {
     pub shards: Vec<ShardStats>,
     /// The names of all known nodes, in peer index order.
     pub node_names: Vec<String>,
-    /// 1 if this node has loaded a layout, otherwise 0.
-    pub layout_loaded: u64,
     /// For each moving partition, this node's role and the names of the members that the move is waiting for.
     pub moves: Vec<(&'static str, Vec<String>)>,
     /// Counters of the gossip failure detector.
@@ -81,12 +79,6 @@ pub struct NodeStats {
     pub dropped_log_lines: u64,
     /// The number of panics that the process has survived.
     pub panics: u64,
-    /// The number of successful certificate reloads.
-    pub certificate_renewals: u64,
-    /// Whether the certificate files on disk currently fail to load.
-    pub certificate_reload_failing: bool,
-    /// The time that it took to render the previous metrics page.
-    pub last_scrape: Option<Duration>,
 }
 
 impl NodeStats {
@@ -153,7 +145,6 @@ pub struct ShardStats {
 pub struct WatchStats {
     pub active: u64,
     pub changes: u64,
-    pub cursors_expired: u64,
     pub polls_rejected: u64,
 }
 
@@ -161,10 +152,8 @@ pub struct WatchStats {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TurnStats {
     pub times: Histogram<Seconds>,
-    pub inputs: Histogram<BatchSizes>,
     pub queued: Histogram<BatchSizes>,
     pub commit_times: Histogram<Seconds>,
-    pub commit_writes: Histogram<BatchSizes>,
 }
 
 /// The number of members in each failure detector state.

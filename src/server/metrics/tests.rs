@@ -7,7 +7,7 @@ use quorate_dynamodb_http::{DynamoDbStats, OperationStats};
 use quorate_frontend::{HttpStats, RouteStats};
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
-use quorate_protocol::types::{BootGeneration, Histogram, NodeId, PartitionId};
+use quorate_protocol::types::{Histogram, NodeId, PartitionId};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
 use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
@@ -30,7 +30,6 @@ const LABELS: &[(&str, &str)] = &[
     ("partition", "the partitions of this node"),
     ("state", "alive, suspect, unreachable"),
     ("role", "four"),
-    ("layout", "one at a time"),
     ("source", "memory, rocksdb, disk"),
     ("kind", "delay, stop; the kinds of findings"),
     ("component", "five"),
@@ -66,7 +65,6 @@ fn status() -> NodeStatus {
         disk_reserve: 2_000,
         hints: 4,
         hint_bytes: 5_000,
-        generation: BootGeneration::new(3),
         peers: vec![peer],
         ..NodeStatus::sample()
     }
@@ -108,7 +106,6 @@ fn node_stats() -> NodeStats {
             super::TableTotals { api: "", name: name.to_owned(), operations: [totals; 2] }
         })),
         node_names: vec!["n1".to_owned(), "n2".to_owned()],
-        layout_loaded: 1,
         moves: vec![("learner", vec!["n2".to_owned()]), ("owner", Vec::new())],
         gossip: membership::GossipCounters { suspicions: 2, ..Default::default() },
         member_counts: MemberCounts { alive: 2, suspect: 0, unreachable: 1 },
@@ -121,7 +118,7 @@ fn node_stats() -> NodeStats {
             "/metrics",
             RouteStats { responses: [0, 5, 0, 0, 0], ..Default::default() },
         )])),
-        watches: WatchStats { active: 11, changes: 12, cursors_expired: 13, polls_rejected: 14 },
+        watches: WatchStats { active: 11, changes: 12, polls_rejected: 14 },
         objects: ObjectStats { gc_chunks: 7, ..ObjectStats::default() },
         dynamodb: DynamoDbStats {
             operations: [("GetItem", OperationStats { outcomes: [("ok", 3)].into(), ..Default::default() })].into(),
@@ -136,9 +133,6 @@ fn node_stats() -> NodeStats {
         audit: crate::audit::AuditStats::default(),
         dropped_log_lines: 0,
         panics: 0,
-        certificate_renewals: 1,
-        certificate_reload_failing: false,
-        last_scrape: None,
     }
 }
 
@@ -221,9 +215,7 @@ fn rendered_metrics_sum_all_shards() {
         "quorate_dynamodb_stream_lag_seconds_count 0",
         "quorate_http_watches 11",
         "quorate_http_watch_changes_total 12",
-        "quorate_http_watch_cursors_expired_total 13",
         "quorate_feed_polls_rejected_total 14",
-        "quorate_boot_generation 3",
         "quorate_requests_expired_total{operation=\"merge\"} 6",
         "quorate_requests_rejected_total 9",
         "quorate_requests_in_flight_bytes 10",
@@ -266,5 +258,4 @@ fn only_the_largest_buckets_have_their_own_series() {
     let text = render(&stats);
     assert_eq!(text.matches("\nquorate_bucket_bytes{").count(), 33);
     assert!(text.contains("\nquorate_bucket_bytes{bucket=\"(other)\"} 10\n"), "{text}");
-    assert!(text.contains("\nquorate_bucket_objects{bucket=\"(other)\"} 4\n"), "{text}");
 }

@@ -178,10 +178,8 @@ impl<'db> ShardDriver<'db> {
                 // Half of the rate remains for the writes that the shards do not limit, such as checkpoints.
                 let shares = 2 * self.inboxes.len() as u64;
                 self.shard.set_write_limit(self.storage_stats.io.write_limit().map(|limit| limit / shares));
-                let mut handled = self.poll_queue(now);
-                self.report_stale |= handled > 0;
+                self.report_stale |= self.poll_queue(now) > 0;
                 for input in rest.by_ref().take(INPUTS_PER_TURN) {
-                    handled += 1;
                     if let Err(exit) = self.handle_input(now, input) {
                         return exit;
                     }
@@ -194,7 +192,6 @@ impl<'db> ShardDriver<'db> {
                     return ShardExit::DiskFailed(error.to_string());
                 }
                 self.inbox.status_cache().turns.fetch_add(1, Ordering::Relaxed);
-                self.turns.inputs.record(handled);
                 self.turns.times.record_time(self.clock.instant().since(now.instant));
                 if rest.len() == 0 {
                     break;
@@ -311,7 +308,7 @@ impl<'db> ShardDriver<'db> {
             key_hints: self.shard.key_hint_count(),
             oldest_hint: self.shard.oldest_hint_age(now),
             oldest_scrub: self.shard.oldest_scrub_age(now),
-            pins: self.shard.pin_stats(now),
+            pins: self.shard.pin_stats(),
             moves,
             has_left: self.shard.has_left(),
             feed: self.shard.feed_stats(now),
@@ -455,7 +452,6 @@ impl<'db> ShardDriver<'db> {
                 now.instant = self.clock.instant();
                 self.reporter.record_stall(Step::Commit, started, now.instant);
                 self.turns.commit_times.record_time(now.instant.since(started));
-                self.turns.commit_writes.record(batch.mutations.len() as u64);
             }
             let needs_sync = self.shard.handle_committed(now, self.sequence, &mut self.storage);
             if needs_sync && self.sequence > self.sync_requested {

@@ -370,12 +370,7 @@ impl EventStream {
                 {
                     self.has_progressed = false;
                 }
-                result => {
-                    if matches!(result, Err(WatchError::Feed(FeedError::CursorExpired))) {
-                        self.state.backend.counters().watch_cursors_expired.fetch_add(1, Ordering::Relaxed);
-                    }
-                    return result.map_err(watch_error);
-                }
+                result => return result.map_err(watch_error),
             }
         }
     }

@@ -176,7 +176,6 @@ fn failures_before_the_first_checkpoint_get_a_status() {
     server.write("k", "x");
     server.backend.trim_feed();
     server.send(&get(WATCH).header("Last-Event-ID", cursor)).assert_error(410, "cursor_expired", &["snapshot"]);
-    assert_eq!(server.backend.counters().watch_cursors_expired.load(Ordering::Relaxed), 1);
     wait_for("the end of all watches", || server.watches() == 0);
 }
 

@@ -1,14 +1,8 @@
 //! Counters of the failure detector, for metrics and tests.
 
-use crate::types::{Histogram, Seconds};
-
 /// Counters of the gossip failure detector since it started. Fields that end in `_now` are gauges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct GossipCounters {
-    /// Datagrams sent.
-    pub sent: u64,
-    /// Bytes of the datagrams sent.
-    pub sent_bytes: u64,
     /// Datagrams and member tables that could not be decoded.
     pub malformed: u64,
     /// Gossip messages and updates ignored because their sender, subject or accuser is not in the member list.
@@ -21,8 +15,6 @@ pub struct GossipCounters {
     pub probes_failed: u64,
     /// Probes that succeeded only indirectly, which indicates a broken direct path.
     pub probes_relayed: u64,
-    /// Time from the start of a probe to the direct or indirect ack that completed it.
-    pub probe_times: Histogram<Seconds>,
     /// Suspicions started, after a failed local probe or an update from another member.
     pub suspicions: u64,
     /// Times that a member was marked unreachable, after a local timeout or an update from another member.

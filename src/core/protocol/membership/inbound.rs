@@ -43,14 +43,14 @@ impl Membership {
                 if let Some(relay) = self.relays.complete(sequence, sender) {
                     self.send(relay.requester, MessageKind::IndirectAck, relay.requester_sequence);
                 } else if self.probe.as_ref().is_some_and(|p| p.sequence == sequence && p.target == sender) {
-                    self.complete_probe(now);
+                    self.complete_probe();
                 }
             }
             MessageKind::PingReq(subject) => self.relay_probe(now, sender, sequence, subject),
             MessageKind::IndirectAck => {
                 if self.probe.as_ref().is_some_and(|p| p.sequence == sequence && p.target != sender) {
                     self.counters.probes_relayed += 1;
-                    self.complete_probe(now);
+                    self.complete_probe();
                 }
             }
             MessageKind::Nack => {

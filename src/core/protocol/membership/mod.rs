@@ -379,10 +379,8 @@ impl Membership {
     }
 
     /// Ends the current probe as successful and improves the local health score.
-    fn complete_probe(&mut self, now: Instant) {
-        if let Some(probe) = self.probe.take() {
-            self.counters.probe_times.record_time(now.since(probe.started_at));
-        }
+    fn complete_probe(&mut self) {
+        self.probe = None;
         self.health.improve();
     }
 
@@ -448,8 +446,6 @@ impl Membership {
             self.broadcasts = broadcasts;
         }
         let bytes = Bytes::from(builder.finish());
-        self.counters.sent += 1;
-        self.counters.sent_bytes += bytes.len() as u64;
         self.outputs.push(GossipOutput::Send { to: self.table.id(to), bytes });
     }
 }

@@ -70,7 +70,6 @@ pub(super) struct Probe {
     pub(super) target: MemberIndex,
     pub(super) sequence: u32,
     pub(super) stage: ProbeStage,
-    pub(super) started_at: Instant,
     /// The time at which the probe fails if no ack has arrived.
     pub(super) deadline: Instant,
 }

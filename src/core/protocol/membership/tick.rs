@@ -117,8 +117,7 @@ impl Membership {
         self.counters.probes += 1;
         let sequence = self.next_sequence();
         let direct = now.after(self.health.scale(self.config.probe_timeout));
-        self.probe =
-            Some(Probe { target, sequence, stage: ProbeStage::Direct { deadline: direct }, started_at: now, deadline });
+        self.probe = Some(Probe { target, sequence, stage: ProbeStage::Direct { deadline: direct }, deadline });
         if self.down_since.contains_key(&target) {
             // The link has been down for `link_timeout`, so skip the direct ping. Other members may still have a link.
             self.send_ping_reqs();

@@ -860,7 +860,6 @@ impl AntiEntropy {
             cx.env_mut().counters.exchanges_failed += 1;
             return;
         }
-        cx.env_mut().counters.exchanges_completed += 1;
         self.deferred_since.remove(&pair);
         if cx.awaits_exchange(pair) {
             self.handle_completed(cx, &running, outcome);

@@ -1,7 +1,7 @@
 //! A shard's event counters.
 //!
 //! A counter with a metric name is exported directly, with its one-line doc comment as the help text. The others are
-//! exported with labels by `server::metrics::catalog`, or are only used in tests.
+//! exported with labels by `server::metrics::catalog`, or are only read by the shard and by tests.
 
 use std::collections::BTreeMap;
 
@@ -42,18 +42,6 @@ counters! {
     concurrent_overwrites: u64 => "quorate_concurrent_overwrites_total",
     /// Number of rounds for linearizable items that another coordinator outbid.
     cas_refusals: u64 => "quorate_cas_refusals_total",
-    /// Number of writes to linearizable items that were answered from the receipt of an earlier attempt.
-    cas_replays: u64 => "quorate_cas_replays_total",
-    /// Number of times that a coordinator took over a linearizable item whose previous round had not finished.
-    cas_unfinished_items: u64 => "quorate_cas_unfinished_items_total",
-    /// Number of snapshots that this node has coordinated.
-    snapshots_taken: u64 => "quorate_snapshots_total",
-    /// Number of attempts to take a snapshot that lacked a quorum of some partition.
-    snapshots_failed: u64 => "quorate_snapshot_failures_total",
-    /// Number of pins that ended without their backup: they expired, or the disk was nearly full.
-    pins_ended: u64 => "quorate_snapshot_pins_ended_total",
-    /// Number of values written with a TTL.
-    expiring_writes: u64 => "quorate_expiring_writes_total",
     /// Number of values replaced by a tombstone because their TTL expired.
     values_expired: u64 => "quorate_values_expired_total",
     /// Number of range reads for which the queried owners had identical items.
@@ -64,12 +52,10 @@ counters! {
     ranges_failed: u64,
     /// Number of stored rows examined for range reads that this node coordinated.
     range_rows: u64 => "quorate_range_rows_total",
-    /// Number of stored rows examined for range reads that other nodes coordinated.
-    range_peer_rows: u64 => "quorate_range_peer_rows_total",
     /// Number of items returned by range reads, including those that needed an individual read.
     range_items: u64 => "quorate_range_items_total",
     /// Number of items in range reads that needed an individual quorum read.
-    range_point_reads: u64 => "quorate_range_point_reads_total",
+    range_point_reads: u64,
     /// Number of reads that queried an additional replica because one was slow.
     hedges: u64 => "quorate_hedged_reads_total",
     /// Number of forwarded writes that were repeated at another owner because the first one was silent.
@@ -77,15 +63,13 @@ counters! {
     /// Number of requests to peers that were dropped because their link could not deliver them in time.
     late_frames_dropped: u64 => "quorate_late_frames_dropped_total",
     /// Number of writes whose coordinator first had to fetch versions that the client had already seen.
-    fetches: u64 => "quorate_context_fetches_total",
+    fetches: u64,
     /// Number of read repairs sent to replicas that returned outdated data.
     read_repairs: u64 => "quorate_read_repairs_total",
     /// Number of replica reads that returned only the header of a large item, without its values.
-    header_replies: u64 => "quorate_header_replies_total",
+    header_replies: u64,
     /// Number of values fetched from replicas that had returned only an item header.
-    values_fetched: u64 => "quorate_values_fetched_total",
-    /// Number of requests from other nodes to store a hint.
-    hint_requests: u64 => "quorate_hint_requests_total",
+    values_fetched: u64,
     /// Number of hints stored for other nodes.
     hints_stored: u64 => "quorate_hints_stored_total",
     /// Number of hints rejected for lack of space. A hint that was accepted is never dropped.
@@ -97,35 +81,31 @@ counters! {
     /// Number of hints redirected to the current owners because their target no longer owned the partition.
     hints_redirected: u64,
     /// Number of key hints stored: keys of items whose writes another owner missed.
-    key_hints_stored: u64 => "quorate_key_hints_stored_total",
+    key_hints_stored: u64,
     /// Number of key hints whose item was delivered to the owner that had missed it.
     key_hints_delivered: u64 => "quorate_key_hints_delivered_total",
     /// Number of key hints that were not stored or not delivered, leaving any repair to anti-entropy.
     key_hints_dropped: u64 => "quorate_key_hints_dropped_total",
     /// Number of requests sent to a fallback node in place of an owner.
-    fallback_requests: u64 => "quorate_fallback_requests_total",
+    fallback_requests: u64,
     /// Number of requests that this node coordinated as a fallback, without owning the item.
     fallback_coordinations: u64 => "quorate_fallback_coordinations_total",
     /// Number of anti-entropy exchanges started by this node.
     exchanges_started: u64 => "quorate_exchanges_started_total",
-    /// Number of anti-entropy exchanges that ran to completion.
-    exchanges_completed: u64 => "quorate_exchanges_completed_total",
     /// Number of anti-entropy exchanges that failed or were canceled.
     exchanges_failed: u64 => "quorate_exchanges_failed_total",
     /// Number of anti-entropy exchanges postponed because hints or another exchange were repairing the replica.
-    exchanges_deferred: u64 => "quorate_exchanges_deferred_total",
+    exchanges_deferred: u64,
     /// Number of items that anti-entropy found to differ between replicas.
     differences: u64 => "quorate_exchange_differences_total",
-    /// Number of pages of keys that anti-entropy found to be identical on both replicas.
-    pages_matched: u64 => "quorate_exchange_pages_matched_total",
     /// Number of items fetched from other replicas by anti-entropy.
-    exchange_items_fetched: u64 => "quorate_exchange_items_fetched_total",
+    exchange_items_fetched: u64,
     /// Number of items received in partition transfers.
     transfer_received_items: u64,
     /// Bytes of items received in partition transfers, during a rebalance or after a disk was replaced.
     transfer_received_bytes: u64 => "quorate_transfer_received_bytes_total",
     /// Number of items sent to other replicas by anti-entropy.
-    exchange_items_sent: u64 => "quorate_exchange_items_sent_total",
+    exchange_items_sent: u64,
     /// Bytes of requests sent for anti-entropy exchanges and other background work.
     exchange_bytes: u64 => "quorate_exchange_bytes_total",
     /// Number of Merkle trees recovered from a checkpoint at startup.
@@ -137,29 +117,23 @@ counters! {
     /// Number of times that a scrub found that a partition's data had changed without a write.
     corruptions_detected: u64 => "quorate_corruptions_detected_total",
     /// Number of times that a partition lost an item or changed owners, which restarts the wait for purging.
-    purge_disturbances: u64 => "quorate_purge_disturbances_total",
+    purge_disturbances: u64,
     /// Number of chunk files written.
-    chunk_files_written: u64 => "quorate_chunk_files_written_total",
-    /// Number of chunk files unlinked, not counting those of dropped partitions.
-    chunk_files_removed: u64 => "quorate_chunk_files_removed_total",
+    chunk_files_written: u64,
     /// Number of chunk files without a row that a scrub found. A crash leaves a few.
-    chunk_files_orphaned: u64 => "quorate_chunk_files_orphaned_total",
+    chunk_files_orphaned: u64,
     /// Number of items found with a missing or corrupt chunk file.
     chunk_files_corrupt: u64 => "quorate_chunk_files_corrupt_total",
     /// Number of local reads that needed chunk files.
     chunk_file_reads: u64,
     /// Number of chunk writes that waited because the disk was busy with others.
     stagings_delayed: u64 => "quorate_chunk_writes_delayed_total",
-    /// Number of chunk writes that failed.
-    stagings_failed: u64 => "quorate_chunk_write_errors_total",
     /// Number of corrupt items replaced with the copies of the other owners.
     corrupt_items_repaired: u64 => "quorate_corrupt_items_repaired_total",
     /// Number of tombstones removed because they were older than the cluster's purge horizon.
     tombstones_purged: u64 => "quorate_tombstones_purged_total",
-    /// Number of version vector entries removed because they were older than the purge horizon.
-    vector_entries_pruned: u64 => "quorate_vector_entries_pruned_total",
     /// Number of frames from other members rejected because they were from an old purge epoch.
-    frames_fenced: u64 => "quorate_frames_fenced_total",
+    frames_fenced: u64,
     /// Number of lost items that were replaced with their remaining copies, after an administrator accepted the loss.
     lossy_repairs: u64 => "quorate_lossy_repairs_total",
     /// Number of writes recognized as retries by their write ID.
@@ -170,8 +144,6 @@ counters! {
     replica_configs_sent: u64,
     /// Number of client requests forwarded to a node that owns the item.
     forwarded_to_owner: u64 => "quorate_forwarded_to_owner_total",
-    /// Number of requests forwarded to another shard of this node.
-    forwarded_to_shard: u64 => "quorate_forwarded_to_shard_total",
     /// Number of local reads served from memory, such as uncommitted writes, memtables or the block cache.
     reads_ready: u64,
     /// Number of local reads that needed disk I/O.
@@ -182,16 +154,14 @@ counters! {
     sibling_warnings: u64 => "quorate_sibling_warnings_total",
     /// Number of times that an item's version vector reached 64 entries.
     version_vector_warnings: u64 => "quorate_version_vector_warnings_total",
-    /// Number of peer responses ignored because they were late, duplicated or unexpected.
-    responses_ignored: u64 => "quorate_responses_ignored_total",
     /// Number of entries appended to the feed logs.
-    feed_entries_logged: u64 => "quorate_feed_entries_logged_total",
+    feed_entries_logged: u64,
     /// Number of feed log entries sent to watches.
     feed_entries_served: u64 => "quorate_feed_entries_served_total",
     /// Number of polls of this node's feed logs.
     feed_polls: u64 => "quorate_feed_polls_total",
     /// Number of polls whose position was no longer in the feed log.
-    feed_polls_lost: u64 => "quorate_feed_polls_lost_total",
+    feed_polls_lost: u64,
     /// Number of feed log rows trimmed before their retention ended, for the size limit or a nearly full disk.
     feed_rows_trimmed_early: u64 => "quorate_feed_rows_trimmed_early_total",
     /// Number of requests rejected because their deadline passed before the shard started them, by request kind.

@@ -426,7 +426,6 @@ impl ShardEnv {
         }
         // This also applies to partitions that the node does not own, because hints belong to their partition's shard.
         if let Some(shard) = self.other_shard(partition) {
-            self.counters.forwarded_to_shard += 1;
             self.outbox.push(Output::Forward { shard, source, frame });
             return Ok(Destination::Handled);
         }

@@ -120,14 +120,13 @@ impl ShardContext<'_> {
             return false;
         }
         let (item, cutoff) = (&mut stored.item, self.expiry_cutoff());
-        let (versions, entries) = (item.versions().len(), item.vector().len());
+        let versions = item.versions().len();
         self.env.counters.values_expired += cutoff.map_or(0, |cutoff| item.expire(cutoff)) as u64;
         item.purge(self.env.purge.horizon);
         if self.env.has_bug(InjectedBug::PurgeRecentPromise) && item.versions().len() < versions {
             item.forget_promise();
         }
         self.env.counters.tombstones_purged += (versions - item.versions().len()) as u64;
-        self.env.counters.vector_entries_pruned += (entries - item.vector().len()) as u64;
         stored.record = item.to_record();
         true
     }

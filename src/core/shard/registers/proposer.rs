@@ -328,7 +328,6 @@ impl Proposer {
             self.pause(cx.shard, vote_time * 2, vote_time);
         } else {
             cx.shard.env_mut().stats.registers.prepare_rounds += 1;
-            cx.shard.env_mut().counters.cas_unfinished_items += u64::from(!item.is_at_rest());
             self.prepare(cx.shard, stored, votes, item.clone());
         }
     }
@@ -545,7 +544,6 @@ impl Proposer {
                 && env.contention.is_contended(env.key_hash(&self.address), cx.shard.now().instant),
         };
         (self.refusals, self.expiry_deadline) = (0, None);
-        cx.shard.env_mut().stats.registers.batch_size.record(self.batch.len() as u64);
         self.batch.drain(..).for_each(|request| cx.shared.release(request).reply(cx.shard, &summary));
     }
 

@@ -147,7 +147,6 @@ impl RegisterRequest {
                     voters: round.voters.clone(),
                     current: self.read.take(),
                 };
-                cx.env_mut().counters.cas_replays += u64::from(decision.replayed);
                 (RegisterResult::of(receipt.outcome), UpdateReply::Decided(decision))
             }
             Evaluation::OutOfRange(next) if !self.is_repeat() => {

@@ -1,7 +1,7 @@
 //! Statistics of the requests and rounds for linearizable items.
 
 use quorate_protocol::register::Outcome;
-use quorate_protocol::types::{BatchSizes, Histogram, Seconds};
+use quorate_protocol::types::{Histogram, Seconds};
 
 /// The result of one attempt of a request for a linearizable item, as its coordinator reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +38,6 @@ pub struct RegisterStats {
     pub accept_rounds: u64,
     /// Number of rounds that began with a `Prepare`: two round trips.
     pub prepare_rounds: u64,
-    /// Number of requests that each successful round answered.
-    pub batch_size: Histogram<BatchSizes>,
     /// Time from the arrival of a request to its reply, for the requests that a quorum confirmed.
     pub latency: Histogram<Seconds>,
 }

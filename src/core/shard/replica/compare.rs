@@ -208,7 +208,6 @@ impl AntiEntropyServer {
             }
             (Ok(page), ListingKind::Diff(request)) => {
                 let reply = diff_reply(&request, page);
-                cx.env_mut().counters.pages_matched += u64::from(reply.groups.is_empty());
                 let header = cx.env().response_header(Kind::DiffReply, correlation);
                 let bytes = Frame::encode(header, &reply);
                 cx.env_mut().reply(source, bytes);

@@ -90,7 +90,6 @@ impl ReplicaWriter {
         partition: PartitionId,
         hash: KeyHash,
     ) -> Result<(), Failure> {
-        cx.env_mut().counters.hint_requests += 1;
         let HintRequest { target, address, record } = request;
         let ordinary = address.table().require_ordinary("hints");
         ordinary.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;

@@ -308,10 +308,7 @@ impl Forwarder {
         frame: Frame,
     ) {
         let id = frame.header.correlation;
-        let Some(forward) = replicator.in_flight.forward_mut(id) else {
-            cx.env_mut().counters.responses_ignored += 1;
-            return;
-        };
+        let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
         forward.unanswered.retain(|owner| *owner != peer);
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
             // With equal configurations, the peer is a future owner, and waiting would not help.

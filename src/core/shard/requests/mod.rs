@@ -531,13 +531,9 @@ impl RequestCoordinator {
                 }
                 self.reads.handle_peer_error(replicator, cx, peer, id)
             }
-            // The peer has a different replica configuration. The request restarts once the two nodes agree.
-            Some(Kind::ReplicaConfigReply) => return,
-            // Treat a reply of an unexpected kind as no reply. The deadline still ends the operation.
-            _ => {
-                cx.env_mut().counters.responses_ignored += 1;
-                return;
-            }
+            // After a `ReplicaConfigReply`, the request restarts once the two nodes agree on the replica configuration.
+            // A reply of an unexpected kind counts as no reply, and the deadline still ends the operation.
+            _ => return,
         };
         self.advance(cx, next);
     }

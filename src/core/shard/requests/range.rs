@@ -302,7 +302,6 @@ impl RangeCoordinator {
                 cx.env_mut().reply_failure(source, correlation, &failure);
             }
             (RangeReader::Peer { partition, source, correlation, hash, was_unverified }, Ok(page)) => {
-                cx.env_mut().counters.range_peer_rows += page.len() as u64;
                 let unverified = was_unverified || cx.is_unverified(partition) || !cx.env().owns(partition);
                 let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, it)| it.table().is_linearizable());
                 let keys = || page.rows().map(|row| row.key);
@@ -425,10 +424,7 @@ impl RangeCoordinator {
         query_id: u64,
         frame: Option<&Frame>,
     ) {
-        let Some(query) = self.queries.get_mut(&query_id) else {
-            cx.env_mut().counters.responses_ignored += 1;
-            return;
-        };
+        let Some(query) = self.queries.get_mut(&query_id) else { return };
         let Some(slot) = query.owners.slot_of(peer) else { return };
         if query.replied.contains(slot) {
             return;

@@ -255,10 +255,7 @@ impl ReadCoordinator {
     ) -> NextStep {
         let now = cx.now();
         let id = frame.header.correlation;
-        let Some(operation) = replicator.in_flight.get_mut(id) else {
-            cx.env_mut().counters.responses_ignored += 1;
-            return NextStep::Wait;
-        };
+        let Some(operation) = replicator.in_flight.get_mut(id) else { return NextStep::Wait };
         operation.purge_epoch = operation.purge_epoch.min(frame.header.purge_epoch);
         // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
@@ -687,7 +684,7 @@ impl ReadCoordinator {
                         purge_epoch,
                     });
                 }
-                LocalRead::QueueFull => cx.env_mut().counters.responses_ignored += 1,
+                LocalRead::QueueFull => {}
             }
         }
     }

@@ -212,7 +212,6 @@ impl Replicator {
     /// Handles an owner's `MergeReply` frame, which can acknowledge several operations at once.
     pub(super) fn handle_merge_replies(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let Ok(MergeReplies { reply, other_correlations: other_ids }) = MergeReplies::decode(frame.body) else {
-            cx.env_mut().counters.responses_ignored += 1;
             return;
         };
         for id in std::iter::once(frame.header.correlation).chain(other_ids) {
@@ -225,10 +224,7 @@ impl Replicator {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
         let slot = operation.owners.slot_of(peer);
         let latency = slot.map(|slot| operation.elapsed_since_sent(slot, cx.now().instant));
-        let (Some(slot), Some(latency), Some(write)) = (slot, latency, &mut operation.write) else {
-            cx.env_mut().counters.responses_ignored += 1;
-            return;
-        };
+        let (Some(slot), Some(latency), Some(write)) = (slot, latency, &mut operation.write) else { return };
         cx.env_mut().stats.record_round_trip(peer, latency);
         cx.env_mut().peers.record_round_trip(peer, latency);
         write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });

@@ -201,7 +201,6 @@ fn add_version(
     cx.env_mut().counters.concurrent_overwrites += u64::from(is_contended);
     let dot = cx.mint(operation.partition, &operation.key, existing);
     let expires_at = resolve_expiry(cx, request, arrival);
-    cx.env_mut().counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
     let context_hash = put.context.fingerprint();
     let version = Version {
         dot,

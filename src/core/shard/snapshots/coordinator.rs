@@ -301,7 +301,6 @@ impl Attempt {
         );
         self.agreed.clear();
         self.cancel_others(env);
-        env.counters.snapshots_failed += 1;
         env.reply_failure(self.source, self.correlation, &Failure::new(FailureCode::QuorumNotMet, message));
     }
 
@@ -332,7 +331,6 @@ impl Attempt {
             pause: self.pause,
             absent: self.absent(view).map(|peer| view.name_of(peer)).collect(),
         };
-        env.counters.snapshots_taken += 1;
         let header = env.response_header(Kind::SnapshotReply, self.correlation);
         env.reply(self.source, Frame::new(header, encode_control(&snapshot)).to_bytes());
     }

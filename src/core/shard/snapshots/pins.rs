@@ -55,8 +55,6 @@ const READS_MAX: usize = 256;
 pub struct PinStats {
     /// The number of pins.
     pub pins: u64,
-    /// The age of the oldest pin, or zero if there is none.
-    pub oldest_age: Duration,
     /// The number of chunk files that are kept only for pins.
     pub postponed_files: u64,
 }
@@ -103,12 +101,8 @@ impl Pins {
         self.active.values().any(|pin| pin.holds_until.is_some())
     }
 
-    pub(crate) fn stats(&self, now: Instant) -> PinStats {
-        PinStats {
-            pins: self.active.len() as u64,
-            oldest_age: self.active.values().next().map(|pin| now.since(pin.created_at)).unwrap_or_default(),
-            postponed_files: self.postponed.len() as u64,
-        }
+    pub(crate) fn stats(&self) -> PinStats {
+        PinStats { pins: self.active.len() as u64, postponed_files: self.postponed.len() as u64 }
     }
 
     /// Handles a step of a coordinator.
@@ -265,7 +259,6 @@ impl Pins {
                 self.end_hold(cx, id);
                 continue;
             }
-            cx.env_mut().counters.pins_ended += u64::from(pin.holds_until.is_none());
             self.remove(cx, id);
         }
     }

@@ -250,7 +250,7 @@ fn full_disk_shrinks_the_hints_and_the_write_ahead_log() {
     fixture.compactor(16 * MIB).automatic_pass();
     let database = &fixture.store.database;
     assert!(SpaceUsage::measure(database, &database.family(CfName::Hints).unwrap()).files() < MIB / 10);
-    wait_for("the log files are deleted", || crate::sampling::wal_sizes(database).1 < MIB / 10);
+    wait_for("the log files are deleted", || crate::sampling::wal_bytes(database) < MIB / 10);
 }
 
 #[test]

@@ -54,8 +54,6 @@ pub struct SweepStats {
     pub purged_items: u64,
     /// The number of dropped IDs whose purge was finished.
     pub purged_tables: u64,
-    /// The number of slices of purges that failed.
-    pub purge_failures: u64,
     /// The number of dropped IDs in this node's partitions that still await purging.
     pub purges_pending: u64,
     /// The tables whose backfill was finished.
@@ -263,11 +261,9 @@ impl<S: Store> JobSet for Context<S> {
             RECOVERY => "finish a transaction".to_owned(),
             _ => format!("sweep table {table}"),
         };
-        let mut stats = self.stats();
-        stats.error.get_or_insert(Error::new(error.kind, format!("failed to {action}: {error}")));
-        match *key.kind {
-            PURGE => stats.purge_failures += 1,
-            _ => self.database.stats.sweep_failures.add(1),
+        self.stats().error.get_or_insert(Error::new(error.kind, format!("failed to {action}: {error}")));
+        if *key.kind != PURGE {
+            self.database.stats.sweep_failures.add(1);
         }
     }
 }

@@ -131,8 +131,6 @@ fn scrape_of_64_partitions_renders_published_reports() {
         let line = format!("\nquorate_partition_repair_age_seconds{{partition=\"{}\"}} ", PartitionId::new(partition));
         assert!(page.contains(&line), "{line} is missing in\n{page}");
     }
-    let next = self::metrics_page(&monitor, started + CACHE_TTL);
-    assert!(next.contains("\nquorate_scrape_seconds "), "{next}");
 }
 
 #[test]

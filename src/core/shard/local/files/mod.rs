@@ -171,7 +171,6 @@ impl ShardContext<'_> {
     /// Unlinks files that no durable row names.
     pub(crate) fn unlink(&mut self, partition: PartitionId, names: Vec<FileName>) {
         if !names.is_empty() {
-            self.env.counters.chunk_files_removed += names.len() as u64;
             let id = self.next_read_id();
             self.start_file_job(id, partition, FileTask::Remove(names));
         }

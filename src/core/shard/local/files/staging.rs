@@ -279,10 +279,7 @@ impl ShardContext<'_> {
         self.local.files.progress_at = self.now.instant;
         let written = match result {
             Ok(written) => written,
-            Err(reason) => {
-                self.env.counters.stagings_failed += 1;
-                return self.local.files.discard(staging, &reason);
-            }
+            Err(reason) => return self.local.files.discard(staging, &reason),
         };
         self.env.counters.chunk_files_written += written.len() as u64;
         if staging.has_failed {
