@@ -159,8 +159,8 @@ impl ColumnFamily {
 
 /// The key of a column family's format version record. It sorts before all other keys.
 pub(crate) const FORMAT_KEY: &[u8] = &[0];
-/// The storage format version that this build writes, and the only one that it reads.
-pub(crate) const FORMAT: u16 = 9;
+/// The version in the format records, which is the only one that this build reads.
+pub(crate) const FORMAT: u16 = 12;
 
 /// Decodes a format version record, or returns `None` if it is malformed.
 pub(crate) fn parse_format(record: &[u8]) -> Option<u16> {

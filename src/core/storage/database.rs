@@ -128,10 +128,6 @@ impl Database {
         Arc::clone(&self.sync)
     }
 
-    pub(crate) fn watermark(&self) -> &SyncWatermark {
-        &self.watermark
-    }
-
     pub(crate) fn meta_cache(&self) -> &MetaCache {
         &self.meta_cache
     }

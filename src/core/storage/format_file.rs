@@ -6,7 +6,7 @@
 //! The number in the file rises with the cluster's format level, which keeps older releases out of the directory. The
 //! format records stay as they are while the layout of keys does.
 //!
-//! A flipped bit can turn the number into that of a future release. The file therefore has a copy, which is used if the
+//! A flipped bit can turn the number into that of another release. The file therefore has a copy, which is used if the
 //! file is unacceptable and differs from it in one bit. The copy is raised first, so it hides no real newer format.
 
 use std::fs::{self, File};
@@ -15,21 +15,19 @@ use std::path::Path;
 use quorate_protocol::formats::FormatLevel;
 
 use crate::bit_errors::{differ_in_one_bit, replace_file};
-use crate::column_family::FORMAT;
 use crate::live_files::if_found;
 use crate::open::OpenError;
 
 const FORMAT_FILE: &str = "FORMAT";
 const COPY_FILE: &str = "FORMAT.copy";
+/// The lowest storage format that this build opens.
+pub(crate) const FORMAT_MIN: u16 = storage_format(FormatLevel::OLDEST);
 /// The highest storage format that this build opens.
 pub(crate) const FORMAT_MAX: u16 = storage_format(FormatLevel::LATEST);
 
+/// Returns the number in the file of a node that is prepared for `level`. Each level adds one.
 const fn storage_format(level: FormatLevel) -> u16 {
-    match level {
-        FormatLevel::V1 => FORMAT,
-        FormatLevel::V2 => 10,
-        FormatLevel::V3 => 11,
-    }
+    8 + level as u16
 }
 
 /// Returns the format in the file, if the file exists. Fails if this build does not support that format.
@@ -51,8 +49,8 @@ pub(crate) fn check(database: &Path) -> Result<Option<u16>, OpenError> {
 fn parse(database: &Path, bytes: &[u8]) -> Result<u16, OpenError> {
     let path = database.to_owned();
     match String::from_utf8_lossy(bytes).trim().parse() {
-        Ok(found @ FORMAT..=FORMAT_MAX) => Ok(found),
-        Ok(found) if found < FORMAT => Err(OpenError::FormatOutdated { path, found }),
+        Ok(found @ FORMAT_MIN..=FORMAT_MAX) => Ok(found),
+        Ok(found) if found < FORMAT_MIN => Err(OpenError::FormatOutdated { path, found }),
         Ok(found) => Err(OpenError::FormatNewer { path, found }),
         Err(_) => Err(OpenError::Corrupt { path, message: format!("the {FORMAT_FILE} file does not hold a number") }),
     }

@@ -14,8 +14,8 @@ use crate::database::Database;
 use crate::rebuild::RebuildError;
 use crate::salvage::reader::{RowLookup, SalvageReader};
 
-/// Backs up the replica configurations that were stored without a backup, as version 0.3 does, and deletes the
-/// backups of those that no longer exist. Nothing else may write a configuration meanwhile.
+/// Backs up the replica configurations whose backup a rebuild of `meta` has lost, and deletes the backups of those that
+/// no longer exist. Nothing else may write a configuration meanwhile.
 pub(crate) fn refresh_config_backup(database: &Database) -> Result<(), RebuildError> {
     let backup = SalvageReader::new(database, CfName::Meta)?;
     let hints = SalvageReader::new(database, CfName::Hints)?;
@@ -38,16 +38,15 @@ pub(crate) fn refresh_config_backup(database: &Database) -> Result<(), RebuildEr
     Ok(())
 }
 
-/// Returns the replica configurations that have a backup, from `hints` if they are readable there. A backup
-/// that may be outdated is not used.
+/// Returns the replica configurations that have a backup, from `hints` if they are readable there.
 pub(crate) fn backed_up_configs(database: &Database, hints: &SalvageReader<'_>) -> Result<Vec<Mutation>, RebuildError> {
     let mut configs = Vec::new();
     for (key, backup) in SalvageReader::new(database, CfName::Meta)?.rows(KeyKind::ReplicaConfig)?.0 {
         let Some(partition) = key.last_chunk().map(|id| PartitionId::new(u16::from_be_bytes(*id))) else { continue };
         let value = match hints.get(&key)? {
             RowLookup::Found(config) => Some(config.into()),
-            RowLookup::Corrupt if database.watermark().has_current_backups() => Some(backup),
-            RowLookup::Absent | RowLookup::Corrupt => None,
+            RowLookup::Corrupt => Some(backup),
+            RowLookup::Absent => None,
         };
         configs.push(Mutation { partition, key, value });
     }

@@ -140,7 +140,7 @@ pub use io_progress::{IoProgress, OperationProgress};
 pub use meta::{DiskIdentity, MetaError, MetaStore, MetaWriter};
 pub use open::{OpenError, peek_meta_record};
 pub use options::StoreOptions;
-pub use rebuild::{RebuildError, RebuildReport};
+pub use rebuild::RebuildError;
 pub use shard::{CommitError, ShardHandle, ShardStorage};
 pub use stats::{ChunkStats, DiskStats, ItemCacheStats, SharedStats, StorageStats};
 pub use store::{CloseError, Store};

@@ -9,7 +9,6 @@
 //!   chunk-dir       the ID, stamp, inodes and configured path of the chunk directory
 //!   clean           empty; present from a clean close until the next open
 //!   corrupt         the column families with corrupt files, one per line
-//!   rebuilt         rebuilds that the server has not handled yet: name, items kept, gaps
 //!   09 | partition  the backup of a replica configuration (see `hints`)
 //! ```
 //!
@@ -73,13 +72,10 @@ impl MetaWriter {
         Self(database)
     }
 
-    /// Durably marks the data directory as unreadable for releases below `level`. The mark is never lowered. Then
-    /// creates the column families of a member.
+    /// Durably marks the data directory as unreadable for releases below `level`. The mark is never lowered.
     pub fn raise_format(&self, level: FormatLevel) -> Result<(), MetaError> {
         format_file::raise(self.0.db().path(), level)
-            .map_err(|error| MetaError::Failed { record: "FORMAT", message: error.to_string() })?;
-        let created = self.0.create_family(CfName::Feed);
-        created.map_err(|DiskFailure(message)| MetaError::Failed { record: "FORMAT", message })
+            .map_err(|error| MetaError::Failed { record: "FORMAT", message: error.to_string() })
     }
 
     /// Writes all `records` atomically, with one fsync.
@@ -200,6 +196,5 @@ pub(crate) const ROLLED_BACK: &[u8] = b"rolled back";
 pub(crate) const CHUNK_DIR: &str = "chunk-dir";
 pub(crate) const CLEAN: &str = "clean";
 pub(crate) const CORRUPT_FAMILIES: &str = "corrupt";
-pub(crate) const REBUILT: &str = "rebuilt";
 const IDENTITY_FORMAT: u8 = 1;
 pub(crate) const MISSING_CF_MESSAGE: &str = "the meta column family is missing";

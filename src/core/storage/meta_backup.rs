@@ -14,12 +14,11 @@
 //!
 //! # Invariants
 //!
-//! An outdated backup is never read, because old epochs or revocations would be worse than none. Release 0.3 writes
-//! `meta` without the backup, which the sync watermark reveals.
+//! The backup is as current as `meta`, because one batch writes both. A write that cannot update it invalidates it.
 //!
 //! # Limitations
 //!
-//! Without a current backup, a `meta` that is unreadable at startup stays as it is. Reads then go to RocksDB, and fail
+//! Without a complete backup, a `meta` that is unreadable at startup stays as it is. Reads then go to RocksDB, and fail
 //! for the affected records.
 
 use std::collections::BTreeMap;
@@ -82,20 +81,17 @@ pub(crate) fn load(database: &Database) -> Result<(), RebuildError> {
         tracing::warn!("read the node's metadata from its backup");
         backup
     } else {
-        tracing::error!("the node's metadata is corrupt, and its backup is missing, corrupt or may be outdated");
+        tracing::error!("the node's metadata is corrupt, and its backup is missing or corrupt");
         None
     };
     *lock(&database.meta_cache().records) = records.map(Arc::new);
     Ok(())
 }
 
-/// Returns the backup if it is complete and current.
+/// Returns the backup if it is complete.
 fn read_backup(database: &Database) -> Result<Option<Records>, RebuildError> {
     let hints = SalvageReader::new(database, CfName::Hints)?;
-    let names = match hints.get(BACKUP_KEY)? {
-        RowLookup::Found(names) if database.watermark().has_current_backups() => names,
-        RowLookup::Found(_) | RowLookup::Absent | RowLookup::Corrupt => return Ok(None),
-    };
+    let RowLookup::Found(names) = hints.get(BACKUP_KEY)? else { return Ok(None) };
     let mut records = Records::new();
     for name in names.split(|byte| *byte == b'\n').filter(|name| !name.is_empty()) {
         let RowLookup::Found(value) = hints.get(&[BACKUP_KEY, name].concat())? else { return Ok(None) };

@@ -14,7 +14,7 @@ use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::corruption_monitor::disable_recorded_compactions;
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::{DATABASE_DIRECTORY, DirectoryError};
-use crate::format_file::{self, FORMAT_MAX};
+use crate::format_file::{self, FORMAT_MAX, FORMAT_MIN};
 use crate::meta::{self, MetaError, MetaStore};
 use crate::meta_backup;
 use crate::options::StoreOptions;
@@ -59,8 +59,8 @@ pub enum OpenError {
     FormatUnknown { path: PathBuf, family: String, found: u16 },
     /// The directory has an older format, which is not converted.
     #[error(
-        "{} has storage format {found}, which is not supported (this quorate reads format {FORMAT}); back up the data \
-         with the version that wrote it, and restore it into a new cluster", path.display()
+        "{} has storage format {found}, but this version needs at least {FORMAT_MIN}; the data is unchanged; back up \
+         the cluster with quorate 0.4.0, and restore the backup into a new cluster", path.display()
     )]
     FormatOutdated { path: PathBuf, found: u16 },
     /// A column family contains data but no valid format version record.
@@ -141,8 +141,17 @@ pub fn peek_meta_record(store: &StoreOptions, name: &str) -> Result<Option<Vec<u
     db.get_cf(&handle, name).map_err(failed)
 }
 
-/// Opens the database, creating `meta`, `hints` and `partitions` if they are missing. Handles corrupt column families
-/// and checks all format versions.
+/// Refuses a data directory of another storage format before the lock file or the permissions are changed. Any other
+/// error is left to the later steps, which describe it better.
+pub(crate) fn reject_other_format(data_dir: &Path) -> Result<(), OpenError> {
+    match format_file::check(&data_dir.join(DATABASE_DIRECTORY)) {
+        Err(error @ (OpenError::FormatOutdated { .. } | OpenError::FormatNewer { .. })) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Opens the database, creating `meta`, `hints`, `feed` and `partitions` if they are missing. Handles corrupt column
+/// families and checks all format versions.
 pub(crate) fn open_database(
     path: &Path,
     tuning: &Tuning,
@@ -151,11 +160,10 @@ pub(crate) fn open_database(
     stats: Arc<SharedStats>,
 ) -> Result<Database, OpenError> {
     format_file::check(path)?;
-    let stored = check_shared_files(path)?;
-    let synced = stored.sequence;
+    let synced = check_shared_files(path)?.sequence;
     let options = tuning.db_options();
     let mut names = existing_families(&options, path)?;
-    names.extend([CfName::Meta, CfName::Hints]);
+    names.extend([CfName::Meta, CfName::Hints, CfName::Feed]);
     names.extend(partitions.iter().copied().map(CfName::Partition));
     names.sort_unstable();
     names.dedup();
@@ -168,8 +176,8 @@ pub(crate) fn open_database(
     let descriptors: Vec<_> = names.iter().map(descriptor).collect();
     let db =
         DB::open_cf_descriptors(&options, path, descriptors).map_err(|error| OpenError::from_rocksdb(path, error))?;
-    let watermark = SyncWatermark::open(path, stored)
-        .map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
+    let watermark =
+        SyncWatermark::open(path).map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
     let database = Database::new(db, names, family_options, sync, watermark, stats);
     let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
     read_at_startup(&database, || meta_backup::load(&database)).map_err(failed)?;
@@ -188,10 +196,9 @@ pub(crate) fn open_database(
     }
     check_formats(&database)?;
     meta_backup::refresh(&database).map_err(|error| failed(error.into()))?;
-    database.watermark().mark_backups_current();
     read_at_startup(&database, || meta_backup::rebuild_if_corrupt(&database)).map_err(failed)?;
     // Only the cluster's level may keep an earlier release out, and that level is not known here.
-    format_file::raise(path, FormatLevel::V1)?;
+    format_file::raise(path, FormatLevel::OLDEST)?;
     load_replaced(&database);
     database.sync_watermark().map_err(|error| failed(error.into()))?;
     Ok(database)

@@ -9,9 +9,6 @@
 //! A crash before the first rename leaves the corrupt column family unchanged. After it, the next open resumes at
 //! step 2. This can be repeated safely, because nothing else writes to the column family before the second rename.
 //!
-//! Version 0.3 uses the same directories. Its copies of partitions may have gaps and lack the indexes. The report of
-//! such a copy stays until the caller has durably recorded the loss ([`crate::Store::clear_rebuild_reports`]).
-//!
 //! Corrupt `hints` and `feed` that the running node has not replaced are replaced here when the database is opened,
 //! because the shards read them as they start.
 //!
@@ -22,8 +19,6 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::replica::{DigestCodec, KeyKind};
-use quorate_protocol::types::PartitionId;
 use rocksdb::{WriteBatch, WriteOptions};
 
 use crate::column_family::CfName;
@@ -32,20 +27,9 @@ use crate::hints::refresh_config_backup;
 use crate::meta;
 use crate::meta::{MetaError, MetaStore};
 use crate::salvage::bad_sectors::read_at_startup;
-use crate::salvage::reader::{SalvageReader, kind_span};
-use crate::salvage::stage::{CopyMode, StagedCopy, derived_rows};
+use crate::salvage::reader::SalvageReader;
+use crate::salvage::stage::{CopyMode, StagedCopy};
 use crate::space::write_with_replaced;
-
-/// The outcome of rebuilding a corrupt column family: the number of items kept and of key ranges lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RebuildReport {
-    /// The rebuilt partition, or `None` for the `hints` column family.
-    pub partition: Option<PartitionId>,
-    /// The number of items or hints that were recovered.
-    pub kept: u64,
-    /// The number of unreadable key ranges, whose data is lost from this disk. Zero means that nothing was lost.
-    pub gaps: u64,
-}
 
 /// An error from rebuilding a corrupt column family.
 ///
@@ -60,7 +44,7 @@ pub enum RebuildError {
     /// A RocksDB operation failed.
     #[error("RocksDB error: {0}")]
     RocksDb(String),
-    /// The list of corrupt column families or the rebuild reports could not be read or written.
+    /// The list of corrupt column families could not be read or written.
     #[error(transparent)]
     Meta(#[from] MetaError),
     /// The copy does not fit on the disk.
@@ -142,28 +126,22 @@ impl<'a> Rebuilder<'a> {
         }
         let mut copy = StagedCopy::create(&reader, &gaps, CopyMode::Discard, 0)?;
         copy.complete(&reader)?;
-        self.write_report(CfName::Hints, copy.kept, gaps.spans().len()).map(|()| true)
+        tracing::error!(kept = copy.kept, gaps = gaps.spans().len(), "giving up the unreadable hints");
+        Ok(true)
     }
 
     /// Replaces a column family of the running node with its complete copy. An error after the commit stops the node,
     /// because the next open would undo any further writes.
-    pub(crate) fn replace(&self, name: CfName, kept: u64) -> Result<(), RebuildError> {
-        // If items were discarded, the shard's rows in the copy say so. A gap would make the whole node unverified.
-        self.write_report(name, kept, 0)?;
+    pub(crate) fn replace(&self, name: CfName) -> Result<(), RebuildError> {
         let replaced = self.commit(name).and_then(|()| self.swap(name)).and_then(|()| self.retire_staged(name));
         replaced
             .inspect_err(|error| drop(self.database.fail(format!("failed to replace column family {name}: {error}"))))
     }
 
-    pub(crate) fn write_report(&self, name: CfName, kept: u64, gaps: usize) -> Result<(), RebuildError> {
-        let dir = self.partial_dir(name);
-        let report = dir.join(REPORT_FILE);
-        fs::write(&report, format!("{kept} {gaps}")).map_err(io_error(&report))?;
-        [report.as_path(), &dir, self.data_dir].into_iter().try_for_each(sync)
-    }
-
     /// Durably makes the staged copy the authoritative one.
     pub(crate) fn commit(&self, name: CfName) -> Result<(), RebuildError> {
+        sync(&self.partial_dir(name))?;
+        sync(self.data_dir)?;
         // Otherwise a power loss could keep a batch in the copy, but lose its rows in other column families.
         self.database.sync()?;
         let dir = self.data_dir.join(REBUILD_DIR);
@@ -173,15 +151,13 @@ impl<'a> Rebuilder<'a> {
 
     /// Swaps in a committed copy while the database is being opened.
     fn resume(&self, name: CfName) -> Result<(), RebuildError> {
-        let report = self.read_report(name)?;
         self.swap(name)?;
-        if let RebuildReport { partition: Some(partition), gaps: 1.., .. } = report {
-            self.index_items(partition)?;
-        }
-        self.record_report(name, report)?;
+        let meta = MetaStore::new(self.database);
+        let mut corrupt = parse_names(meta.record(meta::CORRUPT_FAMILIES)?.as_deref().unwrap_or_default());
+        corrupt.remove(&name);
+        meta.apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt)))])?;
         self.retire_staged(name)?;
-        let RebuildReport { kept, gaps, .. } = report;
-        tracing::error!(family = %name, kept, gaps, "rebuilt a corrupt column family from its readable data");
+        tracing::error!(family = %name, "rebuilt a corrupt column family from its readable data; see quarantine/");
         remove_dir(&self.partial_dir(name))
     }
 
@@ -208,18 +184,6 @@ impl<'a> Rebuilder<'a> {
         Ok(names)
     }
 
-    fn read_report(&self, name: CfName) -> Result<RebuildReport, RebuildError> {
-        let path = self.data_dir.join(REBUILD_DIR).join(name.to_string()).join(REPORT_FILE);
-        let text = fs::read_to_string(&path).map_err(|source| RebuildError::Io { path: path.clone(), source })?;
-        let mut fields = text.split(' ').map(str::parse::<u64>);
-        let (Some(Ok(kept)), Some(Ok(gaps))) = (fields.next(), fields.next()) else {
-            let source =
-                io::Error::new(io::ErrorKind::InvalidData, "the stored report of a column family rebuild is malformed");
-            return Err(RebuildError::Io { path, source });
-        };
-        Ok(RebuildReport { partition: partition_of(name), kept, gaps })
-    }
-
     /// Replaces a column family with its committed copy. Idempotent.
     pub(crate) fn swap(&self, name: CfName) -> Result<(), RebuildError> {
         let dir = self.data_dir.join(REBUILD_DIR).join(name.to_string());
@@ -242,40 +206,6 @@ impl<'a> Rebuilder<'a> {
         Ok(())
     }
 
-    /// Recreates the indexes of a copy that version 0.3 has staged. The rows are fsynced later, by `record_report`.
-    fn index_items(&self, partition: PartitionId) -> Result<(), RebuildError> {
-        let database = self.database;
-        let name = CfName::Partition(partition);
-        let (handle, family) = database.cf_handle(name).zip(database.family(name)).ok_or(RebuildError::Canceled)?;
-        let mut codec = DigestCodec::default();
-        let gaps = SalvageReader::new(database, name)?.scan(&kind_span(KeyKind::Item as u8), |key, stored| {
-            let mut batch = WriteBatch::default();
-            for (row, value) in derived_rows(&mut codec, partition, key, stored) {
-                family.written_buckets().record(&row);
-                batch.put_cf(&handle, row, value);
-            }
-            database.write(batch, &WriteOptions::default())?;
-            family.mark_dirty(database.tick());
-            Ok(())
-        })?;
-        if gaps.spans().is_empty() { Ok(()) } else { Err(RebuildError::NewDamage) }
-    }
-
-    /// Durably stores the outcome of a column family's rebuild, and removes the column family from the list of corrupt
-    /// ones. Idempotent.
-    fn record_report(&self, name: CfName, report: RebuildReport) -> Result<(), RebuildError> {
-        let meta = MetaStore::new(self.database);
-        let mut corrupt = parse_names(meta.record(meta::CORRUPT_FAMILIES)?.as_deref().unwrap_or_default());
-        corrupt.remove(&name);
-        let mut rebuilt = meta.record(meta::REBUILT)?.map(|record| record.to_vec()).unwrap_or_default();
-        let line = format!("{name} {} {}\n", report.kept, report.gaps);
-        if !rebuilt.ends_with(line.as_bytes()) {
-            rebuilt.extend_from_slice(line.as_bytes());
-        }
-        meta.apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt))), (meta::REBUILT, Some(rebuilt))])?;
-        Ok(())
-    }
-
     /// Durably marks a staged copy as obsolete. Otherwise a restart would swap it in again and lose newer writes.
     pub(crate) fn retire_staged(&self, name: CfName) -> Result<(), RebuildError> {
         let dir = self.data_dir.join(REBUILD_DIR);
@@ -290,14 +220,7 @@ impl<'a> Rebuilder<'a> {
     }
 }
 
-fn partition_of(name: CfName) -> Option<PartitionId> {
-    match name {
-        CfName::Partition(partition) => Some(partition),
-        CfName::Hints | CfName::Meta | CfName::Feed => None,
-    }
-}
-
-/// Parses a list of column family names, one per line. Skips unknown names, which another version may have written.
+/// Parses a list of column family names, one per line. Skips unknown names.
 pub(crate) fn parse_names(record: &[u8]) -> BTreeSet<CfName> {
     String::from_utf8_lossy(record).lines().filter_map(CfName::parse).collect()
 }
@@ -305,17 +228,6 @@ pub(crate) fn parse_names(record: &[u8]) -> BTreeSet<CfName> {
 /// Encodes a list of column family names, one per line.
 pub(crate) fn encode_names(names: &BTreeSet<CfName>) -> Vec<u8> {
     names.iter().flat_map(|name| [name.to_string(), "\n".to_owned()]).collect::<String>().into_bytes()
-}
-
-/// Parses the stored outcomes of column family rebuilds, one per line, skipping malformed lines.
-pub(crate) fn parse_reports(record: &[u8]) -> Vec<RebuildReport> {
-    let report = |line: &str| {
-        let mut fields = line.split(' ');
-        let name = CfName::parse(fields.next()?)?;
-        let (kept, gaps) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-        Some(RebuildReport { partition: partition_of(name), kept, gaps })
-    };
-    String::from_utf8_lossy(record).lines().filter_map(report).collect()
 }
 
 pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RebuildError {
@@ -340,21 +252,17 @@ pub(crate) fn recreate_dir(path: &Path) -> Result<(), RebuildError> {
 
 /// The subdirectory of the data directory that temporarily holds the data salvaged from corrupt column families.
 const REBUILD_DIR: &str = "rebuild";
-/// The file, stored with the data salvaged from a corrupt column family, that holds the numbers of items kept and key
-/// ranges lost.
-const REPORT_FILE: &str = "report";
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::types::PartitionId;
+
     use super::*;
 
     #[test]
-    fn name_and_report_records_parse_and_skip_invalid_lines() {
+    fn name_records_parse_and_skip_invalid_lines() {
         let names = BTreeSet::from([CfName::Hints, CfName::Partition(PartitionId::new(7))]);
         assert_eq!(parse_names(&encode_names(&names)), names);
         assert_eq!(parse_names(b"p0007\nwhat is this\n"), BTreeSet::from([CfName::Partition(PartitionId::new(7))]));
-        let seven = RebuildReport { partition: Some(PartitionId::new(7)), kept: 12, gaps: 1 };
-        let hints = RebuildReport { partition: None, kept: 0, gaps: 0 };
-        assert_eq!(parse_reports(b"p0007 12 1\nhints 0 0\nnonsense\n"), [seven, hints]);
     }
 }

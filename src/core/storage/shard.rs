@@ -67,9 +67,8 @@ pub enum CommitError {
     /// written.
     #[error("partition {0} has no column family on this node; create it before writing to it")]
     PartitionMissing(PartitionId),
-    /// The batch writes to a feed log before the node joined a cluster, which is a bug in the caller. Nothing was
-    /// written.
-    #[error("the feed logs have no column family on this node; raise the format before writing to them")]
+    /// The batch writes to a feed log after the node has left, which is a bug in the caller. Nothing was written.
+    #[error("the feed logs were deleted, because this node has left its cluster")]
     FeedMissing,
 }
 

@@ -29,10 +29,9 @@ use crate::flusher::Flusher;
 use crate::job_pool::JobPool;
 use crate::live_files::FileWatcher;
 use crate::meta::{MetaError, MetaStore, MetaWriter};
-use crate::open::{OpenError, open_database};
+use crate::open::{OpenError, open_database, reject_other_format};
 use crate::options::StoreOptions;
 use crate::read_pool::{self, ReadJob};
-use crate::rebuild::{RebuildReport, parse_reports};
 use crate::salvage::SalvageThread;
 use crate::shard::{ShardHandle, ThreadQueues};
 use crate::stats::SharedStats;
@@ -90,6 +89,7 @@ impl Store {
 
     /// Opens the store with a custom function for fsyncing the write-ahead log.
     pub(crate) fn open_with(options: StoreOptions, sync: SyncFn) -> Result<Self, OpenError> {
+        reject_other_format(&options.path)?;
         let directory = DataDirectory::open(&options.path)?;
         let mut store = Self::start(directory, options, &[], sync, Arc::default(), Arc::default())?;
         store.found_clean = store.take_clean_marker()?;
@@ -228,21 +228,6 @@ impl Store {
             writer.family.mark_dirty(self.database.tick());
         }
         self.database.sync().map(|_| ()).map_err(failed)
-    }
-
-    /// Returns the reports of all rebuilds of corrupt column families since the last [`Store::clear_rebuild_reports`],
-    /// including those of earlier processes.
-    ///
-    /// Only version 0.3 leaves a partition with gaps. That must not count toward the read quorum until
-    /// anti-entropy has filled them, or lost items would be reported as absent (invariant I4).
-    pub fn rebuild_reports(&self) -> Result<Vec<RebuildReport>, MetaError> {
-        Ok(self.meta().record(meta::REBUILT)?.map(|record| parse_reports(&record)).unwrap_or_default())
-    }
-
-    /// Deletes the stored reports about rebuilt corrupt column families. Call this only after the data loss that they
-    /// describe has been durably recorded.
-    pub fn clear_rebuild_reports(&self) -> Result<(), MetaError> {
-        self.meta().apply(&[(meta::REBUILT, None)])
     }
 
     /// Deletes the feed logs of a node that has left its cluster, because they list keys.

@@ -8,8 +8,7 @@
 //! Such a database has been rolled back, including its purge epoch and replica configurations. It is therefore treated
 //! like a restored copy: I4 (unknown is not absent).
 //!
-//! The file has the number three times, so it survives a flipped bit. Release 0.3 writes only the first two. If the
-//! third differs from them, that release may have left the backups outdated (see `meta_backup` and `hints`).
+//! The file has the number three times, so it survives a flipped bit.
 //!
 //! RocksDB also takes damage near the end of its manifest for a torn write. It would return to an earlier set of table
 //! files, and delete the newer ones. The watermark therefore describes the fsynced part of the manifest too, and the
@@ -80,7 +79,6 @@ fn open_manifest(directory: &Path) -> io::Result<Option<(u64, File)>> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StoredWatermark {
     pub(crate) sequence: Option<u64>,
-    has_current_backups: bool,
     manifest: Option<[u64; MANIFEST_WORDS]>,
 }
 
@@ -92,14 +90,14 @@ impl StoredWatermark {
         }
         let words: Vec<_> = bytes.as_chunks().0.iter().map(|word| u64::from_be_bytes(*word)).collect();
         let copies: Vec<_> = words.iter().zip(MASKS).map(|(word, mask)| word ^ mask).collect();
-        let (sequence, has_current_backups) = match copies[..] {
-            [first, second, third] if third == first || third == second => (Some(third), true),
-            [first, second, ..] if first == second => (Some(first), false),
-            _ => (None, false),
+        let sequence = match copies[..] {
+            [first, second, third] if first == second || first == third => Some(first),
+            [_, second, third] if second == third => Some(second),
+            _ => None,
         };
         let manifest = words.get(MASKS.len()..).and_then(<[u64]>::first_chunk).copied();
         let manifest = manifest.filter(|[number, length, hash, check]| number ^ length ^ hash == !check);
-        Ok(Self { sequence, has_current_backups, manifest })
+        Ok(Self { sequence, manifest })
     }
 
     /// Returns whether the current manifest is an older one, or has lost or changed any fsynced bytes.
@@ -123,22 +121,15 @@ pub(crate) struct SyncWatermark {
     written: Mutex<Option<u64>>,
     manifest: Mutex<ManifestPrefix>,
     needs_fsync: AtomicBool,
-    has_current_backups: AtomicBool,
 }
 
 impl SyncWatermark {
     /// Opens or creates the file.
-    pub(crate) fn open(directory: &Path, stored: StoredWatermark) -> io::Result<Self> {
+    pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let path = directory.join(WATERMARK_FILE);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         File::open(directory)?.sync_all()?;
-        Ok(Self {
-            file,
-            written: Mutex::default(),
-            manifest: Mutex::default(),
-            needs_fsync: AtomicBool::new(false),
-            has_current_backups: AtomicBool::new(stored.has_current_backups),
-        })
+        Ok(Self { file, written: Mutex::default(), manifest: Mutex::default(), needs_fsync: AtomicBool::new(false) })
     }
 
     /// Fsyncs and records the manifest, if it has grown or been replaced since the last call.
@@ -162,25 +153,12 @@ impl SyncWatermark {
         Ok(())
     }
 
-    /// Returns whether every write since the backups were last refreshed is known to have updated them.
-    pub(crate) fn has_current_backups(&self) -> bool {
-        self.has_current_backups.load(Ordering::Acquire)
-    }
-
-    /// Records that the backups have been refreshed. The next fsync stores this. None may be in progress.
-    pub(crate) fn mark_backups_current(&self) {
-        self.has_current_backups.store(true, Ordering::Release);
-    }
-
     /// Records that the log is fsynced up to `sequence`. The first call replaces the stored value, even a higher one.
     pub(crate) fn advance(&self, sequence: u64) -> io::Result<()> {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         if Some(sequence) > *written {
-            let mut words = MASKS.map(|mask| sequence ^ mask);
-            if !self.has_current_backups() {
-                words[2] = 0;
-            }
-            self.file.write_all_at(words.map(u64::to_be_bytes).as_flattened(), 0)?;
+            let words = MASKS.map(|mask| (sequence ^ mask).to_be_bytes());
+            self.file.write_all_at(words.as_flattened(), 0)?;
             *written = Some(sequence);
             self.needs_fsync.store(true, Ordering::Release);
         }

@@ -134,13 +134,10 @@ pub(super) const SPEC_RECORD: &str = "cluster-spec";
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-    use std::fs;
-    use std::path::{Path, PathBuf};
-    use std::process::Command;
+    use std::path::Path;
     use std::time::Duration;
 
-    use quorate_protocol::formats::{FormatLevel, FormatPhase};
+    use quorate_protocol::formats::FormatLevel;
     use quorate_protocol::replica::Storage;
     use quorate_protocol::ring::{LayoutNode, Member, MemberRegistry, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, Durability};
@@ -168,31 +165,6 @@ mod tests {
 
     fn store(path: &Path) -> Store {
         Store::open(options(path)).unwrap()
-    }
-
-    /// Copies the data directory of a killed node of a release.
-    fn released_directory(version: &str) -> tempfile::TempDir {
-        let dir = tempfile::tempdir().unwrap();
-        let source = format!("{}/../../tests/data/releases/{version}/data/n1/.", env!("CARGO_MANIFEST_DIR"));
-        assert!(Command::new("cp").args(["-r", &source]).arg(dir.path()).status().unwrap().success());
-        dir
-    }
-
-    fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-        match fs::read_dir(path) {
-            Ok(entries) => entries.flat_map(|entry| files(&entry.unwrap().path())).collect(),
-            Err(_) => [(path.to_owned(), fs::read(path).unwrap())].into(),
-        }
-    }
-
-    /// Returns whether the directory is refused for its level, and asserts that the check changes no file.
-    fn is_outdated(path: &Path) -> bool {
-        let before = files(path);
-        peek_meta_record(&options(path), METADATA_RECORD).unwrap();
-        let result = check_directory(&options(path), &SettingValues::new());
-        assert!(files(path) == before, "the check has changed the directory");
-        assert!(matches!(result, Ok(()) | Err(NodeError::OutdatedLevel(_))), "{result:?}");
-        result.is_err()
     }
 
     fn roster(ids: std::ops::Range<u16>) -> Roster {
@@ -249,39 +221,6 @@ mod tests {
         let record = store.meta().record(SPEC_RECORD).unwrap().unwrap();
         let stored = quorate_protocol::wire::decode_control(&record, "cluster spec").unwrap();
         assert_eq!(Bootstrap::load(&store, &stored).unwrap().metadata, joining.metadata);
-    }
-
-    #[test]
-    fn directory_is_refused_unchanged_until_level_2_is_enabled() {
-        let dir = released_directory("0.2.0");
-        for phase in [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)] {
-            assert!(is_outdated(dir.path()));
-            // The store is not closed, so only its write-ahead log has the new level.
-            let store = store(dir.path());
-            assert!(matches!(Bootstrap::load(&store, &spec()), Err(NodeError::OutdatedLevel(_))));
-            let metadata =
-                ClusterMetadata::from_record(&store.meta().record(METADATA_RECORD).unwrap().unwrap()).unwrap();
-            let formats = metadata.formats().apply(phase).unwrap();
-            store.meta_writer().raise_format(formats.prepared()).unwrap();
-            store.meta().put_record(METADATA_RECORD, &metadata.with_formats(formats).to_record()).unwrap();
-        }
-        assert!(!is_outdated(dir.path()));
-    }
-
-    #[test]
-    fn new_half_joined_and_level_2_directories_are_accepted() {
-        let new = tempfile::tempdir().unwrap();
-        assert!(!is_outdated(new.path()));
-        drop(store(new.path()));
-        assert!(!is_outdated(new.path()));
-        store(new.path()).meta_writer().raise_format(FormatLevel::V2).unwrap();
-        assert!(!is_outdated(new.path()));
-
-        let member = released_directory("0.3.0");
-        assert!(!is_outdated(member.path()));
-        // A lost file is recreated with this number.
-        fs::write(member.path().join("rocksdb/FORMAT"), "9\n").unwrap();
-        assert!(!is_outdated(member.path()));
     }
 
     #[test]

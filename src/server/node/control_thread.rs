@@ -11,7 +11,7 @@ use quorate_frontend::{spawn_permanent, spawn_restarting, spawn_transient};
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
-use quorate_protocol::epoch::{EpochRecordKind, EpochTracker, Verification};
+use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::purge::{DiskOrigin, PurgeTracker};
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::ring::{AddressAnnouncer, MemberRegistry};
@@ -20,7 +20,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, decode_control};
 use quorate_shard::{ABSENT_AFTER, FeedConfig, ShardConfig};
-use quorate_storage::{RebuildReport, ShardCallbacks, Store, StoreOptions};
+use quorate_storage::{ShardCallbacks, Store, StoreOptions};
 use quorate_transport::{BindError, ConnectionPurpose, NodeSecret, TransportStats, bind, server_config};
 use tokio::sync::{mpsc, oneshot};
 
@@ -146,7 +146,6 @@ impl ControlPlane {
         let mut store = open_store(&mut config, fd_limits, derived_shards, accept_loss)?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
-        record_rebuilt(&store)?;
         let (clock, disk_epoch) = (Clock::start(), entropy::seed_u64());
         let epochs = epoch::open((&store, boot), (clock.instant(), disk_epoch), accept_loss)?;
         let secret = reset_secret(&store)?;
@@ -530,32 +529,6 @@ fn open_store(
     config.shards = Some(shard_count);
     store.divide_item_cache(shard_count);
     Ok(store)
-}
-
-/// Logs the column families that were rebuilt after corruption. If a partition lost data, marks the node as possibly
-/// missing acknowledged writes.
-fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
-    let rebuilt = store.rebuild_reports()?;
-    if rebuilt.is_empty() {
-        return Ok(());
-    }
-    for RebuildReport { partition, kept, gaps } in &rebuilt {
-        let what = partition.map_or_else(|| "hints".to_owned(), |partition| format!("partition {partition}"));
-        tracing::error!(
-            kept,
-            gaps,
-            "{what}: a data file was corrupt; recovered the readable records and moved the file to quarantine/"
-        );
-    }
-    // Only version 0.3 leaves a partition with gaps, and it does not mark that partition itself.
-    if rebuilt.iter().any(|rebuilt| rebuilt.partition.is_some() && rebuilt.gaps > 0) {
-        store
-            .meta()
-            .put_record(epoch::record_name(EpochRecordKind::Verification), Verification::Lost.as_str().as_bytes())?;
-    }
-    // Clear the reports only after persisting the verification state, so that a crash in between repeats both steps.
-    store.clear_rebuild_reports()?;
-    Ok(())
 }
 
 fn load_spec(store: &Store) -> Result<Option<ClusterSpec>, NodeError> {

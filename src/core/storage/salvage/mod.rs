@@ -400,7 +400,7 @@ impl<'db> SalvageJob<'db> {
         let _swap = database.swap_gate().begin_swap(name);
         self.reader.check_current()?;
         copy.complete(&self.reader)?;
-        Rebuilder::new(database).replace(name, copy.kept)?;
+        Rebuilder::new(database).replace(name)?;
         let paused = paused_at.elapsed();
         if name == CfName::Hints {
             tracing::error!(

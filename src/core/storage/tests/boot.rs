@@ -8,7 +8,8 @@ use quorate_protocol::types::BootGeneration;
 use rocksdb::WriteBatch;
 
 use super::*;
-use crate::column_family::{CfName, FORMAT, FORMAT_KEY};
+use crate::column_family::{CfName, FORMAT_KEY};
+use crate::format_file::{FORMAT_MAX, FORMAT_MIN};
 use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
 
 #[test]
@@ -194,7 +195,7 @@ fn unknown_format_is_rejected_with_both_versions() {
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
     assert!(matches!(error, OpenError::FormatUnknown { found: 99, .. }), "{error}");
     let text = error.to_string();
-    for word in ["p0002", "format 99", "only format 9;", "newer quorate"] {
+    for word in ["p0002", "format 99", "only format 12;", "newer quorate"] {
         assert!(text.contains(word), "{word} in {text}");
     }
 }
@@ -202,9 +203,9 @@ fn unknown_format_is_rejected_with_both_versions() {
 #[test]
 fn older_format_is_rejected_with_advice_to_back_up() {
     let temp_dir = tempfile::tempdir().unwrap();
-    rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&2_u16.to_be_bytes()));
+    rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&9_u16.to_be_bytes()));
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
-    assert!(error.contains("storage format 2") && error.contains("back up"), "{error}");
+    assert!(error.contains("storage format 9") && error.contains("back up"), "{error}");
 }
 
 #[test]
@@ -216,7 +217,7 @@ fn database_of_another_format_is_rejected_without_changing_a_file() {
         let paths = std::fs::read_dir(&database).unwrap().map(|entry| entry.unwrap().path());
         paths.map(|path| (std::fs::read(&path).unwrap(), path)).collect::<std::collections::BTreeSet<_>>()
     };
-    assert_eq!(std::fs::read_to_string(database.join("FORMAT")).unwrap(), format!("{FORMAT}\n"));
+    assert_eq!(std::fs::read_to_string(database.join("FORMAT")).unwrap(), format!("{FORMAT_MIN}\n"));
     for (format, expected) in [("999\n", "a newer quorate"), ("7\n", "storage format 7"), ("", "not hold a number")] {
         std::fs::write(database.join("FORMAT"), format).unwrap();
         let before = files();
@@ -230,11 +231,13 @@ fn database_of_another_format_is_rejected_without_changing_a_file() {
 fn format_file_rises_after_an_interrupted_attempt_and_never_falls() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("rocksdb/FORMAT");
-    for (level, expected) in [(FormatLevel::V2, "10\n"), (FormatLevel::V3, "11\n"), (FormatLevel::V2, "11\n")] {
+    let steps =
+        [(FormatLevel::OLDEST, FORMAT_MIN), (FormatLevel::LATEST, FORMAT_MAX), (FormatLevel::OLDEST, FORMAT_MAX)];
+    for (level, expected) in steps {
         let store = open(temp_dir.path(), Durability::Os);
         std::fs::write(file.with_extension("new"), "a torn write").unwrap();
         store.meta_writer().raise_format(level).unwrap();
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), expected);
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("{expected}\n"));
     }
 }
 

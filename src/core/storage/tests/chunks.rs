@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{
     ChunkDir, ChunkFile, FileJob, FileName, FileOutcome, FileRow, FileTask, ReadId, Storage, UnreadableCopy,
 };
@@ -37,9 +36,7 @@ impl Disks {
     }
 
     fn open(&self, chunk_dir: Option<&str>) -> Store {
-        let store = Store::open(self.options(chunk_dir)).unwrap().create_partitions(&[ZERO]).unwrap();
-        store.meta_writer().raise_format(FormatLevel::V2).unwrap();
-        store
+        Store::open(self.options(chunk_dir)).unwrap().create_partitions(&[ZERO]).unwrap()
     }
 
     #[track_caller]

@@ -25,7 +25,7 @@ use crate::database::sync_wal;
 use crate::meta::CORRUPT_FAMILIES;
 use crate::open::open_database;
 use crate::read_pool::lookup;
-use crate::rebuild::{RebuildError, RebuildReport, Rebuilder};
+use crate::rebuild::{RebuildError, Rebuilder};
 use crate::salvage::bad_sectors::CONFIRM_AFTER;
 use crate::salvage::reader::{Gaps, SalvageReader};
 use crate::salvage::stage::{CopyMode, StagedCopy};
@@ -197,7 +197,7 @@ fn salvage(store: &Store, items: &mut Rows) -> Option<usize> {
         assert_eq!((image.tree, image.vote_state), (None, Some("lost".into())));
     }
     assert_complete(store, items);
-    assert_eq!((store.stats().snapshot().corrupt, store.rebuild_reports().unwrap()), (0, vec![]));
+    assert_eq!(store.stats().snapshot().corrupt, 0);
     discarded
 }
 
@@ -507,11 +507,8 @@ fn corrupt_hints_trigger_a_rebuild_at_the_first_open() {
     let shard_handle = store.shard_handle(callbacks().0);
     shard_handle.storage().load_hints(&mut |_, _| left += 1).unwrap();
     assert!(left > HINTS / 2 && left < HINTS, "{left} of {HINTS} are left");
-    let rebuilt = store.rebuild_reports().unwrap();
-    assert!(
-        matches!(rebuilt.as_slice(), [RebuildReport { partition: None, kept, gaps: 1.. }] if *kept == left),
-        "{rebuilt:?}"
-    );
+    assert_eq!(store.corrupt_family_count(), 0);
+    assert!(temp_dir.path().join("quarantine/hints").join(file.file_name().unwrap()).exists());
 }
 
 /// Regression test: only a restart removed a corrupt block of hints.
@@ -562,7 +559,6 @@ fn corrupt_hints_are_salvaged_while_two_shards_write() {
         drop(store);
 
         let store = open(temp_dir.path(), Durability::Os);
-        assert_eq!(store.rebuild_reports().unwrap(), []);
         let shard_handle = store.shard_handle(callbacks().0);
         let mut found = BTreeSet::new();
         shard_handle.storage().load_hints(&mut |key, _| found.extend([key.clone()])).unwrap();
@@ -631,8 +627,6 @@ fn crash_at_any_step_of_a_swap_loses_nothing() {
         StagedCopy::create(&reader, &Gaps::default(), CopyMode::Lossless, 0).unwrap();
         drop(reader);
         let rebuilder = Rebuilder::new(&store.database);
-        // Only version 0.3 reports gaps.
-        rebuilder.write_report(FAMILY, 100, steps % 2).unwrap();
         for step in 0..steps {
             match step {
                 0 => rebuilder.commit(FAMILY).unwrap(),
@@ -648,7 +642,6 @@ fn crash_at_any_step_of_a_swap_loses_nothing() {
         // Avoid the `open` helper, which creates missing partitions.
         let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
         assert_complete(&store, &items);
-        assert_eq!(store.rebuild_reports().unwrap().iter().filter(|report| report.gaps > 0).count(), steps % 2);
         assert_eq!(fs::read_dir(temp_dir.path().join("rebuild")).unwrap().count(), 0, "after {steps} steps");
     }
 }
@@ -689,11 +682,7 @@ fn corruption_under_a_range_tombstone_is_found_and_loses_nothing() {
 
     let log = |store: &Store| store.shard_handle(callbacks().0).storage().load(ZERO).unwrap().log.len();
     let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(
-        (log(&store), store.corrupt_family_count(), store.rebuild_reports().unwrap().len()),
-        (1, 0, 0),
-        "reads must skip the corrupt block"
-    );
+    assert_eq!((log(&store), store.corrupt_family_count()), (1, 0), "reads must skip the corrupt block");
     let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{FeedRange, FeedRowId, FeedSeek, FeedWrites, ReadId, Storage, StoredFeedRow};
 
 use super::*;
@@ -19,12 +18,6 @@ fn id(shard: u16, sequence: u64) -> FeedRowId {
 
 fn rows(shard: u16, sequences: Range<u64>) -> Vec<StoredFeedRow> {
     sequences.map(|sequence| (id(shard, sequence), random_bytes(sequence, ROW_BYTES).into())).collect()
-}
-
-fn open_prepared(path: &Path) -> Store {
-    let store = open(path, Durability::Os);
-    store.meta_writer().raise_format(FormatLevel::V2).unwrap();
-    store
 }
 
 fn commit(store: &Store, feed: FeedWrites) -> Result<u64, CommitError> {
@@ -55,30 +48,24 @@ fn flushed_bytes(store: &Store) -> u64 {
 }
 
 #[test]
-fn column_family_exists_from_the_join_until_the_node_leaves() {
+fn feed_logs_are_deleted_when_the_node_leaves() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), Durability::Os);
-    assert_eq!(find(&store, FeedSeek::AtOrAfter(id(0, 0))), None);
-    let shard_handle = store.shard_handle(callbacks().0);
-    let mut storage = shard_handle.storage();
-    let batch = Batch { feed: FeedWrites { rows: rows(0, 0..1), ..FeedWrites::default() }, ..Batch::default() };
-    assert_eq!(storage.commit(&batch), Err(CommitError::FeedMissing));
-    store.meta_writer().raise_format(FormatLevel::V2).unwrap();
+    let write = || commit(&store, FeedWrites { rows: rows(0, 0..1), ..FeedWrites::default() });
     let family = store.database.family(CfName::Feed).unwrap();
     family.clear_dirty();
-    storage.commit(&batch).unwrap();
+    write().unwrap();
     assert!(family.unflushed_since().is_some(), "the row must not pin the write-ahead log");
-    drop(storage);
-    drop(shard_handle);
     store.drop_feed().unwrap();
+    assert_eq!(write(), Err(CommitError::FeedMissing));
     store.close().unwrap();
-    assert!(open(dir.path(), Durability::Os).database.family(CfName::Feed).is_none());
+    assert_eq!(find(&open(dir.path(), Durability::Os), FeedSeek::AtOrAfter(id(0, 0))), None);
 }
 
 #[test]
 fn rows_are_found_and_paged_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_prepared(dir.path());
+    let store = open(dir.path(), Durability::Os);
     append(&store, [rows(1, 0..10), rows(2, 0..10)].concat());
     // A reset adds its row within the range that it deletes.
     commit(&store, FeedWrites { deleted: vec![id(2, 0)..id(3, 0)], deleted_bytes: 0, rows: rows(2, 3..4) }).unwrap();
@@ -96,7 +83,7 @@ fn rows_are_found_and_paged_after_a_crash() {
 #[test]
 fn compactor_frees_the_space_of_trimmed_rows() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_prepared(dir.path());
+    let store = open(dir.path(), Durability::Os);
     append(&store, [rows(0, 0..1_000), rows(1, 0..10)].concat());
     let before = flushed_bytes(&store);
     let deleted_bytes = 990 * ROW_BYTES as u64;
@@ -109,7 +96,7 @@ fn compactor_frees_the_space_of_trimmed_rows() {
 #[test]
 fn corrupt_column_family_is_replaced_by_an_empty_one_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_prepared(dir.path());
+    let store = open(dir.path(), Durability::Os);
     append(&store, rows(0, 0..200));
     flushed_bytes(&store);
     let files = store.database.db().live_files().unwrap();
@@ -136,13 +123,12 @@ fn corrupt_column_family_is_replaced_by_an_empty_one_without_a_restart() {
 
     let store = open(dir.path(), Durability::Os);
     assert_eq!(find(&store, FeedSeek::AtOrAfter(id(0, 0))), Some(id(0, 201)));
-    assert_eq!(store.rebuild_reports().unwrap(), [], "no item is lost");
 }
 
 #[test]
 fn crash_before_the_replacement_of_a_corrupt_column_family_discards_the_logs() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_prepared(dir.path());
+    let store = open(dir.path(), Durability::Os);
     append(&store, rows(0, 0..1));
     store.close().unwrap();
     let tuning = crate::tuning::Tuning::new(&options(dir.path(), Durability::Os));

@@ -2,17 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::FileExt;
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{HintId, Storage, replica_config_key};
 use quorate_protocol::types::BootGeneration;
 
-use super::corruption::{flip_bit, flush_family, newest_table};
+use super::corruption::{flip_bit, newest_table};
 use super::*;
 use crate::OpenError;
 use crate::column_family::CfName;
+use crate::format_file::FORMAT_MIN;
 use crate::read_pool::lookup;
 use crate::rebuild::Rebuilder;
 use crate::salvage::reader::{Gaps, SalvageReader};
@@ -42,7 +41,6 @@ fn compact(store: &Store, name: CfName) {
 fn written_store(path: &Path) -> Store {
     let mut store = open(path, Durability::Os);
     boot_store(&mut store);
-    store.meta_writer().raise_format(FormatLevel::V3).unwrap();
     store.meta().put_record("epoch", b"current").unwrap();
     store.put_replica_configs([(ZERO, b"config".to_vec())]).unwrap();
     let [flushed @ .., logged] = rows().map(|(_, partition, key)| put(partition, &key, b"value"));
@@ -72,7 +70,7 @@ fn assert_survives(path: &Path, corrupt: &str) {
     }
     // A partition needs its shard and its peers.
     assert_eq!(store.corrupt_family_count(), usize::from(corrupt == "p0000"));
-    assert_eq!(fs::read_to_string(path.join("rocksdb/FORMAT")).unwrap(), "11\n");
+    assert_eq!(fs::read_to_string(path.join("rocksdb/FORMAT")).unwrap(), format!("{FORMAT_MIN}\n"));
 }
 
 /// Returns the last file whose path in the data directory starts with `prefix`.
@@ -221,9 +219,7 @@ fn backup_of_meta_survives_a_crash_during_a_swap_of_hints() {
     let mut copy = StagedCopy::create(&reader, &Gaps::default(), CopyMode::Discard, 0).unwrap();
     copy.complete(&reader).unwrap();
     drop(reader);
-    let rebuilder = Rebuilder::new(&store.database);
-    rebuilder.write_report(CfName::Hints, copy.kept, 0).unwrap();
-    rebuilder.commit(CfName::Hints).unwrap();
+    Rebuilder::new(&store.database).commit(CfName::Hints).unwrap();
     store.database.drop_family(CfName::Hints).unwrap();
     let file = newest_table(&store, "meta");
     drop(store);
@@ -232,33 +228,14 @@ fn backup_of_meta_survives_a_crash_during_a_swap_of_hints() {
 }
 
 #[test]
-fn backup_of_meta_is_not_used_until_it_is_refreshed_after_a_rollback() {
+fn backup_of_meta_does_not_hide_a_lost_watermark() {
     let dir = tempfile::tempdir().unwrap();
-    let store = written_store(dir.path());
-    // Release 0.3 writes only the record, and the first two words of the sync watermark.
-    store.database.db().put_cf(&store.database.cf_handle(CfName::Meta).unwrap(), "epoch", "newer").unwrap();
-    flush_family(&store, CfName::Meta);
-    let file = newest_table(&store, "meta");
-    let sequence = store.latest_sequence();
-    drop(store);
-    let watermark = fs::File::options().write(true).open(dir.path().join("rocksdb/SYNCED")).unwrap();
-    watermark.write_all_at([sequence, !sequence].map(u64::to_be_bytes).as_flattened(), 0).unwrap();
-    let epoch = || {
-        let store = Store::open(options(dir.path(), Durability::Os)).map_err(|error| error.to_string())?;
-        store.meta().record("epoch").map_err(|error| error.to_string())
-    };
-
+    let file = newest_table(&written_store(dir.path()), "meta");
     flip_bit(&file, 5);
-    for _ in 0..2 {
-        assert!(epoch().unwrap_err().contains("can-stop"));
-    }
-    flip_bit(&file, 5);
-    let store = open(dir.path(), Durability::Os);
-    compact(&store, CfName::Meta);
-    let file = newest_table(&store, "meta");
-    drop(store);
-    flip_bit(&file, 5);
-    assert_eq!(epoch(), Ok(Some("newer".into())));
+    fs::remove_file(dir.path().join("rocksdb/SYNCED")).unwrap();
+    let mut store = open(dir.path(), Durability::Os);
+    assert!(boot_store(&mut store).moved);
+    assert_eq!(store.meta().record("epoch").unwrap().unwrap(), "current");
 }
 
 #[test]

@@ -134,7 +134,7 @@ fn corrupt_format_record_of_a_partition_does_not_prevent_opening() {
     // The format record is in the first block.
     corrupt_largest_table(temp_dir.path(), 1000);
     let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
-    assert_eq!((store.corrupt_family_count(), store.rebuild_reports().unwrap()), (1, vec![]));
+    assert_eq!(store.corrupt_family_count(), 1);
     drop(store);
     Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
 }
