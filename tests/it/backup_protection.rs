@@ -313,17 +313,14 @@ fn planted_names_decide_nothing() {
 fn backup_of_another_repository_with_the_same_key_does_not_count() {
     let source = Site::small();
     let other = Site::small();
-    let repository = Repository::at("repository").with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
+    let repository = Repository::local();
     let run = |script: &str| drop(shell(script, repository.dir.path()).expect_code(0));
-    let release = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/releases/0.2.0/backup");
-    run(&format!("install -m 600 '{release}/backup.key' ."));
-    repository.run("init");
     repository.run("init other");
     let own = write_and_back_up(&source, &repository, 0);
     // The ID of a backup is above that of its parent, so the last of these is the newest in both repositories.
     let create = || id(&other.backup(&repository, "create --repository other --json").run().expect_code(0).json());
     wait_for("a newer backup exists", || Some(create()).filter(|id| *id > own).ok_or_else(String::new));
-    run(&format!("cp -r other/backups '{release}/repository/backups' '{release}/repository/data' repository"));
+    run("cp -r other/backups repository");
     repository.assert_restores(&source);
     assert_eq!(repository.command("list --json").run().expect_code(1).json().as_array().unwrap().len(), 1);
     for line in ["list", "prune --keep-last 1"] {
@@ -337,12 +334,9 @@ fn backup_of_another_repository_with_the_same_key_does_not_count() {
     run(&format!("mv {own} repository/backups; rm repository/config.json"));
     refuse(&["several repositories", &own]);
 
-    // The backups of 0.2 are from another cluster. They can be recovered only by themselves.
     run("for file in other/backups/*; do rm repository/${file#other/}; done");
-    refuse(&["several repositories", &own]);
-    run(&format!("mv repository/backups/{own} ."));
     repository.run("init --recover");
-    assert_eq!(repository.ids().len(), 2);
+    assert_eq!(repository.ids(), [own]);
     repository.run("verify --read-data");
 }
 

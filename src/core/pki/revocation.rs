@@ -127,7 +127,7 @@ pub fn revoke(
         Ok(true) | Err(_) => read(&path, authority.certificate())?,
     };
     let mut serials = vec![serial];
-    // The serial number of a certificate from release 0.2 does not name its identity, so a second entry has to.
+    // The serial number of a certificate from another tool does not name its identity, so a second entry has to.
     if !serials.iter().any(|serial| serial::decode(serial) == Some((identity_hash, issued))) {
         serials.push(serial::encode(identity_hash, issued, [0; 4]));
     }

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A CRL lists only serial numbers. With this layout, an entry of a standard CRL can also revoke the earlier
-//! certificates of its identity. Release 0.2 issued random serial numbers. One that happens to have this form matches
-//! no identity.
+//! certificates of its identity. Other tools issue random serial numbers. One that happens to have this form matches no
+//! identity.
 
 use quorate_protocol::access::IssueTime;
 use ring::digest::{SHA256, digest};

@@ -131,7 +131,7 @@ pub enum Defect {
     #[error("is corrupt")]
     Corrupt,
     /// The file was written with this key, but not for this repository.
-    #[error("belongs to another repository, or was added by Quorate 0.2")]
+    #[error("belongs to another repository")]
     Foreign,
 }
 

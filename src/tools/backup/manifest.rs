@@ -5,7 +5,6 @@ use std::iter::Sum;
 use std::ops::AddAssign;
 
 use quorate_model::objects::{BucketConfig, BucketName, object_at};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{Strictness, TableOwner, WallTime};
 use quorate_protocol::wire::BackupQuality;
@@ -19,11 +18,9 @@ use crate::restore::{Collection, Selection};
 use crate::segment::IndexEntry;
 use crate::verify::invalid_manifest;
 
-/// The format of a manifest with DynamoDB or ordered tables.
-const TABLE_KINDS_FORMAT: u64 = 2;
-/// The format of a snapshot, of a backup that lacks items, and of one with settings of format level 3. It is the
-/// highest that this version reads.
-pub(crate) const MANIFEST_FORMAT_MAX: u64 = 3;
+/// The format of new manifests, and the highest that this version reads. Format 2 added DynamoDB tables and ordered
+/// tables. Format 3 added snapshots, missing items, the quorums of tables and further cluster settings.
+pub(crate) const MANIFEST_FORMAT: u64 = 3;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
 /// must not make the manifest exceed the size of a file.
@@ -37,7 +34,7 @@ const CONFIG_BYTES_MAX: usize = 32 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupManifest {
-    /// `None` for format 1. Quorate 0.2 refuses a manifest that has this field.
+    /// `None` for format 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) format: Option<u64>,
     /// The ID of the backup.
@@ -127,6 +124,7 @@ pub struct MissingItem {
 pub(crate) struct TableSummary {
     /// `None` if the table was never configured.
     settings: Option<TableSettings>,
+    /// The quorum of `settings`, which is read only from this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     quorum: Option<Strictness>,
     pub(crate) counts: ItemCounts,
@@ -189,18 +187,6 @@ impl BackupManifest {
     #[must_use]
     pub const fn quality(&self) -> BackupQuality {
         BackupQuality { is_snapshot: self.snapshot.is_some(), is_incomplete: !self.missing.is_empty() }
-    }
-
-    /// Sets the lowest format that the tables need. Any table that is not listed may be ordered.
-    pub(crate) fn set_format(&mut self) {
-        let has_ordered = self.tables.len() >= LISTED_TABLES_MAX || self.tables.keys().any(|name| name.contains('~'));
-        self.format = (has_ordered || !self.dynamodb_tables.is_empty()).then_some(TABLE_KINDS_FORMAT);
-        let mut stored = self.access.iter().flat_map(|access| &access.settings).flat_map(|(_, values)| values.keys());
-        let has_new_settings =
-            stored.any(|it| it.level() >= FormatLevel::V3) || self.tables.values().any(|it| it.quorum.is_some());
-        if has_new_settings || self.snapshot.is_some() || !self.missing.is_empty() {
-            self.format = Some(MANIFEST_FORMAT_MAX);
-        }
     }
 
     /// Checks that the backup lists only the tables of applications, and each DynamoDB table once.

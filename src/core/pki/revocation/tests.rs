@@ -123,7 +123,7 @@ fn shorter_crl_undoes_no_revocation() {
     }
 }
 
-/// Issues a certificate for `admin ops` as release 0.2 did, with a serial number that carries nothing.
+/// Issues a certificate for `admin ops` as another tool does, with a serial number that carries nothing.
 fn issue_with_random_serial(fixture: &CertDir, minutes_ago: u64) -> CertificateDer<'static> {
     let mut params = rcgen::CertificateParams::default();
     let uri = Identity { cluster: CLUSTER, role: Role::admin("ops").unwrap() }.to_string();

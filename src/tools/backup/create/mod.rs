@@ -33,7 +33,7 @@ use crate::access::AccessSnapshot;
 use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
 use crate::dynamodb::DynamoDbTables;
 use crate::error::{BackupError, Defects, Result};
-use crate::manifest::{BackupManifest, BucketSummary, ItemCounts, MissingItems, SnapshotSummary};
+use crate::manifest::{BackupManifest, BucketSummary, ItemCounts, MANIFEST_FORMAT, MissingItems, SnapshotSummary};
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::prune::PrunePlan;
@@ -179,7 +179,7 @@ impl<'a> BackupJob<'a> {
         let (cluster_id, order) = (cluster.client.view().cluster, cluster.client.scan_order());
         let source = format!("{:x} {:x} {}", cluster_id.as_u128(), order.hash_seed, order.partitions);
         let manifest = RefCell::new(BackupManifest {
-            format: None,
+            format: Some(MANIFEST_FORMAT),
             id,
             cluster: cluster_id.to_string(),
             started: cluster.client.now(),
@@ -299,7 +299,6 @@ impl<'a> BackupJob<'a> {
     /// Completes and verifies the manifest.
     async fn finish(mut self, depth: VerifyDepth) -> Result<BackupManifest> {
         self.list_missing().await?;
-        self.manifest.get_mut().set_format();
         self.report_defects().await?;
         let parent = self.parent_id();
         let is_new = |_, file: &FileRef| Some(file.backup) > parent;

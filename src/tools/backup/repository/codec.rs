@@ -9,7 +9,7 @@
 //! written, and manifests need not list hashes.
 //!
 //! Repositories can share a key. A file is *bound* to one by a skippable zstd frame with its [`RepositoryId`], which
-//! follows the first frame and is authenticated with it. Quorate 0.2 ignores that frame, and does not write it.
+//! follows the first frame and is authenticated with it. A file without that frame is *unbound*.
 
 use std::path::Path;
 

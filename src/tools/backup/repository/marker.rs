@@ -25,7 +25,7 @@ use crate::error::{BackupError, Defect, Result};
 use crate::progress::Progress;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_mins(5);
-/// The time without a renewal after which a command counts as ended. Quorate 0.2 renews its markers every hour.
+/// The time without a renewal after which a command counts as ended.
 const RUNNING_LIFETIME: Duration = Duration::from_hours(3);
 /// The time for which an interrupted backup or restore can count on being resumable.
 const RESUMABLE_LIFETIME: Duration = Duration::from_hours(7 * 24);
@@ -56,7 +56,7 @@ impl MarkerKind {
     }
 }
 
-/// The content of a marker. Quorate 0.2 writes and reads only `parent`.
+/// The content of a marker.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Marker {

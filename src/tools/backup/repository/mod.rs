@@ -28,7 +28,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Defect, Defects, FileDefect, Result};
-use crate::manifest::{BackupManifest, MANIFEST_FORMAT_MAX};
+use crate::manifest::{BackupManifest, MANIFEST_FORMAT};
 
 mod codec;
 pub mod fuzzing;
@@ -36,6 +36,8 @@ mod id;
 mod location;
 mod marker;
 mod partition;
+#[cfg(test)]
+mod tests;
 
 pub use codec::BackupKey;
 use codec::{DecodedFile, FILE_BYTES_MAX, RepositoryId};
@@ -51,7 +53,7 @@ const CONFIG: &str = "config.json";
 const MARKERS: &str = "started";
 const MANIFESTS: &str = "backups";
 const DATA: &str = "data";
-/// The content of the key check in a repository that has no backups of Quorate 0.2.
+/// The content of the key check in a repository that accepts no unbound manifests.
 const BOUND_ONLY: &[u8] = b"bound files only";
 
 /// The content of `config.json`, the only file that is neither compressed nor encrypted.
@@ -79,7 +81,7 @@ struct BackupOrigin {
 #[derive(Debug, Clone, Copy)]
 struct Binding {
     id: RepositoryId,
-    /// Whether files without an ID, which Quorate 0.2 writes, belong to it too.
+    /// Whether unbound files belong to it too. A manifest of format 1 can be unbound.
     accepts_unbound: bool,
 }
 
@@ -154,7 +156,7 @@ impl Repository {
         let Some((repository, own)) = groups.last_key_value() else {
             return refuse("it has no backups; check the location");
         };
-        // Quorate 0.2 binds no backup to a repository, so only the cluster shows that such a backup belongs here.
+        // Only its cluster shows that an unbound backup belongs here.
         let clusters: BTreeSet<_> = own.values().collect();
         let is_foreign = |(id, backups): (&Option<RepositoryId>, &BTreeMap<BackupId, String>)| match id {
             Some(_) => id != repository,
@@ -215,7 +217,7 @@ impl Repository {
                 let mut check = STANDARD.decode(check).map_err(|_| corrupt())?;
                 let nonce = *check.last_chunk().ok_or_else(corrupt)?;
                 let file = codec::decode(Some(key), CONFIG, &mut check).ok_or(BackupError::WrongKey { path })?;
-                // Quorate 0.2 chose no ID, but its nonce is just as random and authentic.
+                // An unbound key check has no ID, but its nonce is just as random and authentic.
                 let id = file.repository.unwrap_or(RepositoryId(nonce));
                 Ok(Some(Binding { id, accepts_unbound: file.content != BOUND_ONLY }))
             }
@@ -300,11 +302,11 @@ impl Repository {
             return Err(FileDefect { path, defect: Defect::Foreign }.into());
         }
         if let Ok(FileFormat { format }) = serde_json::from_slice(&file.content)
-            && format > MANIFEST_FORMAT_MAX
+            && format > MANIFEST_FORMAT
         {
             // Treating it as corrupt would let `prune` delete older files that it refers to.
             return Err(BackupError::Refused(format!(
-                "{path} has format {format}, but this version supports up to {MANIFEST_FORMAT_MAX}; upgrade Quorate"
+                "{path} has format {format}, but this version supports up to {MANIFEST_FORMAT}; upgrade Quorate"
             )));
         }
         serde_json::from_slice(&file.content).map_err(|_| corrupt(path))

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::objects::BucketName;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::settings::{Setting, SettingValues};
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
@@ -56,7 +55,6 @@ impl<'a> RestorePlan<'a> {
             defects,
             stats,
         };
-        plan.check_format_level().await?;
         plan.check_dynamodb().await?;
         plan.check_access().await?;
         plan.check_cluster_settings().await?;
@@ -69,16 +67,6 @@ impl<'a> RestorePlan<'a> {
             cluster.progress.warn(format!("fallback nodes held {hints} during the backup; it may lack those writes"));
         }
         Ok(plan)
-    }
-
-    /// Checks that the cluster can store everything that a backup may contain.
-    async fn check_format_level(&self) -> Result<()> {
-        let formats = self.cluster.retry(async || Ok(self.cluster.client.tables().formats().await?)).await?;
-        formats.check_runnable().map_err(|error| BackupError::Refused(error.to_string()))?;
-        if self.targets.values().any(|target| target.new_settings.is_some_and(|it| it.quorum.is_some())) {
-            formats.require(FormatLevel::V3, "a table's quorum").map_err(|it| BackupError::Refused(it.message))?;
-        }
-        Ok(())
     }
 
     async fn check_access(&mut self) -> Result<()> {
