@@ -76,7 +76,7 @@ class Cache:
                         with self._mutex:
                             if isinstance(event, quorate.Change):
                                 self._entries.pop(event.key, None)
-                            elif event.lag is not None:
+                            else:
                                 self._live_until = time.monotonic() - event.lag + STALENESS_MAX
             except (quorate.CursorExpired, quorate.Unavailable) as error:
                 print(f"flushing the cache: {error}", file=sys.stderr)

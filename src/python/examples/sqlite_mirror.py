@@ -36,7 +36,7 @@ def apply(sql: sqlite3.Connection, change: quorate.Change) -> None:
 
 def commit(sql: sqlite3.Connection, checkpoint: quorate.Checkpoint) -> None:
     """Commits the changes since the last checkpoint in one transaction with the cursor."""
-    if checkpoint.lag is not None and checkpoint.lag < math.inf:
+    if checkpoint.lag < math.inf:
         sql.execute("REPLACE INTO freshness (rowid, complete_at) VALUES (1, ?)", (time.time() - checkpoint.lag,))
     if not checkpoint.snapshot:
         sql.execute("DELETE FROM versions WHERE is_stale = 1")

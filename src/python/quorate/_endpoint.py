@@ -9,7 +9,7 @@ from typing import Any, Generic, Self
 from ._attempts import Attempts
 from ._errors import Error
 from ._request import Request, ResourcePath
-from ._retry import CasWrite, Failure, LongWrite, Operation, Touch, UnrepeatableWrite, Write
+from ._retry import CasWrite, Failure, LongWrite, Operation, UnrepeatableWrite, Write
 from ._runtime import Response, T
 from ._transport import Transport
 from ._values import Data, Expiry, Fields, expiry_fields
@@ -42,7 +42,7 @@ class Endpoint:
 
     def new_touch(self) -> Write:
         # A node takes no ID for a touch in a `.cas` table, so it could apply an abandoned attempt to a later value.
-        return UnrepeatableWrite() if self.table.endswith(".cas") else Touch(None)
+        return UnrepeatableWrite() if self.table.endswith(".cas") else Write(None)
 
     def touch_options(self, ttl: Expiry) -> Fields:
         if ttl is None:

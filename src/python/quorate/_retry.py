@@ -165,22 +165,6 @@ class Write(Operation):
         return Indeterminate(f"an attempt may have taken effect: {failure.message}")._with(write_id=self.write_id)
 
 
-class Touch(Write):
-    """A touch in an ordinary table. Its ID keeps an abandoned attempt from changing the expiry of a later write."""
-
-    # The errors of version 0.3, for a single touch and in a batch.
-    _ID_REFUSED = ("this request takes no context or write ID", "write_id does not apply")
-
-    def record_failure(self, failure: Failure) -> bool:
-        if self.write_id and failure.code == "bad_input" and failure.message.startswith(self._ID_REFUSED):
-            self.write_id = None
-            # With this code, the node is not avoided as unhealthy.
-            failure.code = OUT_OF_RANGE
-            failure.retryable = True
-            return True
-        return super().record_failure(failure)
-
-
 class IdempotentWrite(Write):
     """A write without an ID, which has the same effect if it is repeated."""
 

@@ -102,17 +102,24 @@ class TableSettings:
     """The default number of versions per column of a row."""
     changed_at: datetime | None
     changed_by: str | None
-    stripes: int | None = None
+    stripes: int | None
     """The number of stripes of an ordered table, which is part of its name, or `None` for any other table."""
-    quorum: str | None = None
-    """`strict` if the nodes make every request strict, and otherwise `sloppy`. A node of release 0.3 reports `None`."""
+    quorum: str
+    """`strict` if the nodes make every request strict, and otherwise `sloppy`."""
 
     @classmethod
     def _decode(cls, reply: Fields) -> Self:
         ttl = timedelta(milliseconds=reply["ttl_ms"]) if reply["ttl_ms"] else None
         changed_at = parse_time(reply["changed_at"])
-        optional = reply.get("stripes"), reply.get("quorum")
-        return cls(reply["conflicts"], ttl, reply["versions"], changed_at, reply["changed_by"], *optional)
+        return cls(
+            conflicts=reply["conflicts"],
+            ttl=ttl,
+            versions=reply["versions"],
+            changed_at=changed_at,
+            changed_by=reply["changed_by"],
+            stripes=reply["stripes"],
+            quorum=reply["quorum"],
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,7 +66,7 @@ class Wakeups:
         try:
             async for event in self._watch:
                 if isinstance(event, Checkpoint):
-                    lags = event.lag is not None and event.lag > LAG_MAX
+                    lags = event.lag > LAG_MAX
                     self._live_until = -math.inf if lags else time.monotonic() + CHECKPOINT_AGE_MAX
                 elif (event.key, event.sort) == (self._key, b""):
                     self._reported = max(self._reported, event.item.revision or 0)

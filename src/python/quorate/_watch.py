@@ -56,14 +56,14 @@ class Checkpoint:
     cursor: str = field(repr=False)
     snapshot: bool
     """Whether the snapshot is unfinished."""
-    lag: float | None = field(default=None, compare=False)
+    lag: float = field(compare=False)
     """The age in seconds beyond which every acknowledged write that the watch covers has been delivered.
 
-    It is infinite during a snapshot and until a resumed watch has caught up, and `None` from a node of release 0.3.
+    It is infinite during a snapshot and until a resumed watch has caught up.
     """
 
     def _delayed(self, seconds: float) -> Self:
-        return self if self.lag is None else replace(self, lag=self.lag + seconds)
+        return replace(self, lag=self.lag + seconds)
 
 
 class EventReader:
@@ -105,8 +105,6 @@ class EventReader:
             self._progress_at = now
         if name == b"change":
             return Change(decode_key(data, "key"), decode_key(data, "sort"), Item._decode(data))
-        if "lag_ms" not in data:
-            return Checkpoint(data["cursor"], data["snapshot"])
         lag = math.inf if data["lag_ms"] is None else data["lag_ms"] / 1000
         self.is_cut_off = data["cut_off"]
         self.is_current = lag <= LAG_MAX

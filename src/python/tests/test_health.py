@@ -81,7 +81,7 @@ NODE_FAULTS = {
     "full disk": respond(507, error_body("disk_full", True)),
     "unknown token": respond(401, error_body("not_authenticated", False)),
     "missing grant or host name": respond(403, error_body("not_allowed", False)),
-    "old version": respond(405, error_body("no_such_method", False)),
+    "unknown method": respond(405, error_body("no_such_method", False)),
     "maintenance": respond(503, "", {"Retry-After": "3600"}),
     "other server": respond(404, ""),
     "other server that accepts anything": respond(200, "", {"Content-Type": "text/html"}),

@@ -39,7 +39,11 @@ def stream(*events):
     return lambda _: urllib3.HTTPResponse(data + b"event: change\nda", {"Content-Type": "text/event-stream"}, 200)
 
 
-CHECKPOINT = "checkpoint", {"cursor": "AQ", "snapshot": False}
+def checkpoint(cursor, lag_ms, *, cut_off=False):
+    return "checkpoint", {"cursor": cursor, "snapshot": False, "lag_ms": lag_ms, "cut_off": cut_off, "elapsed_ms": 0}
+
+
+CHECKPOINT = checkpoint("AQ", 0)
 
 
 def test_watch_yields_a_snapshot_and_changes_and_resumes_from_a_cursor(table):
@@ -159,10 +163,6 @@ def test_watch_reports_streams_that_keep_failing_and_can_continue(proxy, events,
     assert next(watch).key == b"k"
 
 
-def checkpoint(cursor, lag_ms, *, cut_off=False):
-    return "checkpoint", {"cursor": cursor, "snapshot": False, "lag_ms": lag_ms, "cut_off": cut_off, "elapsed_ms": 0}
-
-
 @pytest.mark.parametrize(
     ("lag_ms", "cut_off", "expected"),
     [(3000, False, "abcde"), (None, False, "abcde"), (9000, False, "aaabc"), (0, True, "aaaab")],
@@ -186,8 +186,8 @@ def test_watch_is_unavailable_if_all_nodes_stay_cut_off(proxy, monkeypatch):
 
 
 def test_lag_includes_the_time_for_which_a_checkpoint_has_waited(proxy):
-    proxy.default = stream(checkpoint("a", 1000), checkpoint("b", 1000), checkpoint("c", None), CHECKPOINT)
+    proxy.default = stream(checkpoint("a", 1000), checkpoint("b", 1000), checkpoint("c", None))
     with proxy.db.table("t").watch() as watch:
         time.sleep(0.11)
-        first, second, unknown, old_release = (it.lag for it in islice(watch, 4))
-    assert 1.1 < first < DEADLINE and 1.1 < second < DEADLINE and (unknown, old_release) == (math.inf, None)
+        first, second, unknown = (it.lag for it in islice(watch, 3))
+    assert 1.1 < first < DEADLINE and 1.1 < second < DEADLINE and unknown == math.inf
