@@ -224,9 +224,8 @@ process-system: deps-system
 
 # The suites of `make soak`.
 
-soak-system: deps deps-system deps-go deps-previous
-	@export OLD_QUORATE="$$(.ci/deps previous-path)"
-	$(TEST) $(SHARED) --test sim -- --ignored $(call filtered,soak)
+soak-system: deps deps-system deps-go
+	@$(TEST) $(SHARED) --test sim -- --ignored $(call filtered,soak)
 	cargo test $(RELEASE) --test it --quiet -- $(FILTER)
 	$(call nextest,$(RELEASE) --no-tests warn,\(system\|soak\))
 

@@ -20,7 +20,7 @@ mod shopping_cart;
 
 /// A `quorate dev` process with its working directory and ports.
 pub(crate) struct DevProcess {
-    process: Process,
+    pub(crate) process: Process,
     pub(crate) dir: TempDir,
     pub(crate) ports: PortBlock,
 }

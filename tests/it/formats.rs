@@ -16,7 +16,6 @@ use quorate_protocol::wire::{
 use serde_json::json;
 
 use crate::rebalance::change;
-use crate::release_fixtures::LEVEL_1_REMEDY;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::{CliCommand, shell};
 use crate::support::process::Signal;
@@ -145,7 +144,7 @@ fn node_does_not_join_a_cluster_at_level_1() {
     let created = call(&cluster, 0, async |admin| admin.create(&spec, V1).await);
     let joined = call(&cluster, 0, async |admin| admin.join(&spec, &metadata).await);
     for error in [created, joined].map(Result::unwrap_err) {
-        assert!(error.contains(LEVEL_1_REMEDY), "{error}");
+        assert!(error.contains("run quorate 0.3 on all nodes"), "{error}");
     }
     assert_eq!(storage_format(&cluster, 0), 9);
     cluster.create_with_nodes(1, &[]).expect_code(0);

@@ -28,8 +28,8 @@
 //! | `backup_repository` | Verifying and pruning backups, and corrupt repositories |
 //! | `release_artifacts` | The output of `make release` |
 //! | `backup_unknown` | Internal data that a backup cannot classify |
-//! | `release_data` | Data in every format, for `release_fixtures` and `upgrade` |
-//! | `release_fixtures` | The data directories, backups and exports of released versions |
+//! | `release_data` | Data of every kind, for `release_fixtures` |
+//! | `release_fixtures` | The data directories, backups and exports that earlier builds wrote |
 //! | `backup_real_data` | A backup of real data under faults, restored into another cluster |
 //! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
 //! | `ttl` | Expiry of values |

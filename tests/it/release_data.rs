@@ -1,4 +1,4 @@
-//! Data in every format, which the fixtures and the upgrade test write with one release and read with a later one.
+//! Data of every kind, which the fixtures hold.
 //!
 //! No check depends on the time that has passed since the data was written.
 
@@ -44,134 +44,48 @@ fn assert_shows(site: &Site, query: &str, expected: &[&str]) {
 }
 
 /// Returns the number of chunk files in a cluster of three nodes.
-pub(crate) fn count_chunk_files(site: &Site) -> usize {
+fn count_chunk_files(site: &Site) -> usize {
     NAMES.iter().flat_map(|node| chunk_files(&site.cluster.path(&format!("{node}/chunks")))).count()
 }
 
-/// The data that release 0.2 can write. The field has credentials, a context token and a revision.
-pub(crate) struct Level1Data(pub(crate) Json);
+/// The credentials, context token, revision and watch cursor that were returned when the data was written.
+pub(crate) struct Dataset(pub(crate) Json);
 
-impl Level1Data {
+impl Dataset {
+    /// Writes the data to a cluster of three nodes that serves the DynamoDB API.
     pub(crate) fn write(site: &Site) -> Self {
+        let checkpoint = site.run("watch --table watched --exit-after 0").json();
         site.fill_with_every_kind();
-        for line in [
-            "add visits 42 --table names.cas",
-            "lock released -- true",
-            r#"record set json text=a number:=1.5 nothing:=null object:={"nested":[true]}"#,
-            "access grant shop read table:default table:sessions bucket:photos",
-            "access revoke shop table:sessions",
-            "cert admin leaked",
-        ] {
-            site.run(line);
-        }
-        for (name, document) in BUCKET_CONFIG {
-            let target = format!("/photos?{name}=");
-            let response = site.s3.request("PUT", &target, None, document.as_bytes());
-            assert!(response.status < 300, "{response}");
-        }
+        write_items(site);
+        write_settings(site);
+        write_objects(site);
+        write_orders(&site.dynamodb());
+        write_drafts(&site.dynamodb());
         let http = site.cluster.http(0);
         Self(json!({
             "shop_key": site.run("access key add shop --json").json(),
             "shop_token": site.run("access token add shop").text().trim(),
+            "expired_key": site.run("access key add app --json --expires 1ms").json(),
             "cart_context": http.get("/v1/kv/default/cart").context(),
             "alice_etag": http.get("/v1/kv/names.cas/alice").header("etag"),
+            "cursor": checkpoint["cursor"],
         }))
     }
 
-    /// Checks what [`Site::contents`] omits or shows only as bytes.
+    /// Checks the data that a backup includes, as far as [`Site::contents`] omits it or shows it only as bytes.
     pub(crate) fn assert_readable(&self, site: &Site) {
-        assert_shows(site, "record get json", &["1.5", "null", "nested"]);
-        assert_shows(site, "record get ann", &["new", "zip"]);
-        assert_shows(site, "/photos?cors=", &["GET", "https://app.example"]);
-        assert_shows(site, "/photos?lifecycle=", &["Enabled", "old/", "<Days>30<"]);
+        assert_items(site);
+        assert_settings(site);
+        assert_objects(site);
+        assert_dynamodb_tables(&site.dynamodb());
+
         let shop = S3Client::new(site.s3.http.address, &self.0["shop_key"]);
         shop.request("GET", "/photos/tiny", None, &[]).expect(200);
         shop.request("PUT", "/photos/tiny", None, &[]).expect(403);
-        site.s3.http.get("/photos/dir/small").expect(200);
-        site.s3.http.get("/photos/tiny").expect(403);
         let shop = site.cluster.http(0).with_token(self.0["shop_token"].as_str());
         shop.get("/v1/kv/default/empty").expect(200);
         shop.get("/v1/kv/default/deleted").expect(404);
         shop.get("/v1/kv/sessions/forever").expect(403);
-    }
-
-    /// Writes with the context token and the revision, which are valid only in the original cluster.
-    pub(crate) fn assert_contexts_valid(&self, site: &Site) {
-        let http = site.cluster.http(0);
-        http.put("/v1/kv/default/cart", self.0["cart_context"].as_str(), b"merged").expect(200);
-        assert_eq!(site.run("get cart").text(), "merged");
-        let revision = self.0["alice_etag"].as_str().expect("expected a revision");
-        http.request("PUT", "/v1/kv/names.cas/alice", &[("if-match", revision)], b"19").expect(200);
-    }
-
-    /// Updates data of each kind.
-    pub(crate) fn assert_writable(site: &Site) {
-        for (write, read, expected) in [
-            ("add visits 1 --table names.cas", "get visits --table names.cas", &["43"][..]),
-            ("put deleted again", "get deleted", &["again"]),
-            ("set add ann joe --table friends", "set list ann --table friends", &["bob", "eve", "joe"]),
-            ("record set json added=later", "record get json", &["nested", "later"]),
-            ("row put row f:size=large", "row get row", &["new", "large"]),
-        ] {
-            site.run(write);
-            assert_shows(site, read, expected);
-        }
-        site.run("lock released -- true");
-        site.put_object("photos/large", b"replaced");
-        assert_shows(site, "/photos/large", &["replaced"]);
-    }
-}
-
-/// The data that needs format level 2. The field has a watch cursor and an expired access key.
-pub(crate) struct Level2Data(pub(crate) Json);
-
-impl Level2Data {
-    /// Uses each feature of level 2, in a cluster of three nodes that has [`Level1Data`] and serves the DynamoDB API.
-    pub(crate) fn write(site: &Site) -> Self {
-        let checkpoint = site.run("watch --table watched --exit-after 0").json();
-        for line in [
-            "put logged v --table watched",
-            "put c v --table pages~4",
-            "put a v --table pages~4",
-            "put d v --table pages~4",
-            "put b v --table pages~4",
-            "put touched v --ttl 1h",
-            "touch touched --ttl never",
-            "put k v --table full",
-            "quota set table:full 0",
-            "quota set principal:shop 500",
-            "cluster set value_bytes_max=2MiB",
-            "access grant app admin dynamodb:*",
-        ] {
-            site.run(line);
-        }
-
-        let as_leaked = site.cluster.quorate().args(["access", "list", "--admin", "leaked"]);
-        as_leaked.clone().run().expect_code(0);
-        site.run("access cert revoke admin/leaked");
-        as_leaked.run().expect_stderr(&["was revoked"]);
-
-        // A chunk file is compressed only if its first 16 KiB shrink.
-        let files = count_chunk_files(site);
-        site.put_object("photos/compressed", &vec![7; 128 << 10]);
-        site.put_object("photos/raw", &raw_chunk());
-        assert!(count_chunk_files(site) > files);
-
-        write_orders(&site.dynamodb());
-        let expired_key = site.run("access key add app --json --expires 1ms").json();
-        Self(json!({ "cursor": checkpoint["cursor"], "expired_key": expired_key }))
-    }
-
-    /// Checks the data that a backup includes.
-    pub(crate) fn assert_readable(&self, site: &Site) {
-        assert_eq!(site.run("scan --table pages~4 --from b --until d").text(), "b\t\tv\nc\t\tv\n");
-        let touched = site.run("get touched --json").json();
-        assert!(touched["versions"][0].is_object() && touched["versions"][0]["expires_at"].is_null(), "{touched}");
-        assert_shows(site, "quota list --json", &["table:full", "principal:shop", "\"limit\":500"]);
-        assert_eq!(site.run("cluster settings --json").json()["value_bytes_max"]["source"], "cluster");
-        assert_shows(site, "access cert list --json", &["admin/leaked"]);
-        assert!(site.s3.request("GET", "/photos/raw", None, &[]).expect(200).body == raw_chunk());
-        wait_for_open_orders(&site.dynamodb(), &json!([order("a", "open", DISTANT_EXPIRY)]));
 
         let expired = S3Client::new(site.s3.http.address, &self.0["expired_key"]);
         wait_for("the key is refused", || match expired.request("GET", "/", None, &[]) {
@@ -180,8 +94,14 @@ impl Level2Data {
         });
     }
 
-    /// Checks the data that only the original cluster has: the feed logs, and the DynamoDB table's TTL and stream.
-    pub(crate) fn assert_logs_readable(&self, site: &Site) {
+    /// Checks what only the original cluster has: contexts, feed logs, and the DynamoDB table's TTL and stream.
+    pub(crate) fn assert_original(&self, site: &Site) {
+        let http = site.cluster.http(0);
+        http.put("/v1/kv/default/cart", self.0["cart_context"].as_str(), b"merged").expect(200);
+        assert_eq!(site.run("get cart").text(), "merged");
+        let revision = self.0["alice_etag"].as_str().expect("expected a revision");
+        http.request("PUT", "/v1/kv/names.cas/alice", &[("if-match", revision)], b"19").expect(200);
+
         let cursor = self.0["cursor"].as_str().expect("expected a cursor");
         assert_shows(site, &format!("watch --table watched --cursor {cursor} --exit-after 1"), &["\"logged\""]);
 
@@ -192,75 +112,180 @@ impl Level2Data {
         wait_for_slowly("the stream has the record", || find_in_stream(&client, &order("a", "open", DISTANT_EXPIRY)));
         site.run("dynamodb verify Orders");
     }
+}
 
-    /// Updates the DynamoDB table, and checks that the setting and the storage quota apply to writes.
-    pub(crate) fn assert_writable(site: &Site) {
-        let client = site.dynamodb();
-        let put = json!({ "Put": orders(json!({ "Item": order("a", "paid", DISTANT_EXPIRY) })) });
-        call(&client, "TransactWriteItems", json!({ "TransactItems": [put] })).expect("the transaction failed");
-        wait_for_open_orders(&client, &json!([]));
+/// Checks that the restore has turned off the DynamoDB table's TTL and stream.
+pub(crate) fn assert_ttl_and_stream_are_off(site: &Site) {
+    let describe = |operation| call(&site.dynamodb(), operation, orders(json!({}))).expect("the table exists");
+    assert_eq!(describe("DescribeTimeToLive")["TimeToLiveDescription"]["TimeToLiveStatus"], "DISABLED");
+    assert_eq!(describe("DescribeTable")["Table"].get("LatestStreamArn"), None);
+}
 
-        let http = site.cluster.http(0);
-        http.put("/v1/kv/default/large", None, &vec![7; (1 << 20) + 1]).expect(200);
-        let refusal = wait_for_slowly("the quota applies", || match http.put("/v1/kv/full/k", None, b"v") {
-            response if response.status == 413 => Ok(response),
-            response => Err(response.to_string()),
-        });
-        refusal.expect_error(413, "too_large", &["table:full"]);
+/// Updates data of each kind, and checks that the settings and the storage quota apply to writes.
+pub(crate) fn assert_writable(site: &Site) {
+    let client = site.dynamodb();
+    let put = json!({ "Put": orders(json!({ "Item": order("a", "paid", DISTANT_EXPIRY) })) });
+    call(&client, "TransactWriteItems", json!({ "TransactItems": [put] })).expect("the transaction failed");
+    wait_for_open_orders(&client, &json!([]));
+
+    let http = site.cluster.http(0);
+    http.put("/v1/kv/default/large", None, &vec![7; (1 << 20) + 1]).expect(200);
+    let refusal = wait_for_slowly("the quota applies", || match http.put("/v1/kv/full/k", None, b"v") {
+        response if response.status == 413 => Ok(response),
+        response => Err(response.to_string()),
+    });
+    refusal.expect_error(413, "too_large", &["table:full"]);
+
+    for (write, read, expected) in [
+        ("add visits 1 --table names.cas", "get visits --table names.cas", &["43"][..]),
+        ("put deleted again", "get deleted", &["again"]),
+        ("set add ann joe --table friends", "set list ann --table friends", &["bob", "eve", "joe"]),
+        ("record set json added=later", "record get json", &["nested", "later"]),
+        ("row put row f:size=large", "row get row", &["new", "large"]),
+    ] {
+        site.run(write);
+        assert_shows(site, read, expected);
+    }
+    site.run("lock released -- true");
+    site.put_object("photos/large", b"replaced");
+    assert_shows(site, "/photos/large", &["replaced"]);
+    site.run("put k later --table latest --sibling");
+    assert_eq!(site.run("get k --table latest").text(), "later");
+}
+
+fn write_items(site: &Site) {
+    for line in [
+        "add visits 42 --table names.cas",
+        "lock released -- true",
+        r#"record set json text=a number:=1.5 nothing:=null object:={"nested":[true]}"#,
+        "put logged v --table watched",
+        "put c v --table pages~4",
+        "put a v --table pages~4",
+        "put d v --table pages~4",
+        "put b v --table pages~4",
+        "put b 2 --table ledger~4.cas",
+        "put a 1 --table ledger~4.cas",
+        "table create latest --conflicts lww",
+        "put k old --table latest --sibling",
+        "put k new --table latest --sibling",
+        "table create exact --quorum strict",
+        "put k v --table full",
+    ] {
+        site.run(line);
+    }
+    for table in ["default", "exact"] {
+        site.run(&format!("put touched v --table {table} --ttl 1h"));
+        site.run(&format!("touch touched --table {table} --ttl never"));
     }
 }
 
-/// The data that needs format level 3. It extends [`Level2Data`].
-pub(crate) struct Level3Data;
-
-impl Level3Data {
-    pub(crate) fn write(site: &Site) {
-        for line in [
-            "table create exact --quorum strict",
-            "put touched v --table exact --ttl 1h",
-            "touch touched --table exact --ttl never",
-            "cluster set backup_interval=5m heal_after=1h write_quorum=majority",
-        ] {
-            site.run(line);
-        }
-        site.put_object("photos/inline", &random_bytes(3, 8 << 10));
-
-        let client = site.dynamodb();
-        let mut table = indexed_table("KEYS_ONLY");
-        table["TableName"] = json!("Drafts");
-        call(&client, "CreateTable", table).expect("failed to create the table");
-        // The item has a receipt, and is large enough for a summary in its index entry.
-        let update = json!({
-            "TableName": "Drafts",
-            "Key": { "id": { "S": "a" } },
-            "UpdateExpression": "SET #state = :new, body = :body ADD edits :one",
-            "ExpressionAttributeNames": { "#state": "state" },
-            "ExpressionAttributeValues": {
-                ":new": { "S": "new" }, ":body": { "S": "x".repeat(64 << 10) }, ":one": { "N": "1" },
-            },
-        });
-        let body = update.to_string().into_bytes();
-        let signed = client.sign("UpdateItem", &body, SystemTime::now());
-        for attempt in ["attempt=1", "attempt=2"] {
-            let mut headers = vec![("amz-sdk-invocation-id", "edit"), ("amz-sdk-request", attempt)];
-            headers.extend(signed.iter().map(|(name, value)| (*name, value.as_str())));
-            client.http.request("POST", "/", &headers, &body).expect(200);
-        }
+fn assert_items(site: &Site) {
+    assert_shows(site, "record get json", &["1.5", "null", "nested"]);
+    assert_shows(site, "record get ann", &["new", "zip"]);
+    assert_eq!(site.run("scan --table pages~4 --from b --until d").text(), "b\t\tv\nc\t\tv\n");
+    let ledger = site.run("scan --table ledger~4.cas --from a").text();
+    assert_eq!(ledger.lines().filter_map(|line| line.split('\t').next()).collect::<Vec<_>>(), ["a", "b"]);
+    assert_eq!(site.run("table list --json").json()["tables"]["exact"]["quorum"], "strict");
+    for table in ["default", "exact"] {
+        let touched = site.run(&format!("get touched --table {table} --json")).json();
+        assert!(touched["versions"][0].is_object() && touched["versions"][0]["expires_at"].is_null(), "{touched}");
     }
+}
 
-    /// Checks the data that a backup includes.
-    pub(crate) fn assert_readable(site: &Site) {
-        assert_eq!(site.run("table list --json").json()["tables"]["exact"]["quorum"], "strict");
-        assert!(!site.run("get touched --table exact --json").text().contains("expires_at"));
-        assert_eq!(site.run("cluster settings --json").json()["backup_interval"]["source"], "cluster");
-        assert!(site.s3.request("GET", "/photos/inline", None, &[]).expect(200).body == random_bytes(3, 8 << 10));
-
-        let scan =
-            |request: Json| wait_for_slowly("a scan succeeds", || call(&site.dynamodb(), "Scan", request.clone()));
-        let keys = scan(json!({ "TableName": "Drafts", "IndexName": "ByState" }));
-        assert_eq!(keys["Items"], json!([{ "id": { "S": "a" }, "state": { "S": "new" } }]));
-        assert_eq!(scan(json!({ "TableName": "Drafts" }))["Items"][0]["edits"]["N"], "1");
+/// Stores grants, quotas, cluster settings and a revocation.
+fn write_settings(site: &Site) {
+    for line in [
+        "access grant shop read table:default table:sessions bucket:photos",
+        "access revoke shop table:sessions",
+        "access grant app admin dynamodb:*",
+        "quota set table:full 0",
+        "quota set principal:shop 500",
+        "cluster set value_bytes_max=2MiB backup_interval=5m heal_after=1h write_quorum=majority",
+        "cert admin leaked",
+    ] {
+        site.run(line);
     }
+    let as_leaked = site.cluster.quorate().args(["access", "list", "--admin", "leaked"]);
+    as_leaked.clone().run().expect_code(0);
+    site.run("access cert revoke admin/leaked");
+    as_leaked.run().expect_stderr(&["was revoked"]);
+}
+
+fn assert_settings(site: &Site) {
+    assert_shows(site, "quota list --json", &["table:full", "principal:shop", "\"limit\":500"]);
+    assert_shows(site, "access cert list --json", &["admin/leaked"]);
+    let settings = site.run("cluster settings --json").json();
+    for name in ["value_bytes_max", "backup_interval"] {
+        assert_eq!(settings[name]["source"], "cluster", "{name}");
+    }
+}
+
+/// Configures the buckets, and stores an object in each of the ways in which a node can hold one.
+fn write_objects(site: &Site) {
+    for (name, document) in BUCKET_CONFIG {
+        let target = format!("/photos?{name}=");
+        let response = site.s3.request("PUT", &target, None, document.as_bytes());
+        assert!(response.status < 300, "{response}");
+    }
+    site.s3.request_with("PUT", "/unused?acl=", Some(("x-amz-acl", "public-read")), &[]).expect(200);
+    site.put_object("photos/inline", &random_bytes(3, 8 << 10));
+
+    // A chunk file is compressed only if its first 16 KiB shrink.
+    let files = count_chunk_files(site);
+    site.put_object("photos/compressed", &vec![7; 128 << 10]);
+    site.put_object("photos/raw", &raw_chunk());
+    assert!(count_chunk_files(site) > files);
+}
+
+fn assert_objects(site: &Site) {
+    assert_shows(site, "/photos?cors=", &["GET", "https://app.example"]);
+    assert_shows(site, "/photos?lifecycle=", &["Enabled", "old/", "<Days>30<"]);
+    site.s3.http.get("/photos/dir/small").expect(200);
+    site.s3.http.get("/photos/tiny").expect(403);
+    site.s3.http.get("/unused").expect(200);
+    assert!(site.s3.request("GET", "/photos/inline", None, &[]).expect(200).body == random_bytes(3, 8 << 10));
+    assert!(site.s3.request("GET", "/photos/raw", None, &[]).expect(200).body == raw_chunk());
+}
+
+/// Creates a table with a narrow index, and sends the same update of an item twice.
+fn write_drafts(client: &DynamoDbClient) {
+    let mut table = indexed_table("KEYS_ONLY");
+    table["TableName"] = json!("Drafts");
+    call(client, "CreateTable", table).expect("failed to create the table");
+    // The item has a receipt, and is large enough for a summary in its index entry.
+    let update = json!({
+        "TableName": "Drafts",
+        "Key": { "id": { "S": "a" } },
+        "UpdateExpression": "SET #state = :new, body = :body ADD edits :one",
+        "ExpressionAttributeNames": { "#state": "state" },
+        "ExpressionAttributeValues": {
+            ":new": { "S": "new" }, ":body": { "S": "x".repeat(64 << 10) }, ":one": { "N": "1" },
+        },
+    });
+    let body = update.to_string().into_bytes();
+    let signed = client.sign("UpdateItem", &body, SystemTime::now());
+    for attempt in ["attempt=1", "attempt=2"] {
+        let mut headers = vec![("amz-sdk-invocation-id", "edit"), ("amz-sdk-request", attempt)];
+        headers.extend(signed.iter().map(|(name, value)| (*name, value.as_str())));
+        client.http.request("POST", "/", &headers, &body).expect(200);
+    }
+}
+
+fn assert_dynamodb_tables(client: &DynamoDbClient) {
+    wait_for_open_orders(client, &json!([order("a", "open", DISTANT_EXPIRY)]));
+    let table = call(client, "DescribeTable", orders(json!({}))).expect("the table exists");
+    let tags = call(client, "ListTagsOfResource", json!({ "ResourceArn": table["Table"]["TableArn"] }));
+    assert_eq!(tags.expect("failed to list the tags")["Tags"], order_tags());
+
+    let scan = |request: Json| wait_for_slowly("a scan succeeds", || call(client, "Scan", request.clone()));
+    assert_eq!(scan(orders(json!({})))["Count"], 2);
+    let keys = scan(json!({ "TableName": "Drafts", "IndexName": "ByState" }));
+    assert_eq!(keys["Items"], json!([{ "id": { "S": "a" }, "state": { "S": "new" } }]));
+    assert_eq!(scan(json!({ "TableName": "Drafts" }))["Items"][0]["edits"]["N"], "1");
+}
+
+fn order_tags() -> Json {
+    json!([{ "Key": "team", "Value": "shop" }])
 }
 
 /// Returns a chunk whose file is not compressed, but which takes little space in a backup and in git.
@@ -301,7 +326,8 @@ fn indexed_table(projection: &str) -> Json {
 
 /// Creates a table with an index, a TTL and a stream, lets one item expire, and writes two others in a transaction.
 fn write_orders(client: &DynamoDbClient) {
-    let table = orders(indexed_table("ALL"));
+    let mut table = orders(indexed_table("ALL"));
+    table["Tags"] = order_tags();
     wait_for("the node knows the grant", || call(client, "CreateTable", table.clone()));
     let ttl = json!({ "TimeToLiveSpecification": { "Enabled": true, "AttributeName": "expires" } });
     call(client, "UpdateTimeToLive", orders(ttl)).expect("failed to set the TTL");

@@ -1,14 +1,15 @@
-//! Opens the files that each released version wrote. See `src/docs/internals/releasing.md#fixtures`.
+//! Opens files that an earlier build wrote. See `src/docs/internals/releasing.md#fixtures`.
 //!
 //! ```text
-//!   tests/data/releases/VERSION/
+//!   tests/data/releases/NAME/
 //!     data/n1, n2, n3    the data directories of a killed cluster with two replicas, and hints for n3
 //!     backup/            a repository with a full and an incremental backup, and its key
 //!     export/            one export per table
-//!     expected.json      the contents as that version read them, and the fields of `Level1Data` and `Level2Data`
+//!     expected.json      the contents as that build read them, and the fields of `Dataset`
 //! ```
 //!
-//! Certificates would expire, so each run issues new ones for the same IDs.
+//! The fixture `current` has the formats of this build. That of 0.4.0 has only a backup, and one data directory that
+//! must be refused. Certificates would expire, so each run issues new ones for the same IDs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,65 +19,47 @@ use quorate_protocol::types::Durability;
 use quorate_storage::{Store, StoreOptions};
 use serde_json::{Value as Json, json};
 
-use crate::release_data::{Level1Data, Level2Data, Level3Data};
+use crate::dev_command::DevProcess;
+use crate::release_data::{Dataset, assert_ttl_and_stream_are_off, assert_writable};
 use crate::support::backup::{Repository, Site, assert_same, files_below};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
-use crate::support::process::{PROGRAM, Process, Signal};
+use crate::support::process::{Process, Signal};
 use crate::wait_for;
 
 /// The directory of the fixtures, relative to the package root, in which Cargo runs tests.
 const RELEASES: &str = "tests/data/releases";
-pub(crate) const LEVEL_1_REMEDY: &str = "run quorate 0.3 on all nodes, and `quorate cluster enable-formats`";
+/// The name of the fixture that has the formats of this build.
+const CURRENT: &str = "current";
 
-/// The files of one released version.
-pub(crate) struct Fixture {
+/// The files that one build wrote.
+struct Fixture {
     path: PathBuf,
-    pub(crate) expected: Json,
+    expected: Json,
 }
 
 impl Fixture {
-    fn all() -> Vec<Self> {
-        let load = |entry: std::io::Result<fs::DirEntry>| {
-            let path = entry.and_then(|entry| entry.path().canonicalize()).expect("failed to list the fixtures");
-            let expected = fs::read(path.join("expected.json")).expect("failed to read expected.json");
-            Self { path, expected: serde_json::from_slice(&expected).expect("expected.json is invalid") }
-        };
-        let all: Vec<_> = fs::read_dir(RELEASES).expect("failed to list the fixtures").map(load).collect();
-        for version in ["0.2.0", "0.3.0", "0.4.0"] {
-            assert!(all.iter().any(|fixture| fixture.path.ends_with(version)), "release {version} has no fixture");
-        }
-        all
-    }
-
-    pub(crate) fn of(version: &str) -> Self {
-        Self::all().into_iter().find(|fixture| fixture.path.ends_with(version)).expect("the release has a fixture")
+    fn load(name: &str) -> Self {
+        let path = Path::new(RELEASES).join(name).canonicalize().expect("the fixture is missing");
+        let expected = fs::read(path.join("expected.json")).expect("failed to read expected.json");
+        Self { path, expected: serde_json::from_slice(&expected).expect("expected.json is invalid") }
     }
 
     /// Copies a subdirectory's files into `target`, with the private modes that git does not keep.
-    pub(crate) fn copy(&self, name: &str, target: &Path) {
+    fn copy(&self, name: &str, target: &Path) {
         shell(&format!("umask 077 && cp -r '{}'/{name}/* .", self.path.display()), target).expect_code(0);
     }
 
     /// Returns a stored result of [`Site::contents`], without the values that have expired since.
-    pub(crate) fn contents(&self, name: &str) -> Vec<String> {
+    fn contents(&self, name: &str) -> Vec<String> {
         let mut lines: Vec<String> = serde_json::from_value(self.expected[name].clone()).expect("expected lines");
         let now = humantime::format_rfc3339(SystemTime::now()).to_string();
         lines.retain(|line| line.split_once("\"expires_at\":\"").is_none_or(|(_, time)| *time > *now));
         lines
     }
 
-    pub(crate) fn level_1(&self) -> Level1Data {
-        Level1Data(self.expected.clone())
-    }
-
-    /// Returns `None` for release 0.2.
-    fn level_2(&self) -> Option<Level2Data> {
-        self.expected.get("level_2").cloned().map(Level2Data)
-    }
-
-    fn has_level_3(&self) -> bool {
-        self.expected["level_3"] == true
+    fn dataset(&self) -> Dataset {
+        Dataset(self.expected.clone())
     }
 }
 
@@ -103,7 +86,7 @@ fn adopt_copy(path: PathBuf) {
 }
 
 /// Prepares three nodes with the IDs of the fixtures. They find each other on new addresses through their seeds.
-pub(crate) fn prepare_cluster() -> TestCluster {
+fn prepare_cluster() -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
     fs::remove_dir_all(cluster.path("certs")).expect("failed to remove the certificates");
     let cert = |line: &str| drop(cluster.quorate().arg("cert").args(line.split(' ')).run().expect_code(0));
@@ -123,117 +106,119 @@ pub(crate) fn prepare_cluster() -> TestCluster {
 }
 
 /// Waits until the number of hints on n1 and n2 satisfies `accept`.
-pub(crate) fn wait_for_hints(cluster: &TestCluster, accept: fn(u64) -> bool) {
+fn wait_for_hints(cluster: &TestCluster, accept: fn(u64) -> bool) {
     wait_for("the expected number of hints", || {
         let hints = (0..2).map(|node| cluster.status(node)["node"]["hints"].as_u64().expect("expected a count")).sum();
         if accept(hints) { Ok(()) } else { Err(format!("{hints} hints")) }
     });
 }
 
-/// Asserts that this build does not start on a node's data directory, names the remedy, and changes no file.
-pub(crate) fn assert_level_1_is_refused(cluster: &mut TestCluster, node: usize) {
-    let name = NAMES[node];
-    shell(&format!("cp -a {name} before"), &cluster.path("")).expect_code(0);
-    let process = &mut cluster.nodes[node];
-    process.set_program(PROGRAM);
+/// Asserts that `process` fails to start on `directory/n1`, names the remedy, and changes no file or mode there.
+fn assert_refused_unchanged(process: &mut Process, directory: &Path) {
+    let describe = || {
+        let script = "find n1 -printf '%p %m %T@\\n' | sort && find n1 -type f -exec sha256sum {} + | sort";
+        shell(script, directory).expect_code(0).text()
+    };
+    let before = describe();
     process.start();
-    assert!(!process.wait().success());
-    assert!(process.log().contains(LEVEL_1_REMEDY), "{}", process.log());
-    shell(&format!("diff -r before {name} && rm -r before"), &cluster.path("")).expect_code(0);
+    assert_eq!(process.wait().code(), Some(1));
+    let log = process.log();
+    assert!(log.contains("back up the cluster with quorate 0.4.0, and restore the backup"), "{log}");
+    assert_eq!(describe(), before);
 }
 
+/// An accepted directory would have its mode restricted and its missing `FORMAT.copy` written.
 #[test]
-fn data_directories_at_level_1_are_refused_unchanged() {
-    let fixture = Fixture::of("0.2.0");
-    let mut cluster = prepare_cluster();
-    fixture.copy("data", &cluster.path(""));
-    (0..3).for_each(|node| assert_level_1_is_refused(&mut cluster, node));
+fn data_directory_of_0_4_0_is_refused_unchanged() {
+    let fixture = Fixture::load("0.4.0");
+    for change in ["true", "echo 10 > FORMAT && rm FORMAT.copy", "echo 9 | tee FORMAT FORMAT.copy && chmod 750 .."] {
+        let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+        let directory = cluster.path("");
+        fixture.copy("data", &directory);
+        shell(change, &directory.join("n1/rocksdb")).expect_code(0);
+        assert_refused_unchanged(&mut cluster.nodes[0], &directory);
+    }
+
+    let mut dev = DevProcess::new(&["--dir", "."]);
+    fixture.copy("data", dev.dir.path());
+    assert_refused_unchanged(&mut dev.process, dev.dir.path());
 }
 
-/// The directories of release 0.2 need the previous release first, so `upgrade.rs` opens them.
 #[test]
 fn released_data_directories_open_and_accept_writes() {
-    for fixture in Fixture::all() {
-        let Some(data) = fixture.level_2() else { continue };
-        let mut cluster = prepare_cluster();
-        fixture.copy("data", &cluster.path(""));
-        cluster.enable_dynamodb();
-        for node in NAMES {
-            adopt_copy(cluster.path(node));
-        }
-        let unset = fs::read_to_string(cluster.path("n1.toml")).unwrap().replace("shards = 1\n", "");
-        fs::write(cluster.path("n1.toml"), unset).unwrap();
-        (0..2).for_each(|node| cluster.start_node(node));
-        assert_eq!(cluster.status(0)["node"]["shards"], 1, "an existing node keeps its shard count");
-        wait_for_hints(&cluster, |hints| hints > 0);
-        cluster.start_node(2);
-        cluster.wait_all_ready();
-        wait_for_hints(&cluster, |hints| hints == 0);
-        let site = Site::new(cluster, &fixture.expected["app_key"]);
-        assert_same(&site.contents(), &fixture.contents("data"));
-        fixture.level_1().assert_readable(&site);
-        if fixture.has_level_3() {
-            Level3Data::assert_readable(&site);
-        }
-        assert_eq!(site.run("get unflushed").text(), "logged");
-        fixture.level_1().assert_contexts_valid(&site);
-        data.assert_readable(&site);
-        data.assert_logs_readable(&site);
-        Level2Data::assert_writable(&site);
-        Level1Data::assert_writable(&site);
-        // Repair from another replica must not hide an unreadable file. Only the copied directory is a known error.
-        let logs: String = site.cluster.nodes.iter().map(Process::log).collect();
-        assert_eq!(logs.lines().find(|line| line.contains("ERROR") && !line.contains("may be an older copy")), None);
+    let fixture = Fixture::load(CURRENT);
+    let mut cluster = prepare_cluster();
+    fixture.copy("data", &cluster.path(""));
+    cluster.enable_dynamodb();
+    for node in NAMES {
+        adopt_copy(cluster.path(node));
     }
+    let unset = fs::read_to_string(cluster.path("n1.toml")).unwrap().replace("shards = 1\n", "");
+    fs::write(cluster.path("n1.toml"), unset).unwrap();
+    (0..2).for_each(|node| cluster.start_node(node));
+    assert_eq!(cluster.status(0)["node"]["shards"], 1, "an existing node keeps its shard count");
+    wait_for_hints(&cluster, |hints| hints > 0);
+    cluster.start_node(2);
+    cluster.wait_all_ready();
+    wait_for_hints(&cluster, |hints| hints == 0);
+    let site = Site::new(cluster, &fixture.expected["app_key"]);
+    assert_same(&site.contents(), &fixture.contents("data"));
+    fixture.dataset().assert_readable(&site);
+    assert_eq!(site.run("get unflushed").text(), "logged");
+    fixture.dataset().assert_original(&site);
+    assert_writable(&site);
+    // Repair from another replica must not hide an unreadable file. Only the copied directory is a known error.
+    let logs: String = site.cluster.nodes.iter().map(Process::log).collect();
+    assert_eq!(logs.lines().find(|line| line.contains("ERROR") && !line.contains("may be an older copy")), None);
+}
+
+/// Restores the fixture's backup into a new cluster, checks and updates all data, and adds a backup to the repository.
+fn assert_backup_restores(fixture: &Fixture) {
+    let repository = Repository::at("repository").with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
+    fixture.copy("backup", repository.dir.path());
+    let site = Site::small_with_dynamodb();
+    site.restore(&repository, "latest --exact-bucket-config");
+    assert_same(&site.contents(), &fixture.contents("backup"));
+    fixture.dataset().assert_readable(&site);
+    assert_ttl_and_stream_are_off(&site);
+    assert_writable(&site);
+    site.create(&repository);
+    repository.run("verify --read-data");
+}
+
+#[test]
+fn backup_of_0_4_0_restores_completely() {
+    assert_backup_restores(&Fixture::load("0.4.0"));
 }
 
 #[test]
 fn released_backups_restore_and_accept_another_backup() {
-    for fixture in Fixture::all() {
-        let repository = Repository::at("repository").with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
-        fixture.copy("backup", repository.dir.path());
-        let site = Site::small_with_dynamodb();
-        site.restore(&repository, "latest --exact-bucket-config");
-        assert_same(&site.contents(), &fixture.contents("backup"));
-        fixture.level_1().assert_readable(&site);
-        if fixture.has_level_3() {
-            Level3Data::assert_readable(&site);
-        }
-        if let Some(data) = fixture.level_2() {
-            data.assert_readable(&site);
-            Level2Data::assert_writable(&site);
-        }
-        Level1Data::assert_writable(&site);
-        site.create(&repository);
-        repository.run("verify --read-data");
-    }
+    assert_backup_restores(&Fixture::load(CURRENT));
 }
 
 #[test]
 fn released_exports_import() {
-    for fixture in Fixture::all() {
-        let site = Site::small();
-        fixture.copy("export", &site.cluster.path(""));
-        let files = files_below(&fixture.path.join("export"));
-        let tables: Vec<_> = files.iter().map(|file| file.trim_end_matches(".jsonl")).collect();
-        for file in &files {
-            site.run(&format!("import {file}"));
-        }
-        let [found, expected] = [site.contents(), fixture.contents("data")].map(|mut lines| {
-            lines.retain(|line| tables.iter().any(|table| line.contains(&format!("\"table\":\"{table}\""))));
-            lines
-        });
-        assert!(!expected.is_empty());
-        assert_same(&found, &expected);
+    let fixture = Fixture::load(CURRENT);
+    let site = Site::small();
+    fixture.copy("export", &site.cluster.path(""));
+    let files = files_below(&fixture.path.join("export"));
+    let tables: Vec<_> = files.iter().map(|file| file.trim_end_matches(".jsonl")).collect();
+    for file in &files {
+        site.run(&format!("import {file}"));
     }
+    let [found, expected] = [site.contents(), fixture.contents("data")].map(|mut lines| {
+        lines.retain(|line| tables.iter().any(|table| line.contains(&format!("\"table\":\"{table}\""))));
+        lines
+    });
+    assert!(!expected.is_empty());
+    assert_same(&found, &expected);
 }
 
-/// Writes the fixture of this version, which must not exist.
+/// Replaces the fixture `current`.
 #[test]
 #[ignore = "manual: writes to the source tree"]
 fn write_release_fixture() {
-    let target = std::path::absolute(RELEASES).unwrap().join(env!("CARGO_PKG_VERSION"));
-    assert!(!target.exists(), "{} already exists, and a released fixture must never change", target.display());
+    let target = std::path::absolute(RELEASES).unwrap().join(CURRENT);
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     assert_eq!(host.trim(), "localhost", "SST files record the host name; see releasing.md#fixtures");
 
@@ -262,7 +247,7 @@ fn write_release_fixture() {
     let files = files_below(&directory.join("out/data"));
     assert!([".sst", ".blob", ".log"].iter().all(|suffix| files.iter().any(|file| file.ends_with(suffix))));
     run(&format!("cp -r '{}' out/backup && find out -type d -empty -delete", repository.dir.path().display()));
-    run(&format!("cp -r out '{}'", target.display()));
+    run(&format!("rm -rf '{0}' && cp -r out '{0}'", target.display()));
 }
 
 /// Starts a cluster with every kind of data. Also returns the first fields of `expected.json`.
@@ -274,11 +259,8 @@ fn start_filled_cluster() -> (Site, Json) {
     cluster.wait_all_ready();
     let app_key = cluster.access("key add app --json").expect_code(0).json();
     let site = Site::new(cluster, &app_key);
-    let mut expected = Level1Data::write(&site).0;
+    let mut expected = Dataset::write(&site).0;
     site.fill("t", 0..3, 0);
-    expected["level_2"] = Level2Data::write(&site).0;
-    Level3Data::write(&site);
-    expected["level_3"] = json!(true);
     expected["app_key"] = app_key;
     (site, expected)
 }

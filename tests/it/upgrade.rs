@@ -8,7 +8,7 @@ use std::thread;
 use quorate_client::{Client, wall_clock_now};
 use quorate_pki::secrets::hash_token;
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::formats::FormatLevel::{V1, V2, V3};
+use quorate_protocol::formats::FormatLevel::{V1, V3};
 use quorate_protocol::formats::FormatPhase;
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
@@ -17,8 +17,7 @@ use crate::corruption::{flip_bit, stop, wait_for_rows, wait_until_salvaged, writ
 use crate::formats::{TOO_OLD, admin, assert_prints, launch_at, send_phase, storage_format};
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::{change, progress};
-use crate::release_data::{Level1Data, Level2Data, Level3Data, count_chunk_files};
-use crate::release_fixtures::{Fixture, LEVEL_1_REMEDY, assert_level_1_is_refused, prepare_cluster, wait_for_hints};
+use crate::release_data::{Dataset, assert_writable};
 use crate::resource_faults::{load_shim, set_rule};
 use crate::support::backup::{Repository, Site, assert_same, id, random_bytes};
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
@@ -274,8 +273,7 @@ fn launch_old_cluster() -> Site {
 fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
     let old = old_program();
     let mut site = launch_old_cluster();
-    let data = Level1Data::write(&site);
-    let level_2 = Level2Data::write(&site);
+    let data = Dataset::write(&site);
     let contents = site.contents();
     let repository = Repository::at("repository");
     site.backup(&repository, "init --key-file backup.key").run().expect_code(0);
@@ -284,7 +282,6 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
     let assert_unchanged = |site: &Site| {
         assert_same(&site.contents_of(is_not_load), &contents);
         data.assert_readable(site);
-        level_2.assert_readable(site);
     };
 
     let load = &Load::new(&site.cluster);
@@ -315,21 +312,16 @@ fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
         assert_unchanged(&restored);
     }
 
-    level_2.assert_logs_readable(&site);
-    data.assert_contexts_valid(&site);
-    Level1Data::assert_writable(&site);
-    Level2Data::assert_writable(&site);
+    data.assert_original(&site);
+    assert_writable(&site);
     assert_new_features_work(&site, &repository);
 }
 
 /// Healing and changes of the replication factor need other clusters, so the tests below cover them.
 fn assert_new_features_work(site: &Site, repository: &Repository) {
-    Level3Data::write(site);
-    Level3Data::assert_readable(site);
     assert_eq!(site.create(repository)["snapshot"], true);
     let restored = Site::small_with_dynamodb();
     restored.restore(repository, "--before 1ms");
-    Level3Data::assert_readable(&restored);
 
     let refused = site.cluster.http(0).put("/v1/kv/full/k", None, b"v").expect(413);
     let id = refused.header("quorate-request-id").expect("the response has no ID");
@@ -397,50 +389,6 @@ fn hung_disk_is_logged_although_the_first_member_runs_the_old_release() {
     cluster.nodes[observer].wait_for_log("node_unhealthy");
 }
 
-/// Starts the previous release at level 1, on the data directories of `fixture` that this build has just refused.
-fn launch_at_level_1(fixture: &Fixture) -> Site {
-    let mut cluster = prepare_cluster();
-    fixture.copy("data", &cluster.path(""));
-    enable_all_apis(&mut cluster);
-    for node in 0..3 {
-        assert_level_1_is_refused(&mut cluster, node);
-        start(&mut cluster, node, &old_program());
-    }
-    cluster.wait_all_ready();
-    wait_for_hints(&cluster, |hints| hints == 0);
-    Site { program: old_program(), ..Site::new(cluster, &fixture.expected["app_key"]) }
-}
-
-/// The fixture has two replicas, so requests fail while any node is down. The load thus pauses for each restart, and
-/// runs on every mix of releases and levels.
-#[test]
-#[ignore = "soak"]
-fn cluster_of_0_2_that_0_3_has_enabled_upgrades_under_load() {
-    let fixture = Fixture::of("0.2.0");
-    let mut site = launch_at_level_1(&fixture);
-    site.run("cluster enable-formats");
-    let load = Load::new(&site.cluster);
-    for node in 0..3 {
-        site.cluster.nodes[node].signal(Signal::TERM);
-        assert!(site.cluster.nodes[node].wait().success());
-        start(&mut site.cluster, node, PROGRAM);
-        site.cluster.wait_all_ready();
-        load.during(|| load.wait_for_progress());
-    }
-    PROGRAM.clone_into(&mut site.program);
-    load.during(|| {
-        assert_prints(site.command("cluster enable-formats"), "format level 3 is now enabled");
-        load.wait_for_progress();
-    });
-
-    assert_same(&site.contents_of(is_not_load), &fixture.contents("data"));
-    assert_eq!(count_chunk_files(&site), 0, "the chunks of release 0.2 stay in the database");
-    fixture.level_1().assert_readable(&site);
-    fixture.level_1().assert_contexts_valid(&site);
-    Level1Data::assert_writable(&site);
-}
-
-/// Unlike the fixture, this cluster has three replicas, so the load never pauses.
 #[test]
 #[ignore = "soak"]
 fn cluster_from_level_1_upgrades_without_failing_a_request() {
@@ -464,24 +412,6 @@ fn cluster_from_level_1_upgrades_without_failing_a_request() {
         assert_prints(admin(&cluster, "cluster enable-formats"), "format level 3 is now enabled");
         load.wait_for_progress();
     });
-}
-
-#[test]
-#[ignore = "soak"]
-fn cluster_that_has_only_prepared_level_2_is_refused_with_the_remedy() {
-    let mut cluster = launch_at_level_1(&Fixture::of("0.2.0")).cluster;
-    (0..3).for_each(|node| send_phase(&cluster, node, FormatPhase::Prepare(V2)));
-    assert!(admin(&cluster, "status").run().text().contains(LEVEL_1_REMEDY));
-    admin(&cluster, "cluster enable-formats").run().expect_code(1).expect_stderr(&[LEVEL_1_REMEDY]);
-    cluster.nodes[2].kill();
-    assert_level_1_is_refused(&mut cluster, 2);
-
-    fs::remove_dir_all(cluster.path("n3")).unwrap();
-    start(&mut cluster, 2, PROGRAM);
-    cluster.nodes[2].wait_for_log(LEVEL_1_REMEDY);
-    cluster.http(2).get("/readyz").expect(503);
-    send_phase(&cluster, 0, FormatPhase::Enable(V2));
-    cluster.nodes[2].wait_for_log("rejoined the cluster");
 }
 
 /// Sends the phases of the command one by one, so that each kill comes at a known stage.

@@ -404,7 +404,7 @@ async fn shared_counter(options: &Options, cluster: &Cluster, writers: &mut [Wor
     Ok(())
 }
 
-/// Compares the first cluster with the second, which runs the previous release.
+/// Compares the first cluster with the second, which runs the earlier build.
 pub(crate) async fn versus_previous(options: &Options, clusters: &[Cluster; 2]) -> Result<()> {
     let count = options.scaled(ITEMS_PER_WORKER / 4).next_multiple_of(PAGE_ITEMS);
     let seeds = Cell::new(0);
@@ -424,8 +424,8 @@ pub(crate) async fn versus_previous(options: &Options, clusters: &[Cluster; 2]) 
         costs[3].push(previous.round(&Worker::query).await?);
     }
     let [puts, previous_puts, queries, previous_queries] = costs;
-    report_cpu("CPU of PutItem / previous release", puts, previous_puts, 0.75);
-    report_cpu("CPU of a Query of 10 items / previous release", queries, previous_queries, 0.65);
+    report_cpu("CPU of PutItem / earlier build", puts, previous_puts, 0.75);
+    report_cpu("CPU of a Query of 10 items / earlier build", queries, previous_queries, 0.65);
     Ok(())
 }
 

@@ -93,11 +93,11 @@ enum Scenario {
     Pauses,
     /// Tail latency of sustained inserts in seconds in which a flush or compaction starts.
     Flushes,
-    /// CPU time of small gets and puts, relative to the previous release.
+    /// CPU time of small gets and puts, relative to the binary in `OLD_QUORATE`.
     Small,
-    /// CPU time, speed and disk writes of large objects, relative to the previous release.
+    /// CPU time, speed and disk writes of large objects, relative to the binary in `OLD_QUORATE`.
     Chunks,
-    /// CPU time of DynamoDB requests and small S3 objects, relative to the previous release.
+    /// CPU time of DynamoDB requests and small S3 objects, relative to the binary in `OLD_QUORATE`.
     Apis,
     /// CPU time of an idle node, a small scan and an insert, with 256 and 1,024 partitions relative to 64.
     Partitions,
@@ -149,7 +149,8 @@ enum Scenario {
 
 impl Scenario {
     const fn is_default(self) -> bool {
-        !matches!(self, Self::Etcd | Self::Backup | Self::ManyItems | Self::ManyBytes)
+        let needs_second_binary = matches!(self, Self::Small | Self::Chunks | Self::Apis);
+        !needs_second_binary && !matches!(self, Self::Etcd | Self::Backup | Self::ManyItems | Self::ManyBytes)
     }
 }
 

@@ -1,12 +1,9 @@
-//! The cost of large objects and of small requests, relative to the previous release.
+//! The cost of large objects and of small requests, relative to the earlier build in `OLD_QUORATE`.
 //!
 //! Each build has three default nodes of its own, and their rounds alternate.
 
 use std::cell::Cell;
-use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -33,19 +30,12 @@ const SMALL_PUTS_PER_SECOND: u64 = 500;
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(50);
 const UPLOAD_SECONDS: u64 = 4;
 
-/// Starts a cluster of the measured build, and one of the previous release.
+/// Starts a cluster of the measured build, and one of the binary in `OLD_QUORATE`.
 async fn start_both(options: &Options) -> Result<[Cluster; 2]> {
     let current = LocalClusterOptions { s3: true, dynamodb: true, ..default_nodes(options) };
-    let previous = LocalClusterOptions { server: Some(previous_release()?), ..current.clone() };
+    let program = std::env::var_os("OLD_QUORATE").context("set OLD_QUORATE to the binary to compare with")?;
+    let previous = LocalClusterOptions { server: Some(program.into()), ..current.clone() };
     Ok([Cluster::start(&current).await?, Cluster::start(&previous).await?])
-}
-
-/// Returns the executable of the previous release, and builds it first unless it is cached or `OLD_QUORATE` is set.
-fn previous_release() -> Result<PathBuf> {
-    let deps = concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/deps");
-    ensure!(Command::new(deps).arg("previous").stdout(io::stderr()).status()?.success(), "`.ci/deps previous` failed");
-    let path = Command::new(deps).arg("previous-path").output()?.stdout;
-    Ok(str::from_utf8(&path)?.trim_end().into())
 }
 
 pub(crate) async fn small_requests(options: &Options) -> Result<()> {
@@ -68,7 +58,7 @@ pub(crate) async fn small_requests(options: &Options) -> Result<()> {
             }
         }
         let [current, previous] = costs;
-        report_cpu(&format!("CPU of a {operation} of 1 KiB / previous release"), current, previous, 1.0 + TOLERANCE);
+        report_cpu(&format!("CPU of a {operation} of 1 KiB / earlier build"), current, previous, 1.0 + TOLERANCE);
     }
     Ok(())
 }
@@ -104,7 +94,7 @@ pub(crate) async fn apis(options: &Options) -> Result<()> {
             }
         }
         let [current, previous] = costs;
-        report_cpu(&format!("CPU of an S3 {name} / previous release"), current, previous, target);
+        report_cpu(&format!("CPU of an S3 {name} / earlier build"), current, previous, target);
     }
     Ok(())
 }
@@ -120,23 +110,23 @@ pub(crate) async fn large_objects(options: &Options) -> Result<()> {
     let bytes = current.objects as f64 * OBJECT_BYTES as f64;
     // Flushes fall into some rounds only, so puts are compared by their totals.
     let put_cpu = |workload: &ObjectWorkload| vec![workload.put_cpu_us / workload.objects as f64];
-    report_cpu("CPU of a put of 32 MiB / previous release", put_cpu(&current), put_cpu(&previous), 1.0 + TOLERANCE);
-    let figure = "CPU of a get of 32 MiB / previous release";
+    report_cpu("CPU of a put of 32 MiB / earlier build", put_cpu(&current), put_cpu(&previous), 1.0 + TOLERANCE);
+    let figure = "CPU of a get of 32 MiB / earlier build";
     report_cpu(figure, current.get_cpu_us.clone(), previous.get_cpu_us.clone(), 1.0 + TOLERANCE);
     let rate = median(current.upload_rates.clone());
     let previous_rate = median(previous.upload_rates.clone());
     let measurements = format!("{}/s, {}/s", mib(rate), mib(previous_rate));
-    report_at_least("Rate of one upload / previous release", rate / previous_rate, 1.0 - TOLERANCE, measurements);
-    let measurements = format!("{}; previous release {:.2}", mib(current.written), previous.written / bytes);
+    report_at_least("Rate of one upload / earlier build", rate / previous_rate, 1.0 - TOLERANCE, measurements);
+    let measurements = format!("{}; earlier build {:.2}", mib(current.written), previous.written / bytes);
     report("Bytes written on three nodes / bytes of objects", current.written / bytes, 3.3, measurements);
 
     let ((written, text), (_, previous_text)) = tokio::try_join!(current.delete_half(), previous.delete_half())?;
-    let measurements = format!("{text}; previous release {previous_text}");
+    let measurements = format!("{text}; earlier build {previous_text}");
     report("Bytes written / freed, after deleting every second object", written, 0.01, measurements);
 
     let (slowdown, text) = current.small_puts_during_upload(options).await?;
     let (_, previous_text) = previous.small_puts_during_upload(options).await?;
-    let measurements = format!("{text}; previous release {previous_text}");
+    let measurements = format!("{text}; earlier build {previous_text}");
     report("p99 of small puts, during an upload at 20 MiB/s / alone", slowdown, 2.0, measurements);
     Ok(())
 }
