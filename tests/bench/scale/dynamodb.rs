@@ -404,31 +404,6 @@ async fn shared_counter(options: &Options, cluster: &Cluster, writers: &mut [Wor
     Ok(())
 }
 
-/// Compares the first cluster with the second, which runs the earlier build.
-pub(crate) async fn versus_previous(options: &Options, clusters: &[Cluster; 2]) -> Result<()> {
-    let count = options.scaled(ITEMS_PER_WORKER / 4).next_multiple_of(PAGE_ITEMS);
-    let seeds = Cell::new(0);
-    let put = async |worker: &mut Worker, number| {
-        worker.dynamodb.put("items", worker.key(number), seeds.replace(seeds.get() + 1)).await
-    };
-    let mut current = Comparison { options, cluster: &clusters[0], workers: &mut connect(&clusters[0]).await?, count };
-    current.load("items", Value::Null, &put).await?;
-    // Connect only now, because a node closes a connection whose first request is late.
-    let mut previous = Comparison { options, cluster: &clusters[1], workers: &mut connect(&clusters[1]).await?, count };
-    previous.load("items", Value::Null, &put).await?;
-    let mut costs = [const { Vec::new() }; 4];
-    for _ in 0..ROUNDS {
-        costs[0].push(current.round(&put).await?);
-        costs[1].push(previous.round(&put).await?);
-        costs[2].push(current.round(&Worker::query).await?);
-        costs[3].push(previous.round(&Worker::query).await?);
-    }
-    let [puts, previous_puts, queries, previous_queries] = costs;
-    report_cpu("CPU of PutItem / earlier build", puts, previous_puts, 0.75);
-    report_cpu("CPU of a Query of 10 items / earlier build", queries, previous_queries, 0.65);
-    Ok(())
-}
-
 /// A cluster with a table of [`PAGE_ITEMS`] items.
 struct SmallTable {
     cluster: Cluster,

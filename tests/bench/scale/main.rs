@@ -3,7 +3,6 @@
 //! ```text
 //!   make bench SUITE=scale
 //!   make bench SUITE=scale ARGS='repair listing --scale 0.1'
-//!   OLD_QUORATE=/tmp/before NEW_QUORATE=/tmp/after make bench SUITE=scale ARGS='small chunks'
 //!   make bench SUITE=etcd
 //! ```
 //!
@@ -34,7 +33,6 @@ mod large_node;
 mod load;
 mod machines;
 mod ordered;
-mod previous;
 mod repair;
 mod requests;
 mod slow_node;
@@ -93,12 +91,6 @@ enum Scenario {
     Pauses,
     /// Tail latency of sustained inserts in seconds in which a flush or compaction starts.
     Flushes,
-    /// CPU time of small gets and puts, relative to the binary in `OLD_QUORATE`.
-    Small,
-    /// CPU time, speed and disk writes of large objects, relative to the binary in `OLD_QUORATE`.
-    Chunks,
-    /// CPU time of DynamoDB requests and small S3 objects, relative to the binary in `OLD_QUORATE`.
-    Apis,
     /// CPU time of an idle node, a small scan and an insert, with 256 and 1,024 partitions relative to 64.
     Partitions,
     /// Uncached gets on a disk with the latency of a network volume.
@@ -149,8 +141,7 @@ enum Scenario {
 
 impl Scenario {
     const fn is_default(self) -> bool {
-        let needs_second_binary = matches!(self, Self::Small | Self::Chunks | Self::Apis);
-        !needs_second_binary && !matches!(self, Self::Etcd | Self::Backup | Self::ManyItems | Self::ManyBytes)
+        !matches!(self, Self::Etcd | Self::Backup | Self::ManyItems | Self::ManyBytes)
     }
 }
 
@@ -185,9 +176,6 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::SlowNode => slow_node::tail_latency(options).await,
             Scenario::Pauses => slow_node::pauses(options).await,
             Scenario::Flushes => flushes::tail_latency(options).await,
-            Scenario::Small => previous::small_requests(options).await,
-            Scenario::Chunks => previous::large_objects(options).await,
-            Scenario::Apis => previous::apis(options).await,
             Scenario::Partitions => dynamodb::partition_costs(options).await,
             Scenario::SlowDisk => machines::slow_disk(options).await,
             Scenario::Connections => machines::connections(options).await,
