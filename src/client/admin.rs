@@ -19,10 +19,10 @@ use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::settings::{ClusterSettings, SettingsChange};
 use quorate_protocol::types::{Address, HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
-    ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, Kind,
-    LOST_ITEMS_PAGE_MAX, NodeDetails, NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget,
-    RecordBackupRequest, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange, ViewReply, WireError,
-    decode_control, decode_with_layout, encode_control,
+    ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, JoinRequest,
+    Kind, LOST_ITEMS_PAGE_MAX, LayoutChange, NodeDetails, NodeMoves, NodeState, NodeStatsReply, NodeStatus,
+    ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange,
+    ViewReply, ViewWithLayout, WireError, decode_control, encode_control,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -152,23 +152,20 @@ impl AdminClient {
 
     /// Fetches the cluster's member list, quorum settings and partition layout ID, as known to the node.
     pub async fn view(&self) -> Result<ViewReply, ClientError> {
-        self.view_and_record().await.map(|(view, _)| view)
+        Ok(self.view_with_layout().await?.view)
     }
 
     /// Fetches the node's snapshot of the cluster's members and settings, with the matching assignment of partitions to
     /// nodes.
     pub async fn ring(&self) -> Result<(ViewReply, Layout), ClientError> {
-        let (view, record) = self.view_and_record().await?;
-        let layout = Layout::resolve(view.layout, &record, &view.roster, view.parameters);
+        let ViewWithLayout { view, layout } = self.view_with_layout().await?;
+        let layout = Layout::resolve(view.layout, &layout, &view.roster, view.parameters);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
         Ok((view, layout))
     }
 
-    async fn view_and_record(&self) -> Result<(ViewReply, Bytes), ClientError> {
-        let body = self.call(Kind::View, Bytes::new(), Kind::ViewReply).await?;
-        let (view, record) = decode_with_layout(&body, "view").map_err(|source| self.malformed(source))?;
-        let record = body.slice_ref(record);
-        Ok((view, record))
+    async fn view_with_layout(&self) -> Result<ViewWithLayout, ClientError> {
+        self.call_decoded(Kind::View, Bytes::new(), Kind::ViewReply, "view").await
     }
 
     /// Returns the node's status, including the state of its peers.
@@ -196,10 +193,9 @@ impl AdminClient {
     /// Returns [`ClientError::Layout`] if the partition layout ID in `spec` does not match its member list and
     /// parameters, and other errors if the request fails.
     pub async fn create(&self, spec: &ClusterSpec, level: FormatLevel) -> Result<NodeState, ClientError> {
-        self.check_supported(level)?;
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
-        let body = CreateRequest { spec: spec.clone(), level, layout: &layout.to_record() }.encode();
+        let body = encode_control(&CreateRequest { spec: spec.clone(), level, layout: layout.to_record() });
         self.call_decoded(Kind::Create, body, Kind::Created, "created").await
     }
 
@@ -208,9 +204,8 @@ impl AdminClient {
     /// The node receives its partitions from their current owners. A node that is already a member keeps its data.
     /// The access policy in `metadata` is not sent, because the node fetches it from the members.
     pub async fn join(&self, spec: &ClusterSpec, metadata: &ClusterMetadata) -> Result<NodeState, ClientError> {
-        self.check_supported(metadata.formats().prepared())?;
-        let body = [encode_control(spec), metadata.without_access().to_record().into()].concat();
-        self.call_decoded(Kind::Join, body.into(), Kind::Created, "created").await
+        let body = encode_control(&JoinRequest { spec: spec.clone(), metadata: metadata.without_access().to_record() });
+        self.call_decoded(Kind::Join, body, Kind::Created, "created").await
     }
 
     /// Fetches the cluster metadata, which holds the member list and the desired assignment of partitions to nodes.
@@ -229,8 +224,8 @@ impl AdminClient {
         expected: LayoutId,
         metadata: &ClusterMetadata,
     ) -> Result<ClusterMetadata, ClientError> {
-        let body = [encode_control(&expected), metadata.without_access().to_record().into()].concat();
-        self.call_metadata(Kind::Change, body.into()).await
+        let body = encode_control(&LayoutChange { expected, metadata: metadata.without_access().to_record() });
+        self.call_metadata(Kind::Change, body).await
     }
 
     /// Applies one phase of raising the format level to this node, and returns the resulting metadata. Requires an
@@ -244,7 +239,7 @@ impl AdminClient {
         self.call(Kind::AcceptLoss, Bytes::new(), Kind::Pong).await.map(drop)
     }
 
-    /// Returns the addresses of the node's lost items. Requires an admin certificate, and a node of release 0.4.
+    /// Returns the addresses of the node's lost items. Requires an admin certificate.
     pub async fn lost_items(&self) -> Result<Vec<Address>, ClientError> {
         let invalid = || self.malformed(WireError::Control("lost items"));
         let mut items = Vec::new();
@@ -267,20 +262,6 @@ impl AdminClient {
         }
     }
 
-    /// Sends a query that the node answers for the whole cluster. Requires a node of release 0.4.
-    pub(crate) async fn query_cluster<T: DeserializeOwned>(
-        &self,
-        kind: Kind,
-        body: Bytes,
-        expected: Kind,
-    ) -> Result<T, ClientError> {
-        if self.hello().supported_level() < FormatLevel::V3 {
-            let text = format!("{} runs an older release than 0.4, which cannot answer this; upgrade it", self.address);
-            return Err(ClientError::Local(Failure::new(FailureCode::Unsupported, text)));
-        }
-        self.call_decoded(kind, body, expected, "reply").await
-    }
-
     /// Fails if the node is too old to be a member of a cluster at this format level.
     pub fn check_supported(&self, level: FormatLevel) -> Result<(), ClientError> {
         let supported = level.check_supported(self.hello().supported_level());
@@ -298,7 +279,7 @@ impl AdminClient {
         self.call_decoded(Kind::Moves, Bytes::new(), Kind::MovesReply, "moves").await
     }
 
-    /// Returns the node's public settings. Requires an admin certificate, and a node of release 0.4 or later.
+    /// Returns the node's public settings. Requires an admin certificate.
     pub async fn details(&self) -> Result<NodeDetails, ClientError> {
         self.call_decoded(Kind::Details, Bytes::new(), Kind::DetailsReply, "details").await
     }
@@ -313,15 +294,7 @@ impl AdminClient {
     ///
     /// Returns the resulting settings of all readable tables. Requires `admin` access to the table.
     pub async fn change_table(&self, change: &TableChange) -> Result<Tables, ClientError> {
-        if change.settings.is_some_and(|settings| settings.quorum.is_some()) {
-            self.require_level(FormatLevel::V3, "a table's quorum").await?;
-        }
-        self.call_tables(Kind::ChangeTable, change.encode()).await
-    }
-
-    /// Fails unless the node has enabled `level`. An older node could only call the request for `feature` malformed.
-    async fn require_level(&self, level: FormatLevel, feature: &str) -> Result<(), ClientError> {
-        self.status().await?.formats.cluster.require(level, feature).map_err(ClientError::Local)
+        self.call_tables(Kind::ChangeTable, encode_control(change)).await
     }
 
     async fn call_tables(&self, kind: Kind, body: Bytes) -> Result<Tables, ClientError> {
@@ -353,9 +326,6 @@ impl AdminClient {
     /// Merges a change into the node's cluster settings, and returns the result once it is durable. The node passes the
     /// change on to the other members. Requires an admin certificate.
     pub async fn change_settings(&self, change: &SettingsChange) -> Result<ClusterSettings, ClientError> {
-        for setting in change.settings.values().into_keys().filter(|it| it.level() > FormatLevel::OLDEST) {
-            self.require_level(setting.level(), setting.name()).await?;
-        }
         Ok(self.call_metadata(Kind::ChangeSettings, encode_control(change)).await?.settings().clone())
     }
 
@@ -394,7 +364,7 @@ impl AdminClient {
         self.dialer.close().await;
     }
 
-    async fn call_decoded<T: DeserializeOwned>(
+    pub(crate) async fn call_decoded<T: DeserializeOwned>(
         &self,
         kind: Kind,
         body: Bytes,

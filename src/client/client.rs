@@ -12,7 +12,8 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::{Listing, ScanOrder};
 use quorate_protocol::types::{Address, AddressError, HostPort, NodeId, PartitionId, TableName, WriteId};
 use quorate_protocol::wire::{
-    BackupStatus, Decision, FailureCode, NodeStatus, RecordBackupRequest, UpdateRequest, ViewReply, WriteMode,
+    BackupQuality, BackupStatus, Decision, FailureCode, NodeStatus, RecordBackupRequest, UpdateRequest, ViewReply,
+    WriteMode,
 };
 
 use crate::admin::AdminClient;
@@ -228,13 +229,19 @@ impl Client {
     ///
     /// # Errors
     /// Fails if a name contains a control character, or if no member can store the record. A retry is safe.
-    pub async fn record_backup(&self, repository: &str, id: &str, age: Duration) -> Result<(), ClientError> {
+    pub async fn record_backup(
+        &self,
+        repository: &str,
+        id: &str,
+        quality: BackupQuality,
+        age: Duration,
+    ) -> Result<(), ClientError> {
         let called = Instant::now();
         let mut members = self.0.map().nodes().to_vec();
         members.sort_by_cached_key(|member| !member.is_up());
         let mut result = Err(ClientError::NoNodes);
         for member in members {
-            let request = || RecordBackupRequest::new(repository, id, age.saturating_add(called.elapsed()));
+            let request = || RecordBackupRequest::new(repository, id, quality, age.saturating_add(called.elapsed()));
             match async { self.admin(member.id).await?.record_backup(&request()).await }.await {
                 // A node's reason is more useful than a later failure to connect.
                 Err(error) if error.code().is_none() && matches!(result, Err(ClientError::Rejected { .. })) => {}
@@ -249,15 +256,16 @@ impl Client {
     /// metrics ask for a new one. Requires the same access as [`Self::record_backup`], and fails like it.
     pub async fn record_corrupt_backups(&self, is_corrupt: impl Fn(&str) -> bool) -> Result<(), ClientError> {
         let (backups, _) = self.last_backups().await?;
-        for backup in backups.iter().filter(|backup| !backup.is_corrupt() && is_corrupt(backup.backup_id())) {
-            self.record_backup(&backup.repository, &backup.id_if_corrupt(), Duration::ZERO).await?;
+        for backup in backups.iter().filter(|backup| !backup.quality.is_corrupt && is_corrupt(&backup.id)) {
+            let quality = BackupQuality { is_corrupt: true, ..BackupQuality::default() };
+            self.record_backup(&backup.repository, &backup.id, quality, Duration::ZERO).await?;
         }
         Ok(())
     }
 
     /// Returns the last verified backup in `repository`, and the time between two scheduled backups.
     pub async fn backup_schedule(&self, repository: &str) -> Result<(Option<BackupStatus>, Duration), ClientError> {
-        let name = RecordBackupRequest::new(repository, "", Duration::ZERO).repository;
+        let name = RecordBackupRequest::new(repository, "", BackupQuality::default(), Duration::ZERO).repository;
         let (backups, interval) = self.last_backups().await?;
         Ok((backups.into_iter().find(|backup| backup.repository == name), interval.ok_or(ClientError::NoNodes)?))
     }

@@ -11,14 +11,13 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition, keep_latest};
-use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::settings::TableDefaults;
 use quorate_protocol::types::{Address, PartitionId, TableName};
 use quorate_protocol::wire::{
-    FailureCode, Gathered, HotKeys, Kind, ListedTable, RANGE_ITEMS_MAX, RequestTrace, TableAdminCheck, TableChange,
-    TableListing, TraceQuery, UsageRequest, decode_usage_reply, encode_control,
+    Gathered, HotKeys, Kind, RANGE_ITEMS_MAX, RequestTrace, TableAdminCheck, TableChange, TableListing, TraceQuery,
+    UsageRequest, decode_usage_reply, encode_control,
 };
 use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
@@ -139,14 +138,6 @@ impl TableAdmin {
         self.ask_any_member(|member| async move { member.check_table_admin(check).await }).await
     }
 
-    /// Returns the cluster's format levels, which decide the kinds of tables that it can store.
-    ///
-    /// # Errors
-    /// Fails if no member responds.
-    pub async fn formats(&self) -> Result<ClusterFormats, ClientError> {
-        self.ask_any_member(|member| async move { Ok(member.status().await?.formats.cluster) }).await
-    }
-
     /// Returns the cluster settings for tables.
     ///
     /// # Errors
@@ -208,18 +199,7 @@ impl TableAdmin {
     /// Returns the tables of all APIs that have items and that the client may read. Unlike [`Self::usage`], it names
     /// every table, however many there are.
     pub async fn list(&self) -> Result<TableListing, ClientError> {
-        match self.0.query_cluster(Kind::TableList, Bytes::new(), Kind::TableListReply).await {
-            Err(error) if error.code() == Some(FailureCode::Unsupported) => {}
-            result => return result,
-        }
-        let ClusterUsage { tables, other, missing } = self.usage().await;
-        let listed = |(name, usage): (TableName, _)| ListedTable { name: name.as_str().to_owned(), usage: Some(usage) };
-        let mut warnings =
-            vec!["a node of release 0.3 lists no DynamoDB tables, and a limited number of others".into()];
-        warnings.extend(missing.values().next().map(|error| format!("the list lacks some partitions: {error}")));
-        let missing_partitions = u32::try_from(missing.len()).unwrap_or(u32::MAX);
-        let tables = tables.into_iter().map(listed).collect();
-        Ok(TableListing { tables, dynamodb: Vec::new(), buckets: Vec::new(), other, missing_partitions, warnings })
+        self.0.query_cluster(Kind::TableList, Bytes::new(), Kind::TableListReply).await
     }
 
     async fn partition_usage(&self, partition: PartitionId) -> Result<PartitionUsage, ClientError> {
@@ -295,10 +275,6 @@ impl TableAdmin {
                 Ok(member) => match request(member).await {
                     Err(error) if error.code().is_some_and(|code| code.is_retryable() && !code.may_have_applied()) => {
                         refusal = Some(error);
-                    }
-                    // The member runs an older release, and was sent nothing.
-                    Err(error @ ClientError::Local(_)) if error.code() == Some(FailureCode::Unsupported) => {
-                        refusal.get_or_insert(error);
                     }
                     result => return result,
                 },
@@ -398,7 +374,7 @@ impl Client {
     async fn query_cluster<T: DeserializeOwned>(&self, kind: Kind, body: Bytes, reply: Kind) -> Result<T, ClientError> {
         let body = &body;
         self.tables()
-            .ask_any_member(|member| async move { member.query_cluster(kind, body.clone(), reply).await })
+            .ask_any_member(|member| async move { member.call_decoded(kind, body.clone(), reply, "reply").await })
             .await
     }
 }

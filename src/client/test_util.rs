@@ -395,9 +395,9 @@ impl FakeCluster {
             Kind::View => {
                 let view = self.view.lock().unwrap();
                 let layout = Layout::initial(&view.roster, view.parameters).unwrap();
-                (Kind::ViewReply, encode_with_layout(&*view, &layout))
+                (Kind::ViewReply, encode_control(&ViewWithLayout { view: view.clone(), layout: layout.to_record() }))
             }
-            Kind::Status => (Kind::StatusReply, encode_control(&status_of(node))),
+            Kind::Status => (Kind::StatusReply, status_of(node).encode()),
             Kind::Stats => (Kind::StatsReply, encode_control(&NodeStatsReply::default())),
             Kind::State => (Kind::StateReply, encode_control(&state(node.spec.lock().unwrap().clone()))),
             Kind::Reach => (Kind::ReachReply, encode_control(&Vec::<(NodeId, String)>::new())),
@@ -407,7 +407,10 @@ impl FakeCluster {
                 (Kind::MetadataReply, ClusterMetadata::initial(&roster, self.layout()).unwrap().to_record().into())
             }
             Kind::Create | Kind::Join => {
-                let (spec, _) = decode_with_layout::<ClusterSpec>(&frame.body, "create").unwrap();
+                let spec = match frame.kind() {
+                    Some(Kind::Create) => decode_control::<CreateRequest>(&frame.body, "create").unwrap().spec,
+                    _ => decode_control::<JoinRequest>(&frame.body, "join").unwrap().spec,
+                };
                 *node.spec.lock().unwrap() = Some(spec.clone());
                 (Kind::Created, encode_control(&state(Some(spec))))
             }

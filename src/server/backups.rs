@@ -14,7 +14,9 @@ use bytes::Bytes;
 use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions, read_page};
 use quorate_protocol::types::{Address, BACKUPS_TABLE, Expiry, WallTime};
-use quorate_protocol::wire::{BackupStatus, Failure, FailureCode, RangeRequest, RecordBackupRequest, WriteMode};
+use quorate_protocol::wire::{
+    BackupQuality, BackupStatus, Failure, FailureCode, RangeRequest, RecordBackupRequest, WriteMode,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -37,6 +39,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 struct BackupItem {
     repository: String,
     id: String,
+    quality: BackupQuality,
     started: WallTime,
     /// The context of the read. A delete with it does not remove a backup that was recorded meanwhile.
     #[serde(skip)]
@@ -57,6 +60,7 @@ impl BackupCache {
         let status = |item: &BackupItem| BackupStatus {
             repository: item.repository.clone(),
             id: item.id.clone(),
+            quality: item.quality,
             started: item.started,
             age_ms: now.as_millis().saturating_sub(item.started.as_millis()),
         };
@@ -91,8 +95,8 @@ pub(crate) async fn record(shared: &Arc<NodeShared>, request: RecordBackupReques
     request.validate()?;
     shared.require_view()?;
     let store = shared.item_store();
-    let RecordBackupRequest { repository, id, age } = request;
-    let item = BackupItem { repository, id, started: subtract(store.now(), age), token: Bytes::new() };
+    let RecordBackupRequest { repository, id, quality, age } = request;
+    let item = BackupItem { repository, id, quality, started: subtract(store.now(), age), token: Bytes::new() };
     let value = serde_json::to_vec(&item).expect("a backup item is serializable");
     with_timeout(async {
         write(&store, item, WriteMode::Replace, value.into()).await?;
@@ -164,6 +168,7 @@ mod tests {
     fn retired(days: impl IntoIterator<Item = u64>, today: u64) -> Vec<String> {
         let time = |day: u64| WallTime::from_millis(day * 86_400_000);
         let item = |day: u64| BackupItem {
+            quality: BackupQuality::default(),
             repository: day.to_string(),
             id: String::new(),
             started: time(day),

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use quorate_pki::tls::TlsError;
 use quorate_pki::{CredentialsError, Role};
-use quorate_protocol::formats::OutdatedLevel;
+use quorate_protocol::formats::FormatMismatch;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::{ClusterMetadata, RemovedBy};
-use quorate_protocol::settings::UnstoredSetting;
 use quorate_storage::{BootError, CloseError, MetaError, OpenError};
 use quorate_transport::BindError;
 
@@ -36,12 +35,9 @@ pub enum NodeError {
     /// The stored cluster metadata cannot be decoded.
     #[error("invalid cluster metadata in the data directory: {0}; it is corrupt or was written by another version")]
     InvalidMetadata(String),
-    /// The cluster's format level is too old. The previous release still opens the data directory.
+    /// The cluster's format level is too new for this build. A later release opens the data directory.
     #[error(transparent)]
-    OutdatedLevel(#[from] OutdatedLevel),
-    /// Ignoring a key of the configuration would change a cluster setting. The stored data is unchanged.
-    #[error(transparent)]
-    UnstoredSetting(#[from] UnstoredSetting),
+    Formats(#[from] FormatMismatch),
     /// The node cannot start serving with the cluster definition that it received.
     #[error("this node cannot join the cluster: {0}")]
     JoinFailed(String),
@@ -133,8 +129,7 @@ impl NodeError {
                         | OpenError::FamilyUnknown { .. }
                 )
                 | Self::InvalidMetadata(_)
-                | Self::OutdatedLevel(_)
-                | Self::UnstoredSetting(_)
+                | Self::Formats(_)
                 | Self::StaleDirectory { .. }
                 | Self::Removed { .. }
                 | Self::RemovedSource { .. }

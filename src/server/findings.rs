@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_http::MemberQuery;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::HealingInput;
 use quorate_protocol::types::NodeId;
@@ -62,16 +61,10 @@ impl FindingsCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the body of a `FindingsReply` for a member that supports `level`.
-    pub(crate) fn reply(&self, level: FormatLevel) -> Result<Bytes, Failure> {
-        /// Release 0.3 rejects a reply that has one of these kinds.
-        const NEW_KINDS: &str = "backup_degraded data_loss database_read_errors healing_blocked healing_unavailable \
-            lossy_link node_unhealthy partition_skew slow_disk stale_seeds write_stall";
+    /// Returns the body of a `FindingsReply`.
+    pub(crate) fn reply(&self) -> Result<Bytes, Failure> {
         let missing = || Failure::new(FailureCode::Unreadable, "this node has no recent findings; ask another member");
-        let mut counts = self.get().ok_or_else(missing)?;
-        counts
-            .retain(|count| level >= FormatLevel::V3 || NEW_KINDS.split(' ').all(|it| it != count.first.kind.as_str()));
-        Ok(encode_control(&counts))
+        Ok(encode_control(&self.get().ok_or_else(missing)?))
     }
 }
 
@@ -140,14 +133,10 @@ async fn fetch_or_poll(shared: &Arc<NodeShared>, view: &Arc<View>, healer: &mut 
 }
 
 /// Returns the first reachable members that precede this node.
-///
-/// Members of release 0.3 are skipped, because they see neither faults nor lost items, and have no stop check.
 fn sources(shared: &NodeShared) -> Vec<NodeId> {
     let is_alive = |node| shared.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive);
     let links = shared.links();
-    let usable = links.range(..shared.node).filter(|(node, link)| {
-        link.peer().is_some_and(|peer| peer.hello().supported_level() >= FormatLevel::V3) && is_alive(**node)
-    });
+    let usable = links.range(..shared.node).filter(|(node, link)| link.is_up() && is_alive(**node));
     usable.map(|(node, _)| *node).take(SOURCES_MAX).collect()
 }
 

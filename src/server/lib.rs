@@ -60,4 +60,6 @@ pub struct BuildInfo {
     pub version: &'static str,
     /// The commit that the binary was built from.
     pub commit: &'static str,
+    /// The highest format level that the node supports.
+    pub format_level: quorate_protocol::formats::FormatLevel,
 }

@@ -11,7 +11,6 @@ use quorate_frontend::{BufferKind, CertificateStatus, ClientCertificates, Client
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{ClusterMetadata, Member, ReplicaRole};
 use quorate_protocol::settings::{NodeSettings, Setting};
@@ -20,8 +19,8 @@ use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, HostPort, NodeI
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     ChunkUsage, ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, LISTED_BUCKETS_MAX, NodeDetails,
-    NodeFormats, NodeHealth, NodeMoves, NodePerformance, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy,
-    PeerStatus, PurgeSummary, ReplicaHealth,
+    NodeFormats, NodeHealth, NodeMoves, NodePerformance, NodeStatsReply, NodeStatus, PartitionCopy, PeerStatus,
+    PurgeSummary, ReplicaHealth,
 };
 use quorate_report::findings::expiring_credentials;
 use quorate_shard::{DiskLevel, DiskSpace};
@@ -427,7 +426,7 @@ impl NodeShared {
         let parameters = self.view().map(|view| view.layout.parameters());
         Hello {
             version_min: self.format_gate.prepared_level().protocol_version(),
-            version_max: PROTOCOL_VERSION,
+            version_max: self.build.format_level.protocol_version(),
             cluster: Some(self.cluster),
             node: Some(self.node),
             generation: self.generation,
@@ -490,12 +489,11 @@ impl NodeShared {
             partitions_total: view.as_ref().map_or(0, |view| view.layout.parameters().partitions),
             shards: self.config.shard_count(),
             durability: self.config.durability.as_str().to_owned(),
-            settings: Some(NodeSettings {
+            settings: NodeSettings {
                 effective: self.metadata().map(|metadata| metadata.effective_settings()),
-                configured: self.config.moved.clone(),
                 compared: self.config.compared(),
                 control_port: self.config.advertise.port(),
-            }),
+            },
             unverified: self.verification() != Verification::Verified,
             majority_loss_partitions: u32::try_from(majority_losses).unwrap_or(u32::MAX),
             health: self.health(reader),
@@ -514,8 +512,8 @@ impl NodeShared {
             uptime_s: self.clock.uptime().as_secs(),
             generation: self.generation,
             formats: NodeFormats {
-                supported: FormatLevel::LATEST,
-                cluster: view.as_ref().map(|view| view.formats).unwrap_or_default(),
+                supported: self.build.format_level,
+                cluster: self.metadata().map(|metadata| metadata.formats()).unwrap_or_default(),
             },
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
             s3_plain_http: self.config.s3.as_ref().is_some_and(|s3| s3.tls.exposes_plain_http(s3.listen)),
@@ -551,7 +549,6 @@ impl NodeShared {
             let count = u32::try_from(left.len()).unwrap_or(u32::MAX);
             Some(ExpiringCredentials { count, first_expires_in: left.into_iter().min()? })
         });
-        let moving = self.cached_reports().filter_map(|(_, report)| report.moves.iter().map(|it| it.owners).max());
         let links = self.links();
         let failed = links.iter().filter(|(node, link)| link.is_up() && self.reachability.failure(**node).is_some());
         NodeHealth {
@@ -578,7 +575,6 @@ impl NodeShared {
             chunks: self.chunk_usage(),
             corrupt_column_families: self.storage_stats.snapshot().corrupt,
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
-            moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }
     }
 

@@ -17,7 +17,7 @@ use quorate_protocol::types::{Address, BootGeneration, HostPort, Instant, NodeId
 use quorate_protocol::version::{
     CausalContext, ItemHeader, Siblings, SingleValue, TokenKey, TokenKeys, has_no_live_value,
 };
-use quorate_protocol::wire::{self, Body as _, FrameDecoder, decode_control, decode_with_layout, encode_control};
+use quorate_protocol::wire::{self, Body as _, FrameDecoder, decode_control, encode_control};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use siphasher::sip128::SipHasher24;
@@ -100,9 +100,8 @@ fn decode_control_messages(input: &[u8]) {
         wire::Failure, wire::NodeDetails, wire::NodeMoves, wire::NodeState, wire::NodeStatsReply, wire::ReachRequest,
         wire::RecordBackupRequest, wire::RejoinReply, wire::RekeyRequest, wire::TableAdminCheck, wire::TableChange,
         wire::ViewReply, FormatPhase, PurgeGossip, Quotas, Vec<QuotaStatus>, wire::TraceQuery, Vec<wire::RemoteSpan>,
-        Vec<wire::RequestTrace>, wire::TableListing
+        Vec<wire::RequestTrace>, wire::TableListing, wire::CreateRequest, wire::JoinRequest, wire::LayoutChange
     }
-    drop(wire::CreateRequest::decode(input));
 }
 
 fn decode_metadata(input: &[u8]) {
@@ -116,10 +115,10 @@ fn decode_metadata(input: &[u8]) {
         )*};
     }
     assert_round_trips!(ClusterMetadata MemberRegistry Layout AccessPolicy Tables ReplicaConfig);
-    if let Ok((view, record)) = decode_with_layout::<wire::ViewReply>(input, "view")
+    if let Ok(wire::ViewWithLayout { view, layout }) = decode_control(input, "view")
         && u64::from(view.parameters.partitions) <= PLANNED_PARTITIONS_MAX
     {
-        drop(Layout::resolve(view.layout, record, &view.roster, view.parameters));
+        drop(Layout::resolve(view.layout, &layout, &view.roster, view.parameters));
     }
 }
 

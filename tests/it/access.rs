@@ -12,9 +12,9 @@ use quorate_protocol::types::{
 };
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    Body, ChangesRequest, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, LogStart, PutRequest,
-    RangeRequest, ScanReply, ScanRequest, TableAdminCheck, TableChange, UpdateRequest, UsageRequest, WriteMode,
-    WritePurpose, decode_control, encode_control,
+    Body, ChangesRequest, Failure, FailureCode, Frame, GetRequest, InspectRequest, JoinRequest, Kind, LayoutChange,
+    LogStart, PutRequest, RangeRequest, ScanReply, ScanRequest, TableAdminCheck, TableChange, UpdateRequest,
+    UsageRequest, WriteMode, WritePurpose, decode_control, encode_control,
 };
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
@@ -619,10 +619,10 @@ fn join_and_layout_change_cannot_carry_grants() {
         (admin.state().await.unwrap().spec.unwrap(), admin.metadata().await.unwrap())
     });
     let forged = metadata.with_access(AccessPolicy::full_access(&"eve".parse().unwrap()));
-    for (node, kind, prefix) in
-        [(2, Kind::Join, encode_control(&spec)), (0, Kind::Change, encode_control(&spec.layout))]
-    {
-        let request = frame(kind, 1, [prefix, forged.to_record().into()].concat());
+    let change = encode_control(&LayoutChange { expected: spec.layout, metadata: forged.to_record() });
+    let join = encode_control(&JoinRequest { spec, metadata: forged.to_record() });
+    for (node, kind, body) in [(2, Kind::Join, join), (0, Kind::Change, change)] {
+        let request = frame(kind, 1, body);
         let failure = Connection::open(&cluster, "ops", cluster.address(node)).call(&request).unwrap_err();
         assert!(failure.message.contains("cannot contain an access policy"), "{failure}");
     }

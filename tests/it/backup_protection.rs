@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::backup_repository::{flip_bit, write_and_back_up};
 use crate::backup_schedule::advance_to_day;
-use crate::backup_status::record;
+use crate::backup_status::{CORRUPT, record_with};
 use crate::clock_skew::clock_shim;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, id, random_bytes};
 use crate::support::command::shell;
@@ -253,7 +253,7 @@ fn run_service(source: &Site, store: &Site, repository: &Repository, capacity: u
     let line = line.expect("the unit has a command").replace("$CREATE_OPTIONS", "--failure-delay 0s");
     // This makes the next backup due.
     if let Some(last) = repository.ids().pop() {
-        record(&source.cluster, "ops", "s3://store/r", &format!("{last} (corrupt)"), 0).expect("failed to record it");
+        record_with(&source.cluster, "ops", "s3://store/r", &last, CORRUPT, 0).expect("failed to record it");
     }
     let is_refused = |request: &S3Request| request.uploads("/") && store.hosted_files("r/").len() >= capacity;
     let command = source.backup(repository, &line.replace("$PRUNE_OPTIONS", prune_options));

@@ -3,13 +3,17 @@
 use std::time::{Duration, SystemTime};
 
 use quorate_client::{Client, ClientError, ClientOptions};
-use quorate_protocol::wire::FailureCode;
+use quorate_protocol::wire::{BackupQuality, FailureCode};
 
 use crate::access::ONE_NODE;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::wait_for;
 
-/// Records the backup `id`, which began `hours` ago.
+const SNAPSHOT: BackupQuality = BackupQuality { is_snapshot: true, is_incomplete: false, is_corrupt: false };
+pub(crate) const INCOMPLETE: BackupQuality = BackupQuality { is_incomplete: true, ..SNAPSHOT };
+pub(crate) const CORRUPT: BackupQuality = BackupQuality { is_corrupt: true, ..SNAPSHOT };
+
+/// Records the backup `id`, which began `hours` ago and is not a snapshot.
 pub(crate) fn record(
     cluster: &TestCluster,
     identity: &str,
@@ -17,9 +21,20 @@ pub(crate) fn record(
     id: &str,
     hours: u64,
 ) -> Result<(), Box<ClientError>> {
+    record_with(cluster, identity, repository, id, BackupQuality::default(), hours)
+}
+
+pub(crate) fn record_with(
+    cluster: &TestCluster,
+    identity: &str,
+    repository: &str,
+    id: &str,
+    quality: BackupQuality,
+    hours: u64,
+) -> Result<(), Box<ClientError>> {
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials(identity));
     runtime().block_on(async {
-        Ok(Client::connect(options).await?.record_backup(repository, id, Duration::from_hours(hours)).await?)
+        Ok(Client::connect(options).await?.record_backup(repository, id, quality, Duration::from_hours(hours)).await?)
     })
 }
 

@@ -12,7 +12,7 @@ use crate::DEADLINE;
 use crate::overload::shard_address;
 use crate::support::backup::{Repository, Site, assert_counts};
 use crate::support::cluster::runtime;
-use crate::support::raw_frames::{RawConnection, frame, toward_node};
+use crate::support::raw_frames::{RawConnection, frame};
 
 /// Returns items that a newer version might write: one in a new table, and a version of an object.
 fn unknown_items() -> [Address; 2] {
@@ -31,7 +31,7 @@ fn update(address: &Address, caller: u64, change: Change) -> Frame {
 async fn write_as_node(site: &Site, update: Frame) {
     let cluster = &site.cluster;
     let n2 = AdminClient::connect(&cluster.credentials("ops"), cluster.address(1), DEADLINE).await.expect("n2 is up");
-    let hello = toward_node(n2.hello());
+    let hello = n2.hello().clone();
     let connected =
         RawConnection::connect_with_hello(&cluster.credentials("n2"), shard_address(cluster, 0), &hello).await;
     let mut connection = connected.expect("n1 accepts n2");

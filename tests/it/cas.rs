@@ -7,7 +7,6 @@ use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime}
 use crate::support::command::CommandOutput;
 use crate::support::s3::S3Client;
 use crate::support::workload::address;
-use crate::upgrade::enable_all_apis;
 use crate::wait_for;
 
 const ITEM: &str = "/v1/kv/t.cas/k";
@@ -94,7 +93,7 @@ fn table_is_listed_exported_dropped_and_restored() {
 fn scans_and_listings_rewrite_no_item_after_all_nodes_were_killed() {
     const ITEMS: u32 = 100;
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
-    enable_all_apis(&mut cluster);
+    cluster.enable_all_apis();
     cluster.launch();
     let dynamodb = cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
     let s3 = S3Client::new(cluster.s3_address(0), &cluster.access("key add app --json").expect_code(0).json());

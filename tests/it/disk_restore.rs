@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::Durability;
 use quorate_storage::{Store, StoreOptions};
 
@@ -407,6 +408,7 @@ fn forget_kernel_boot(directory: &Path) {
         path: directory.to_owned(),
         chunk_dir: None,
         accept_lost_chunks: false,
+        supported_level: FormatLevel::LATEST,
         block_cache_bytes: 8 << 20,
         item_cache_bytes: 1 << 20,
         write_buffer_bytes: 16 << 20,

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_report::findings::FindingKind::{self, *};
 use serde_json::Value as Json;
 
-use crate::backup_status::record;
+use crate::backup_status::{CORRUPT, INCOMPLETE, record, record_with};
 use crate::clock_skew::set_clock;
-use crate::formats::{admin, send_phase, start_at_previous_level};
+use crate::formats::admin;
 use crate::readiness::wait_for_readyz;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::shell;
@@ -39,7 +38,6 @@ const NEGLECT: &[FindingKind] = &[
     ClockSkew,
     DiskFull,
     SettingsDiffer,
-    SettingIgnored,
     QuorumsDoNotOverlap,
     StaleProfile,
 ];
@@ -215,7 +213,6 @@ fn expiring_certificates_and_other_neglect_are_reported() {
         cluster.quorate().arg("cert").args(line.split(' ')).arg("--force").run().expect_code(0);
     }
     cluster.nodes[0].set_env("QUORATE_DURABILITY", "sync");
-    cluster.nodes[0].set_env("QUORATE_READ_QUORUM", "2");
     let [certificate, key] = ["certs/n2.crt", "certs/n2.key"].map(|file| cluster.path(file).display().to_string());
     for (api, [first, second]) in [
         ("S3", [0, 1].map(|node| cluster.s3_address(node))),
@@ -232,8 +229,8 @@ fn expiring_certificates_and_other_neglect_are_reported() {
     }
     cluster.launch();
     record(&cluster, "ops", "/stale", "first", 30).unwrap();
-    record(&cluster, "ops", "/degraded", "third (snapshot) (incomplete)", 0).unwrap();
-    record(&cluster, "ops", "/broken", "second (corrupt)", 0).unwrap();
+    record_with(&cluster, "ops", "/degraded", "third", INCOMPLETE, 0).unwrap();
+    record_with(&cluster, "ops", "/broken", "second", CORRUPT, 0).unwrap();
     let settings = "cluster set read_quorum=1 backup_interval=1d --allow-stale-reads";
     for line in ["access token add billing --expires 1d", "cluster pause", settings] {
         admin(&cluster, line).run().expect_code(0);
@@ -346,9 +343,10 @@ fn blocked_shard_ports_are_an_outage() {
 
 #[test]
 #[ignore = "system"]
+#[cfg(debug_assertions)]
 fn single_node_with_an_interrupted_upgrade_is_reported() {
-    let cluster = start_at_previous_level(1);
-    send_phase(&cluster, 0, FormatPhase::Prepare(FormatLevel::V3));
+    let cluster = crate::upgrade::start_upgraded(1);
+    crate::upgrade::send_phase(&cluster, 0, crate::upgrade::PREPARE);
     let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
     let nodes = between(&profile, "nodes = [", "]");
     fs::write(cluster.path("client.toml"), profile.replace(nodes, &format!("\"{}\"", cluster.address(0)))).unwrap();

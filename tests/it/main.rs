@@ -46,8 +46,8 @@
 //! | `revocation` | Expired access keys and revoked certificates |
 //! | `readiness` | `/readyz` and rolling restarts |
 //! | `resource_faults` | Disks, logs, certificate files, lookups and descriptors that fail, hang or vanish |
-//! | `formats` | Format levels and `quorate cluster enable-formats` |
-//! | `upgrade` | Upgrades from the binary of the previous release, and rollbacks to it |
+//! | `formats` | The format level of a new cluster, and the refusal of a later one |
+//! | `upgrade` | Rolling upgrades, rollbacks and `quorate cluster enable-formats` |
 //! | `port_mapping` | Clients that reach only one port of a seed |
 //! | `addresses` | Host names, members that change their addresses, and the reachability check |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
@@ -192,6 +192,8 @@ mod table_rules;
 mod tables;
 mod ttl;
 mod unknown_outcome;
+// Only a debug build can play the next release.
+#[cfg(debug_assertions)]
 mod upgrade;
 mod watch;
 

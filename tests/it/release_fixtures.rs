@@ -15,6 +15,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::Durability;
 use quorate_storage::{Store, StoreOptions};
 use serde_json::{Value as Json, json};
@@ -70,6 +71,7 @@ fn adopt_copy(path: PathBuf) {
         path,
         chunk_dir: None,
         accept_lost_chunks: false,
+        supported_level: FormatLevel::LATEST,
         block_cache_bytes: 8 << 20,
         item_cache_bytes: 1 << 20,
         write_buffer_bytes: 16 << 20,

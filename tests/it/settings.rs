@@ -79,44 +79,6 @@ fn change_applies_without_a_restart_and_reaches_a_returning_member() {
 
 #[test]
 #[ignore = "system"]
-fn member_does_not_start_with_a_configured_value_that_the_cluster_lacks() {
-    let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, ..TINY });
-    admin(&cluster, "cluster enable-formats --set value_bytes_max=2MiB").run().expect_code(0);
-    let node = &mut cluster.nodes[0];
-    node.kill();
-    node.set_env("QUORATE_VALUE_BYTES_MAX", "8MiB");
-    node.set_env("QUORATE_PURGE_AFTER", "2h");
-    node.start();
-    assert!(!node.wait().success());
-    assert!(node.log().contains("pass purge_after=2h to `quorate cluster set`"), "{}", node.log());
-
-    node.set_env("QUORATE_PURGE_AFTER", "1h");
-    cluster.start_node(0);
-    cluster.nodes[0].wait_for_log("purge_after has moved to the cluster settings");
-    cluster.wait_all_ready();
-    assert_eq!(shown(&cluster, "value_bytes_max"), json!(["cluster", "2MiB"]));
-    assert_prints(admin(&cluster, "status"), "n1 is configured with value_bytes_max 8MiB, but uses 2MiB");
-}
-
-#[test]
-#[ignore = "system"]
-fn node_with_a_configured_value_is_added_only_once_the_cluster_stores_one() {
-    let mut cluster = TestCluster::prepare(TINY);
-    cluster.nodes[2].set_env("QUORATE_READ_QUORUM", "1");
-    (0..3).for_each(|node| cluster.start_node(node));
-    let refusal = ["cannot add n3; nothing was changed", "read_quorum is 1 in the node's configuration"];
-    cluster.create().expect_code(1).expect_stderr(&refusal);
-    cluster.create_with_nodes(2, &[]).expect_code(0);
-    cluster.wait_ready(&[0, 1]);
-    let at_n1 = |line: &str| admin(&cluster, &format!("{line} --member {}", cluster.address(0))).run();
-    let add = format!("cluster change --add n3={}", cluster.address(2));
-    at_n1(&add).expect_code(1).expect_stderr(&refusal);
-    at_n1("cluster set read_quorum=2").expect_code(0);
-    at_n1(&add).expect_code(0);
-}
-
-#[test]
-#[ignore = "system"]
 fn restore_raises_the_value_limit_and_a_low_limit_spares_objects() {
     let source = Site::small();
     let repository = Repository::local();

@@ -32,7 +32,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime}
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::fault_proxy::{FaultProxy, LinkFault, NodePorts, ProxyPeer};
 use crate::support::process::Signal;
-use crate::support::raw_frames::{RawConnection, UNFENCED, frame, toward_node};
+use crate::support::raw_frames::{RawConnection, UNFENCED, frame};
 use crate::support::s3_proxy::{ProxiedCommand, S3Request};
 use crate::support::workload::address;
 use crate::{DEADLINE, wait_for, wait_for_slowly};
@@ -347,7 +347,7 @@ fn hold_ends_without_its_coordinator_and_clients_cannot_request_one() {
         let mut client = RawConnection::connect(&cluster.credentials("ops"), shard).await.unwrap();
         assert_eq!(client.expect_failure(&hold).await.code, FailureCode::NotAllowed);
         let n2 = AdminClient::connect(&cluster.credentials("ops"), cluster.address(1), DEADLINE).await.unwrap();
-        let hello = toward_node(n2.hello());
+        let hello = n2.hello().clone();
         let mut peer = RawConnection::connect_with_hello(&cluster.credentials("n2"), shard, &hello).await.unwrap();
         peer.send(&hold).await;
         let reply: HoldReply = decode_control(&peer.next().await.unwrap().body, "hold").unwrap();

@@ -2,8 +2,10 @@
 
 use serde_json::json;
 
-use crate::formats::assert_prints;
+use crate::formats::{admin, assert_prints, call};
 use crate::support::backup::{Repository, Site};
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::wait_for;
 
 #[track_caller]
 fn assert_refused(site: &Site, line: &str, reason: &str) {
@@ -88,4 +90,17 @@ fn restore_and_import_keep_the_quorum_and_tables_with_similar_names() {
             assert_eq!(site.run("export").item_lines().len(), 3);
         }
     }
+}
+
+#[test]
+#[ignore = "system"]
+fn table_created_with_the_cluster_reserves_its_similar_names() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 2, ..ClusterOptions::SMALL });
+    cluster.start_node(0);
+    cluster.create_with(&["--table", "t=lww"]).expect_code(0);
+    wait_for("the names are reserved", || {
+        let tables = call(&cluster, 0, async |admin| admin.tables().await)?;
+        if tables.needs_reservation() { Err(format!("{tables:?}")) } else { Ok(()) }
+    });
+    admin(&cluster, "put k v --table t~4").run().expect_stderr(&["use the name t,"]);
 }

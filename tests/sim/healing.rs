@@ -120,7 +120,7 @@ pub(crate) fn start_outage(sim: &mut SimCluster, admins: &mut AdminWorkload, nod
 pub(crate) fn numbered(sim: &mut SimCluster, parent: &Layout, layout: Layout) -> Layout {
     // Without automatic layouts, consecutive numbers have the same order.
     let is_ahead = sim.options.has_healing() && sim.options.bug != Some(SimBug::NumberLayoutsAlike);
-    let layout = if is_ahead { layout.with_next_major().expect("a run has few layouts") } else { layout };
+    let layout = if is_ahead { layout } else { layout.with_consecutive_number() };
     sim.healing.changes.insert(layout.id(), changes_in(sim, parent) + 1);
     layout
 }
@@ -202,7 +202,7 @@ fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
         layout: node.view.layout.clone(),
         members: node.view.registry.members().cloned().collect(),
         reports: answering.map(|other| (node_id(other), report(&sim.nodes[usize::from(other)]))).collect(),
-        heal_after: Ok(HEAL_AFTER),
+        heal_after: Some(HEAL_AFTER),
         now: node.clocks(sim.now).wall_time,
     }
 }

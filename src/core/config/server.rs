@@ -20,7 +20,6 @@ use std::num::NonZeroUsize;
 use std::path::Path;
 
 use checked::shard_port;
-use quorate_protocol::settings::Setting;
 use quorate_protocol::types::HostPort;
 
 use crate::document::ConfigDocument;
@@ -107,15 +106,6 @@ impl ServerConfig {
     #[must_use]
     pub fn shards_max(&self) -> u16 {
         SHARDS_MAX.min(u16::MAX - self.listen.port().max(self.advertise.port()))
-    }
-
-    /// Returns a warning for each key that has become a cluster setting.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        let warning = |setting: &Setting| {
-            format!("{setting} has moved to the cluster settings; remove the key, and use `quorate cluster set`")
-        };
-        self.moved.keys().map(warning).collect()
     }
 
     /// Returns the listen address of a shard, or `None` if this node has no such shard.

@@ -12,72 +12,48 @@
 //! restored disk, gets no data session until gossip has prepared it. Together, these rules uphold I22 (new formats
 //! reach only prepared nodes).
 //!
-//! A node runs only at the levels of its own release and of the previous one, but decodes the stored data of all.
+//! There is one level so far. The tests of a rolling upgrade use [`FormatLevel::NEXT`], which adds no formats.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::replica::overlapping_read_quorum;
-use crate::types::Consistency;
 use crate::wire::{Failure, FailureCode};
 
+/// The difference between the protocol version of a release and its format level.
+const PROTOCOL_VERSION_OFFSET: u8 = 6;
+
 /// The formats of one minor release, including those of all earlier ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+///
+/// The level of a later release can be decoded, so that an older process can report it and refuse it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
-pub enum FormatLevel {
-    /// The formats of release 0.2. A cluster at this level is only recognized, in order to refuse it.
-    V1 = 1,
-    /// The formats of release 0.3.
-    #[default]
-    V2 = 2,
-    /// The formats of release 0.4.
-    V3 = 3,
-}
+pub struct FormatLevel(u8);
 
 impl FormatLevel {
-    /// The lowest level at which this build runs.
-    pub const OLDEST: Self = Self::V2;
-    /// The highest level that this build supports.
-    pub const LATEST: Self = Self::V3;
+    /// The lowest level at which this release runs. Lower numbers are retired.
+    pub const OLDEST: Self = Self(4);
+    /// The highest level that this release supports.
+    pub const LATEST: Self = Self(4);
+    /// The level of the next release, which only tests can enable.
+    pub const NEXT: Self = Self(Self::LATEST.0 + 1);
 
-    /// Returns the release that introduced this level.
+    /// Returns the level's number.
     #[must_use]
-    pub const fn release(self) -> &'static str {
-        match self {
-            Self::V1 => "0.2",
-            Self::V2 => "0.3",
-            Self::V3 => "0.4",
-        }
+    pub const fn number(self) -> u8 {
+        self.0
     }
 
     /// Returns the protocol version of the release that introduced this level.
     #[must_use]
     pub const fn protocol_version(self) -> u8 {
-        match self {
-            Self::V1 => 7,
-            Self::V2 => 8,
-            Self::V3 => 9,
-        }
+        self.0.saturating_add(PROTOCOL_VERSION_OFFSET)
     }
 
-    /// Returns the highest level that both this build and a peer with this protocol version support.
+    /// Returns the level of the release that introduced a protocol version, but at least [`Self::OLDEST`].
     #[must_use]
-    pub const fn of_protocol(version: u8) -> Self {
-        if version >= Self::LATEST.protocol_version() { Self::LATEST } else { Self::OLDEST }
-    }
-
-    /// Returns the quorum of a request that needs a majority of `n` replicas. Only a level at which N can change leaves
-    /// that to the coordinator.
-    #[must_use]
-    pub fn majority(self, n: u8) -> u8 {
-        if self >= Self::V3 { Consistency::MAJORITY } else { n / 2 + 1 }
-    }
-
-    /// Returns the quorum of a request that needs the [`overlapping_read_quorum`], like [`Self::majority`].
-    #[must_use]
-    pub fn overlapping_read_quorum(self, n: u8, r: u8, w: u8) -> u8 {
-        if self >= Self::V3 { Consistency::OVERLAPPING } else { overlapping_read_quorum(n, r, w) }
+    pub fn of_protocol(version: u8) -> Self {
+        Self(version.saturating_sub(PROTOCOL_VERSION_OFFSET)).max(Self::OLDEST)
     }
 
     /// Checks that a node whose highest level is `supported` can be a member of a cluster at this level.
@@ -86,15 +62,21 @@ impl FormatLevel {
     }
 }
 
+impl Default for FormatLevel {
+    fn default() -> Self {
+        Self::OLDEST
+    }
+}
+
 impl fmt::Display for FormatLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        u8::from(*self).fmt(f)
+        self.0.fmt(f)
     }
 }
 
 impl From<FormatLevel> for u8 {
     fn from(level: FormatLevel) -> Self {
-        level as Self
+        level.0
     }
 }
 
@@ -102,10 +84,7 @@ impl TryFrom<u8> for FormatLevel {
     type Error = &'static str;
 
     fn try_from(number: u8) -> Result<Self, Self::Error> {
-        [Self::V1, Self::V2, Self::V3]
-            .into_iter()
-            .find(|level| u8::from(*level) == number)
-            .ok_or("unknown format level")
+        if number >= Self::OLDEST.0 { Ok(Self(number)) } else { Err("the format level is no longer supported") }
     }
 }
 
@@ -141,25 +120,12 @@ pub struct SessionFormats {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FormatMismatch {
     /// The node does not support this level. A retry cannot succeed until it is upgraded.
-    #[error(
-        "the node is too old for format level {0}; upgrade it to quorate {release} or later",
-        release = .0.release()
-    )]
+    #[error("the node is too old for format level {0}; upgrade it")]
     TooOld(FormatLevel),
     /// One of the nodes may not be prepared. A retry succeeds once they have exchanged their metadata.
     #[error("one of the two nodes may not know the cluster's format level yet; reconnect")]
     Unprepared,
 }
-
-/// The enabled level of a cluster that is too old for this build. Nothing was changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the cluster has format level {0}, but this version needs at least level {oldest}; run quorate {release} on all \
-     nodes, and `quorate cluster enable-formats` of that release, before you upgrade",
-    oldest = FormatLevel::OLDEST,
-    release = FormatLevel::OLDEST.release()
-)]
-pub struct OutdatedLevel(FormatLevel);
 
 impl ClusterFormats {
     /// Returns the state of a cluster that has enabled `level`.
@@ -180,17 +146,6 @@ impl ClusterFormats {
         self.enabled
     }
 
-    /// Checks that this build can run in the cluster. A level that is only prepared does not count.
-    pub fn check_runnable(self) -> Result<(), OutdatedLevel> {
-        if self.enabled >= FormatLevel::OLDEST { Ok(()) } else { Err(OutdatedLevel(self.enabled)) }
-    }
-
-    /// Returns the levels for a peer that cannot decode any level above `supported`.
-    #[must_use]
-    pub fn capped(self, supported: FormatLevel) -> Self {
-        Self { prepared: self.prepared.min(supported), enabled: self.enabled.min(supported) }
-    }
-
     /// Merges the knowledge of two members.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
@@ -207,20 +162,6 @@ impl ClusterFormats {
                 format!("this node is not prepared for format level {level}; run `quorate cluster enable-formats`"),
             )),
         }
-    }
-
-    /// Fails unless `level` is enabled. Every `feature` with a new encoding must call this before it changes anything.
-    pub fn require(self, level: FormatLevel, feature: &str) -> Result<(), Failure> {
-        if level <= self.enabled {
-            return Ok(());
-        }
-        let message = format!(
-            "{feature} needs format level {level}, but the cluster has level {}; upgrade all nodes to quorate {} or \
-             later, and run `quorate cluster enable-formats`",
-            self.enabled,
-            level.release()
-        );
-        Err(Failure::new(FailureCode::Unsupported, message))
     }
 
     /// Checks a session that has just completed its handshake.
@@ -240,7 +181,7 @@ impl ClusterFormats {
 
     /// Returns the contribution to the metadata digest.
     pub(crate) const fn digest(self) -> u64 {
-        (self.prepared as u64 - 1) << 8 | (self.enabled as u64 - 1)
+        (self.prepared.0 as u64) << 8 | self.enabled.0 as u64
     }
 }
 
@@ -254,57 +195,36 @@ impl TryFrom<[FormatLevel; 2]> for ClusterFormats {
 
 #[cfg(test)]
 mod tests {
-    use super::FormatLevel::{V1, V2, V3};
     use super::*;
 
-    const OLD: ClusterFormats = ClusterFormats::at(V2);
-    const PREPARED: ClusterFormats = ClusterFormats { prepared: V3, enabled: V2 };
-    const ENABLED: ClusterFormats = ClusterFormats::at(V3);
+    const LATEST: FormatLevel = FormatLevel::LATEST;
+    const NEXT: FormatLevel = FormatLevel::NEXT;
+    const OLD: ClusterFormats = ClusterFormats::at(LATEST);
+    const PREPARED: ClusterFormats = ClusterFormats { prepared: NEXT, enabled: LATEST };
+    const ENABLED: ClusterFormats = ClusterFormats::at(NEXT);
 
     #[test]
     fn phases_apply_in_order_and_never_lower_a_level() {
-        assert_eq!(OLD.apply(FormatPhase::Enable(V3)).unwrap_err().code, FailureCode::Conflict);
-        assert_eq!(OLD.apply(FormatPhase::Prepare(V3)), Ok(PREPARED));
-        assert_eq!(PREPARED.apply(FormatPhase::Enable(V3)), Ok(ENABLED));
-        for late in [FormatPhase::Prepare(V2), FormatPhase::Enable(V2), FormatPhase::Prepare(V3)] {
+        assert_eq!(OLD.apply(FormatPhase::Enable(NEXT)).unwrap_err().code, FailureCode::Conflict);
+        assert_eq!(OLD.apply(FormatPhase::Prepare(NEXT)), Ok(PREPARED));
+        assert_eq!(PREPARED.apply(FormatPhase::Enable(NEXT)), Ok(ENABLED));
+        for late in [FormatPhase::Prepare(LATEST), FormatPhase::Enable(LATEST), FormatPhase::Prepare(NEXT)] {
             assert_eq!(ENABLED.apply(late), Ok(ENABLED));
         }
     }
 
     #[test]
-    fn feature_above_the_enabled_level_fails_with_the_command() {
-        for formats in [OLD, PREPARED] {
-            let message = formats.require(V3, "a feature").unwrap_err().message;
-            assert!(message.starts_with("a feature needs format level 3, but the cluster has level 2"), "{message}");
-            assert!(message.ends_with("run `quorate cluster enable-formats`"), "{message}");
-        }
-        assert_eq!(OLD.require(V2, "a feature").and(ENABLED.require(V3, "a feature")), Ok(()));
-    }
-
-    #[test]
     fn i22_only_a_node_that_missed_the_first_phase_closes_its_data_sessions() {
-        let data = SessionFormats { supported: V3, prepared: V2, is_data: true };
+        let data = SessionFormats { supported: NEXT, prepared: LATEST, is_data: true };
         assert_eq!(PREPARED.check_open_session(OLD, data).and(ENABLED.check_open_session(PREPARED, data)), Ok(()));
         assert_eq!(ENABLED.check_open_session(OLD, data), Err(FormatMismatch::Unprepared));
         assert_eq!(ENABLED.check_open_session(OLD, SessionFormats { is_data: false, ..data }), Ok(()));
     }
 
     #[test]
-    fn cluster_is_refused_until_level_2_is_enabled() {
-        for prepared in [V1, V2] {
-            let message = ClusterFormats { prepared, enabled: V1 }.check_runnable().unwrap_err().to_string();
-            assert!(
-                message.contains("run quorate 0.3 on all nodes, and `quorate cluster enable-formats`"),
-                "{message}"
-            );
-        }
-        assert_eq!(ClusterFormats::at(V2).check_runnable(), Ok(()));
-    }
-
-    #[test]
-    fn unknown_or_inconsistent_levels_are_rejected() {
-        assert_eq!(postcard::from_bytes(&[3, 2]), Ok(PREPARED));
-        for bytes in [[1, 2], [0, 0], [4, 3]] {
+    fn retired_or_inconsistent_levels_are_rejected() {
+        assert_eq!(postcard::from_bytes(&[5, 4]), Ok(PREPARED));
+        for bytes in [[4, 5], [0, 0], [4, 3]] {
             assert!(postcard::from_bytes::<ClusterFormats>(&bytes).is_err(), "{bytes:?}");
         }
     }

@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::formats::FormatLevel;
 use crate::ring::Tables;
 use crate::types::limits::{REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
 use crate::types::{Hlc, Strictness, TableName, WallTime};
@@ -35,7 +34,7 @@ const HEAL_AFTER_DEFAULT_MS: u64 = 15 * 60_000;
 /// The range of `heal_after`. The failure detector needs a few seconds.
 const HEAL_AFTER_MS: RangeInclusive<u64> = 5_000..=30 * 86_400_000;
 
-/// The stored value of a setting's [keyword](Setting::keyword), since format level 3.
+/// The stored value of a setting's [keyword](Setting::keyword).
 pub const KEYWORD: u64 = 0;
 
 /// The name of a cluster setting.
@@ -88,20 +87,6 @@ pub enum SettingError {
     },
 }
 
-/// A value in a node's configuration that release 0.3 would apply, but that the cluster does not have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{setting} is {value} in the node's configuration, which no longer sets it, but {} in the cluster; remove the key, \
-     and to keep its value, pass {setting}={value} to `quorate cluster set` or `quorate cluster create --set`",
-    .setting.format(*.default),
-    value = .setting.format(*.configured)
-)]
-pub struct UnstoredSetting {
-    setting: Setting,
-    configured: u64,
-    default: u64,
-}
-
 impl Setting {
     /// All settings.
     pub const ALL: [Self; 8] = [
@@ -115,7 +100,7 @@ impl Setting {
         Self::HealAfter,
     ];
 
-    /// Returns the name in commands and configuration files.
+    /// Returns the name in commands.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -127,15 +112,6 @@ impl Setting {
             Self::ImplicitTables => "implicit_tables",
             Self::BackupInterval => "backup_interval",
             Self::HealAfter => "heal_after",
-        }
-    }
-
-    /// Returns the format level that a cluster needs to store the setting.
-    #[must_use]
-    pub const fn level(self) -> FormatLevel {
-        match self {
-            Self::ReadQuorum | Self::WriteQuorum | Self::ValueBytesMax | Self::PurgeAfter => FormatLevel::V2,
-            Self::TableQuorum | Self::ImplicitTables | Self::BackupInterval | Self::HealAfter => FormatLevel::V3,
         }
     }
 
@@ -164,12 +140,6 @@ impl Setting {
             Self::HealAfter => Some("never"),
             _ => None,
         }
-    }
-
-    /// Returns the format level that a cluster needs to store `value`.
-    #[must_use]
-    pub const fn level_of(self, value: u64) -> FormatLevel {
-        if value == KEYWORD { FormatLevel::V3 } else { self.level() }
     }
 
     /// Returns `value` if it is a number that is valid in some cluster.
@@ -301,17 +271,16 @@ impl ClusterSettings {
 
     /// Returns the change that lets both default quorums follow a change of the replication factor from `replicas`.
     ///
-    /// Fails unless they are majorities. It also stores a default, or a node whose configuration still has the old
-    /// majority would no longer start.
+    /// Fails unless they are majorities.
     pub fn majority_quorums(&self, replicas: u8) -> Result<Self, SettingError> {
         let mut values = SettingValues::new();
         for setting in [Setting::ReadQuorum, Setting::WriteQuorum] {
             match self.0.get(&setting).map(|entry| entry.value) {
-                Some(KEYWORD) => {}
+                None | Some(KEYWORD) => {}
                 Some(value) if value != setting.default_value(replicas) => {
                     return Err(SettingError::FixedQuorum(setting, value));
                 }
-                _ => drop(values.insert(setting, KEYWORD)),
+                Some(_) => drop(values.insert(setting, KEYWORD)),
             }
         }
         // The earliest timestamp lets any `cluster set` win.
@@ -334,13 +303,6 @@ impl ClusterSettings {
         Self(change.0.iter().filter(is_newer).map(|(setting, entry)| (*setting, *entry)).collect())
     }
 
-    /// Returns the entries that the formats of `level` can hold.
-    pub(crate) fn at(&self, level: FormatLevel) -> Self {
-        let mut entries = self.0.clone();
-        entries.retain(|setting, entry| setting.level_of(entry.value) <= level);
-        Self(entries)
-    }
-
     /// Returns whether no setting is stored.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -356,31 +318,11 @@ impl ClusterSettings {
     /// Returns the value of every setting in a cluster with this replication factor.
     #[must_use]
     pub fn effective(&self, replicas: u8) -> EffectiveSettings {
-        let mut effective = EffectiveSettings {
-            replicas,
-            values: [0; _],
-            tables: TableDefaults::default(),
-            backup_interval: None,
-            heal_after: None,
+        let value = |setting: Setting| match self.0.get(&setting) {
+            Some(entry) => setting.resolve(entry.value, replicas),
+            None => setting.default_value(replicas),
         };
-        for setting in Setting::ALL {
-            let stored = self.0.get(&setting).map(|entry| setting.resolve(entry.value, replicas));
-            effective.set(setting, stored.unwrap_or_else(|| setting.default_value(replicas)));
-        }
-        effective
-    }
-
-    /// Checks that ignoring the values in a node's configuration changes nothing. Release 0.3 applied each of them
-    /// unless the cluster had stored one.
-    pub fn check_configured(&self, replicas: u8, configured: &SettingValues) -> Result<(), UnstoredSetting> {
-        for (&setting, &value) in configured {
-            let configured = setting.resolve(value, replicas);
-            let default = setting.default_value(replicas);
-            if configured != default && !self.0.contains_key(&setting) {
-                return Err(UnstoredSetting { setting, configured, default });
-            }
-        }
-        Ok(())
+        EffectiveSettings { replicas, values: Setting::ALL.map(value) }
     }
 
     /// Returns the contribution to the metadata digest, which is 0 without entries.
@@ -390,7 +332,7 @@ impl ClusterSettings {
 }
 
 /// The cluster settings for the tables of applications.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TableDefaults {
     /// Whether `table_quorum` is strict.
     pub is_strict: bool,
@@ -414,38 +356,23 @@ impl TableDefaults {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EffectiveSettings {
     replicas: u8,
-    /// The values of the settings of format level 2, in the order of [`Setting::ALL`].
-    values: [u64; 4],
-    /// The settings of format level 3, which a status report appends.
-    #[serde(skip)]
-    pub tables: TableDefaults,
-    /// `None` in the report of a node of release 0.3.
-    #[serde(skip)]
-    pub(crate) backup_interval: Option<u64>,
-    #[serde(skip)]
-    pub(crate) heal_after: Option<u64>,
+    /// The values in the order of [`Setting::ALL`].
+    values: [u64; Setting::ALL.len()],
 }
 
 impl EffectiveSettings {
     /// Returns the value of a setting.
     #[must_use]
-    pub fn get(&self, setting: Setting) -> u64 {
-        match setting {
-            Setting::TableQuorum => self.tables.is_strict.into(),
-            Setting::ImplicitTables => self.tables.requires_create.into(),
-            Setting::BackupInterval => self.backup_interval.unwrap_or(BACKUP_INTERVAL_DEFAULT_MS),
-            Setting::HealAfter => self.heal_after.unwrap_or(HEAL_AFTER_DEFAULT_MS),
-            _ => self.values[setting as usize],
-        }
+    pub const fn get(&self, setting: Setting) -> u64 {
+        self.values[setting as usize]
     }
 
-    const fn set(&mut self, setting: Setting, value: u64) {
-        match setting {
-            Setting::TableQuorum => self.tables.is_strict = value != 0,
-            Setting::ImplicitTables => self.tables.requires_create = value != 0,
-            Setting::BackupInterval => self.backup_interval = Some(value),
-            Setting::HealAfter => self.heal_after = Some(value),
-            _ => self.values[setting as usize] = value,
+    /// Returns the settings for the tables of applications.
+    #[must_use]
+    pub const fn tables(&self) -> TableDefaults {
+        TableDefaults {
+            is_strict: self.get(Setting::TableQuorum) != 0,
+            requires_create: self.get(Setting::ImplicitTables) != 0,
         }
     }
 
@@ -475,13 +402,13 @@ impl EffectiveSettings {
 
     /// Returns the minimum time for which tombstones are kept.
     #[must_use]
-    pub fn purge_after(&self) -> Duration {
+    pub const fn purge_after(&self) -> Duration {
         Duration::from_millis(self.get(Setting::PurgeAfter))
     }
 
     /// Returns the time between two scheduled backups.
     #[must_use]
-    pub fn backup_interval(&self) -> Duration {
+    pub const fn backup_interval(&self) -> Duration {
         Duration::from_millis(self.get(Setting::BackupInterval))
     }
 
@@ -514,7 +441,7 @@ impl EffectiveSettings {
             if setting.is_quorum() && *value > self.replicas.into() {
                 return Err(SettingError::AboveReplicas(*setting, self.replicas));
             }
-            next.set(*setting, setting.resolve(*value, self.replicas));
+            next.values[*setting as usize] = setting.resolve(*value, self.replicas);
         }
         if values.keys().any(|setting| setting.is_quorum()) && !allowed.contains(&Consequence::StaleReads) {
             next.check_overlap()?;
@@ -562,12 +489,10 @@ pub struct SettingsChange {
 }
 
 /// The settings in a node's status report.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeSettings {
     /// The cluster settings that the node applies, or `None` until it is a member.
     pub effective: Option<EffectiveSettings>,
-    /// The cluster settings that the node's configuration still has. Only a node of release 0.3 applies them.
-    pub configured: SettingValues,
     /// The name and value of each node setting that should be the same on all nodes that have it.
     pub compared: Vec<(String, String)>,
     /// The advertised control port. The ports of the shards follow it.
@@ -607,21 +532,10 @@ mod tests {
     }
 
     #[test]
-    fn configured_value_is_refused_only_if_ignoring_it_changes_the_setting() {
-        let settings = stored(&[(ReadQuorum, 3)], 1);
-        assert_eq!(settings.check_configured(3, &[(ReadQuorum, 1), (WriteQuorum, 2)].into()), Ok(()));
-        assert_eq!(settings.check_configured(1, &[(WriteQuorum, 2)].into()), Ok(()), "a quorum is at most N");
-        let error = settings.check_configured(3, &[(PurgeAfter, 7_200_000)].into()).unwrap_err().to_string();
-        assert!(error.contains("but 1h in the cluster") && error.contains("purge_after=2h"), "{error}");
-    }
-
-    #[test]
     fn only_majorities_follow_a_change_of_the_replication_factor() {
         let before = stored(&[(ReadQuorum, 2)], 900);
         let after = before.majority_quorums(3).unwrap().join(before);
         assert_eq!(after.effective(5), defaults(5));
-        assert_eq!(after.check_configured(5, &[(WriteQuorum, 2)].into()), Ok(()));
-        assert!(after.at(FormatLevel::V2).is_empty(), "release 0.3 cannot decode the keyword");
         assert_eq!(stored(&[(WriteQuorum, 3)], 1).majority_quorums(3), Err(SettingError::FixedQuorum(WriteQuorum, 3)));
     }
 

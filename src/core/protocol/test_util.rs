@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::settings::NodeSettings;
 use crate::types::{BootGeneration, Hlc, NodeId, WriteId};
 use crate::version::{Dot, Version, WriteOrigin};
 use crate::wire::{NodeFormats, NodeHealth, NodeStatus};
@@ -47,7 +48,7 @@ impl NodeStatus {
             s3_plain_http: false,
             formats: NodeFormats::default(),
             majority_loss_partitions: 0,
-            settings: None,
+            settings: NodeSettings::default(),
             health: NodeHealth::default(),
             backups: None,
             purge: None,

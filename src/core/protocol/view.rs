@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::formats::ClusterFormats;
 use crate::replica::{overlapping_read_quorum, scan_quorum};
 use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, Roster, TableSettings, Tables};
 use crate::settings::{EffectiveSettings, TableDefaults};
@@ -63,8 +62,6 @@ pub struct View {
     pub value_bytes_max: usize,
     /// The cluster settings for the tables of applications.
     pub table_defaults: TableDefaults,
-    /// The format levels, which decide the encodings that this node may write.
-    pub formats: ClusterFormats,
     /// The table settings at cluster creation. They are identical on all members and never change.
     initial_tables: Tables,
     /// The latest table settings known to this node.
@@ -103,7 +100,6 @@ impl View {
             read_quorum: quorums.0.clamp(1, n),
             write_quorum: quorums.1.clamp(1, n),
             value_bytes_max: VALUE_BYTES_MAX_DEFAULT,
-            formats: ClusterFormats::default(),
             table_defaults: TableDefaults::default(),
             reserved_names: BTreeMap::new(),
             tables: initial_tables.clone(),
@@ -132,15 +128,14 @@ impl View {
         self
     }
 
-    /// Returns a copy of this snapshot of the cluster state, updated with new members, partition layout, table
-    /// settings and format levels.
+    /// Returns a copy of this snapshot of the cluster state, updated with new members, partition layout and table
+    /// settings.
     #[must_use]
     pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
         let (roster, registry) = (metadata.roster(), metadata.registry().clone());
         let tables = self.tables.clone().join(metadata.tables().clone());
         let reserved_names = tables.reserved_names();
-        Self { roster, registry, tables, reserved_names, formats: metadata.formats(), ..self.clone() }
-            .with_new_layout(metadata.layout().clone())
+        Self { roster, registry, tables, reserved_names, ..self.clone() }.with_new_layout(metadata.layout().clone())
     }
 
     /// Replaces the default quorums, the value size limit and the defaults of tables.
@@ -150,7 +145,7 @@ impl View {
             read_quorum: settings.read_quorum(),
             write_quorum: settings.write_quorum(),
             value_bytes_max: settings.value_bytes_max(),
-            table_defaults: settings.tables,
+            table_defaults: settings.tables(),
             ..self
         }
     }

@@ -94,8 +94,6 @@ pub struct MoveStatus {
     /// The nodes that the move is waiting for, as known to this node. A node that is down is listed only if the move
     /// cannot continue without it.
     pub waits_for: Vec<NodeId>,
-    /// The number of owners in the current replica set, which the move replaces.
-    pub owners: usize,
     /// Whether this node keeps its copy only for a backup.
     pub is_pinned: bool,
 }
@@ -145,10 +143,9 @@ impl Rebalancer {
                 true => state.ownership.waits_for(others),
                 false => awaited.into_iter().filter_map(|peer| view.node_of(peer)).collect(),
             };
-            let owners = state.ownership.config().current().owners().len();
             let role = state.ownership.role();
             let is_pinned = state.pinned_since.is_some() && role == ReplicaRole::Leaving;
-            MoveStatus { partition: *partition, role, waits_for, owners, is_pinned }
+            MoveStatus { partition: *partition, role, waits_for, is_pinned }
         };
         self.moves.iter().map(status).collect()
     }

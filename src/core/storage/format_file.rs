@@ -22,23 +22,21 @@ const FORMAT_FILE: &str = "FORMAT";
 const COPY_FILE: &str = "FORMAT.copy";
 /// The lowest storage format that this build opens.
 pub(crate) const FORMAT_MIN: u16 = storage_format(FormatLevel::OLDEST);
-/// The highest storage format that this build opens.
-pub(crate) const FORMAT_MAX: u16 = storage_format(FormatLevel::LATEST);
 
 /// Returns the number in the file of a node that is prepared for `level`. Each level adds one.
 const fn storage_format(level: FormatLevel) -> u16 {
-    8 + level as u16
+    8 + level.number() as u16
 }
 
-/// Returns the format in the file, if the file exists. Fails if this build does not support that format.
-pub(crate) fn check(database: &Path) -> Result<Option<u16>, OpenError> {
+/// Returns the format in the file, if the file exists. Fails if that format is retired or above `supported`.
+pub(crate) fn check(database: &Path, supported: FormatLevel) -> Result<Option<u16>, OpenError> {
     let path = database.join(FORMAT_FILE);
     let Some(bytes) = if_found(fs::read(&path)).map_err(|source| OpenError::File { path, source })? else {
         return Ok(None);
     };
-    parse(database, &bytes).map(Some).or_else(|error| match fs::read(database.join(COPY_FILE)) {
+    parse(database, &bytes, supported).map(Some).or_else(|error| match fs::read(database.join(COPY_FILE)) {
         Ok(copy) if differ_in_one_bit(&copy, &bytes) => {
-            let format = parse(database, &copy).map_err(|_| error)?;
+            let format = parse(database, &copy, supported).map_err(|_| error)?;
             tracing::error!(format, "the {FORMAT_FILE} file has a flipped bit, so its copy is used; check the disk");
             Ok(Some(format))
         }
@@ -46,21 +44,22 @@ pub(crate) fn check(database: &Path) -> Result<Option<u16>, OpenError> {
     })
 }
 
-fn parse(database: &Path, bytes: &[u8]) -> Result<u16, OpenError> {
+fn parse(database: &Path, bytes: &[u8], supported: FormatLevel) -> Result<u16, OpenError> {
     let path = database.to_owned();
+    let max = storage_format(supported);
     match String::from_utf8_lossy(bytes).trim().parse() {
-        Ok(found @ FORMAT_MIN..=FORMAT_MAX) => Ok(found),
         Ok(found) if found < FORMAT_MIN => Err(OpenError::FormatOutdated { path, found }),
-        Ok(found) => Err(OpenError::FormatNewer { path, found }),
+        Ok(found) if found > max => Err(OpenError::FormatNewer { path, found, max }),
+        Ok(found) => Ok(found),
         Err(_) => Err(OpenError::Corrupt { path, message: format!("the {FORMAT_FILE} file does not hold a number") }),
     }
 }
 
 /// Atomically and durably raises the file to at least the format of `level`, or creates it. The caller must have
 /// checked the formats of the column families.
-pub(crate) fn raise(database: &Path, level: FormatLevel) -> Result<(), OpenError> {
+pub(crate) fn raise(database: &Path, level: FormatLevel, supported: FormatLevel) -> Result<(), OpenError> {
     let failed = |source| OpenError::File { path: database.join(FORMAT_FILE), source };
-    let text = format!("{}\n", check(database)?.unwrap_or_default().max(storage_format(level)));
+    let text = format!("{}\n", check(database, supported)?.unwrap_or_default().max(storage_format(level)));
     for path in [COPY_FILE, FORMAT_FILE].map(|name| database.join(name)) {
         if !fs::read(&path).is_ok_and(|bytes| bytes == text.as_bytes()) {
             replace_file(&path, text.as_bytes()).map_err(failed)?;

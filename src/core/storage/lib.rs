@@ -138,7 +138,7 @@ pub use compactor::CompactionControl;
 pub use directory::{DirectoryError, set_private_umask};
 pub use io_progress::{IoProgress, OperationProgress};
 pub use meta::{DiskIdentity, MetaError, MetaStore, MetaWriter};
-pub use open::{OpenError, peek_meta_record};
+pub use open::OpenError;
 pub use options::StoreOptions;
 pub use rebuild::RebuildError;
 pub use shard::{CommitError, ShardHandle, ShardStorage};

@@ -65,16 +65,19 @@ pub struct MetaStore<'store> {
 
 /// An owned handle for writing node metadata records from another thread. It keeps the database open.
 #[derive(Debug)]
-pub struct MetaWriter(Arc<Database>);
+pub struct MetaWriter {
+    database: Arc<Database>,
+    supported_level: FormatLevel,
+}
 
 impl MetaWriter {
-    pub(crate) fn new(database: Arc<Database>) -> Self {
-        Self(database)
+    pub(crate) fn new(database: Arc<Database>, supported_level: FormatLevel) -> Self {
+        Self { database, supported_level }
     }
 
     /// Durably marks the data directory as unreadable for releases below `level`. The mark is never lowered.
     pub fn raise_format(&self, level: FormatLevel) -> Result<(), MetaError> {
-        format_file::raise(self.0.db().path(), level)
+        format_file::raise(self.database.db().path(), level, self.supported_level)
             .map_err(|error| MetaError::Failed { record: "FORMAT", message: error.to_string() })
     }
 
@@ -84,7 +87,7 @@ impl MetaWriter {
     /// Panics if a name does not start with a lowercase ASCII letter.
     pub fn put_records(self, records: Vec<(&'static str, Bytes)>) -> Result<(), MetaError> {
         let changes: Vec<MetaChange> = records.into_iter().map(|(name, value)| opaque_change(name, &value)).collect();
-        MetaStore::new(&self.0).apply(&changes)
+        MetaStore::new(&self.database).apply(&changes)
     }
 }
 

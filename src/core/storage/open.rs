@@ -14,7 +14,7 @@ use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::corruption_monitor::disable_recorded_compactions;
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::{DATABASE_DIRECTORY, DirectoryError};
-use crate::format_file::{self, FORMAT_MAX, FORMAT_MIN};
+use crate::format_file::{self, FORMAT_MIN};
 use crate::meta::{self, MetaError, MetaStore};
 use crate::meta_backup;
 use crate::options::StoreOptions;
@@ -47,10 +47,10 @@ pub enum OpenError {
     Corrupt { path: PathBuf, message: String },
     /// The database has a newer format than this build supports. RocksDB has not opened it.
     #[error(
-        "{} has storage format {found}, but this version supports at most {FORMAT_MAX}; a newer quorate wrote it, so \
+        "{} has storage format {found}, but this version supports at most {max}; a newer quorate wrote it, so \
          use that version or a later one; the data is unchanged", path.display()
     )]
-    FormatNewer { path: PathBuf, found: u16 },
+    FormatNewer { path: PathBuf, found: u16, max: u16 },
     /// A column family has a newer format version than this build supports.
     #[error(
         "column family {family} in {} has format {found}, but this version supports only format {FORMAT}; a newer \
@@ -123,28 +123,10 @@ pub(crate) fn recovery_advice(database: &Path) -> String {
     )
 }
 
-/// Reads a record of the `meta` column family without changing any file. Opening a store rewrites several.
-///
-/// This takes no lock, repairs nothing and ignores the meta backup, so it can fail for a directory that
-/// [`crate::Store::open`] accepts.
-pub fn peek_meta_record(store: &StoreOptions, name: &str) -> Result<Option<Vec<u8>>, OpenError> {
-    let path = store.path.join(DATABASE_DIRECTORY);
-    format_file::check(&path)?;
-    let options = Tuning::new(store).replay_options();
-    if !existing_families(&options, &path)?.contains(&CfName::Meta) {
-        return Ok(None);
-    }
-    let failed = |error| OpenError::from_rocksdb(&path, error);
-    let meta = CfName::Meta.to_string();
-    let db = DB::open_cf_for_read_only(&options, &path, [&meta], false).map_err(failed)?;
-    let handle = db.cf_handle(&meta).expect("the column family was just opened");
-    db.get_cf(&handle, name).map_err(failed)
-}
-
 /// Refuses a data directory of another storage format before the lock file or the permissions are changed. Any other
 /// error is left to the later steps, which describe it better.
-pub(crate) fn reject_other_format(data_dir: &Path) -> Result<(), OpenError> {
-    match format_file::check(&data_dir.join(DATABASE_DIRECTORY)) {
+pub(crate) fn reject_other_format(options: &StoreOptions) -> Result<(), OpenError> {
+    match format_file::check(&options.path.join(DATABASE_DIRECTORY), options.supported_level) {
         Err(error @ (OpenError::FormatOutdated { .. } | OpenError::FormatNewer { .. })) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -154,12 +136,13 @@ pub(crate) fn reject_other_format(data_dir: &Path) -> Result<(), OpenError> {
 /// families and checks all format versions.
 pub(crate) fn open_database(
     path: &Path,
+    supported: FormatLevel,
     tuning: &Tuning,
     partitions: &[PartitionId],
     sync: SyncFn,
     stats: Arc<SharedStats>,
 ) -> Result<Database, OpenError> {
-    format_file::check(path)?;
+    format_file::check(path, supported)?;
     let synced = check_shared_files(path)?.sequence;
     let options = tuning.db_options();
     let mut names = existing_families(&options, path)?;
@@ -198,7 +181,7 @@ pub(crate) fn open_database(
     meta_backup::refresh(&database).map_err(|error| failed(error.into()))?;
     read_at_startup(&database, || meta_backup::rebuild_if_corrupt(&database)).map_err(failed)?;
     // Only the cluster's level may keep an earlier release out, and that level is not known here.
-    format_file::raise(path, FormatLevel::OLDEST)?;
+    format_file::raise(path, FormatLevel::OLDEST, supported)?;
     load_replaced(&database);
     database.sync_watermark().map_err(|error| failed(error.into()))?;
     Ok(database)

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::Durability;
 
 /// The path, memory limits and durability settings of a node's storage engine.
@@ -14,6 +15,8 @@ pub struct StoreOptions {
     pub chunk_dir: Option<PathBuf>,
     /// Whether to open the store although the chunk directory is empty or incomplete.
     pub accept_lost_chunks: bool,
+    /// The highest format level that the node supports. A directory that is prepared for a later one is refused.
+    pub supported_level: FormatLevel,
     /// Size in bytes of the cache for blocks, blobs, filters and indexes, shared by all partitions. A larger cache
     /// saves disk reads.
     pub block_cache_bytes: usize,

@@ -89,7 +89,7 @@ impl Store {
 
     /// Opens the store with a custom function for fsyncing the write-ahead log.
     pub(crate) fn open_with(options: StoreOptions, sync: SyncFn) -> Result<Self, OpenError> {
-        reject_other_format(&options.path)?;
+        reject_other_format(&options)?;
         let directory = DataDirectory::open(&options.path)?;
         let mut store = Self::start(directory, options, &[], sync, Arc::default(), Arc::default())?;
         store.found_clean = store.take_clean_marker()?;
@@ -106,7 +106,8 @@ impl Store {
         compaction: Arc<CompactionControl>,
     ) -> Result<Self, OpenError> {
         let tuning = Tuning::new(&options);
-        let database = open_database(&directory.database_path(), &tuning, partitions, sync, stats)?;
+        let database =
+            open_database(&directory.database_path(), options.supported_level, &tuning, partitions, sync, stats)?;
         let database = Arc::new(database);
         let identity =
             dir_identity(&directory).map_err(|source| OpenError::File { path: options.path.clone(), source })?;
@@ -268,7 +269,7 @@ impl Store {
     /// the fsync.
     #[must_use]
     pub fn meta_writer(&self) -> MetaWriter {
-        MetaWriter::new(Arc::clone(&self.database))
+        MetaWriter::new(Arc::clone(&self.database), self.options.supported_level)
     }
 
     /// Claims the directory for `node` of `cluster`, increments the boot generation and reports how the previous

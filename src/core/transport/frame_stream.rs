@@ -110,7 +110,7 @@ pub enum SendError {
     /// The peer would close the connection if it received the frame. A retry on this connection cannot succeed.
     #[error(
         "cannot send a frame of {bytes} bytes: the receiver accepts {limit}; replace or delete the item with these \
-         siblings, or upgrade a receiver of release 0.3"
+         siblings"
     )]
     TooLarge { bytes: usize, limit: usize },
     /// The connection is closed or closing.

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_pki::tls::peer_chain;
 use quorate_pki::{CertTime, CredentialsWatch, Identity, PeerError, Role, Validity};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::LinkStats;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::types::limits::{
@@ -47,17 +46,13 @@ impl SessionOptions {
         Self { purpose, handshake_timeout: HANDSHAKE_TIMEOUT }
     }
 
-    /// Returns the maximum frame size accepted from a sender with the given role, under a protocol `version`.
-    pub(crate) const fn frame_bytes_max(self, sender: SenderRole, version: u8) -> usize {
+    /// Returns the maximum frame size accepted from a sender with the given role.
+    pub(crate) const fn frame_bytes_max(self, sender: SenderRole) -> usize {
         match (self.purpose, sender) {
-            (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Node)
-                if version >= FormatLevel::V3.protocol_version() =>
-            {
-                DATA_FRAME_BYTES_MAX
-            }
+            (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Node) => DATA_FRAME_BYTES_MAX,
             (ConnectionPurpose::Control, SenderRole::Client) => CONTROL_FRAME_BYTES_MAX,
             // These frames carry the cluster metadata, whose sections can add up to more than 4 MiB.
-            (ConnectionPurpose::Control, SenderRole::Admin) | (_, SenderRole::Node) => FRAME_BYTES_MAX,
+            (ConnectionPurpose::Control, SenderRole::Admin | SenderRole::Node) => FRAME_BYTES_MAX,
             (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Client | SenderRole::Admin) => {
                 CLIENT_FRAME_BYTES_MAX
             }
@@ -318,11 +313,11 @@ impl Session {
 
     /// Returns the maximum frame size that the peer may send.
     pub(crate) fn frame_bytes_max(&self) -> usize {
-        self.options.frame_bytes_max(self.peer.sender(), self.peer.version())
+        self.options.frame_bytes_max(self.peer.sender())
     }
 
     /// Returns the maximum frame size that the peer accepts from a node. A client checks its own, lower limit.
     pub(crate) fn sent_bytes_max(&self) -> usize {
-        self.options.frame_bytes_max(SenderRole::Node, self.peer.version())
+        self.options.frame_bytes_max(SenderRole::Node)
     }
 }

@@ -17,7 +17,7 @@ pub struct NodeCondition {
     partitions: u32,
     shards: u16,
     /// The first and the last advertised UDP port: the control port, and one for each shard.
-    udp_ports: Option<[u16; 2]>,
+    udp_ports: [u16; 2],
     /// The values of the settings that should be the same on all nodes.
     settings: BTreeMap<String, String>,
     durability: String,
@@ -128,10 +128,7 @@ impl From<NodeStatus> for NodeCondition {
     fn from(status: NodeStatus) -> Self {
         Self {
             purge: PurgeCondition::of(&status),
-            udp_ports: status
-                .settings
-                .as_ref()
-                .map(|it| [it.control_port, it.control_port.saturating_add(status.shards)]),
+            udp_ports: [status.settings.control_port, status.settings.control_port.saturating_add(status.shards)],
             settings: crate::settings::values(&status).into_iter().collect(),
             backups: status.backups.map(|backups| backups.into_iter().map(LastBackup::from).collect()),
             feed: status.health.feed.map(FeedCondition::from),
@@ -199,11 +196,11 @@ impl LastBackup {
 impl From<BackupStatus> for LastBackup {
     fn from(status: BackupStatus) -> Self {
         Self {
-            id: status.backup_id().to_owned(),
+            id: status.id,
             age_ms: status.age_ms,
-            corrupt: status.is_corrupt(),
-            snapshot: status.quality().is_snapshot,
-            incomplete: status.quality().is_incomplete,
+            corrupt: status.quality.is_corrupt,
+            snapshot: status.quality.is_snapshot,
+            incomplete: status.quality.is_incomplete,
             repository: status.repository,
         }
     }

@@ -6,8 +6,6 @@ use std::fmt;
 use quorate_protocol::settings::Setting;
 use quorate_protocol::wire::NodeStatus;
 
-const ENCRYPTED: &str = "storage.encrypted";
-
 /// One setting that should be the same on all nodes, with the names of the nodes that have each value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ComparedSetting {
@@ -55,12 +53,7 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a NodeStatus)>) -
 pub fn values(status: &NodeStatus) -> Vec<(String, String)> {
     let entry = |setting: Setting, value| (setting.to_string(), setting.format(value));
     let durability = ("durability".to_owned(), status.durability.clone());
-    let Some(settings) = &status.settings else { return vec![durability] };
+    let settings = &status.settings;
     let cluster = settings.effective.iter().flat_map(|it| Setting::ALL.map(|setting| entry(setting, it.get(setting))));
-    let mut values: Vec<_> = cluster.chain([durability]).chain(settings.compared.iter().cloned()).collect();
-    // A node of release 0.3 does not report this setting, and refuses server-side encryption.
-    if values.iter().all(|(name, _)| name != ENCRYPTED) {
-        values.push((ENCRYPTED.to_owned(), false.to_string()));
-    }
-    values
+    cluster.chain([durability]).chain(settings.compared.iter().cloned()).collect()
 }

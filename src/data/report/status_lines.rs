@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::wire::ViewReply;
 
 use crate::cell::TextStyle;
@@ -101,19 +101,24 @@ pub fn cluster_formats(members: &[MemberStatus]) -> Option<ClusterFormats> {
     reports.filter(|status| status.cluster.is_some()).map(|status| status.formats.cluster).reduce(ClusterFormats::join)
 }
 
+/// Returns whether a member supports a format level that the cluster has not enabled.
+#[must_use]
+pub fn is_upgrading(members: &[MemberStatus]) -> bool {
+    let mut reports = members.iter().filter_map(|member| member.status.as_ref().ok());
+    cluster_formats(members).is_some_and(|formats| reports.any(|status| status.formats.supported > formats.enabled()))
+}
+
 /// Returns the status line that shows the format level and, during an upgrade, the next step.
 #[must_use]
 pub fn format_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let formats = cluster_formats(members)?;
-    if let Err(outdated) = formats.check_runnable() {
-        return Some((TextStyle::Warn, outdated.to_string()));
-    }
-    let latest = FormatLevel::LATEST;
-    let mut parts = vec![format!("format level: {} (quorate {})", formats.enabled(), formats.enabled().release())];
-    let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
-    let outdated: Vec<_> = reports.filter(|it| it.formats.supported < latest).map(|it| it.name.as_str()).collect();
+    let reports = || members.iter().filter_map(|member| member.status.as_ref().ok());
+    let latest = reports().map(|status| status.formats.supported).max()?;
+    let mut parts = vec![format!("format level: {}", formats.enabled())];
+    let outdated = reports().filter(|status| status.formats.supported < latest);
+    let outdated: Vec<_> = outdated.map(|status| status.name.as_str()).collect();
     if !outdated.is_empty() {
-        parts.push(format!("upgrade {} to quorate {}", outdated.join(", "), latest.release()));
+        parts.push(format!("upgrade {} for level {latest}", outdated.join(", ")));
     }
     if formats.enabled() < formats.prepared() {
         parts.push(format!("level {} is only prepared: repeat `quorate cluster enable-formats`", formats.prepared()));
@@ -177,7 +182,7 @@ mod tests {
     use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
     use quorate_protocol::settings::{ClusterSettings, NodeSettings};
     use quorate_protocol::types::{NodeId, WallTime};
-    use quorate_protocol::wire::{BackupStatus, FeedUsage, NodeFormats, NodeHealth, NodeStatus, PurgeSummary};
+    use quorate_protocol::wire::{BackupQuality, BackupStatus, FeedUsage, NodeHealth, NodeStatus, PurgeSummary};
 
     use super::*;
     use crate::test_util::{member, peer, status};
@@ -220,34 +225,31 @@ mod tests {
         let backup = |repository: &str, hours: u64| BackupStatus {
             repository: repository.to_owned(),
             id: "b".to_owned(),
+            quality: BackupQuality { is_snapshot: true, ..BackupQuality::default() },
             started: WallTime::from_millis((100 - hours) * 3_600_000),
             age_ms: hours * 3_600_000,
         };
-        let reports = [None, Some(vec![]), Some(vec![backup("/x", 25), backup("/y", 72)]), Some(vec![backup("/x", 2)])];
+        let reports = [None, Some(vec![]), Some(vec![backup("/x", 25), backup("/y", 72)]), Some(vec![backup("/x", 1)])];
         let effective = Some(ClusterSettings::default().effective(3));
-        let settings = Some(NodeSettings { effective, configured: [].into(), compared: Vec::new(), control_port: 1 });
-        let node = |level, backups| {
-            let formats = NodeFormats { supported: level, cluster: ClusterFormats::at(level) };
-            member(1, Ok(NodeStatus { backups, formats, settings: settings.clone(), ..status() }))
-        };
-        let members = reports.map(|backups| node(FormatLevel::V2, backups));
+        let settings = NodeSettings { effective, ..NodeSettings::default() };
+        let node = |backups| member(1, Ok(NodeStatus { backups, settings: settings.clone(), ..status() }));
+        let members = reports.map(node);
         assert!(backup_lines(&members[..1])[0].1.ends_with("unknown"));
         assert!(backup_lines(&members[..2])[0].1.contains("none"));
-        let expected = [(TextStyle::Dim, "2h old (b in /x)"), (TextStyle::Warn, "3d old (b in /y)")];
+        let expected = [(TextStyle::Dim, "1h old (b in /x)"), (TextStyle::Warn, "3d old (b in /y)")];
         assert_eq!(
             backup_lines(&members),
-            expected.map(|(style, end)| (style, format!("last verified backup: {end}, not a snapshot")))
+            expected.map(|(style, end)| (style, format!("last verified backup: {end}")))
         );
 
-        // From level 3, the default interval applies, and a backup should be a snapshot.
-        for (id, hours, style, end) in [
-            ("b (snapshot)", 1, TextStyle::Dim, "(b in /x)"),
-            ("b (snapshot)", 2, TextStyle::Warn, "(b in /x)"),
-            ("b (snapshot) (incomplete)", 1, TextStyle::Warn, "(b in /x), incomplete"),
-            ("b", 1, TextStyle::Warn, "(b in /x), not a snapshot"),
+        for (is_snapshot, is_incomplete, hours, style, end) in [
+            (true, false, 1, TextStyle::Dim, "(b in /x)"),
+            (true, false, 2, TextStyle::Warn, "(b in /x)"),
+            (true, true, 1, TextStyle::Warn, "(b in /x), incomplete"),
+            (false, false, 1, TextStyle::Warn, "(b in /x), not a snapshot"),
         ] {
-            let backups = vec![BackupStatus { id: id.to_owned(), ..backup("/x", hours) }];
-            let line = backup_lines(&[node(FormatLevel::V3, Some(backups))]).remove(0);
+            let quality = BackupQuality { is_snapshot, is_incomplete, is_corrupt: false };
+            let line = backup_lines(&[node(Some(vec![BackupStatus { quality, ..backup("/x", hours) }]))]).remove(0);
             assert!(line.0 == style && line.1.ends_with(end), "{line:?}");
         }
     }

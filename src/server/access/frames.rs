@@ -108,7 +108,7 @@ impl AccessControl {
     pub(crate) fn visible_tables(&self, peer: &Peer, tables: &Tables) -> Bytes {
         let role = &peer.identity().role;
         let visible = tables.filter(|name| self.allows(role, Resource::Table(name.as_bytes()), AccessLevel::Read));
-        visible.to_record_at(peer.hello().supported_level())
+        visible.to_record()
     }
 
     /// Returns whether `frame` is a scan that may reach items of the DynamoDB API, which `role` may not read.

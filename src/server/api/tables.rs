@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_pki::Role;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::Tables;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use tokio::sync::{mpsc, oneshot};
@@ -45,7 +44,7 @@ async fn submit(
     }
     let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
     let (reply_tx, reply_rx) = oneshot::channel();
-    let command = ControlCommand::ChangeTable(principal.clone(), FormatLevel::LATEST, change, reply_tx);
+    let command = ControlCommand::ChangeTable(principal.clone(), change, reply_tx);
     commands.send(command).await.map_err(|_| stopping())?;
     reply_rx.await.map_err(|_| stopping())?
 }

@@ -6,12 +6,12 @@ use quorate_model::json::format_time;
 use quorate_pki::time::format_issue_time;
 use quorate_protocol::access::{AccessPolicy, CredentialKind, Quotas};
 use quorate_protocol::formats::FormatPhase;
-use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
+use quorate_protocol::ring::{ClusterMetadata, Member, TableSettings};
 use quorate_protocol::settings::{ClusterSettings, Consequence, SettingsChange};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
-    ClusterSpec, CompactRequest, RecordBackupRequest, RekeyRequest, TableAdminCheck, TableChange, decode_control,
-    decode_with_layout,
+    CompactRequest, CreateRequest, JoinRequest, LayoutChange, RecordBackupRequest, RekeyRequest, TableAdminCheck,
+    TableChange, decode_control,
 };
 
 use super::frames::Verdict;
@@ -24,7 +24,7 @@ const UNGROUPED_ENTRIES_MAX: usize = 256;
 const GROUP_ENTRIES: usize = ADMIN_TARGET_BYTES_MAX / 256;
 
 pub(super) fn create(body: &[u8]) -> Option<Vec<Action>> {
-    let (spec, _) = decode_with_layout::<ClusterSpec>(body, "create").ok()?;
+    let CreateRequest { spec, .. } = decode_control(body, "create").ok()?;
     let members: Vec<_> = spec.roster.members().iter().map(member).collect();
     let tables = spec.tables.iter().map(|record| {
         table(&record.name, Some(TableSettings { conflicts: record.policy, ..TableSettings::default() }))
@@ -34,8 +34,8 @@ pub(super) fn create(body: &[u8]) -> Option<Vec<Action>> {
 }
 
 pub(super) fn join(body: &[u8], ours: Option<&ClusterMetadata>) -> Option<Vec<Action>> {
-    let (_, record) = decode_with_layout::<ClusterSpec>(body, "join").ok()?;
-    let theirs = ClusterMetadata::from_record(record).ok()?;
+    let JoinRequest { metadata, .. } = decode_control(body, "join").ok()?;
+    let theirs = ClusterMetadata::from_record(&metadata).ok()?;
     Some(match ours {
         None => vec![Action::new("cluster.join", format!("layout {}", theirs.layout().id()))],
         // A member treats the request as a change.
@@ -44,8 +44,8 @@ pub(super) fn join(body: &[u8], ours: Option<&ClusterMetadata>) -> Option<Vec<Ac
 }
 
 pub(super) fn change(body: &[u8], ours: Option<&ClusterMetadata>) -> Option<Vec<Action>> {
-    let (_, record) = decode_with_layout::<LayoutId>(body, "change").ok()?;
-    Some(metadata_changes(ours?, &ClusterMetadata::from_record(record).ok()?))
+    let LayoutChange { metadata, .. } = decode_control(body, "change").ok()?;
+    Some(metadata_changes(ours?, &ClusterMetadata::from_record(&metadata).ok()?))
 }
 
 pub(super) fn rekey(body: &[u8]) -> Option<Vec<Action>> {
@@ -66,12 +66,18 @@ pub(super) fn compact(body: &[u8]) -> Option<Vec<Action>> {
 }
 
 pub(super) fn record_backup(body: &[u8]) -> Option<Vec<Action>> {
-    let RecordBackupRequest { repository, id, .. } = decode_control(body, "backup").ok()?;
-    Some(vec![Action::new("backup.record", format!("{id} {repository}"))])
+    let RecordBackupRequest { repository, id, quality, .. } = decode_control(body, "backup").ok()?;
+    let flags = [
+        (quality.is_snapshot, " (snapshot)"),
+        (quality.is_incomplete, " (incomplete)"),
+        (quality.is_corrupt, " (corrupt)"),
+    ];
+    let labels: String = flags.into_iter().filter_map(|(is_set, label)| is_set.then_some(label)).collect();
+    Some(vec![Action::new("backup.record", format!("{id}{labels} {repository}"))])
 }
 
 pub(super) fn change_table(body: &[u8]) -> Option<Vec<Action>> {
-    let change = TableChange::decode(body).ok()?;
+    let change: TableChange = decode_control(body, "table change").ok()?;
     Some(vec![table(&change.name, change.settings)])
 }
 

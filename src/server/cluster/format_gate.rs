@@ -5,9 +5,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use quorate_protocol::access::{Resource, TableOperation};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatMismatch, SessionFormats};
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, PROTOCOL_VERSION};
 use quorate_transport::{CloseCode, ConnectionPurpose, Peer, WeakPeer};
 
 /// The format levels in effect for sessions, and this node's incoming and outgoing sessions with other nodes.
@@ -37,10 +35,8 @@ impl FormatGate {
         };
         let mut state = self.lock();
         state.formats.check_new_session(session).inspect_err(|mismatch| close(peer, *mismatch))?;
-        if state.formats.prepared() < FormatLevel::LATEST {
-            state.sessions.retain(|(peer, _)| peer.upgrade().is_some());
-            state.sessions.push((peer.downgrade(), session));
-        }
+        state.sessions.retain(|(peer, _)| peer.upgrade().is_some());
+        state.sessions.push((peer.downgrade(), session));
         Ok(())
     }
 
@@ -55,24 +51,6 @@ impl FormatGate {
                 close(&peer, mismatch);
             }
         }
-    }
-
-    /// Refuses a scan of all tables to a client below the prepared level. Such a client may skip internal tables
-    /// that it does not know, so its backups would be incomplete without any error.
-    pub(crate) fn check_request(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
-        if peer.version() == PROTOCOL_VERSION || frame.kind() != Some(Kind::Scan) {
-            return Ok(());
-        }
-        let level = self.prepared_level();
-        let scans_all = matches!(TableOperation::Scan.required_access(&frame.body), Some((Resource::Everything, _)));
-        if scans_all && peer.hello().supported_level() < level {
-            let message = format!(
-                "this client is too old to scan all tables at format level {level}; upgrade it to quorate {} or later",
-                level.release()
-            );
-            return Err(Failure::new(FailureCode::Unsupported, message));
-        }
-        Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, GateState> {

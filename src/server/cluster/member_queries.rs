@@ -9,11 +9,8 @@ use bytes::Bytes;
 use quorate_frontend::{Backend as _, ClientIdentity, ShardRequest};
 use quorate_http::MemberQuery;
 use quorate_pki::Role;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{
-    Body as _, Failure, Frame, Header, Kind, PROTOCOL_VERSION, decode_control, encode_control,
-};
+use quorate_protocol::wire::{Body as _, Failure, Frame, Header, Kind, decode_control, encode_control};
 use quorate_transport::StreamClass;
 use tokio::sync::oneshot;
 
@@ -70,12 +67,12 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
     let frame = |kind, correlation, body| Frame::new(Header::new(kind, correlation, TIMEOUT_MS, layout), body);
     let reply = if node == shared.node {
         match query {
-            MemberQuery::Status => frame(Kind::StatusReply, 0, shared.status().encode(PROTOCOL_VERSION)),
+            MemberQuery::Status => frame(Kind::StatusReply, 0, shared.status().encode()),
             MemberQuery::Activity => frame(Kind::ActivityReply, 0, encode_control(&activity::report(shared))),
             MemberQuery::Moves => frame(Kind::MovesReply, 0, encode_control(&shared.moves())),
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
             MemberQuery::Findings => {
-                frame(Kind::FindingsReply, 0, shared.findings.reply(FormatLevel::LATEST).map_err(|it| it.message)?)
+                frame(Kind::FindingsReply, 0, shared.findings.reply().map_err(|failure| failure.message)?)
             }
             MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
             MemberQuery::Tables => {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `rpc` | The control endpoint, and the control links between members |
 //! | `authorize` | Authorization of members by the roster, and of clients and administrators by certificate |
-//! | `format_gate` | Refusal of the sessions and requests that the format level rules out |
+//! | `format_gate` | Refusal of the sessions that the format level rules out |
 //! | `quarantine` | Isolation of a rejoined node from the members that have not confirmed its sources |
 //! | `membership` | The membership state machine behind a lock |
 //! | `gossip` | The driver of that state machine, which sends its datagrams over the control links |

@@ -10,16 +10,16 @@ use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::formats::{FormatLevel, FormatPhase};
+use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Tables};
 use quorate_protocol::settings::SettingsChange;
 use quorate_protocol::types::{NodeId, TableOwner};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    CompactRequest, CreateRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind,
-    LOST_ITEMS_PAGE_MAX, NodeState, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange, decode_control,
-    decode_with_layout, encode_control,
+    CompactRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, JoinRequest, Kind,
+    LOST_ITEMS_PAGE_MAX, LayoutChange, NodeState, RekeyRequest, TABLE_LIST_TIMEOUT, TableAdminCheck, TableChange,
+    ViewWithLayout, decode_control, encode_control,
 };
 use quorate_transport::client_quota::within_fair_share;
 use quorate_transport::{
@@ -65,9 +65,8 @@ pub(crate) enum ControlCommand {
     EpochCheckReply(NodeId, EpochCheckReply),
     /// Apply new members or a new layout, provided that the current layout has the given ID.
     ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<(), Failure>>),
-    /// Change a table's settings on behalf of a principal whose client supports this format level. The reply has the
-    /// settings of all tables.
-    ChangeTable(Role, FormatLevel, TableChange, oneshot::Sender<Result<Tables, Failure>>),
+    /// Change a table's settings on behalf of a principal. The reply has the settings of all tables.
+    ChangeTable(Role, TableChange, oneshot::Sender<Result<Tables, Failure>>),
     /// Merge and persist a member's cluster metadata. The optional reply is the merged metadata.
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
     /// Merge and persist the cluster metadata with which a member replied to this node's.
@@ -221,17 +220,15 @@ impl ControlHandler {
         }
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
-            Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status_for(Some(role)).encode(peer.version())))),
+            Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status_for(Some(role)).encode()))),
             Some(Kind::Activity) => Ok(Some((Kind::ActivityReply, encode_control(&activity::report(shared))))),
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
-            Some(Kind::Findings) => {
-                Ok(Some((Kind::FindingsReply, shared.findings.reply(peer.hello().supported_level())?)))
-            }
+            Some(Kind::Findings) => Ok(Some((Kind::FindingsReply, shared.findings.reply()?))),
             Some(Kind::QuotaUsage) => Ok(Some((Kind::QuotaUsageReply, encode_control(&shared.quotas.status())))),
-            Some(Kind::ChangeQuotas) => self.handle_change_quotas(peer, frame, responder).map(|()| None),
-            Some(Kind::ChangeSettings) => self.handle_change_settings(peer, frame, responder).map(|()| None),
+            Some(Kind::ChangeQuotas) => self.handle_change_quotas(frame, responder).map(|()| None),
+            Some(Kind::ChangeSettings) => self.handle_change_settings(frame, responder).map(|()| None),
             Some(Kind::Inspect) => self.handle_inspect(peer, frame, responder).map(|()| None),
             Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
@@ -239,12 +236,12 @@ impl ControlHandler {
                 self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata)));
                 Ok(None)
             }
-            Some(Kind::Metadata) => metadata_reply(shared, peer).map(Some),
+            Some(Kind::Metadata) => metadata_reply(shared).map(Some),
             Some(Kind::Change) => {
-                let (expected, record) = decode_with_layout(&frame.body, "change").map_err(bad_input)?;
-                let metadata = decode_admin_metadata(record)?;
+                let LayoutChange { expected, metadata } = decode_control(&frame.body, "change").map_err(bad_input)?;
+                let metadata = decode_admin_metadata(&metadata)?;
                 let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
-                self.submit_change(peer, responder, command);
+                self.submit_change(responder, command);
                 Ok(None)
             }
             Some(Kind::Tables) => {
@@ -254,8 +251,8 @@ impl ControlHandler {
             Some(Kind::ChangeTable) => self.handle_change_table(peer, frame, responder).map(|()| None),
             Some(Kind::View) => {
                 let view = shared.view().ok_or_else(Failure::uninitialized)?;
-                let layout = view.layout.to_record_at(peer.hello().supported_level());
-                Ok(Some((Kind::ViewReply, [&encode_control(&view.to_reply())[..], &layout].concat().into())))
+                let reply = ViewWithLayout { view: view.to_reply(), layout: view.layout.to_record() };
+                Ok(Some((Kind::ViewReply, encode_control(&reply))))
             }
             Some(Kind::State) => {
                 self.submit(responder, ControlCommand::State, |state| Ok((Kind::StateReply, encode_control(&state))));
@@ -280,15 +277,15 @@ impl ControlHandler {
             Some(Kind::ChangeAccess) => {
                 let change = AccessPolicy::from_record(&frame.body).map_err(bad_input)?;
                 crate::node::revocation::validate(&change, peer)?;
-                self.submit_change(peer, responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
+                self.submit_change(responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
                 Ok(None)
             }
             Some(Kind::EnableFormats) => {
                 let phase = decode_control(&frame.body, "format phase").map_err(bad_input)?;
-                self.submit_change(peer, responder, |reply_tx| ControlCommand::EnableFormats(phase, reply_tx));
+                self.submit_change(responder, |reply_tx| ControlCommand::EnableFormats(phase, reply_tx));
                 Ok(None)
             }
-            Some(Kind::AcceptLoss) => self.handle_accept_loss(peer, responder).map(|()| None),
+            Some(Kind::AcceptLoss) => self.handle_accept_loss(responder).map(|()| None),
             Some(Kind::LostItems) => lost_items_reply(shared, &frame.body).map(Some),
             Some(Kind::Traces) => self.handle_traces(peer, frame, responder),
             Some(Kind::HotKeys) => Ok(self.handle_hot_keys(peer, responder)),
@@ -381,26 +378,22 @@ impl ControlHandler {
         Ok(encode_control(&shared.compaction.progress()))
     }
 
-    fn handle_change_quotas(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
+    fn handle_change_quotas(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let change = AccessPolicy::default().with_quotas(decode_control(&frame.body, "quotas").map_err(bad_input)?);
-        self.submit_change(peer, responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
+        self.submit_change(responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
         Ok(())
     }
 
-    fn handle_change_settings(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
+    fn handle_change_settings(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let change = decode_control(&frame.body, "settings").map_err(bad_input)?;
-        self.submit_change(peer, responder, |reply_tx| ControlCommand::ChangeSettings(change, reply_tx));
+        self.submit_change(responder, |reply_tx| ControlCommand::ChangeSettings(change, reply_tx));
         Ok(())
     }
 
-    fn handle_accept_loss(&self, peer: &Peer, responder: &mut Responder) -> Result<(), Failure> {
+    fn handle_accept_loss(&self, responder: &mut Responder) -> Result<(), Failure> {
         let shared = self.0.shared.clone();
         shared.view().ok_or_else(Failure::uninitialized)?;
         let health = shared.replica_health();
-        if peer.hello().supported_level() < FormatLevel::V3 && health.has_lost_items() {
-            let text = "this would also give up lost items, which this command is too old to list; use quorate 0.4";
-            return Err(Failure::new(FailureCode::Unsupported, text));
-        }
         // An administrator who gives up single items has not confirmed the sources of a quarantine.
         let ends_quarantine = !health.has_lost_items() || !health.majority_losses.is_empty();
         shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
@@ -467,8 +460,7 @@ impl ControlHandler {
     fn handle_rejoin(&self, peer: &Peer, body: &[u8], responder: &mut Responder) -> Result<(), Failure> {
         let Source { node, issued } =
             Source::of(peer).ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can rejoin"))?;
-        let sources = if body.is_empty() { Ok(Sources::new()) } else { decode_control(body, "rejoin sources") };
-        let mut sources = sources.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
+        let mut sources: Sources = decode_control(body, "rejoin sources").map_err(bad_input)?;
         sources.insert(node, issued);
         if !self.0.shared.quarantine.is_covered_by(&sources) {
             let message = "this node has itself rejoined, and the members have not confirmed its sources yet";
@@ -491,20 +483,17 @@ impl ControlHandler {
     /// Queues a change of the cluster metadata, and replies with the resulting metadata.
     fn submit_change(
         &self,
-        peer: &Peer,
         responder: &mut Responder,
         command: impl FnOnce(oneshot::Sender<Result<(), Failure>>) -> ControlCommand,
     ) {
         let shared = self.0.shared.clone();
-        let peer = peer.clone();
-        self.submit(responder, command, move |result| result.and_then(|()| metadata_reply(&shared, &peer)));
+        self.submit(responder, command, move |result| result.and_then(|()| metadata_reply(&shared)));
     }
 
     fn handle_change_table(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
-        let change = TableChange::decode(&frame.body).map_err(bad_input)?;
+        let change = decode_control(&frame.body, "table change").map_err(bad_input)?;
         let role = peer.identity().role.clone();
-        let level = peer.hello().supported_level();
-        let command = |reply_tx| ControlCommand::ChangeTable(role, level, change, reply_tx);
+        let command = |reply_tx| ControlCommand::ChangeTable(role, change, reply_tx);
         let access = self.0.shared.access.clone();
         let peer = peer.clone();
         self.submit(responder, command, move |tables| Ok((Kind::TablesReply, access.visible_tables(&peer, &tables?))));
@@ -560,11 +549,9 @@ fn lost_items_reply(shared: &NodeShared, after: &[u8]) -> Result<(Kind, Bytes), 
     Ok((Kind::LostItemsReply, encode_control(&keys)))
 }
 
-/// Returns the cluster metadata in a format that `peer` can decode.
-fn metadata_reply(shared: &NodeShared, peer: &Peer) -> Result<(Kind, Bytes), Failure> {
+fn metadata_reply(shared: &NodeShared) -> Result<(Kind, Bytes), Failure> {
     let metadata = shared.metadata().ok_or_else(Failure::uninitialized)?;
-    let level = metadata.formats().prepared().min(peer.hello().supported_level());
-    Ok((Kind::MetadataReply, metadata.to_record_at(level).into()))
+    Ok((Kind::MetadataReply, metadata.to_record().into()))
 }
 
 fn bad_input(error: impl std::fmt::Display) -> Failure {
@@ -603,11 +590,11 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
 /// Decodes a `Create` or a `Join`.
 fn decode_bootstrap(frame: &Frame) -> Result<Bootstrap, Failure> {
     if frame.kind() == Some(Kind::Create) {
-        let request = CreateRequest::decode(&frame.body).map_err(bad_input)?;
+        let request = decode_control(&frame.body, "create").map_err(bad_input)?;
         return Bootstrap::new(request).map_err(bad_input);
     }
-    let (spec, record) = decode_with_layout(&frame.body, "join").map_err(bad_input)?;
-    Ok(Bootstrap::joining(&spec, decode_admin_metadata(record)?))
+    let JoinRequest { spec, metadata } = decode_control(&frame.body, "join").map_err(bad_input)?;
+    Ok(Bootstrap::joining(&spec, decode_admin_metadata(&metadata)?))
 }
 
 /// Decodes the metadata of a `Change` or a `Join`, which must have no access policy. A joining node could not tell

@@ -904,7 +904,7 @@ const METRICS: &[Metric] = &[
         "Instant or else start of the last verified backup, as a Unix timestamp. 0 if it was found to be corrupt.",
         |n, out| {
             for backup in n.status.backups.iter().flatten() {
-                let started = if backup.is_corrupt() { 0 } else { backup.started.as_millis() / 1_000 };
+                let started = if backup.quality.is_corrupt { 0 } else { backup.started.as_millis() / 1_000 };
                 out.push(&[&backup.repository], started as f64);
             }
         },

@@ -7,13 +7,12 @@
 //! The stored spec is updated with the current members and layout, so that a node that joins later does not receive the
 //! initial ones.
 
-use quorate_protocol::formats::ClusterFormats;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout, ReplicaConfig, ReplicaSet};
-use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{ClusterSpec, CreateRequest, decode_control, encode_control};
-use quorate_storage::{MetaError, Store, StoreOptions, peek_meta_record};
+use quorate_storage::{MetaError, Store};
 
 use crate::cluster::quarantine::Sources;
 use crate::error::NodeError;
@@ -31,12 +30,10 @@ pub(crate) struct Bootstrap {
 impl Bootstrap {
     /// Creates the bootstrap state for a new cluster.
     pub(crate) fn new(
-        CreateRequest { spec, level, layout }: CreateRequest<'_>,
+        CreateRequest { spec, level, layout }: CreateRequest,
     ) -> Result<Self, Box<dyn std::error::Error>> {
-        let formats = ClusterFormats::at(level);
-        formats.check_runnable()?;
-        let layout = Layout::resolve(spec.layout, layout, &spec.roster, spec.parameters)?;
-        let metadata = ClusterMetadata::initial(&spec.roster, layout)?.with_formats(formats);
+        let layout = Layout::resolve(spec.layout, &layout, &spec.roster, spec.parameters)?;
+        let metadata = ClusterMetadata::initial(&spec.roster, layout)?.with_formats(ClusterFormats::at(level));
         Ok(Self { spec, metadata, sources: Sources::new(), is_new_cluster: true })
     }
 
@@ -58,13 +55,13 @@ impl Bootstrap {
             && self.spec.parameters.is_same_ring(current.parameters)
     }
 
-    /// Reads the cluster metadata from the store of a member.
-    pub(crate) fn load(store: &Store, spec: &ClusterSpec) -> Result<Self, NodeError> {
+    /// Reads the cluster metadata from the store of a member, whose highest format level is `supported`.
+    pub(crate) fn load(store: &Store, spec: &ClusterSpec, supported: FormatLevel) -> Result<Self, NodeError> {
         let invalid = |error: &dyn std::fmt::Display| NodeError::InvalidMetadata(error.to_string());
         let record = store.meta().record(METADATA_RECORD)?.ok_or_else(|| invalid(&"the metadata record is missing"))?;
         let metadata = ClusterMetadata::from_record(&record).map_err(|error| invalid(&error))?;
-        metadata.formats().check_runnable()?;
         // A `FORMAT` file that was lost has been recreated at the lowest level.
+        metadata.formats().prepared().check_supported(supported)?;
         store.meta_writer().raise_format(metadata.formats().prepared())?;
         let sources = store.meta().record(SOURCES_RECORD)?.map(|record| decode_control(&record, "rejoin sources"));
         let sources = sources.transpose().map_err(|error| invalid(&error))?.unwrap_or_default();
@@ -86,30 +83,6 @@ impl Bootstrap {
         let mut records = records(&self.spec, &self.metadata);
         records.push((SOURCES_RECORD, encode_control(&self.sources)));
         store.meta_writer().put_records(records)
-    }
-}
-
-/// Checks that a node whose configuration has the settings in `configured` can be a member of this cluster.
-pub(super) fn check_cluster(metadata: &ClusterMetadata, configured: &SettingValues) -> Result<(), NodeError> {
-    metadata.formats().check_runnable()?;
-    Ok(metadata.settings().check_configured(metadata.layout().parameters().replicas, configured)?)
-}
-
-/// Applies [`check_cluster`] to a data directory before the store is opened, so that a refusal changes no file.
-///
-/// The `FORMAT` file cannot decide this: it has level 1 until a node joins, and level 2 once that is only prepared.
-/// An unreadable directory passes. Opening it then repairs or reports the damage, and the caller checks again.
-pub(super) fn check_directory(options: &StoreOptions, configured: &SettingValues) -> Result<(), NodeError> {
-    match peek_meta_record(options, METADATA_RECORD) {
-        Ok(Some(record)) => {
-            let metadata = ClusterMetadata::from_record(&record);
-            check_cluster(&metadata.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?, configured)
-        }
-        Ok(None) => Ok(()),
-        Err(error) => {
-            tracing::debug!(%error, "cannot read the cluster metadata before opening the store");
-            Ok(())
-        }
     }
 }
 
@@ -137,11 +110,10 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use quorate_protocol::formats::FormatLevel;
     use quorate_protocol::replica::Storage;
     use quorate_protocol::ring::{LayoutNode, Member, MemberRegistry, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, Durability};
-    use quorate_storage::ShardCallbacks;
+    use quorate_storage::{ShardCallbacks, StoreOptions};
 
     use super::*;
 
@@ -152,6 +124,7 @@ mod tests {
             path: path.to_owned(),
             chunk_dir: None,
             accept_lost_chunks: false,
+            supported_level: FormatLevel::LATEST,
             block_cache_bytes: 1 << 20,
             item_cache_bytes: 1 << 20,
             write_buffer_bytes: 1 << 20,
@@ -184,6 +157,12 @@ mod tests {
         ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap()
     }
 
+    fn create(level: FormatLevel) -> Bootstrap {
+        let spec = spec();
+        let layout = Layout::initial(&spec.roster, spec.parameters).unwrap().to_record();
+        Bootstrap::new(CreateRequest { spec, level, layout }).unwrap()
+    }
+
     /// Loads the stored replica configurations, as a shard does at startup.
     fn replica_configs(store: &Store) -> Vec<ReplicaConfig> {
         let (completed, durable, failed) = (|_| (), |_| (), |_: &str| ());
@@ -205,9 +184,7 @@ mod tests {
     fn joining_node_starts_with_unknown_replica_configs() {
         let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
         let store = store(dir.path());
-        let record = Layout::initial(&spec.roster, spec.parameters).unwrap().to_record();
-        let first =
-            Bootstrap::new(CreateRequest { spec: spec.clone(), level: FormatLevel::LATEST, layout: &record }).unwrap();
+        let first = create(FormatLevel::LATEST);
         // Simulate the leftovers of an abandoned attempt to create a cluster.
         first.persist(&store, ME).unwrap();
         let nodes = (1..5).map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }).collect();
@@ -215,26 +192,30 @@ mod tests {
         let registry = MemberRegistry::default().with_roster(layout.id(), &roster(1..5));
         let metadata = first.metadata.next(registry, layout).unwrap();
         let joining = Bootstrap::joining(&spec, metadata);
-        assert_eq!((joining.spec.roster.members().len(), joining.spec.layout.number()), (4, 2));
+        assert_eq!((joining.spec.roster.members().len(), joining.spec.layout.major()), (4, 2));
         joining.persist(&store, ME).unwrap();
         assert!(replica_configs(&store).iter().all(|config| !config.is_known() && !config.owners().contains(&ME)));
         let record = store.meta().record(SPEC_RECORD).unwrap().unwrap();
         let stored = quorate_protocol::wire::decode_control(&record, "cluster spec").unwrap();
-        assert_eq!(Bootstrap::load(&store, &stored).unwrap().metadata, joining.metadata);
+        assert_eq!(Bootstrap::load(&store, &stored, FormatLevel::LATEST).unwrap().metadata, joining.metadata);
     }
 
     #[test]
-    fn cluster_is_not_created_at_level_1() {
-        let error = Bootstrap::new(CreateRequest { spec: spec(), level: FormatLevel::V1, layout: &[] }).unwrap_err();
-        assert!(error.to_string().contains("needs at least level 2"), "{error}");
+    fn metadata_of_a_later_level_is_refused_even_without_the_format_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path());
+        let metadata = create(FormatLevel::NEXT).metadata;
+        store.meta().put_record(METADATA_RECORD, &metadata.to_record()).unwrap();
+        let error = Bootstrap::load(&store, &spec(), FormatLevel::LATEST).unwrap_err();
+        assert_eq!(error.to_string(), "the node is too old for format level 5; upgrade it");
     }
 
     #[test]
     fn store_with_missing_or_malformed_metadata_is_rejected() {
         let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
         let store = store(dir.path());
-        assert!(Bootstrap::load(&store, &spec).unwrap_err().to_string().contains("missing"));
-        store.meta().put_record(METADATA_RECORD, b"\x02bad").unwrap();
-        assert!(Bootstrap::load(&store, &spec).unwrap_err().to_string().contains("malformed"));
+        assert!(Bootstrap::load(&store, &spec, FormatLevel::LATEST).unwrap_err().to_string().contains("missing"));
+        store.meta().put_record(METADATA_RECORD, b"\x04bad").unwrap();
+        assert!(Bootstrap::load(&store, &spec, FormatLevel::LATEST).unwrap_err().to_string().contains("malformed"));
     }
 }

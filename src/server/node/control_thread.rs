@@ -143,7 +143,7 @@ impl ControlPlane {
         check_addresses(&config)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
         let derived_shards = super::settings::derive_shards(&config);
-        let mut store = open_store(&mut config, fd_limits, derived_shards, accept_loss)?;
+        let mut store = open_store(&mut config, fd_limits, derived_shards, accept_loss, build)?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
         let (clock, disk_epoch) = (Clock::start(), entropy::seed_u64());
@@ -154,8 +154,7 @@ impl ControlPlane {
         // No listener may start with credentials that lack a stored revocation.
         let stored_serials = revocation::load_serials(&store, &current)?;
         if let Some(spec) = &spec {
-            let metadata = Bootstrap::load(&store, spec)?.metadata;
-            bootstrap::check_cluster(&metadata, &config.moved)?;
+            let metadata = Bootstrap::load(&store, spec, build.format_level)?.metadata;
             revocation::enforce(metadata.access(), &current);
         }
         let process = (boot.generation, boot.disk, disk_epoch);
@@ -246,7 +245,7 @@ impl ControlPlane {
         }
         if let (Some(spec), Some(store)) = (&self.spec, &self.store) {
             self.shared.access.suspend();
-            let metadata = Bootstrap::load(store, spec)?.metadata;
+            let metadata = Bootstrap::load(store, spec, self.shared.build.format_level)?.metadata;
             self.start_purge(self.disk_origin, &metadata).await?;
         }
         // This erases the evidence that the directory was restored, so both trackers must have stored their records.
@@ -259,7 +258,7 @@ impl ControlPlane {
             None => self.phase_reporter.enter(NodePhase::without_cluster(&self.shared.config)),
             Some(spec) => {
                 let store = self.store.as_ref().expect("the store is open before the shards start");
-                let mut bootstrap = Bootstrap::load(store, &spec)?;
+                let mut bootstrap = Bootstrap::load(store, &spec, self.shared.build.format_level)?;
                 self.join(bootstrap.metadata.registry(), false).await?;
                 if self.accept_loss && !bootstrap.sources.is_empty() {
                     bootstrap.sources.clear();
@@ -501,6 +500,7 @@ fn open_store(
     fd_limits: FdLimits,
     derived_shards: Option<u16>,
     accept_loss: bool,
+    build: BuildInfo,
 ) -> Result<Store, NodeError> {
     // A reload compares `config` with the file, so it must keep the configured numbers.
     let storage = fd_limits.cap_threads(config);
@@ -513,6 +513,7 @@ fn open_store(
         path: config.data_dir.clone(),
         chunk_dir: config.storage.chunk_dir.clone(),
         accept_lost_chunks: accept_loss,
+        supported_level: build.format_level,
         block_cache_bytes: to_usize(block_cache),
         item_cache_bytes: to_usize(item_cache),
         write_buffer_bytes: to_usize(write_buffers),
@@ -523,7 +524,6 @@ fn open_store(
         // The threads for chunk files grow with the read pool, and each has a file open.
         table_files_max: Some(fd_limits.table_files - fd_limits.held_files() - read_threads),
     };
-    bootstrap::check_directory(&options, &config.moved)?;
     let mut store = Store::open(options)?;
     let shard_count = super::settings::resolve_shards(&store, config, derived_shards)?;
     config.shards = Some(shard_count);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::Role;
-use quorate_protocol::formats::{FormatLevel, FormatPhase};
+use quorate_protocol::formats::{ClusterFormats, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings, Tables};
 use quorate_protocol::types::{NodeId, TableName};
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
@@ -42,6 +42,7 @@ impl ControlPlane {
         let Some(ours) = self.shared.metadata() else {
             return Err(Failure::uninitialized());
         };
+        self.check_supported(next.formats())?;
         check_level(&ours, &next)?;
         let (current, wanted) = (ours.layout(), next.layout());
         if current.id() != wanted.id() {
@@ -64,17 +65,18 @@ impl ControlPlane {
     pub(super) async fn enable_formats(&mut self, phase: FormatPhase) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         let next = ClusterMetadata::clone(&metadata).with_formats(metadata.formats().apply(phase)?);
+        self.check_supported(next.formats())?;
         self.merge_metadata(next).await.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))
     }
 
-    /// Applies a change of a table's settings, unless they were modified concurrently. The settings that a client
-    /// at `level` cannot know keep their values.
-    pub(super) async fn change_table(
-        &mut self,
-        role: &Role,
-        level: FormatLevel,
-        mut change: TableChange,
-    ) -> Result<(), Failure> {
+    /// Fails if this build is too old for a cluster with these levels.
+    pub(super) fn check_supported(&self, formats: ClusterFormats) -> Result<(), Failure> {
+        let checked = formats.prepared().check_supported(self.shared.build.format_level);
+        checked.map_err(|mismatch| Failure::new(FailureCode::Unsupported, mismatch.to_string()))
+    }
+
+    /// Applies a change of a table's settings, unless they were modified concurrently.
+    pub(super) async fn change_table(&mut self, role: &Role, change: TableChange) -> Result<(), Failure> {
         let (Role::Admin(author) | Role::Client(author)) = role else {
             return Err(Failure::new(FailureCode::NotAllowed, "nodes cannot change tables"));
         };
@@ -100,16 +102,10 @@ impl ControlPlane {
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
-        let mut reserved = Tables::default();
-        match &mut change.settings {
-            Some(settings) if level < FormatLevel::V3 => settings.quorum = view.settings(&name).quorum,
-            Some(settings) if settings.quorum.is_some() => {
-                view.formats.require(FormatLevel::V3, "a table's quorum")?;
-                name.require_ordinary("a choice of quorum")?;
-            }
-            Some(_) => {}
-            None => reserved = view.tables().reserve_dropped(&name),
+        if change.settings.is_some_and(|settings| settings.quorum.is_some()) {
+            name.require_ordinary("a choice of quorum")?;
         }
+        let reserved = if change.settings.is_none() { view.tables().reserve_dropped(&name) } else { Tables::default() };
         if current.and_then(|entry| entry.settings) == change.settings {
             return self.publish_tables(&metadata, reserved).await;
         }
@@ -151,6 +147,10 @@ impl ControlPlane {
         // The handshake rejects another cluster's members, but it may have begun before this node joined.
         if !theirs.layout().parameters().is_same_ring(ours.layout().parameters()) {
             tracing::warn!("rejected the metadata of a cluster that was created separately");
+            return Ok(());
+        }
+        if let Err(error) = self.check_supported(theirs.formats()) {
+            tracing::warn!(%error, "rejected the cluster metadata");
             return Ok(());
         }
         let mut next = ClusterMetadata::clone(&ours).join(theirs);
@@ -330,7 +330,6 @@ fn check_parameters(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<()
     if current.replicas == wanted.replicas {
         return Ok(());
     }
-    ours.formats().require(FormatLevel::V3, "a change of the replication factor")?;
     let missing = ours.settings().clone().join(plan.settings().clone()).majority_quorums(current.replicas);
     if missing.is_ok_and(|missing| missing.is_empty()) {
         return Ok(());
@@ -338,16 +337,13 @@ fn check_parameters(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<()
     Err(Failure::new(FailureCode::Conflict, "the default quorums were changed concurrently; create a new plan"))
 }
 
-/// Refuses a plan that is older than the current format level, or comes from an older command line. Its author has not
-/// checked that new members support the level, and knows neither the out nodes nor the quorums of tables.
+/// Refuses a plan that is older than the current format level. Its author has not checked that new members support
+/// the level.
 fn check_level(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<(), Failure> {
     let level = ours.formats().prepared();
     if plan.formats().prepared() < level {
-        let text = format!(
-            "cannot apply a plan that predates format level {level}; nothing was changed; repeat the command \
-             with quorate {} or later",
-            level.release()
-        );
+        let text =
+            format!("cannot apply a plan that predates format level {level}; nothing was changed; create a new plan");
         return Err(Failure::new(FailureCode::Conflict, text));
     }
     Ok(())

@@ -15,7 +15,6 @@ use access_policy::PolicyFetch;
 use control_thread::ControlPlane;
 use quorate_config::ServerConfig;
 use quorate_config::server::SHARDS_MAX;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::NodeId;
@@ -123,7 +122,7 @@ impl Node {
     pub fn create(&self, spec: ClusterSpec) -> Result<NodeState, Failure> {
         let layout = Layout::initial(&spec.roster, spec.parameters);
         let bootstrap = layout.map_err(Into::into).and_then(|layout| {
-            Bootstrap::new(CreateRequest { spec, level: FormatLevel::LATEST, layout: &layout.to_record() })
+            Bootstrap::new(CreateRequest { spec, level: self.shared.build.format_level, layout: layout.to_record() })
         });
         self.bootstrap(bootstrap.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?)
     }
@@ -324,16 +323,13 @@ impl ControlPlane {
             ControlCommand::ChangeLayout(expected, metadata, reply_tx) => {
                 drop(reply_tx.send(self.change_layout(expected, *metadata).await));
             }
-            ControlCommand::ChangeTable(author, level, change, reply_tx) => {
-                match self.change_table(&author, level, change).await {
-                    Ok(()) => {
-                        let finish =
-                            reserved_names::finish_change(self.shared.clone(), self.cx.commands.clone(), reply_tx);
-                        quorate_frontend::spawn(finish);
-                    }
-                    Err(failure) => drop(reply_tx.send(Err(failure))),
+            ControlCommand::ChangeTable(author, change, reply_tx) => match self.change_table(&author, change).await {
+                Ok(()) => {
+                    let finish = reserved_names::finish_change(self.shared.clone(), self.cx.commands.clone(), reply_tx);
+                    quorate_frontend::spawn(finish);
                 }
-            }
+                Err(failure) => drop(reply_tx.send(Err(failure))),
+            },
             ControlCommand::Metadata(metadata, reply_tx) => self.handle_peer_metadata(*metadata, reply_tx).await?,
             ControlCommand::MetadataReply(member, metadata) => {
                 self.handle_peer_metadata(*metadata, None).await?;
@@ -429,7 +425,6 @@ impl ControlPlane {
         if bootstrap.disk_origin() == DiskOrigin::Bootstrap {
             check_advertised(&self.shared, &member.address).map_err(conflict)?;
         }
-        bootstrap::check_cluster(&bootstrap.metadata, &self.shared.config.moved)
-            .map_err(|error| conflict(error.to_string()))
+        self.check_supported(bootstrap.metadata.formats())
     }
 }

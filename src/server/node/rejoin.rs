@@ -21,7 +21,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{HostPort, NodeId};
-use quorate_protocol::wire::{Kind, RejoinReply, decode_with_layout, encode_control};
+use quorate_protocol::wire::{ClusterSpec, Kind, RejoinReply, decode_control, encode_control};
 use quorate_storage::MetaError;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -48,7 +48,9 @@ const OTHER_MEMBERS_MAX: usize = 8;
 struct SeedState {
     source: Source,
     address: HostPort,
-    reply: RejoinReply,
+    spec: ClusterSpec,
+    /// Whether the member remembers an earlier disk of this node.
+    remembers_disk: bool,
     metadata: ClusterMetadata,
 }
 
@@ -57,8 +59,8 @@ impl ControlPlane {
     pub(super) fn rejoin_reply(&self, member: NodeId) -> Option<Bytes> {
         // A node adopts only the replies that remember its disk, so this keeps it from adopting unconfirmed state.
         let remembers_disk = self.epochs.remembers_disk_of(member) && !self.shared.quarantine.is_active();
-        let reply = RejoinReply { spec: self.spec.clone()?, remembers_disk };
-        Some([encode_control(&reply), self.shared.metadata()?.to_record().into()].concat().into())
+        let metadata = self.shared.metadata()?.to_record();
+        Some(encode_control(&RejoinReply { spec: self.spec.clone()?, remembers_disk, metadata }))
     }
 
     /// Makes `member` a source if its metadata confirms the present ones. Fails if it rejects one.
@@ -151,8 +153,8 @@ async fn request_confirmations(cx: &ControlContext) {
     while let Some(result) = queries.next().await {
         match result {
             // The request is repeated if the queue is full.
-            Ok(SeedState { source, metadata, reply, .. }) => {
-                let confirmation = Confirmation { source, metadata, remembers_disk: reply.remembers_disk };
+            Ok(SeedState { source, metadata, remembers_disk, .. }) => {
+                let confirmation = Confirmation { source, metadata, remembers_disk };
                 drop(cx.commands.try_send(ControlCommand::ConfirmSources(confirmation.into())));
             }
             Err(error) => tracing::debug!(%error, "failed to ask a member to confirm the rejoin"),
@@ -163,7 +165,7 @@ async fn request_confirmations(cx: &ControlContext) {
 async fn try_rejoin(cx: &ControlContext, attempt: usize) -> Result<(), String> {
     let (mut states, errors) = query_all(cx, cx.shared.config.seeds.iter()).await;
     let roster = states.first().ok_or_else(|| errors.join("; "))?.metadata.roster();
-    if !states.iter().any(|state| state.reply.remembers_disk) {
+    if !states.iter().any(|state| state.remembers_disk) {
         let batch = roster.members().chunks(OTHER_MEMBERS_MAX).cycle().nth(attempt).unwrap_or_default();
         let others: Vec<_> = batch.iter().filter(|it| it.id != cx.shared.node).map(|it| &it.address).collect();
         states.extend(query_all(cx, others.into_iter()).await.0);
@@ -191,12 +193,10 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
             addresses.join(", ")
         ));
     }
-    let base = members.iter().find(|state| state.reply.remembers_disk);
+    let base = members.iter().find(|state| state.remembers_disk);
     let base = base.ok_or("no reachable member remembers an earlier disk of this node")?;
     // Clusters under one CA have the same ID, but each has its own random hash seed.
-    if let Some(other) =
-        states.iter().find(|state| !state.reply.spec.parameters.is_same_ring(base.reply.spec.parameters))
-    {
+    if let Some(other) = states.iter().find(|state| !state.spec.parameters.is_same_ring(base.spec.parameters)) {
         return Err(format!(
             "{} and {} belong to different clusters, or one has forged its ring parameters; delete any node that is \
              not a member from `seeds`",
@@ -206,7 +206,7 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     if let Some(removal) = members.iter().find_map(|state| state.metadata.registry().removal(me)) {
         return Err(format!("this node is no longer a member: {}; give it a new certificate", removal.by));
     }
-    let adopted = members.iter().filter(|state| state.reply.remembers_disk);
+    let adopted = members.iter().filter(|state| state.remembers_disk);
     let metadata = adopted.clone().fold(base.metadata.clone(), |merged, state| merged.join(state.metadata.clone()));
     let mut sources = Sources::new();
     // Two addresses can present different certificates of one node.
@@ -214,7 +214,7 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
         sources.entry(node).and_modify(|earliest| *earliest = issued.min(*earliest)).or_insert(issued);
     }
     let sources = quarantine::unless_majority(sources, &metadata);
-    let mut bootstrap = Bootstrap::joining(&base.reply.spec, metadata);
+    let mut bootstrap = Bootstrap::joining(&base.spec, metadata);
     bootstrap.sources = sources;
     Ok(bootstrap)
 }
@@ -244,9 +244,15 @@ async fn query(cx: &ControlContext, address: &HostPort) -> Result<SeedState, Box
     if frame.kind() != Some(Kind::RejoinReply) {
         return Err(format!("unexpected reply of kind {}", frame.header.kind).into());
     }
-    let (reply, record) = decode_with_layout(&frame.body, "rejoin reply")?;
+    let RejoinReply { spec, remembers_disk, metadata } = decode_control(&frame.body, "rejoin reply")?;
     let source = Source::of(rpc.peer()).ok_or("the seed is not a node")?;
-    Ok(SeedState { source, address: address.clone(), reply, metadata: ClusterMetadata::from_record(record)? })
+    Ok(SeedState {
+        source,
+        address: address.clone(),
+        spec,
+        remembers_disk,
+        metadata: ClusterMetadata::from_record(&metadata)?,
+    })
 }
 
 #[cfg(test)]
@@ -255,7 +261,6 @@ mod tests {
     use quorate_protocol::purge::DiskOrigin;
     use quorate_protocol::ring::{Layout, Member, Removal, RemovedBy, RingParameters, Roster};
     use quorate_protocol::types::ClusterId;
-    use quorate_protocol::wire::ClusterSpec;
 
     use super::*;
 
@@ -271,7 +276,7 @@ mod tests {
         let metadata = ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap();
         let spec = ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap();
         let source = Source { node: SEED, issued: 5.into() };
-        SeedState { source, address, reply: RejoinReply { spec, remembers_disk }, metadata }
+        SeedState { source, address, spec, remembers_disk, metadata }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! A shard cannot tell whether a write would start a table, because the table may have items in other partitions. One
 //! node therefore asks all partitions once, and records the unused names in the entry of the configured table. That
 //! happens before a change of the settings is acknowledged. A background task covers the other cases: a partition was
-//! unavailable, or the table was configured with the cluster or below format level 3.
+//! unavailable, or the table was configured with the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use futures_util::{StreamExt as _, stream};
 use quorate_frontend::{Backend as _, ClientIdentity, RetryPolicy, ShardClient};
 use quorate_model::jobs::JobOwners;
 use quorate_pki::Role;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{ClusterMetadata, Tables};
 use quorate_protocol::types::{TableName, TableOwner};
@@ -64,7 +63,7 @@ pub(super) async fn finish_change(
 
 async fn reserve(shared: &Arc<NodeShared>, commands: &mpsc::Sender<ControlCommand>, is_used: IsUsed) {
     let (Some(view), Some(metadata)) = (shared.view(), shared.metadata()) else { return };
-    if view.formats.enabled() < FormatLevel::V3 || !view.tables().needs_reservation() {
+    if !view.tables().needs_reservation() {
         return;
     }
     let change = match find_unused(shared, &view, is_used).await {

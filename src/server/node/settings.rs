@@ -22,9 +22,6 @@ impl ControlPlane {
     pub(super) async fn change_settings(&mut self, change: SettingsChange) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         let missing = metadata.settings().missing(&change.settings);
-        for (setting, value) in missing.values() {
-            metadata.formats().require(setting.level_of(value), setting.name())?;
-        }
         let checked = metadata.effective_settings().check_change(&missing.values(), &change.allowed);
         checked.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         let merged = self.merge_metadata(ClusterMetadata::clone(&metadata).with_settings(missing)).await;
@@ -43,8 +40,8 @@ impl ControlPlane {
             write_quorum = settings.write_quorum(),
             value_bytes_max = settings.value_bytes_max(),
             purge_after = %humantime::format_duration(settings.purge_after()),
-            strict_tables = settings.tables.is_strict,
-            implicit_tables = !settings.tables.requires_create,
+            strict_tables = settings.tables().is_strict,
+            implicit_tables = !settings.tables().requires_create,
             "applying the cluster settings"
         );
         if settings.check_overlap().is_err() {
@@ -53,7 +50,7 @@ impl ControlPlane {
     }
 }
 
-/// Returns and stores the node's shard count. Must precede `Store::start_boot`, after which no directory is new.
+/// Returns and stores the node's shard count.
 ///
 /// Firewalls and port mappings depend on the count, so only a new node derives it, and only `shards` changes it.
 pub(super) fn resolve_shards(store: &Store, config: &ServerConfig, derived: Option<u16>) -> Result<u16, NodeError> {
@@ -62,8 +59,6 @@ pub(super) fn resolve_shards(store: &Store, config: &ServerConfig, derived: Opti
     let shards = match (config.shards, &stored) {
         (Some(shards), _) | (None, &Some(Ok(shards))) => shards,
         (None, Some(Err(error))) => return Err(NodeError::InvalidMetadata(error.to_string())),
-        // Release 0.2 stored no count, and its default was one.
-        (None, None) if meta.identity()?.is_some() => 1,
         (None, None) => {
             let wanted = config.shard_count();
             let shards = bindable_shards(config, derived.unwrap_or(wanted));

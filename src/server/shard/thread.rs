@@ -247,9 +247,8 @@ impl SessionHandler for ShardSessionHandler {
             };
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
-            let supported = authorized.and_then(|()| shared.format_gate.check_request(peer, &frame));
-            let supported = supported.and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
-            match supported.and_then(|()| admission.admit_kind(frame.kind(), frame.body.len())) {
+            let admitted = authorized.and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
+            match admitted.and_then(|()| admission.admit_kind(frame.kind(), frame.body.len())) {
                 Ok(permit) => {
                     if frame.kind() == Some(Kind::Changes) {
                         // Otherwise, a waiting poll would hold on to the read buffer of its stream.

@@ -73,11 +73,11 @@ impl<'a> Cluster<'a> {
     /// Reports a verified backup, so that the cluster's status and metrics show its age.
     pub async fn record_backup(&self, repository: &Repository, backup: &BackupManifest) -> Result<()> {
         let location = repository.location().to_string();
-        let id = backup.quality().label(&backup.id.to_string());
+        let id = backup.id.to_string();
         // The backup has every write from before this time.
         let time = backup.snapshot.as_ref().map_or(backup.started, |snapshot| snapshot.instant);
         let age = || Duration::from_millis(self.client.now().as_millis().saturating_sub(time.as_millis()));
-        self.retry(async || Ok(self.client.record_backup(&location, &id, age()).await?)).await
+        self.retry(async || Ok(self.client.record_backup(&location, &id, backup.quality(), age()).await?)).await
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {

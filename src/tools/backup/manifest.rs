@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 
 use quorate_model::objects::{BucketConfig, BucketName, object_at};
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{Strictness, TableOwner, WallTime};
+use quorate_protocol::types::{ConflictPolicy, Strictness, TableOwner, WallTime};
 use quorate_protocol::wire::BackupQuality;
 use serde::{Deserialize, Serialize};
 
@@ -123,21 +123,30 @@ pub struct MissingItem {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct TableSummary {
     /// `None` if the table was never configured.
-    settings: Option<TableSettings>,
-    /// The quorum of `settings`, which is read only from this field.
+    settings: Option<SavedSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     quorum: Option<Strictness>,
     pub(crate) counts: ItemCounts,
 }
 
+/// The settings of a table except its quorum, which a manifest has beside them.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct SavedSettings {
+    conflicts: ConflictPolicy,
+    ttl_ms: Option<u64>,
+    versions: Option<u16>,
+}
+
 impl TableSummary {
     pub(crate) fn settings(&self) -> Option<TableSettings> {
-        self.settings.map(|settings| TableSettings { quorum: self.quorum, ..settings })
+        let SavedSettings { conflicts, ttl_ms, versions } = self.settings?;
+        Some(TableSettings { conflicts, ttl_ms, versions, quorum: self.quorum })
     }
 
     pub(crate) const fn set_settings(&mut self, settings: TableSettings) {
-        self.settings = Some(settings);
-        self.quorum = settings.quorum;
+        let TableSettings { conflicts, ttl_ms, versions, quorum } = settings;
+        self.settings = Some(SavedSettings { conflicts, ttl_ms, versions });
+        self.quorum = quorum;
     }
 }
 
@@ -186,7 +195,11 @@ impl BackupManifest {
     /// Returns the properties that the cluster's status shows.
     #[must_use]
     pub const fn quality(&self) -> BackupQuality {
-        BackupQuality { is_snapshot: self.snapshot.is_some(), is_incomplete: !self.missing.is_empty() }
+        BackupQuality {
+            is_snapshot: self.snapshot.is_some(),
+            is_incomplete: !self.missing.is_empty(),
+            is_corrupt: false,
+        }
     }
 
     /// Checks that the backup lists only the tables of applications, and each DynamoDB table once.

@@ -1,5 +1,6 @@
 //! The version of this binary, and the warnings about builds for development.
 
+use quorate_protocol::formats::FormatLevel;
 use quorate_server::BuildInfo;
 
 /// This build. `build.rs` determines the commit.
@@ -9,7 +10,18 @@ pub(super) const BUILD: BuildInfo = BuildInfo {
         false => env!("CARGO_PKG_VERSION"),
     },
     commit: env!("QUORATE_COMMIT"),
+    format_level: FormatLevel::LATEST,
 };
+
+/// Returns the highest format level that this process supports.
+///
+/// The tests of a rolling upgrade set `TEST_QUORATE_NEXT_LEVEL=1`, which makes a debug build play the next release. A
+/// release build ignores the variable, so it can never enable a level that does not exist.
+pub(super) fn format_level() -> FormatLevel {
+    let plays_next =
+        cfg!(debug_assertions) && std::env::var_os("TEST_QUORATE_NEXT_LEVEL").is_some_and(|value| value == "1");
+    if plays_next { FormatLevel::NEXT } else { BUILD.format_level }
+}
 
 /// The remedy for measuring a debug build.
 pub(super) const USE_RELEASE_BUILD: &str = "for load tests, run `make build` and use target/release/quorate";

@@ -403,9 +403,9 @@ async fn create(
 ) -> anyhow::Result<CommandOutcome> {
     let (controls, states) = connect_all(plan, credentials, deadline).await?;
     let mut spec = plan.cluster_spec(credentials.cluster(), &states).map_err(retry::PermanentError)?;
-    let level = controls.iter().map(|control| control.hello().supported_level()).min().unwrap_or_default();
-    // A node of release 0.3 does not report its settings.
-    if !plan.partitions_explicit && level >= FormatLevel::V3 && states.iter().all(|state| state.spec.is_none()) {
+    let latest = crate::build_info::format_level();
+    let level = controls.iter().map(|control| control.hello().supported_level()).fold(latest, FormatLevel::min);
+    if !plan.partitions_explicit && states.iter().all(|state| state.spec.is_none()) {
         let subject = || "the nodes to report their settings; nothing was changed yet".to_owned();
         let details = deadline.wait_for(subject, try_join_all(controls.iter().map(AdminClient::details))).await??;
         fit_partitions(plan, &mut spec, &states, &details).map_err(retry::PermanentError)?;
@@ -413,16 +413,14 @@ async fn create(
     let subject = || "the nodes to test each other's ports and report their status; nothing was changed yet".to_owned();
     let (metadata, statuses) = deadline.wait_for(subject, survey(&spec, &controls, &states)).await??;
     let mut report = format!("cluster {}, layout {}\n", spec.cluster, spec.layout);
-    if metadata.is_none() && level < FormatLevel::LATEST {
+    if metadata.is_none() && level < latest {
         writeln!(
             report,
-            "format level {level}, because some nodes run quorate {}; upgrade them, and run `quorate cluster \
-             enable-formats`",
-            level.release()
+            "format level {level}, because some nodes are older; upgrade them, and run `quorate cluster enable-formats`"
         )?;
     }
     let settings = InitialSettings::for_create(plan, metadata.as_ref())?;
-    let findings = plan_findings(plan, &spec, metadata.as_ref(), &settings, &controls, &statuses, credentials)?;
+    let findings = plan_findings(&spec, metadata.as_ref(), &settings, &controls, &statuses, credentials)?;
     if plan.dry_run {
         output::print(format!("{findings}nothing was changed; repeat the command without --dry-run\n").as_bytes())?;
         return Ok(CommandOutcome::Success);
@@ -535,7 +533,6 @@ fn is_unfinished(metadata: &ClusterMetadata, statuses: &[NodeStatus]) -> bool {
 
 /// Formats the findings of the layout of `spec` and of its nodes. `metadata` is that of the cluster, if it exists.
 fn plan_findings(
-    plan: &CreatePlan,
     spec: &ClusterSpec,
     metadata: Option<&ClusterMetadata>,
     settings: &InitialSettings,
@@ -552,8 +549,7 @@ fn plan_findings(
     for (control, status) in controls.iter().zip(statuses) {
         members.push(MemberStatus::of_reporter(status.clone(), control.address().clone()));
     }
-    let stored = metadata.map(|cluster| cluster.settings().clone()).unwrap_or_default();
-    settings::plan_joins(&mut members, &stored, plan.replicas, settings.effective).map_err(retry::PermanentError)?;
+    settings::plan_joins(&mut members, settings.effective);
     let reports = BTreeMap::new();
     Ok(plan::render_findings(
         Observation { planned: Some(planned), ..Observation::new(&members, &reports) },

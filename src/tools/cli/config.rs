@@ -68,7 +68,7 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
             }
             let loaded = ServerConfig::load(file.as_deref(), variables)?;
             let plan = loaded.config.memory_plan();
-            for warning in loaded.config.warnings().into_iter().chain(plan.warning()) {
+            if let Some(warning) = plan.warning() {
                 output::print_stderr(&format!("warning: {warning}"));
             }
             let identity = if tls { Some(describe_identity(&loaded.config)?) } else { None };

@@ -8,6 +8,7 @@ use clap::Args;
 use quorate_config::server::LoadedConfig;
 use quorate_config::{ConfigError, ServerConfig};
 use quorate_protocol::types::plural;
+use quorate_server::BuildInfo;
 use quorate_server::node::reload::ConfigReloader;
 use quorate_server::node::run::Signals;
 use quorate_server::node::startup_phase::PhaseReporter;
@@ -72,7 +73,6 @@ fn run_node(args: &ServerArgs, mut signals: Signals) -> anyhow::Result<()> {
     if args.config.is_some() && !overridden.is_empty() {
         tracing::info!(variables = overridden.join(", "), "environment variables override the configuration file");
     }
-    config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     // The version of a debug build already shows in its status.
     if !build_info::is_debug(BUILD.version)
         && let Some(warning) = build_info::deployment_warning()
@@ -83,7 +83,8 @@ fn run_node(args: &ServerArgs, mut signals: Signals) -> anyhow::Result<()> {
     quorate_storage::set_private_umask();
     let reloads = config_reloader(args.config.clone(), config.clone(), log);
     let (accept_loss, phases) = (args.accept_loss, PhaseReporter::default());
-    let options = NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, build: BUILD };
+    let build = BuildInfo { format_level: build_info::format_level(), ..BUILD };
+    let options = NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, build };
     let ready = |node: &Node| {
         let state = node.membership();
         let shards = plural(node.shards(), "shard");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions, PolicySession};
 use quorate_pki::{CertTime, Credentials, Role};
-use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::ring::{Layout, Roster};
 use quorate_protocol::types::{HostPort, NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
@@ -17,8 +17,8 @@ use quorate_report::findings::{
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
 use quorate_report::status_lines::{
-    backup_lines, chunk_line, cluster_formats, feed_line, format_line, horizon_line, is_member, last_backups,
-    ports_line,
+    backup_lines, chunk_line, cluster_formats, feed_line, format_line, horizon_line, is_member, is_upgrading,
+    last_backups, ports_line,
 };
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -273,7 +273,7 @@ fn to_text(
     }
     let mut summary = Vec::new();
     // An upgrade has steps that only this line names.
-    if detail == Detail::Verbose || cluster_formats(members).is_some_and(|it| it.enabled() < FormatLevel::LATEST) {
+    if detail == Detail::Verbose || is_upgrading(members) {
         summary.extend(format_line(members));
     }
     if detail == Detail::Verbose {

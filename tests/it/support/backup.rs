@@ -14,7 +14,6 @@ use super::cluster::{ClusterOptions, TestCluster, path_string};
 use super::command::{CliCommand, CommandOutput};
 use super::dynamodb::DynamoDbClient;
 use super::http::HttpClient;
-use super::process::PROGRAM;
 use super::s3::S3Client;
 use super::s3_proxy::ProxiedCommand;
 
@@ -25,14 +24,12 @@ pub(crate) const LARGE_OBJECT_BYTES: usize = 300 << 10;
 pub(crate) struct Site {
     pub(crate) cluster: TestCluster,
     pub(crate) s3: S3Client,
-    /// The binary that runs the administrator's commands.
-    pub(crate) program: String,
 }
 
 impl Site {
     /// Wraps a running cluster. `key` is the output of `quorate access key add --json`.
     pub(crate) fn new(cluster: TestCluster, key: &Json) -> Self {
-        Self { s3: S3Client::new(cluster.s3_address(0), key), cluster, program: PROGRAM.to_owned() }
+        Self { s3: S3Client::new(cluster.s3_address(0), key), cluster }
     }
 
     pub(crate) fn start(nodes: usize, partitions: u32) -> Self {
@@ -70,7 +67,7 @@ impl Site {
 
     /// Returns a command of the administrator. The arguments in `line` are separated by spaces.
     pub(crate) fn command(&self, line: &str) -> CliCommand {
-        self.cluster.command("admin.toml").program(&self.program).args(line.split(' '))
+        self.cluster.command("admin.toml").args(line.split(' '))
     }
 
     /// Runs a command of the administrator, and asserts that it succeeds.
@@ -80,7 +77,7 @@ impl Site {
 
     /// Returns a `quorate backup` subcommand.
     pub(crate) fn backup(&self, repository: &Repository, line: &str) -> CliCommand {
-        repository.command(line).program(&self.program).env("QUORATE_PROFILE", self.cluster.path("admin.toml"))
+        repository.command(line).env("QUORATE_PROFILE", self.cluster.path("admin.toml"))
     }
 
     /// Creates a backup and returns its summary.

@@ -158,6 +158,16 @@ impl TestCluster {
         (s3.ip(), s3.port() + 1).into()
     }
 
+    /// Enables the S3 and DynamoDB APIs of all nodes, from their next start.
+    pub(crate) fn enable_all_apis(&mut self) {
+        self.enable_dynamodb();
+        for node in 0..self.options.nodes {
+            let s3 = self.s3_address(node).to_string();
+            self.nodes[node].set_env("QUORATE_S3_LISTEN", s3);
+            self.nodes[node].set_env("QUORATE_S3_TLS", "off");
+        }
+    }
+
     pub(crate) fn write_profile(&self, file: &str, identity: &str) {
         let nodes = (0..self.options.nodes).map(|node| format!("\"{}\"", self.address(node))).collect::<Vec<_>>();
         let text = format!(

@@ -13,8 +13,6 @@ use crate::{DEADLINE, wait_for_within};
 /// A builder for one invocation of the `quorate` binary.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CliCommand {
-    /// The binary to run instead of the one under test.
-    program: Option<String>,
     arguments: Vec<OsString>,
     directory: Option<PathBuf>,
     env: Vec<(OsString, OsString)>,
@@ -47,11 +45,6 @@ impl CliCommand {
         self.args([argument])
     }
 
-    /// Replaces the binary.
-    pub(crate) fn program(self, program: &str) -> Self {
-        Self { program: Some(program.to_owned()), ..self }
-    }
-
     /// Sets the working directory.
     pub(crate) fn current_dir(mut self, directory: &Path) -> Self {
         self.directory = Some(directory.to_owned());
@@ -68,7 +61,6 @@ impl CliCommand {
     pub(crate) fn spawn(self) -> Process {
         let directory = self.directory.expect("a background command has a working directory");
         let mut process = Process::new(self.arguments, &directory, &directory.join("command.log"));
-        process.set_program(self.program.as_deref().unwrap_or(PROGRAM));
         for (name, value) in self.env {
             process.set_env(name, value);
         }
@@ -91,7 +83,7 @@ impl CliCommand {
     pub(crate) fn run_with_timeout(self, deadline: Duration) -> CommandOutput {
         let command_line: Vec<_> = self.arguments.iter().map(|argument| argument.to_string_lossy()).collect();
         let command_line = format!("quorate {}", command_line.join(" "));
-        let mut command = Command::new(self.program.as_deref().unwrap_or(PROGRAM));
+        let mut command = Command::new(PROGRAM);
         remove_user_settings(&mut command);
         command.args(&self.arguments).envs(self.env);
         if let Some(directory) = &self.directory {

@@ -51,11 +51,6 @@ pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
     }
 }
 
-/// Converts the `Hello` that a node sent to a client into the one that it sends to nodes at the latest format level.
-pub(crate) fn toward_node(hello: &Hello) -> Hello {
-    Hello { version_min: hello.version_max, ..hello.clone() }
-}
-
 pub(crate) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Frame {
     Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()).with_purge_epoch(UNFENCED), body.into())
 }

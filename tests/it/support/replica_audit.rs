@@ -20,7 +20,7 @@ use quorate_protocol::wire::{
 use tokio::runtime::Runtime;
 
 use super::proxied_cluster::{NAMES, ProxiedCluster};
-use super::raw_frames::{RawConnection, UNFENCED, toward_node};
+use super::raw_frames::{RawConnection, UNFENCED};
 
 /// The number of keys per scan page and of concurrent reads, well below the capacity of a stream.
 const PAGE_SIZE: u16 = 512;
@@ -79,7 +79,7 @@ async fn connect_all(cluster: &ProxiedCluster) -> Result<AuditSession, String> {
         if layout.is_none() {
             layout = Some(control.ring().await.map_err(failed)?.1);
         }
-        hellos.push(toward_node(control.hello()));
+        hellos.push(control.hello().clone());
         control.close().await;
     }
     let mut connections = Vec::new();

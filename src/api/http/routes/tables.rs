@@ -19,7 +19,6 @@ use futures_util::future::join_all;
 use quorate_frontend::audit::{Action, AuditOutcome};
 use quorate_model::tables::{ItemAction, SettingsChange, hides_siblings, require_droppable};
 use quorate_protocol::access::{AccessLevel, Resource};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{ConflictPolicy, NodeId, Strictness, TableName};
 use quorate_protocol::view::View;
@@ -152,9 +151,6 @@ async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
     let mut run = BulkRun::new(state, client_identity(parts)?, &params, action);
     if hides_siblings(before, settings) {
         // No sibling may be discarded for settings that are then rejected.
-        if settings.quorum.is_some() {
-            view.formats.require(FormatLevel::V3, "a table's quorum")?;
-        }
         let checked = view.tables().change(&table, Some(settings), "", state.backend.now());
         checked.map_err(|error| ApiError::failed(FailureCode::BadInput, error.to_string()))?;
         if params.discard_siblings {

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
-use quorate_protocol::settings::{Setting, SettingValues};
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
 use quorate_protocol::types::{Durability, HostPort, HostPortError};
 use toml::Spanned;
@@ -63,7 +62,6 @@ const HOST_BYTES_MAX: usize = 253;
 
 pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigError> {
     let file = document.parse::<raw::Server>()?.overlay(document.parse_environment()?);
-    let moved = moved_settings(document, &file)?;
     let listen = document.require(file.listen, "listen", "listen = \"127.0.0.1:7400\"")?;
     let shards = file.shards.as_ref().map(|it| document.int_in_range(Some(it), 1, 1..=SHARDS_MAX)).transpose()?;
     let (listen, advertise) = addresses(document, &listen, file.advertise.as_ref(), shards.unwrap_or(1))?;
@@ -97,7 +95,6 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         shards,
         durability,
         interval,
-        moved,
         request_timeout: request_timeout(document, &file.request_timeout)?,
         drain_time: drain_time(document, &file.drain_time)?,
         tls: tls(document, file.tls)?,
@@ -249,27 +246,6 @@ fn drain_time(document: &ConfigDocument, value: &Time) -> Result<Duration, Confi
         Some(value) if value.get_ref().0 <= DRAIN_TIME_MAX => Ok(value.get_ref().0),
         Some(value) => Err(document.reject(value.span(), "must be at most \"1m\"")),
     }
-}
-
-/// Validates the keys that have become cluster settings.
-fn moved_settings(document: &ConfigDocument, file: &raw::Server) -> Result<SettingValues, ConfigError> {
-    let number = |it: &Spanned<i64>| (it.span(), u64::try_from(*it.get_ref()).ok());
-    let fields = [
-        (Setting::ReadQuorum, file.read_quorum.as_ref().map(number)),
-        (Setting::WriteQuorum, file.write_quorum.as_ref().map(number)),
-        (Setting::ValueBytesMax, file.value_bytes_max.as_ref().map(|it| (it.span(), Some(it.get_ref().as_bytes())))),
-        (
-            Setting::PurgeAfter,
-            file.purge_after.as_ref().map(|it| (it.span(), it.get_ref().0.as_millis().try_into().ok())),
-        ),
-    ];
-    let mut values = SettingValues::new();
-    for (setting, field) in fields {
-        let Some((span, value)) = field else { continue };
-        let value = setting.validate(value.unwrap_or(u64::MAX));
-        values.insert(setting, value.map_err(|error| document.reject(span, error.to_string()))?);
-    }
-    Ok(values)
 }
 
 pub(crate) fn replicas_max() -> u8 {

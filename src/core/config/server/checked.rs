@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
-use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::{Durability, HostPort};
 
 use crate::units::ByteSize;
@@ -64,8 +63,6 @@ pub struct ServerConfig {
     /// `interval`: the time between fsyncs with `"interval"` durability, which bounds the writes lost if all replicas
     /// lose power. Default `"100ms"`.
     pub interval: Duration,
-    /// The cluster settings that this configuration still has. They are only compared with those of the cluster.
-    pub moved: SettingValues,
     /// `request_timeout`: the timeout of requests that do not specify one, `"1ms"` to `"60s"`. Default `"2s"`. When a
     /// node is slow, a shorter timeout fails sooner and a longer one keeps more requests in memory.
     pub request_timeout: Duration,

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_protocol::settings::Setting;
 use quorate_protocol::types::Durability;
 
 use super::checked::{ListenerTls, ServerConfig};
@@ -19,7 +18,6 @@ impl ServerConfig {
         let [s3_tls, s3_certificate, s3_key] = tls_fields(self.s3.as_ref().map(|s3| &s3.tls));
         let dynamodb = self.dynamodb.as_ref();
         let [dynamodb_tls, dynamodb_certificate, dynamodb_key] = tls_fields(dynamodb.map(|it| &it.tls));
-        let moved = |setting| self.moved.get(&setting).copied();
         let fields = [
             ("name", Some(text(&self.name))),
             ("data_dir", Some(path(&self.data_dir))),
@@ -29,11 +27,7 @@ impl ServerConfig {
             ("shards", self.shards.map(|shards| shards.to_string())),
             ("durability", Some(text(&self.durability.as_str()))),
             ("interval", interval),
-            ("value_bytes_max", moved(Setting::ValueBytesMax).map(|value| value.to_string())),
-            ("read_quorum", moved(Setting::ReadQuorum).map(|value| value.to_string())),
-            ("write_quorum", moved(Setting::WriteQuorum).map(|value| value.to_string())),
             ("request_timeout", Some(time(self.request_timeout))),
-            ("purge_after", moved(Setting::PurgeAfter).map(Duration::from_millis).map(time)),
             ("drain_time", Some(time(self.drain_time))),
             ("tls.certificate", Some(path(&self.tls.certificate))),
             ("tls.key", Some(path(&self.tls.key))),

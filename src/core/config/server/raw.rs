@@ -113,24 +113,8 @@ section! {
         /// Time between fsyncs, "1ms" to "10s". Only valid with durability = "interval". Defaults to "100ms".
         interval: Time = Example "\"100ms\"",
 
-        /// Maximum size of a value, up to 8 MiB. Defaults to 1 MiB.
-        /// Deprecated: this is a cluster setting. Unless the cluster stores one, only the default is accepted.
-        value_bytes_max: Bytes = Example "\"1 MiB\"",
-
-        /// Default number of replicas that must reply to a read (R), 1 to 7. Defaults to a majority.
-        /// Deprecated: this is a cluster setting. Unless the cluster stores one, only the default is accepted.
-        read_quorum: Number = Example "2",
-
-        /// Default number of replicas that must acknowledge a write (W), 1 to 7. Defaults to a majority.
-        /// Deprecated: this is a cluster setting. Unless the cluster stores one, only the default is accepted.
-        write_quorum: Number = Example "2",
-
         /// Timeout for requests that do not specify one, "1ms" to "60s".
         request_timeout: Time = Default "\"2s\"",
-
-        /// Minimum time for which tombstones are kept and retries are recognized, "1s" to "30days". Defaults to "1h".
-        /// Deprecated: this is a cluster setting. Unless the cluster stores one, only the default is accepted.
-        purge_after: Time = Example "\"1h\"",
 
         /// Time for which the node keeps serving after SIGTERM while /readyz fails, up to "1m". Behind an HTTP load
         /// balancer, set it to more than the balancer needs to notice. The Rust client and the CLI need no drain.

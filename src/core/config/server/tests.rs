@@ -31,11 +31,7 @@ seeds = ["kv1.invalid:7400", "10.0.0.3:7400"]
 shards = 4
 durability = "interval"
 interval = "10ms"
-value_bytes_max = "4 MiB"
-read_quorum = 1
-write_quorum = 3
 request_timeout = "1m"
-purge_after = "10m"
 drain_time = "5s"
 
 [tls]
@@ -132,7 +128,6 @@ fn minimal_file_uses_all_defaults() {
         shards: None,
         durability: Durability::Sync,
         interval: Duration::from_millis(100),
-        moved: [].into(),
         request_timeout: Duration::from_secs(2),
         drain_time: Duration::ZERO,
         tls: CredentialFiles {
@@ -181,7 +176,6 @@ fn full_file_sets_every_field() {
         shards: Some(4),
         durability: Durability::Interval,
         interval: Duration::from_millis(10),
-        moved: Setting::ALL.into_iter().zip([1, 3, 4 << 20, 600_000]).collect(),
         request_timeout: Duration::from_secs(60),
         drain_time: Duration::from_secs(5),
         tls: CredentialFiles {
@@ -301,6 +295,20 @@ fn unknown_field_error_suggests_a_similar_name() {
 }
 
 #[test]
+fn cluster_setting_is_rejected_by_name_in_the_file_and_the_environment() {
+    for key in ["read_quorum", "write_quorum", "value_bytes_max", "purge_after"] {
+        let error = parse(&with_line(&format!("{key} = 2"))).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("{PATH}:1: unknown field \"{key}\"")), "{error}");
+        let variable = format!("QUORATE_{}", key.to_uppercase());
+        let error = ServerConfig::load(None, [(variable.clone().into(), "2".into())]).unwrap_err();
+        assert!(
+            matches!(&error, ConfigError::UnknownVariable { variable: found, .. } if *found == variable),
+            "{error}"
+        );
+    }
+}
+
+#[test]
 fn syntax_errors_name_the_line() {
     let error = parse("name = \"n1\"\nlisten = 10.0.0.1:7400\n").unwrap_err();
     assert!(matches!(error, ConfigError::Syntax { line: 2, .. }), "{error}");
@@ -321,8 +329,8 @@ fn type_errors_quote_the_value() {
         "1: request_timeout = 2: invalid type: integer `2`, expected a quoted duration, such as \"500ms\" or \"2s\"",
     );
     assert_rejected(
-        &with_line("value_bytes_max = \"4 MB\""),
-        "1: value_bytes_max = \"4 MB\": invalid size; expected an integer with an optional unit (B, KiB, MiB or \
+        &with_section("[feed]\nbytes_max = \"4 MB\""),
+        "11: feed.bytes_max = \"4 MB\": invalid size; expected an integer with an optional unit (B, KiB, MiB or \
          GiB), such as \"4 MiB\"",
     );
 }
@@ -332,12 +340,7 @@ fn out_of_range_errors_give_the_valid_range() {
     assert_rejected(&with_line("shards = 0"), "1: shards = 0: must be between 1 and 64");
     assert_rejected(&with_line("shards = 65"), "1: shards = 65: must be between 1 and 64");
     assert_rejected(&with_line("shards = -1"), "1: shards = -1: must be between 1 and 64");
-    assert_rejected(&with_line("read_quorum = 8"), "1: read_quorum = 8: must be between 1 and 7");
-    assert_rejected(&with_line("write_quorum = 0"), "1: write_quorum = 0: must be between 1 and 7");
     assert_rejected(&with_line("drain_time = \"61s\""), "1: drain_time = \"61s\": must be at most \"1m\"");
-    for line in ["purge_after = \"999ms\"", "purge_after = \"31days\""] {
-        assert_rejected(&with_line(line), &format!("1: {line}: must be between 1s and 30d"));
-    }
     assert_rejected(
         &with_line("request_timeout = \"61s\""),
         "1: request_timeout = \"61s\": must be between \"1ms\" and \"1m\"",
@@ -346,9 +349,6 @@ fn out_of_range_errors_give_the_valid_range() {
         &with_line("request_timeout = \"0s\""),
         "1: request_timeout = \"0s\": must be between \"1ms\" and \"1m\"",
     );
-    let value = "must be between 1B and 8MiB";
-    assert_rejected(&with_line("value_bytes_max = \"9 MiB\""), &format!("1: value_bytes_max = \"9 MiB\": {value}"));
-    assert_rejected(&with_line("value_bytes_max = 0"), &format!("1: value_bytes_max = 0: {value}"));
     assert_rejected(
         &with_section("[feed]\nbytes_max = 1000"),
         "11: feed.bytes_max = 1000: must be between 1 MiB and 1024 GiB, or 0 to turn the change feed off",

@@ -20,7 +20,7 @@ use super::grant::{AccessLevel, Principal, ResourcePattern};
 use super::quota::Quotas;
 use super::revoked_certificates::{IssueTime, RevokedCertificates};
 use crate::types::{Hlc, WallTime};
-use crate::wire::{WireError, decode_control, decode_with_layout, encode_control};
+use crate::wire::{WireError, decode_control, encode_control};
 
 /// The encoded size up to which a policy accepts additions: about 25,000 grants or 12,000 credentials. The cluster
 /// metadata must fit in a control frame of four times this size.
@@ -40,9 +40,7 @@ pub struct AccessPolicy {
     grants: BTreeMap<(Principal, ResourcePattern), GrantEntry>,
     /// The credentials by ID. `None` is a revocation.
     credentials: BTreeMap<String, Option<Credential>>,
-    /// Encoded separately, as a section of the cluster metadata.
-    #[serde(skip)]
-    pub(crate) certificates: RevokedCertificates,
+    certificates: RevokedCertificates,
     /// Encoded separately, as a section of the cluster metadata.
     #[serde(skip)]
     quotas: Quotas,
@@ -247,10 +245,10 @@ impl AccessPolicy {
         if self.is_empty() { 0 } else { xxh3_64(&self.to_record()) }
     }
 
-    /// Encodes the body of a `ChangeAccess` request: the grants and credentials, and then any revoked certificates.
+    /// Encodes the body of a `ChangeAccess` request: the grants and credentials, and the revoked certificates.
     #[must_use]
     pub fn to_record(&self) -> Bytes {
-        if self.certificates.is_empty() { encode_control(self) } else { encode_control(&(self, &self.certificates)) }
+        encode_control(self)
     }
 
     /// Decodes the result of [`Self::to_record`].
@@ -258,9 +256,6 @@ impl AccessPolicy {
     /// # Errors
     /// Fails if the record is malformed.
     pub fn from_record(record: &[u8]) -> Result<Self, WireError> {
-        match decode_with_layout(record, "access policy")? {
-            (policy, []) => Ok(policy),
-            (policy, rest) => Ok(Self { certificates: decode_control(rest, "revoked certificates")?, ..policy }),
-        }
+        decode_control(record, "access policy")
     }
 }

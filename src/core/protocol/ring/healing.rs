@@ -58,7 +58,7 @@ impl Returns {
 }
 
 impl HealingState {
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.out.is_empty() && self.returns.is_empty()
     }
 
@@ -110,8 +110,6 @@ pub struct HealingReport {
 /// A condition that keeps healing from changing the layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HealingGuard {
-    /// Format level 3 is not enabled.
-    FormatLevel,
     /// `heal_after` is `never`.
     TurnedOff,
     /// An administrator has paused rebalancing.
@@ -174,8 +172,8 @@ pub struct HealingInput {
     pub members: Vec<Member>,
     /// The reports of the members that have answered.
     pub reports: BTreeMap<NodeId, HealingReport>,
-    /// The setting `heal_after`, or the reason why there is no healing.
-    pub heal_after: Result<Duration, HealingGuard>,
+    /// The setting `heal_after`, or `None` for never.
+    pub heal_after: Option<Duration>,
     /// The present time. It only dates the decisions.
     pub now: WallTime,
 }
@@ -265,8 +263,9 @@ impl HealingInput {
         Ok(backoff(wait, returns.map_or(0, |it| it.count), wait + RETURN_MEMORY))
     }
 
-    fn wait(&self) -> Result<Duration, HealingGuard> {
-        if self.layout.is_paused() { Err(HealingGuard::Paused) } else { self.heal_after.clone() }
+    /// Returns `heal_after`, or the guard that stops all healing.
+    pub fn wait(&self) -> Result<Duration, HealingGuard> {
+        if self.layout.is_paused() { Err(HealingGuard::Paused) } else { self.heal_after.ok_or(HealingGuard::TurnedOff) }
     }
 
     fn is_member(&self, node: NodeId) -> bool {

@@ -5,7 +5,6 @@ use super::layout_record::{LayoutError, LayoutId, LayoutRecord, MAJOR_STEP, Ring
 use super::plan::{Scatter, plan};
 use super::replan::{Priority, rearrange};
 use super::{LayoutNode, Member, Roster};
-use crate::formats::FormatLevel;
 use crate::types::{NodeId, PartitionId};
 
 /// The author of automatic layouts. No administrator's name has a space.
@@ -53,9 +52,7 @@ impl Layout {
         if computed.id == claimed {
             return Ok(computed);
         }
-        // Release 0.3 may have begun to create the cluster.
-        let narrow = Self::initial_with(roster, parameters, Scatter::Narrow)?;
-        if narrow.id == claimed { Ok(narrow) } else { Err(LayoutError::IdMismatch { claimed, computed: computed.id }) }
+        Err(LayoutError::IdMismatch { claimed, computed: computed.id })
     }
 
     /// Decodes a partition layout, and checks it against the ID, member list and ring parameters that came with it.
@@ -137,18 +134,11 @@ impl Layout {
         self.successor(earlier.record.clone(), author)
     }
 
-    /// Returns an administrator's new layout with the number that it needs at `level`; see [`LayoutId`].
-    pub fn numbered_for(self, level: FormatLevel) -> Result<Self, LayoutError> {
-        if level < FormatLevel::V3 {
-            return Ok(self);
-        }
-        self.with_next_major()
-    }
-
-    /// Returns an administrator's new layout with the major number after that of its parent; see [`LayoutId`].
-    pub fn with_next_major(self) -> Result<Self, LayoutError> {
-        let major = self.record.parent.major() + 1;
-        self.renumbered(major.saturating_mul(MAJOR_STEP))
+    /// Gives the layout the number after its parent's, for the simulator. With healing, that is an injected bug.
+    #[cfg(feature = "fault-injection")]
+    #[must_use]
+    pub fn with_consecutive_number(self) -> Self {
+        Self::from(LayoutRecord { number: self.record.parent.number() + 1, ..self.record })
     }
 
     /// Plans the next automatic layout. Fails if the minor part of the number would overflow.
@@ -159,20 +149,16 @@ impl Layout {
         let has_return = layout_nodes.iter().any(|it| !self.nodes.contains(&it.node));
         let priority = if has_return { Priority::FairShares } else { Priority::FewMoves };
         let replicas = self.parameters().replicas;
-        let mut next = self.plan_next(replicas, layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR, priority)?;
-        next.record.healing = healing;
-        next.renumbered(self.id.major() * MAJOR_STEP + self.id.minor() + 1)
-    }
-
-    fn renumbered(self, number: u32) -> Result<Self, LayoutError> {
-        let record =
-            LayoutRecord { number, parent: LayoutId::new(number - 1, self.record.parent.hash()), ..self.record };
+        let next = self.plan_next(replicas, layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR, priority)?;
+        let number = self.id.major() * MAJOR_STEP + self.id.minor() + 1;
+        let record = LayoutRecord { number, healing, ..next.record };
         record.validate()?;
         Ok(Self::from(record))
     }
 
+    /// Returns `record` as the layout with the next major number; see [`LayoutId`].
     fn successor(&self, record: LayoutRecord, author: &str) -> Result<Self, LayoutError> {
-        let number = self.id.number().saturating_add(1);
+        let number = (self.id.major() + 1).saturating_mul(MAJOR_STEP);
         let record = LayoutRecord { number, parent: self.id, author: author.to_owned(), ..record };
         record.validate()?;
         Ok(Self::from(record))
@@ -181,13 +167,7 @@ impl Layout {
     /// Encodes the complete partition layout for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        self.to_record_at(FormatLevel::LATEST)
-    }
-
-    /// Encodes the layout without the parts that a client at `level` cannot decode.
-    #[must_use]
-    pub fn to_record_at(&self, level: FormatLevel) -> Vec<u8> {
-        self.record.to_record(self.id, level)
+        self.record.to_record(self.id)
     }
 
     /// Decodes and validates a layout that [`Layout::to_record`] encoded.
@@ -222,8 +202,8 @@ impl Layout {
 
     /// Returns whether this layout replaces the one with the ID `parent`.
     #[must_use]
-    pub const fn is_child_of(&self, parent: LayoutId) -> bool {
-        self.record.parent.hash() == parent.hash()
+    pub fn is_child_of(&self, parent: LayoutId) -> bool {
+        self.record.parent == parent
     }
 
     /// Returns whether healing has committed this layout.

@@ -6,9 +6,6 @@
 //!
 //! The fields are encoded with postcard. A record contains the complete assignment, so the receiver only validates it
 //! and plans nothing. The planner can therefore change between versions without affecting existing layouts.
-//!
-//! The [`HealingState`] needs format level 3, and is omitted if it is empty. The hash does not cover it, so that
-//! clients of release 0.3 can route by the rest.
 
 use std::fmt;
 
@@ -16,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::healing::HealingState;
-use crate::formats::FormatLevel;
 use crate::types::NodeId;
 use crate::types::limits::{CONTROL_FRAME_BYTES_MAX, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 use crate::wire::{decode_control, encode_control};
@@ -41,7 +37,7 @@ pub const DEFAULT_WEIGHT: u32 = 1;
 /// Maximum length in bytes of a layout author's name, which matches the limit for names in certificates.
 const AUTHOR_BYTES_MAX: usize = 64;
 /// The format version, stored in the first byte of an encoded layout.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 /// Upper bound on the size of an encoded partition layout, with 19 bytes per node ID and 3 per owner. A control frame
 /// must hold the largest layout plus a member list.
@@ -52,8 +48,7 @@ const _: () = assert!(RECORD_BYTES_MAX + NODES_MAX * 384 < CONTROL_FRAME_BYTES_M
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LayoutRecord {
     pub(super) number: u32,
-    /// The ID of the layout that this one replaces, or the default ID for the first layout. Its number is always
-    /// `number - 1`, as release 0.3 requires, so only its hash identifies the parent.
+    /// The ID of the layout that this one replaces, or the default ID for the first layout.
     pub(super) parent: LayoutId,
     pub(super) parameters: RingParameters,
     /// The nodes that may own partitions, in ID order.
@@ -64,7 +59,6 @@ pub(super) struct LayoutRecord {
     pub(super) leaving: Vec<NodeId>,
     pub(super) paused: bool,
     pub(super) author: String,
-    #[serde(skip)]
     pub(super) healing: HealingState,
 }
 
@@ -75,7 +69,9 @@ impl LayoutRecord {
     }
 
     /// Computes the layout's ID. The hash includes neither author nor time, so two administrators who make the same
-    /// change produce the same ID.
+    /// change produce the same ID. It also omits the [`HealingState`], which has the time of a decision: members that
+    /// decide alike at different times must start one move, not rival ones. [`Layout::join`](super::Layout::join) and
+    /// the metadata digest therefore compare that state themselves.
     pub(super) fn id(&self) -> LayoutId {
         let mut bytes = Vec::with_capacity(64 + self.nodes.len() * 64 + self.owners.len() * 2);
         bytes.extend_from_slice(&self.number.to_be_bytes());
@@ -104,12 +100,8 @@ impl LayoutRecord {
         LayoutId::new(self.number, xxh3_128(&bytes))
     }
 
-    pub(super) fn to_record(&self, id: LayoutId, level: FormatLevel) -> Vec<u8> {
-        let mut record = Vec::from(encode_control(&(FORMAT, id.hash(), self)));
-        if level >= FormatLevel::V3 && !self.healing.is_empty() {
-            record.extend(encode_control(&self.healing));
-        }
-        record
+    pub(super) fn to_record(&self, id: LayoutId) -> Vec<u8> {
+        encode_control(&(FORMAT, id.hash(), self)).into()
     }
 
     /// Decodes a layout and validates its fields and hash. Allocation is bounded by the record's length, because
@@ -120,12 +112,8 @@ impl LayoutRecord {
             Some(&other) => return Err(LayoutError::Format(other)),
             None => return Err(LayoutError::Malformed),
         }
-        let read = postcard::take_from_bytes::<(u8, u128, Self)>(record);
-        let ((_, hash, mut layout_record), rest) = read.map_err(|_| LayoutError::Malformed)?;
-        if !rest.is_empty() {
-            let healing = decode_control::<HealingState>(rest, "healing state").ok().filter(|it| !it.is_empty());
-            layout_record.healing = healing.ok_or(LayoutError::Malformed)?;
-        }
+        let (_, hash, layout_record): (u8, u128, Self) =
+            decode_control(record, "layout").map_err(|_| LayoutError::Malformed)?;
         layout_record.validate()?;
         let (claimed, computed) = (LayoutId::new(layout_record.number, hash), layout_record.id());
         if claimed == computed { Ok(layout_record) } else { Err(LayoutError::Corrupt { claimed, computed }) }
@@ -135,7 +123,7 @@ impl LayoutRecord {
     pub(super) fn validate(&self) -> Result<(), LayoutError> {
         self.parameters.validate()?;
         let first_is_plain = self.parent == LayoutId::default() && self.leaving.is_empty() && !self.paused;
-        if self.parent.number().checked_add(1) != Some(self.number) || self.number == 1 && !first_is_plain {
+        if self.parent.number() >= self.number || self.number == 1 && !first_is_plain {
             return Err(LayoutError::Parent { number: self.number, parent: self.parent });
         }
         if self.nodes.is_empty() || self.nodes.len() > NODES_MAX || self.leaving.len() > NODES_MAX {
@@ -174,13 +162,13 @@ impl LayoutRecord {
     }
 }
 
-/// The factor of the major part in a layout's number. A lower number predates format level 3, and is all major part.
+/// The factor of the major part in a layout's number. Only the first layout has a lower number, 1.
 pub(super) const MAJOR_STEP: u32 = 4_096;
 
 /// The identifier of a partition layout: a sequence number and a hash of the layout's content.
 ///
-/// From format level 3 on, the number has two parts, as in `7.2`. An administrator raises the major part, and healing
-/// the minor part. An administrator's layout thus beats any number of concurrent automatic ones.
+/// The number has two parts, as in `7.2`. An administrator raises the major part, and healing the minor part. An
+/// administrator's layout thus beats any number of concurrent automatic ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct LayoutId {
     number: u32,
@@ -311,7 +299,7 @@ pub enum LayoutError {
         /// The layout ID computed from the record's content.
         computed: LayoutId,
     },
-    /// The partition layout's sequence number does not directly follow the previous layout's number, or a cluster's
+    /// The partition layout's sequence number does not exceed the previous layout's number, or a cluster's
     /// first layout sets fields that only later layouts may set.
     #[error("invalid layout: number {number} cannot come after parent layout {parent}")]
     Parent {

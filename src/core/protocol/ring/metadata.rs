@@ -320,7 +320,7 @@ mod tests {
     #[test]
     fn each_format_phase_changes_the_digest_and_survives_concurrent_changes() {
         let mut before = initial();
-        for phase in [FormatPhase::Prepare(FormatLevel::V3), FormatPhase::Enable(FormatLevel::V3)] {
+        for phase in [FormatPhase::Prepare(FormatLevel::NEXT), FormatPhase::Enable(FormatLevel::NEXT)] {
             let raised = before.clone().with_formats(before.formats().apply(phase).unwrap());
             assert_ne!(raised.digests().0, before.digests().0);
             for later in [grown(&raised, 4), grown(&before, 4).join(raised.clone()), raised.clone().join(before)] {
@@ -335,7 +335,7 @@ mod tests {
     fn truncated_padded_or_inconsistent_metadata_is_rejected() {
         let name = TableName::new("carts".into()).unwrap();
         let dropped = initial().tables().change(&name, None, "ann", WallTime::from_millis(1)).unwrap();
-        let enabled = grown(&initial(), 4).with_formats(ClusterFormats::at(FormatLevel::V3));
+        let enabled = grown(&initial(), 4).with_formats(ClusterFormats::at(FormatLevel::NEXT));
         for record in [initial(), initial().with_tables(dropped), enabled].map(|metadata| metadata.to_record()) {
             for length in 0..record.len() {
                 assert!(ClusterMetadata::from_record(&record[..length]).is_err(), "{length} of {} bytes", record.len());

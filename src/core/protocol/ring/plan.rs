@@ -16,7 +16,7 @@ use super::{LayoutNode, RingParameters};
 /// The scatter width of a first layout: the number of nodes with which each node shares partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scatter {
-    /// Equal nodes repeat the same few replica sets. The result must stay identical to that of release 0.3.
+    /// Equal nodes repeat the same few replica sets.
     Narrow,
     /// Nodes that share the fewest partitions are placed together, so that a rebuild has many senders.
     Wide,

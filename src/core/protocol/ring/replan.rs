@@ -8,7 +8,7 @@
 
 use super::balance::{Balancer, PlacementRule};
 use super::share::{FairShare, ZoneCopies, shares, zones_of};
-use super::{Layout, LayoutNode, RingParameters};
+use super::{LayoutNode, RingParameters};
 
 /// The steps in which [`Priority::FewMoves`] widens the shares, and the limit beyond which a node would be a hot spot.
 const SLACK_PERCENT_STEP: u32 = 5;
@@ -71,17 +71,6 @@ fn balance_primaries(assignment: &mut [Vec<u16>], nodes: usize, size: usize) {
     for (owners, first) in assignment.iter_mut().zip(primaries.concat()) {
         let at = owners.iter().position(|node| *node == first).expect("the primary is one of the owners");
         owners[..=at].rotate_right(1);
-    }
-}
-
-impl Layout {
-    /// Returns whether each partition's copies per zone differ by at most one, except in zones with too few nodes.
-    /// Release 0.3 could plan a layout in which they do not, and [`Layout::next`] repairs it.
-    #[must_use]
-    pub fn is_even_across_zones(&self) -> bool {
-        let size = self.replica_set_size();
-        let rule = ZoneSpread::new(zones_of(self.layout_nodes()), size);
-        self.partitions().all(|partition| rule.keep(self.owner_indices(partition), size).len() == size)
     }
 }
 

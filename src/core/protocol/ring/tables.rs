@@ -10,8 +10,8 @@
 //! Tombstones do not count toward the limit on tables with settings.
 //! A table without an entry keeps siblings and has no default TTL.
 //!
-//! Format level 3 adds a table's quorum and its reserved names, which are encoded after all entries. An entry is
-//! greater with them than without, so a reservation needs no new timestamp, and never undoes a concurrent change.
+//! An entry is greater with reserved names than without, so a reservation needs no new timestamp, and never undoes a
+//! concurrent change.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -20,7 +20,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::formats::FormatLevel;
 use crate::types::limits::TTL_MAX;
 use crate::types::{ConflictPolicy, Hlc, Strictness, TableName, WallTime};
 use crate::wire::{decode_control, encode_control};
@@ -35,9 +34,6 @@ pub struct TableSettings {
     /// The number of versions kept per cell in column families that specify none. `None` means one.
     pub versions: Option<u16>,
     /// Whether the nodes make every request strict. `None` selects the cluster setting `table_quorum`.
-    ///
-    /// Release 0.3 lacks this field, so each format that has table settings encodes it separately.
-    #[serde(skip)]
     pub quorum: Option<Strictness>,
 }
 
@@ -52,7 +48,6 @@ pub struct TableEntry {
     /// The name of the administrator or principal who made the change.
     pub author: String,
     /// The suffix bits of the table's own name and of its reserved names, or 0 before [`Tables::reserve`].
-    #[serde(skip)]
     reserved: u32,
 }
 
@@ -270,33 +265,12 @@ impl Tables {
     /// Encodes all table entries for storage or transmission.
     #[must_use]
     pub fn to_record(&self) -> Bytes {
-        self.to_record_at(FormatLevel::LATEST)
-    }
-
-    /// Encodes all table entries without the fields that `level` lacks.
-    #[must_use]
-    pub fn to_record_at(&self, level: FormatLevel) -> Bytes {
-        let appended: Vec<_> = self.iter().map(|(_, entry, settings)| (settings.quorum, entry.reserved)).collect();
-        if level < FormatLevel::V3 || appended.iter().all(|fields| *fields == (None, 0)) {
-            return encode_control(self);
-        }
-        encode_control(&(self, appended))
+        encode_control(self)
     }
 
     /// Decodes and validates table entries that [`Tables::to_record`] encoded.
     pub fn from_record(record: &[u8]) -> Result<Self, TablesError> {
-        let (mut tables, rest) = postcard::take_from_bytes::<Self>(record).map_err(|_| TablesError::Malformed)?;
-        if !rest.is_empty() {
-            let appended: Vec<(Option<Strictness>, u32)> =
-                decode_control(rest, "tables").map_err(|_| TablesError::Malformed)?;
-            if appended.is_empty() || appended.len() != tables.iter().count() {
-                return Err(TablesError::Malformed);
-            }
-            let configured = tables.0.values_mut().filter_map(|it| Some((it.settings.as_mut()?, &mut it.reserved)));
-            for ((settings, reserved), fields) in configured.zip(appended) {
-                (settings.quorum, *reserved) = fields;
-            }
-        }
+        let tables: Self = decode_control(record, "tables").map_err(|_| TablesError::Malformed)?;
         let is_entry = |(name, entry): (&String, &TableEntry)| {
             let named = TableName::new(name.clone().into()).is_ok() && entry.author.len() <= AUTHOR_BYTES_MAX;
             named && entry.settings.is_none_or(|settings| settings.validate().is_ok())

@@ -130,14 +130,6 @@ fn first_layout_is_deterministic_and_depends_on_every_input() {
 }
 
 #[test]
-fn first_layout_of_release_0_3_is_verified() {
-    let six = roster(&[(1, 0); 6]);
-    let narrow = Layout::initial_with(&six, parameters(6, 3), Scatter::Narrow).unwrap();
-    assert_ne!(narrow, Layout::initial(&six, parameters(6, 3)).unwrap());
-    assert_eq!(narrow, Layout::verified(&six, parameters(6, 3), narrow.id()).unwrap());
-}
-
-#[test]
 fn coordination_is_spread_evenly() {
     let layout = Layout::initial(&roster(&[(1, 0), (1, 0), (1, 0)]), parameters(6, 3)).unwrap();
     for node in layout.nodes() {

@@ -28,7 +28,7 @@ use quorate_protocol::replica::{DueIndex, FeedRow, FeedRowHeader, FeedRowId, Fee
 use quorate_protocol::ring::{
     ClusterMetadata, KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings,
 };
-use quorate_protocol::settings::{ClusterSettings, NodeSettings, Setting};
+use quorate_protocol::settings::{ClusterSettings, NodeSettings};
 use quorate_protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, Consistency, DiskId, Expiry, Hlc, NodeId, PartitionId, WallTime,
     WriteId,
@@ -45,7 +45,7 @@ use quorate_protocol::wire::{
     PreReadRequest, PrepareRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply,
     RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ScannedItem, ShardStatsReply,
     StoredCopies, StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, WritePurpose,
-    decode_control, decode_with_layout, encode_control, encode_with_layout,
+    decode_control, encode_control,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -511,15 +511,12 @@ fn control() {
         verified: true,
         report,
     };
-    // Version 8 ends before these fields.
-    let appended = encode_control(&(hello.parameters, &hello.rejoin_sources));
     let corpus = [
         encode_control(&gossip).to_vec(),
         encode_control(&NodeStatsReply { shards: vec![shard; 2] }).to_vec(),
-        encode_control(&hello).strip_suffix(&appended[..]).unwrap().to_vec(),
         encode_control(&spec).to_vec(),
         encode_control(&view).to_vec(),
-        encode_with_layout(&view, &layout).to_vec(),
+        encode_control(&wire::ViewWithLayout { view, layout: layout.to_record() }).to_vec(),
         layout.to_record(),
         encode_control(&failure).to_vec(),
         encode_control(&state).to_vec(),
@@ -538,11 +535,11 @@ fn control() {
         drop(decode_control::<PurgeGossip>(bytes, "purge gossip"));
         drop(Layout::from_record(bytes));
         // Without a layout record, the layout is computed. Malicious parameters must not crash the node.
-        if let Ok((view, record)) = decode_with_layout::<ViewReply>(bytes, "view") {
-            drop(Layout::resolve(view.layout, record, &view.roster, view.parameters));
+        if let Ok(wire::ViewWithLayout { view, layout }) = decode_control(bytes, "view") {
+            drop(Layout::resolve(view.layout, &layout, &view.roster, view.parameters));
         }
-        if let Ok((spec, record)) = decode_with_layout::<ClusterSpec>(bytes, "create") {
-            drop(Layout::resolve(spec.layout, record, &spec.roster, spec.parameters));
+        if let Ok(wire::CreateRequest { spec, layout, .. }) = decode_control(bytes, "create") {
+            drop(Layout::resolve(spec.layout, &layout, &spec.roster, spec.parameters));
         }
     });
 }
@@ -560,44 +557,25 @@ fn format_levels() {
         Some(AccessLevel::Admin),
         WallTime::default(),
     );
-    let fields = (2_u8, paused.registry().to_record(), paused.layout().to_record(), Some(layout.to_record()), &access);
-    let positional = [encode_control(&fields), paused.tables().to_record()].concat();
-    let metadata = ClusterMetadata::from_record(&positional).unwrap();
-    assert_eq!(metadata.formats(), ClusterFormats::at(FormatLevel::V1));
-    let create = wire::CreateRequest { spec, level: FormatLevel::V1, layout: &layout.to_record() };
-    let phases = [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)];
+    let phases = [FormatPhase::Prepare(FormatLevel::NEXT), FormatPhase::Enable(FormatLevel::NEXT)];
+    let metadata = paused.with_access(access).with_formats(ClusterFormats::default().apply(phases[0]).unwrap());
+    let create = wire::CreateRequest { spec: spec.clone(), level: FormatLevel::LATEST, layout: layout.to_record() };
     let corpus = [
-        positional,
-        metadata.clone().with_formats(metadata.formats().apply(phases[0]).unwrap()).to_record(),
-        create.encode().into(),
-        node_status().encode(8).into(),
+        metadata.to_record(),
+        encode_control(&create).into(),
+        encode_control(&wire::JoinRequest { spec, metadata: first.to_record() }).into(),
+        encode_control(&wire::LayoutChange { expected: layout.id(), metadata: first.to_record() }).into(),
+        node_status().encode().into(),
         encode_control(&phases).into(),
     ];
+    assert_eq!(NodeStatus::decode(&node_status().encode()), Ok(node_status()));
     fuzz("format_levels", &corpus, |bytes| {
         drop(ClusterMetadata::from_record(bytes));
-        drop(wire::CreateRequest::decode(bytes));
+        drop(decode_control::<wire::JoinRequest>(bytes, "join"));
+        drop(decode_control::<wire::LayoutChange>(bytes, "change"));
         drop(NodeStatus::decode(bytes));
         drop(decode_control::<FormatPhase>(bytes, "format phase"));
     });
-}
-
-#[test]
-fn status_names_no_level_that_the_peer_cannot_decode() {
-    let at = |level| NodeStatus {
-        formats: wire::NodeFormats { supported: level, cluster: ClusterFormats::at(level) },
-        ..node_status()
-    };
-    for (version, level) in [(8, FormatLevel::V2), (9, FormatLevel::V3)] {
-        assert_eq!(NodeStatus::decode(&at(FormatLevel::V3).encode(version)), Ok(at(level)));
-    }
-}
-
-#[test]
-fn status_has_the_replica_health_only_from_version_9() {
-    let mut status = node_status();
-    status.health.replicas.lost_items = 3;
-    assert_eq!(status.clone().encode(8), encode_control(&node_status()));
-    assert_eq!(NodeStatus::decode(&status.clone().encode(9)), Ok(status));
 }
 
 #[test]
@@ -676,10 +654,10 @@ fn administrative_messages_are_pinned() {
     let corpus = [
         encode_control(&wire::TableChange { name: name(), expected: Some(Hlc::MAX), settings: Some(settings) }),
         encode_control(&wire::TableAdminCheck { name: name(), starts_drop: true }),
-        encode_control(&wire::RejoinReply { spec: cluster_spec(), remembers_disk: true }),
+        encode_control(&wire::RejoinReply { spec: cluster_spec(), remembers_disk: true, metadata: vec![1] }),
         encode_control(&wire::RekeyRequest { expected: keys(), keys: rotated }),
         encode_control(&wire::ReachRequest { targets: vec![target], timeout }),
-        encode_control(&wire::RecordBackupRequest::new("s3://b", "id", timeout)),
+        encode_control(&wire::RecordBackupRequest::new("s3://b", "id", wire::BackupQuality::default(), timeout)),
         encode_control(&wire::NodeMoves { layout: LayoutId::new(1, 2), copies: vec![copy] }),
         encode_control(&[wire::CompactRequest::Start, wire::CompactRequest::Progress]),
         encode_control(&progress),
@@ -710,11 +688,17 @@ fn node_status() -> NodeStatus {
         slowest_clock: Some((node, time)),
     };
     let (purge_after, horizon_age) = (Duration::from_secs(4), Some(Duration::from_secs(5)));
-    let backup = wire::BackupStatus { repository: "s3://b".to_owned(), id: "id".to_owned(), started: time, age_ms: 6 };
+    let backup = wire::BackupStatus {
+        repository: "s3://b".to_owned(),
+        id: "id".to_owned(),
+        quality: wire::BackupQuality::default(),
+        started: time,
+        age_ms: 6,
+    };
     NodeStatus {
         node,
         name: "n1".to_owned(),
-        version: "0.2.0".to_owned(),
+        version: "1.0.0".to_owned(),
         cluster: Some(ClusterId::new(7)),
         layout: Some(LayoutId::new(8, 9)),
         role: "member".to_owned(),
@@ -742,15 +726,13 @@ fn node_status() -> NodeStatus {
         s3_plain_http: false,
         purge: Some(wire::PurgeSummary { admitted: true, purge_after, horizon_age, status }),
         backups: Some(vec![backup]),
-        formats: wire::NodeFormats { supported: FormatLevel::V2, cluster: ClusterFormats::at(FormatLevel::V1) },
+        formats: wire::NodeFormats { supported: FormatLevel::NEXT, cluster: ClusterFormats::default() },
         majority_loss_partitions: 26,
-        settings: Some(NodeSettings {
-            // Only the settings that every release reports.
-            effective: decode_control(&encode_control(&ClusterSettings::default().effective(3)), "settings").ok(),
-            configured: [(Setting::PurgeAfter, 2_000)].into(),
+        settings: NodeSettings {
+            effective: Some(ClusterSettings::default().effective(3)),
             compared: vec![("request_timeout".to_owned(), "2s".to_owned())],
             control_port: 7400,
-        }),
+        },
         health: wire::NodeHealth {
             certificate_expires_in: Some(Duration::from_secs(27)),
             expiring_credentials: Some(wire::ExpiringCredentials { count: 28, first_expires_in: purge_after }),

@@ -42,8 +42,8 @@ pub const MERGED_VERSIONS_MAX: usize = 4096;
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The maximum size in bytes of the record that a merge may store. It fits an import on each of the most owners.
 pub const MERGED_RECORD_BYTES_MAX: usize = 384 * 1024 * 1024;
-/// The limit that replaces [`FRAME_BYTES_MAX`] for a node's data frames from protocol version 9 on. It fits any stored
-/// record at the end of a transfer page.
+/// The limit that replaces [`FRAME_BYTES_MAX`] for a node's data frames. It fits any stored record at the end of a
+/// transfer page.
 pub const DATA_FRAME_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 16 * 1024 * 1024;
 /// The maximum size in bytes of a frame from a client. It fits the largest value, address and context.
 pub const CLIENT_FRAME_BYTES_MAX: usize = VALUE_BYTES_MAX + 128 * 1024;

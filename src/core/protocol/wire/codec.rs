@@ -9,10 +9,10 @@ use crate::version::{Dot, RecordError};
 
 /// The highest wire protocol version of this build.
 pub const PROTOCOL_VERSION: u8 = FormatLevel::LATEST.protocol_version();
-/// The lowest wire protocol version of this build, which is that of the previous minor release.
+/// The lowest wire protocol version of this build.
 pub const PROTOCOL_VERSION_MIN: u8 = FormatLevel::OLDEST.protocol_version();
 /// The version in every frame header. It does not follow the negotiated version, so that a frame can be encoded once
-/// for several peers.
+/// for several peers, and so that every release can read the `Hello` of any other.
 pub(super) const HEADER_VERSION: u8 = 7;
 
 /// A failure to decode a frame that a client or peer sent. Nothing was changed.

@@ -70,14 +70,12 @@ mod tests {
     use crate::wire::NodeStatus;
 
     #[test]
-    fn faults_follow_the_status_only_from_protocol_9() {
+    fn fault_is_encoded_in_the_status() {
         let mut status = NodeStatus::sample();
         let duration = Duration::from_secs(9);
         status.health.faults = vec![NodeFault { component: NodeComponent::Threads, description: "x".into(), duration }];
-        assert_eq!(status.clone().encode(8), NodeStatus::sample().encode(8));
-        let encoded = status.clone().encode(9);
-        let appended = encoded.strip_prefix(&status.clone().encode(8)[..]).unwrap();
-        assert!(appended.windows(6).any(|bytes| bytes == b"\x01\x04\x01x\x09\x00"), "{appended:?}");
+        let encoded = status.encode();
+        assert!(encoded.windows(6).any(|bytes| bytes == b"\x01\x04\x01x\x09\x00"), "{encoded:?}");
         assert_eq!(NodeStatus::decode(&encoded).unwrap(), status);
     }
 }

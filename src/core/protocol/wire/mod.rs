@@ -29,8 +29,10 @@ mod replica_config;
 mod replica_health;
 mod replication;
 mod request;
+pub(crate) mod sections;
 mod snapshot;
 mod stats;
+mod status;
 mod trace;
 mod update;
 mod usage;
@@ -48,11 +50,10 @@ pub use changes::{
 };
 pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
-    AbsentMember, ChunkUsage, ClientCertificate, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest,
-    DiskEpoch, EpochCheck, EpochCheckReply, ExpiringCredentials, FeedUsage, Hello, InodeUsage, NodeDetails,
-    NodeFormats, NodeHealth, NodeMoves, NodePerformance, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId,
-    PurgeSummary, ReachRequest, ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord,
-    ViewReply, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch, EpochCheck,
+    EpochCheckReply, Hello, JoinRequest, LayoutChange, NodeDetails, NodeMoves, NodeState, PartitionCopy, ProcessId,
+    ReachRequest, ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply,
+    ViewWithLayout, decode_control, encode_control,
 };
 pub use exchange::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,
@@ -80,6 +81,10 @@ pub use snapshot::{
     PinAction, PinAddress, PinToken, PinnedRecord, SnapshotClass, SnapshotRequest,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
+pub use status::{
+    ChunkUsage, ClientCertificate, ExpiringCredentials, FeedUsage, InodeUsage, NodeFormats, NodeHealth,
+    NodePerformance, NodeStatus, PeerStatus, PurgeSummary,
+};
 pub use trace::{
     Gathered, HotKeys, KeyLoad, Load, PartitionLoad, RemoteSpan, RequestId, RequestTrace, Step, TRACES_MAX,
     TraceFilter, TraceQuery, TraceSpan,
@@ -138,14 +143,15 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         RangeDigestRequest::decode(body.clone()).is_ok(),
         RangeDigestReply::decode(body.clone()).is_ok(),
         Hello::decode(body).is_ok(),
-        decode_control::<ClusterSpec>(body, "create").is_ok(),
         decode_control::<NodeState>(body, "state").is_ok(),
         decode_control::<RekeyRequest>(body, "rekey").is_ok(),
         decode_control::<RecordBackupRequest>(body, "backup").is_ok(),
-        decode_control::<ViewReply>(body, "view").is_ok(),
+        decode_control::<ViewWithLayout>(body, "view").is_ok(),
         decode_control::<crate::access::AccessPolicy>(body, "access policy").is_ok(),
         NodeStatus::decode(body).is_ok(),
-        CreateRequest::decode(body).is_ok(),
+        decode_control::<CreateRequest>(body, "create").is_ok(),
+        decode_control::<JoinRequest>(body, "join").is_ok(),
+        decode_control::<LayoutChange>(body, "change").is_ok(),
         decode_control::<NodeActivity>(body, "activity").is_ok(),
         decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),

@@ -1,4 +1,4 @@
-//! A node's reports on its corrupt, lost and moving replicas, which protocol version 9 has added.
+//! A node's reports on its corrupt, lost and moving replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 

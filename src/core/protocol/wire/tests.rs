@@ -462,10 +462,10 @@ fn message_and_its_layout_round_trip() {
     let layout = Layout::initial(&roster, parameters).unwrap();
     let (cluster, named) = (ClusterId::new(1), layout.id());
     let view = ViewReply { cluster, roster, parameters, layout: named, read_quorum: 2, write_quorum: 2 };
-    let body = encode_with_layout(&view, &layout);
-    let (decoded, record) = decode_with_layout::<ViewReply>(&body, "view").unwrap();
-    assert_eq!(decoded, view);
-    assert_eq!(Layout::resolve(named, record, &decoded.roster, parameters).unwrap(), layout);
+    let sent = ViewWithLayout { view, layout: layout.to_record() };
+    let decoded: ViewWithLayout = decode_control(&encode_control(&sent), "view").unwrap();
+    assert_eq!(decoded, sent);
+    assert_eq!(Layout::resolve(named, &decoded.layout, &decoded.view.roster, parameters).unwrap(), layout);
 }
 
 #[test]

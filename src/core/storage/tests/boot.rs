@@ -2,14 +2,13 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{Lookup, ReadId, Storage};
 use quorate_protocol::types::BootGeneration;
 use rocksdb::WriteBatch;
 
 use super::*;
 use crate::column_family::{CfName, FORMAT_KEY};
-use crate::format_file::{FORMAT_MAX, FORMAT_MIN};
+use crate::format_file::FORMAT_MIN;
 use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
 
 #[test]
@@ -231,14 +230,16 @@ fn database_of_another_format_is_rejected_without_changing_a_file() {
 fn format_file_rises_after_an_interrupted_attempt_and_never_falls() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("rocksdb/FORMAT");
-    let steps =
-        [(FormatLevel::OLDEST, FORMAT_MIN), (FormatLevel::LATEST, FORMAT_MAX), (FormatLevel::OLDEST, FORMAT_MAX)];
+    let steps = [(FormatLevel::OLDEST, FORMAT_MIN), (FormatLevel::NEXT, 13), (FormatLevel::OLDEST, 13)];
     for (level, expected) in steps {
-        let store = open(temp_dir.path(), Durability::Os);
+        let options = StoreOptions { supported_level: FormatLevel::NEXT, ..options(temp_dir.path(), Durability::Os) };
+        let store = Store::open(options).unwrap();
         std::fs::write(file.with_extension("new"), "a torn write").unwrap();
         store.meta_writer().raise_format(level).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("{expected}\n"));
     }
+    let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
+    assert!(matches!(error, OpenError::FormatNewer { found: 13, max: 12, .. }), "{error}");
 }
 
 #[test]

@@ -388,7 +388,7 @@ fn io_error_is_damage_only_if_it_lasts_while_other_files_are_readable() {
     let file = two_generations(temp_dir.path());
     let path = temp_dir.path().join("rocksdb");
     let tuning = Tuning::new(&options(temp_dir.path(), Durability::Os));
-    let database = open_database(&path, &tuning, &[], Arc::new(sync_wal), Arc::default()).unwrap();
+    let database = open_database(&path, FormatLevel::LATEST, &tuning, &[], Arc::new(sync_wal), Arc::default()).unwrap();
     let message = format!("IO error: While pread offset 0 len 9: {}: {}", file.display(), rustix::io::Errno::IO);
     let is_damage_after = |time| {
         database.bad_sectors().record(FAMILY, &message);
@@ -699,7 +699,8 @@ fn corruption_is_recorded_after_another_corrupt_family_is_dropped() {
     let (tuning, partitions) = (Tuning::new(&options(temp_dir.path(), Durability::Os)), [0, 1].map(PartitionId::new));
     // Run without a flusher thread, whose monitor could tick between the steps.
     let path = temp_dir.path().join("rocksdb");
-    let database = open_database(&path, &tuning, &partitions, Arc::new(sync_wal), Arc::default()).unwrap();
+    let database =
+        open_database(&path, FormatLevel::LATEST, &tuning, &partitions, Arc::new(sync_wal), Arc::default()).unwrap();
     let [zero, one] = partitions.map(CfName::Partition);
     let mut monitor = CorruptionMonitor::default();
     let recorded = || MetaStore::new(&database).record(CORRUPT_FAMILIES).unwrap();

@@ -133,7 +133,15 @@ fn crash_before_the_replacement_of_a_corrupt_column_family_discards_the_logs() {
     store.close().unwrap();
     let tuning = crate::tuning::Tuning::new(&options(dir.path(), Durability::Os));
     let sync = Arc::new(crate::database::sync_wal);
-    let database = crate::open::open_database(&dir.path().join("rocksdb"), &tuning, &[], sync, Arc::default()).unwrap();
+    let database = crate::open::open_database(
+        &dir.path().join("rocksdb"),
+        FormatLevel::LATEST,
+        &tuning,
+        &[],
+        sync,
+        Arc::default(),
+    )
+    .unwrap();
     crate::MetaStore::new(&database).apply(&[(crate::meta::CORRUPT_FAMILIES, Some(b"feed\n".to_vec()))]).unwrap();
     drop(database);
     for expected in [None, Some(id(0, 0))] {

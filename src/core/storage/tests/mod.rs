@@ -22,6 +22,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Mutation, log_entry_key};
 use quorate_protocol::ring::KeyHash;
@@ -71,6 +72,7 @@ fn options(path: &Path, durability: Durability) -> StoreOptions {
         path: path.to_owned(),
         chunk_dir: None,
         accept_lost_chunks: false,
+        supported_level: FormatLevel::LATEST,
         block_cache_bytes: 8 << 20,
         item_cache_bytes: 1 << 20,
         write_buffer_bytes: 16 << 20,

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_pki::tls::{ALPN_HTTP, SERVER_NAME, client_config as tls_client_config};
 use quorate_pki::{CertTime, Credentials, ExpectedNode, Identity, Role};
+use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{ClusterId, DiskId, NodeId};
-use quorate_protocol::wire::{Hello, Kind, encode_control};
+use quorate_protocol::wire::{Frame, Header, Hello, Kind, encode_control};
 
 use super::fixture::*;
 use crate::*;
@@ -85,20 +86,72 @@ async fn hello_that_contradicts_the_certificate_is_rejected() {
 async fn disjoint_version_ranges_are_rejected() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
-    let newer = Hello { version_min: 10, version_max: 11, ..hello(Some(PEER)) };
+    let newer = Hello { version_min: 11, version_max: 12, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
-    assert_both_report(&server, result, "no common protocol version: the peer supports 10 to 11, this process 8 to 9")
-        .await;
+    assert_both_report(
+        &server,
+        result,
+        "no common protocol version: the peer supports 11 to 12, this process 10 to 10",
+    )
+    .await;
+}
+
+/// The first frames of a node and of the command line of quorate 0.4.0, captured from its binary.
+const HELLOS_OF_0_4_0: [&str; 2] = [
+    "0000006e0701000000000000000000000000000000000000000000000000000000000000080901dcfe92dfb38287dae2e6a9fbda93f08d\
+     bad2010191ccc1d09a9691f296dbea8bf4efb1ecd5e10301b79aeccf94bddaf6f3afb5e6c392dfcad323b1cd84a9b292fab28e010189d6\
+     01000000",
+    "0000003e0701000000000000000000000000000000000000000000000000000000000000080901dcfe92dfb38287dae2e6a9fbda93f08d\
+     bad2010000000000000000",
+];
+const REMEDY: &str = "back up with 0.4.0, and restore into a new cluster";
+
+fn from_hex(text: &str) -> Bytes {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+}
+
+#[tokio::test]
+async fn hello_of_0_4_0_is_refused_and_both_sides_get_the_remedy() {
+    for captured in HELLOS_OF_0_4_0.map(from_hex) {
+        let fixture = Fixture::new();
+        let server = fixture.serve(echo);
+        let connection = connect_without_hello(&fixture, &server).await;
+        let (mut send, _receive) = connection.open_bi().await.unwrap();
+        send.write_chunk(captured).await.unwrap();
+        let reason = describe_close(&within("the refusal", connection.closed()).await);
+        assert!(reason.contains("no common protocol version") && reason.ends_with(REMEDY), "{reason}");
+        server.assert_closed_with(REMEDY).await;
+    }
+}
+
+/// Quorate 0.4.0 can log the versions of a later release only if it can decode that release's `Hello`.
+#[test]
+fn hello_is_still_encoded_as_by_0_4_0() {
+    for captured in HELLOS_OF_0_4_0.map(from_hex) {
+        let hello = Hello::decode(&captured[quorate_protocol::wire::HEADER_BYTES..]).unwrap();
+        let header = Header::new(Kind::Hello, 0, 0, LayoutId::default());
+        assert_eq!(Frame::new(header, encode_control(&hello)).to_bytes(), captured);
+    }
+}
+
+#[tokio::test]
+async fn refusal_by_0_4_0_is_reported_with_the_remedy() {
+    let fixture = Fixture::new();
+    let refusal = "no common protocol version: the peer supports 10 to 10, this process 8 to 9; upgrade the older one";
+    let policy = |_: &Identity| Err(refusal.to_owned());
+    let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), hello(Some(SERVER)), policy, echo);
+    let error = fixture.connect(Role::Node(PEER), &server).await.unwrap_err().to_string();
+    assert!(error.ends_with(REMEDY), "{error}");
 }
 
 #[tokio::test]
 async fn highest_common_version_is_negotiated() {
     let fixture = Fixture::new();
-    let wide = Hello { version_min: 1, version_max: 4, ..hello(Some(SERVER)) };
+    let wide = Hello { version_min: 10, version_max: 14, ..hello(Some(SERVER)) };
     let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), wide, allow_all, echo);
-    let wide = Hello { version_min: 1, version_max: 3, ..hello(Some(PEER)) };
+    let wide = Hello { version_min: 10, version_max: 13, ..hello(Some(PEER)) };
     let session = fixture.connect_with_hello(Role::Node(PEER), &server, &wide).await.unwrap();
-    assert_eq!(session.peer().version(), 3);
+    assert_eq!(session.peer().version(), 13);
 }
 
 #[tokio::test]

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_model::json::format_time;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{DiskUsage, HealingGuard, HealingInput, HealingReport, OutNode, Roster};
 use quorate_protocol::types::{NodeId, PartitionId, WallTime, plural};
 use quorate_protocol::wire::{NodeMoves, NodeStatus};
@@ -45,13 +44,8 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
         }
     };
     // While a change of the setting spreads, the most cautious value applies.
-    let heal_after = statuses().try_fold(Duration::ZERO, |longest, status| {
-        if status.formats.cluster.enabled() < FormatLevel::V3 {
-            return Err(HealingGuard::FormatLevel);
-        }
-        let own = status.settings.as_ref().and_then(|it| it.effective?.heal_after());
-        Ok(longest.max(own.ok_or(HealingGuard::TurnedOff)?))
-    });
+    let heal_after = statuses()
+        .try_fold(Duration::ZERO, |longest, status| Some(longest.max(status.settings.effective?.heal_after()?)));
     let mut times: Vec<_> = statuses().map(|status| status.health.reported_at_ms).collect();
     times.sort_unstable();
     Some(HealingInput {
@@ -90,7 +84,7 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     let down = input.down();
     let statuses = || reporting(observation).map(|(status, _)| status);
     if !down.is_empty() {
-        match input.check_down().and(input.heal_after.clone()) {
+        match input.check_down().and(input.wait()) {
             // The decider may see another cluster than this observer does, or fail to commit.
             Ok(wait) if down.iter().any(|node| down_for(statuses(), *node) > Some(2 * wait + DECISION_TIME_MAX)) => {
                 let summary = format!("the decision to rebuild the copies of {} is overdue", names(roster, &down));
@@ -146,7 +140,7 @@ fn forecast(input: &HealingInput, roster: &Roster) -> Vec<Finding> {
             blocked.entry(describe(input, roster, &guard)).or_default().insert(node);
         }
     }
-    if let Ok(wait) = input.heal_after
+    if let Some(wait) = input.heal_after
         && blocked.is_empty()
     {
         let summary = format!("the copies of a node that is down for {} are rebuilt on the others", units::age(wait));
@@ -261,7 +255,6 @@ fn names(roster: &Roster, nodes: &BTreeSet<NodeId>) -> String {
 
 fn describe(input: &HealingInput, roster: &Roster, guard: &HealingGuard) -> String {
     match guard {
-        HealingGuard::FormatLevel => "that needs `quorate cluster enable-formats`".to_owned(),
         HealingGuard::TurnedOff => "heal_after is never".to_owned(),
         HealingGuard::Paused => "rebalancing is paused".to_owned(),
         HealingGuard::TooFewReplicas => "that needs at least 3 replicas".to_owned(),

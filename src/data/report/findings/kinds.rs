@@ -109,10 +109,6 @@ kinds! {
     NodeIsolated = "node_isolated", Critical, "runbook.md#node-down",
         "requests that the node coordinates for those partitions can fail, although it responds",
         ["repair the links that link_down reports; until then, send requests to other nodes"];
-    /// R + W is not above N. It is only information if an administrator chose that.
-    QuorumsDoNotOverlap = "quorums_do_not_overlap", Critical, "settings.md",
-        "strict reads can miss acknowledged writes, and return deleted values",
-        ["run `quorate cluster set read_quorum=default write_quorum=default`"];
     /// A node with an empty or restored directory waits for other members.
     NodeNotAdmitted = "node_not_admitted", Critical, "runbook.md#restored-disk",
         "the node rejects requests until it reaches a member that kept its disk, or all members",
@@ -214,7 +210,7 @@ kinds! {
     SettingsDiffer = "settings_differ", Warning, "settings.md",
         "guarantees or limits depend on the nodes that handle a request",
         [
-            "for quorums, value_bytes_max and purge_after, store one value with `quorate cluster set NAME=VALUE`",
+            "for a cluster setting, wait, since a change spreads within seconds",
             "otherwise make the configurations agree, and restart each node when `quorate cluster can-stop` allows it",
         ];
     /// A configured host name does not resolve.
@@ -286,10 +282,10 @@ kinds! {
     NoBackup = "no_backup", Info, "runbook.md#missing-backups",
         "replication does not protect against a mistaken delete or the loss of a site",
         ["schedule `quorate backup run`"];
-    /// A cluster setting overrides a configured value.
-    SettingIgnored = "setting_ignored", Info, "settings.md",
-        "the value in the configuration has no effect, because this is now a cluster setting",
-        ["remove the key from the configuration; to change the value, run `quorate cluster set NAME=VALUE`"];
+    /// R + W is not above N. An administrator has allowed that with `--allow-stale-reads`.
+    QuorumsDoNotOverlap = "quorums_do_not_overlap", Info, "settings.md",
+        "strict reads can miss acknowledged writes, and return deleted values",
+        ["run `quorate cluster set read_quorum=default write_quorum=default`"];
     /// A node without `shards` would need more ports after a disk replacement.
     ShardCountNotSet = "shard_count_not_set", Info, "install.md#ports",
         "if those ports are closed when the node loses its disk, it rejoins but cannot serve",

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::access::{AccessPolicy, Credential};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{WallTime, plural};
 use quorate_protocol::wire::ClientCertificate;
 
@@ -12,7 +11,7 @@ use super::{Finding, FindingKind, Observation, Severity};
 use crate::cell::TextStyle;
 use crate::condition::LastBackup;
 use crate::member_status::MemberStatus;
-use crate::status_lines::{cluster_formats, format_line, horizon_line, last_backups};
+use crate::status_lines::{format_line, horizon_line, last_backups};
 use crate::units;
 
 /// The remaining validity from which a certificate is reported, as in the alert `QuorateCertificateExpiresIn30Days`.
@@ -154,10 +153,6 @@ pub fn backup_finding(backup: &LastBackup, members: &[MemberStatus]) -> Option<F
     if age > backup_late_age(interval) {
         let summary = format!("the last verified backup in {repository} is {} old", units::age(age));
         return Some(Finding::new(FindingKind::BackupStale, summary));
-    }
-    // Release 0.3 takes no snapshots.
-    if !backup.incomplete && cluster_formats(members)?.enabled() < FormatLevel::V3 {
-        return None;
     }
     Some(Finding::new(FindingKind::BackupDegraded, format!("backup {id} in {repository} is {}", backup.flaws()?)))
 }

@@ -7,7 +7,6 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, plural};
 use quorate_protocol::wire::{ChunkUsage, NodeComponent, NodeFault, NodeStatus, PeerStatus};
 
-use super::stops::is_outdated;
 use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Severity, StopRemedy};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::member_status::{MemberStatus, full_chunk_dir};
@@ -274,9 +273,8 @@ pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     if status.unverified {
         add(FindingKind::NodeUnverified, format!("{name} may be missing acknowledged writes"));
     }
-    if let Some(derived) = status.health.derived_shards.filter(|derived| *derived > status.shards)
-        && let Some(first) = status.settings.as_ref().map(|settings| settings.control_port)
-    {
+    if let Some(derived) = status.health.derived_shards.filter(|derived| *derived > status.shards) {
+        let first = status.settings.control_port;
         let shards = plural(status.shards, "shard");
         let ports = format!("UDP ports {first} to {}", first.saturating_add(derived));
         let summary =
@@ -310,12 +308,7 @@ fn data_problems(status: &NodeStatus) -> Vec<Finding> {
         let summary = format!("{name} has corrupt or unreadable data in {partitions}");
         found.push(Finding::new(FindingKind::DatabaseCorrupt, summary));
     } else if status.health.corrupt_column_families > 0 {
-        let finding = Finding::new(FindingKind::DatabaseCorrupt, format!("the database of {name} has corrupt files"));
-        // Release 0.3 removes corrupt files only when it starts.
-        found.push(match is_outdated(status) {
-            true => finding.with_stop(status.node, format!("restart {name}, which rebuilds them")),
-            false => finding,
-        });
+        found.push(Finding::new(FindingKind::DatabaseCorrupt, format!("the database of {name} has corrupt files")));
     }
     if replicas.has_lost_items() {
         let named = plural(replicas.lost_items, "item");

@@ -73,6 +73,11 @@ pub(super) fn is_admitted(status: &NodeStatus) -> bool {
     status.purge.as_ref().is_none_or(|purge| purge.admitted)
 }
 
+/// Returns the size of the current replica set of a partition that a member reports as moving.
+fn current_set_size(status: &NodeStatus, partition: PartitionId) -> Option<usize> {
+    status.health.replicas.moving_sets.get(&partition)?.first().map(Vec::len)
+}
+
 /// Returns the state of each partition for a coordinator that cannot reach the members in `cut`.
 fn partition_states(
     observation: &Observation<'_>,
@@ -106,10 +111,7 @@ fn partition_states(
             }
             state.is_joining |= copy.role == "joining";
             if copy.role == "owner" && copy.is_moving {
-                let current = status.health.replicas.moving_sets.get(&copy.partition).and_then(|sets| sets.first());
-                // Release 0.3 reports only the largest size among its partitions.
-                let size = current.map(Vec::len).or(status.health.moving_replica_set_size.map(usize::from));
-                state.moving_from = size.or(state.moving_from);
+                state.moving_from = current_set_size(status, copy.partition).or(state.moving_from);
             }
         }
     }
@@ -231,10 +233,10 @@ fn moving_owners(observation: &Observation<'_>, placement: Placement<'_>) -> BTr
     for (member, status) in observation.responding().filter(|_| observation.planned.is_none()) {
         let report = observation.serving(member).and_then(|_| observation.reports.get(&status.node));
         let copies = report.and_then(|report| report.moves.as_ref()).into_iter().flat_map(|moves| &moves.copies);
-        let size = status.health.moving_replica_set_size.map_or(placement.layout.replica_set_size(), usize::from);
         for copy in copies.filter(|copy| copy.role == "owner" && copy.is_moving) {
             let set = moving.entry(copy.partition).or_default();
             set.owners.push(status.node);
+            let size = current_set_size(status, copy.partition).unwrap_or(placement.layout.replica_set_size());
             set.size = set.size.max(size);
         }
     }

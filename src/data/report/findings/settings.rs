@@ -2,7 +2,7 @@
 
 use quorate_protocol::wire::NodeStatus;
 
-use super::{Finding, FindingKind, Observation, Placement, Severity};
+use super::{Finding, FindingKind, Observation, Placement};
 use crate::member_status::MemberStatus;
 use crate::settings::{ComparedSetting, compare};
 
@@ -18,17 +18,6 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     for setting in compared.into_iter().filter(ComparedSetting::differs) {
         found.push(Finding::new(FindingKind::SettingsDiffer, format!("{} is {setting}", setting.name)));
     }
-    for (member, status) in nodes {
-        let Some(settings) = &status.settings else { continue };
-        for (&setting, &configured) in &settings.configured {
-            if let Some(effective) = settings.effective.map(|it| it.get(setting)).filter(|it| *it != configured) {
-                let [configured, effective] = [configured, effective].map(|value| setting.format(value));
-                let node = name(member, status);
-                let summary = format!("{node} is configured with {setting} {configured}, but uses {effective}");
-                found.push(Finding::new(FindingKind::SettingIgnored, summary).about(member));
-            }
-        }
-    }
 }
 
 fn name<'a>(member: &'a MemberStatus, status: &'a NodeStatus) -> &'a str {
@@ -38,17 +27,14 @@ fn name<'a>(member: &'a MemberStatus, status: &'a NodeStatus) -> &'a str {
 /// Checks the lowest R against the lowest W, because a read and a write can have different coordinators.
 fn overlap(placement: Placement<'_>, nodes: &[(&MemberStatus, &NodeStatus)]) -> Option<Finding> {
     let replicas = placement.layout.parameters().replicas;
-    let settings = || nodes.iter().filter_map(|(_, status)| status.settings.as_ref());
     // A node that knows another replication factor reports the majorities of that one.
-    let effective = || settings().filter_map(|it| it.effective).filter(|it| it.replicas() == replicas);
+    let reported = || nodes.iter().filter_map(|(_, status)| status.settings.effective);
+    let effective = || reported().filter(|settings| settings.replicas() == replicas);
     let r = effective().map(|it| it.read_quorum()).fold(placement.read_quorum, u8::min);
     let w = effective().map(|it| it.write_quorum()).fold(placement.write_quorum, u8::min);
     if r.saturating_add(w) > replicas {
         return None;
     }
-    // Only an administrator's flag can store such quorums, but a node of release 0.3 may have them configured.
-    let is_chosen = settings().all(|it| it.configured.keys().all(|key| !key.is_quorum()));
-    let severity = if is_chosen { Severity::Info } else { Severity::Critical };
     let summary = format!("the default quorums do not overlap: R = {r} and W = {w}, with {replicas} replicas");
-    Some(Finding { severity, ..Finding::new(FindingKind::QuorumsDoNotOverlap, summary) })
+    Some(Finding::new(FindingKind::QuorumsDoNotOverlap, summary))
 }

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ReplicaState, can_stop};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
 use quorate_protocol::wire::{NodeStatus, PartitionCopy};
@@ -66,13 +65,13 @@ pub fn stop_obstacles(observation: &Observation<'_>, stopping: &[NodeId]) -> Vec
     let mut unreachable = BTreeMap::new();
     for status in serving {
         let name = &status.name;
-        if let Some(settings) = status.settings.as_ref().and_then(|settings| settings.effective) {
+        if let Some(settings) = status.settings.effective {
             quorum = quorum.max(settings.read_quorum()).max(settings.write_quorum());
         }
         for (partition, moving) in &status.health.replicas.moving_sets {
             sets.extend(moving.iter().map(|owners| (*partition, owners.clone())));
         }
-        if status.layout > Some(layout.id()) || is_outdated(status) && status.health.moving_replica_set_size.is_some() {
+        if status.layout > Some(layout.id()) {
             obstacles.insert(format!("the replica sets of {name} are changing; wait for `quorate cluster progress`"));
         }
         if !stopping.contains(&status.node) {
@@ -111,11 +110,6 @@ fn name_of(observation: &Observation<'_>, node: NodeId) -> String {
     member.map_or_else(|| node.to_string(), MemberStatus::label)
 }
 
-/// Returns whether a node runs release 0.3, which reports no `ReplicaHealth`.
-pub(super) fn is_outdated(status: &NodeStatus) -> bool {
-    status.formats.supported < FormatLevel::V3
-}
-
 /// The reports of a member that has no fault as a whole.
 struct Owner<'a> {
     status: &'a NodeStatus,
@@ -137,8 +131,7 @@ impl<'a> Owner<'a> {
             return Err("it is shutting down".to_owned());
         }
         let fault = own_problems(status).into_iter().find(|finding| match finding.kind {
-            FindingKind::MajorityLoss | FindingKind::DataLoss => false,
-            FindingKind::DatabaseCorrupt => is_outdated(status),
+            FindingKind::MajorityLoss | FindingKind::DataLoss | FindingKind::DatabaseCorrupt => false,
             FindingKind::ChunkDirFailing | FindingKind::DatabaseReadErrors => true,
             _ => finding.severity == Severity::Critical,
         });
@@ -164,7 +157,7 @@ impl<'a> Owner<'a> {
             }
             ReplicaState::Impaired => (state, "it is unverified, or catching up after a crash"),
             ReplicaState::MajorityLost => (state, "it is part of a majority loss"),
-            // Release 0.3 reports only this flag.
+            // The copies come from a later request than the status.
             ReplicaState::Healthy if copy.unverified => (ReplicaState::Impaired, "it is unverified"),
             ReplicaState::Healthy => (state, "it is healthy"),
         }

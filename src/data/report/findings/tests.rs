@@ -1,9 +1,8 @@
 //! Tests of the findings that depend on long times, large clusters or moves. `tests/it/findings.rs` has the others.
 
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Member, OutNode, RingParameters};
-use quorate_protocol::settings::{ClusterSettings, NodeSettings, Setting, SettingValues};
+use quorate_protocol::settings::{ClusterSettings, Setting};
 use quorate_protocol::types::{PartitionId, WallTime};
 use quorate_protocol::wire::{ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
 
@@ -46,8 +45,7 @@ impl Sample {
             let moves = Some(NodeMoves { layout: layout.id(), copies: copies.collect() });
             reports
                 .insert(*id, MemberReport { status: None, moves, parameters: Some(parameters), rejoin_source: None });
-            let mut status = NodeStatus { node: *id, name: name.clone(), ..status() };
-            status.formats.supported = FormatLevel::LATEST;
+            let status = NodeStatus { node: *id, name: name.clone(), ..status() };
             members.push(member(id.as_u128(), Ok(status)));
         }
         Self { roster, layout, quorum: replicas / 2 + 1, members, reports }
@@ -217,13 +215,11 @@ fn moving_partition_needs_a_quorum_of_its_current_replica_set() {
         }
     }
     for (size, expected) in [(1, 0), (3, 1)] {
-        sample.status(1).health.moving_replica_set_size = Some(size);
+        let owners: Vec<_> = (1..=size).map(NodeId::new).collect();
+        let sets = sample.copies(1).iter().map(|copy| (copy.partition, vec![owners.clone()])).collect();
+        sample.status(1).health.replicas.moving_sets = sets;
         assert_eq!(sample.findings(FindingKind::NoQuorum).len(), expected);
     }
-    // Regression test: while N rose, the partitions that had grown set the quorum of those that had not.
-    let sets = sample.copies(1).iter().map(|copy| (copy.partition, vec![vec![NodeId::new(1)]])).collect();
-    sample.status(1).health.replicas.moving_sets = sets;
-    assert!(sample.findings(FindingKind::NoQuorum).is_empty());
 }
 
 #[test]
@@ -254,10 +250,6 @@ const FAULTS: &[fn(&mut Sample)] = &[
     |it| it.status(3).health.replicas.recovering_partitions = [PARTITION].into(),
     |it| it.status(3).health.replicas.majority_losses = [PARTITION].into(),
     |it| (1..=2).for_each(|node| it.status(node).peers.push(peer(3, "suspect"))),
-    |it| {
-        it.status(3).formats.supported = FormatLevel::V2;
-        it.status(3).health.corrupt_column_families = 1;
-    },
 ];
 
 #[test]
@@ -300,11 +292,7 @@ fn no_kind_has_a_fixed_remedy_that_stops_a_node_unchecked() {
 
 #[test]
 fn remedies_together_stop_no_more_nodes_than_the_quorums_allow() {
-    let causes: [fn(&mut Sample, usize); 4] = [
-        |it, node| {
-            it.status(node).formats.supported = FormatLevel::V2;
-            it.status(node).health.corrupt_column_families = 1;
-        },
+    let causes: [fn(&mut Sample, usize); 3] = [
         |it, node| it.status(node).majority_loss_partitions = 1,
         |it, node| {
             it.status(3).peers.push(peer(node as u128, "unreachable"));
@@ -418,37 +406,16 @@ fn disagreeing_peer_is_reported_and_broken_links_are_bounded() {
 }
 
 #[test]
-fn quorums_that_do_not_overlap_are_critical_unless_they_were_chosen() {
+fn lowest_quorums_of_all_members_must_overlap() {
     let mut sample = Sample::new("-----", 5);
-    let severity = |sample: &Sample| sample.findings(FindingKind::QuorumsDoNotOverlap).first().map(|it| it.severity);
-    let settings = |stored: &ClusterSettings, configured: SettingValues| {
-        // A node of release 0.3 applies its configuration.
-        let applied = stored.clone().join(stored.change(&configured, WallTime::default()).unwrap());
-        let effective = Some(applied.effective(5));
-        Some(NodeSettings { effective, configured, compared: Vec::new(), control_port: 1 })
-    };
     let none = ClusterSettings::default();
-    (1..=5).for_each(|node| sample.status(node).settings = settings(&none, [].into()));
-    assert_eq!(severity(&sample), None);
+    (1..=5).for_each(|node| sample.status(node).settings.effective = Some(none.effective(5)));
+    assert_eq!(sample.findings(FindingKind::QuorumsDoNotOverlap), []);
     // Each node's own quorums overlap.
-    sample.status(1).settings = settings(&none, [(Setting::ReadQuorum, 2), (Setting::WriteQuorum, 4)].into());
-    assert_eq!(severity(&sample), Some(Severity::Critical));
-    let stored = none.change(&[(Setting::ReadQuorum, 1)].into(), WallTime::default()).unwrap();
-    (1..=5).for_each(|node| sample.status(node).settings = settings(&stored, [].into()));
-    assert_eq!(severity(&sample), Some(Severity::Info));
-}
-
-#[test]
-fn node_that_does_not_report_encryption_counts_as_unencrypted() {
-    let mut sample = Sample::new("---", 3);
-    for (value, findings) in [("false", 0), ("true", 1)] {
-        for node in 1..=3 {
-            let compared = if node == 3 { vec![] } else { vec![("storage.encrypted".to_owned(), value.to_owned())] };
-            let settings = NodeSettings { effective: None, configured: [].into(), compared, control_port: 1 };
-            sample.status(node).settings = Some(settings);
-        }
-        assert_eq!(sample.findings(FindingKind::SettingsDiffer).len(), findings);
-    }
+    let stored = none.change(&[(Setting::ReadQuorum, 2), (Setting::WriteQuorum, 4)].into(), WallTime::default());
+    sample.status(1).settings.effective = Some(stored.unwrap().effective(5));
+    let expected = "the default quorums do not overlap: R = 2 and W = 3, with 5 replicas";
+    assert_eq!(sample.summaries(FindingKind::QuorumsDoNotOverlap), [expected]);
 }
 
 #[test]

@@ -103,7 +103,7 @@ impl<'a> RestorePlan<'a> {
         let members = self.cluster.retry(async || Ok(session.statuses().await?)).await?;
         let stored = session.settings().values();
         for (&setting, &value) in saved {
-            let effective = members.iter().filter_map(|(_, status)| status.settings.as_ref()?.effective);
+            let effective = members.iter().filter_map(|(_, status)| status.settings.effective);
             let current = effective.map(|settings| settings.get(setting)).max();
             let is_applicable = match setting {
                 // The cluster's own implicit tables must stay writable.

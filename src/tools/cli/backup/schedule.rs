@@ -46,7 +46,8 @@ impl RunArgs {
         };
         let last = latest().await?;
         let (record, interval) = client.backup_schedule(&repository.location().to_string()).await?;
-        let is_corrupt = record.is_some_and(|it| it.is_corrupt() && it.backup_id().parse().ok() == last.map(|it| it.0));
+        let is_corrupt =
+            record.is_some_and(|record| record.quality.is_corrupt && record.id.parse().ok() == last.map(|(id, _)| id));
         if !is_corrupt && last.is_some_and(|(_, started)| !is_due(started, interval, client.now())) {
             // A line every minute would fill the log.
             if stdout().is_terminal() {

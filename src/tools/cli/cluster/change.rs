@@ -225,7 +225,6 @@ async fn change(
     let new_nodes = connect_new_nodes(&desired.add, &credentials, timeout).await?;
     for JoiningNode { name, control, .. } in &new_nodes {
         let refusal = || format!("cannot add {name}; nothing was changed");
-        current.formats().check_runnable().with_context(refusal)?;
         control.check_supported(current.formats().prepared()).with_context(refusal)?;
     }
     let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
@@ -329,12 +328,7 @@ async fn preview(
         MemberStatus::of_member(member, status.ok_or_else(|| "no reply".to_owned()))
     });
     let mut members: Vec<_> = members.collect();
-    settings::plan_joins(
-        &mut members,
-        next.settings(),
-        next.layout().parameters().replicas,
-        current.effective_settings(),
-    )?;
+    settings::plan_joins(&mut members, current.effective_settings());
     let mut planned = Placement::of_reply(&view, next.layout());
     if next.layout().parameters() != current.layout().parameters() {
         planned.read_quorum = next.effective_settings().read_quorum();

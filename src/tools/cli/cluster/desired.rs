@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{
     ClusterMetadata, DEFAULT_WEIGHT, Layout, LayoutError, LayoutNode, Member, MemberRegistry, Removal, RemovedBy,
     Roster,
@@ -138,7 +137,6 @@ impl DesiredChange {
             draft.registry = data_loss::accept_all(draft.registry);
         }
         if let Some(replicas) = self.replicas.filter(|replicas| *replicas != draft.replicas) {
-            current.formats().require(FormatLevel::V3, "a change of the replication factor")?;
             ensure!(
                 replicas > draft.replicas || self.allow_fewer_copies,
                 "{replicas} instead of {} replicas survive fewer failures; nothing was changed; pass \
@@ -244,7 +242,6 @@ impl MetadataDraft {
             (self.nodes.into_values().collect(), self.leaving.into_iter().collect());
         let layout_unchanged = layout_nodes == layout.layout_nodes()
             && leaving.iter().all(|node| layout.leaving().contains(node))
-            && layout.is_even_across_zones()
             && self.replicas == layout.parameters().replicas;
         // Only a new layout beats an automatic one in which the node returns.
         let removes_out_node =
@@ -275,7 +272,6 @@ fn commit(
     roster: &Roster,
     next: Layout,
 ) -> anyhow::Result<ClusterMetadata> {
-    let next = next.numbered_for(current.formats().prepared())?;
     let next = current.next(registry.with_roster(next.id(), roster), next)?;
     let replicas = current.layout().parameters().replicas;
     if next.layout().parameters().replicas == replicas {
@@ -300,7 +296,7 @@ pub(super) fn set_paused(
     if current.layout().is_paused() == paused {
         return Ok(None);
     }
-    let next = current.layout().with_pause(paused, author)?.numbered_for(current.formats().prepared())?;
+    let next = current.layout().with_pause(paused, author)?;
     Ok(Some(current.next(current.registry().clone(), next)?))
 }
 

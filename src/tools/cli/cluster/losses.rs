@@ -10,7 +10,6 @@ use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_dynamodb::tables::{TableDefinition, list_definitions};
 use quorate_model::objects::{AffectedObject, AffectedObjects};
 use quorate_pki::Credentials;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{KeyHash, Layout, Member, MemberRegistry, partition_of};
 use quorate_protocol::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, HostPort, PARTS_TABLE,
@@ -241,12 +240,7 @@ impl Losses {
 async fn query_member(control: &AdminClient) -> anyhow::Result<(ReplicaHealth, Vec<Address>)> {
     let status = control.status().await?;
     status.cluster.context("it has an empty data directory")?;
-    let replicas = status.health.replicas;
-    if control.hello().supported_level() >= FormatLevel::V3 {
-        return Ok((replicas, control.lost_items().await?));
-    }
-    anyhow::ensure!(status.majority_loss_partitions == 0, "it has a majority loss, which release 0.3 does not list");
-    Ok((replicas, Vec::new()))
+    Ok((status.health.replicas, control.lost_items().await?))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `quorate cluster settings` and `quorate cluster set`, and the settings that `create` and `enable-formats` store.
+//! `quorate cluster settings` and `quorate cluster set`, and the settings that `create` stores.
 
 use std::str::FromStr;
 
@@ -7,7 +7,6 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_config::ByteSize;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::settings::{
     ClusterSettings, Consequence, EffectiveSettings, KEYWORD, Setting, SettingValues, SettingsChange,
@@ -31,8 +30,8 @@ use crate::text_table::TextTable;
 
 /// Show the cluster settings, and the node settings that should agree.
 ///
-/// The source of a value is cluster if `quorate cluster set` has stored it, node if it comes from the configuration of
-/// nodes, and otherwise default. If the members differ, each value is listed with its members.
+/// The source of a value is cluster if `quorate cluster set` has stored it, node for a node setting, and otherwise
+/// default. If the members differ, each value is listed with its members.
 #[derive(Debug, Args)]
 pub(super) struct SettingsArgs {
     /// Print JSON.
@@ -59,7 +58,7 @@ pub(super) struct SetArgs {
 
 /// The flags that accept the consequences of a change.
 #[derive(Debug, Args)]
-pub(super) struct ConsequenceArgs {
+struct ConsequenceArgs {
     /// Allow a quorum below a majority, or a return to sloppy tables. Reads can then return old and deleted values.
     #[arg(long)]
     allow_stale_reads: bool,
@@ -72,7 +71,7 @@ pub(super) struct ConsequenceArgs {
 }
 
 impl ConsequenceArgs {
-    pub(super) fn allowed(&self) -> Vec<Consequence> {
+    fn allowed(&self) -> Vec<Consequence> {
         let flags = [
             (self.allow_stale_reads, Consequence::StaleReads),
             (self.allow_oversized_values, Consequence::OversizedValues),
@@ -125,7 +124,7 @@ pub(crate) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
 pub(super) fn resolve(assignments: &[Assignment], replicas: u8) -> Result<SettingValues, UsageError> {
     let mut values = SettingValues::new();
     for &Assignment { setting, value } in assignments {
-        // Every format level can store a majority as a number.
+        // A majority is the default.
         let value = value.filter(|value| !setting.is_quorum() || *value != KEYWORD);
         if values.insert(setting, value.unwrap_or_else(|| setting.default_value(replicas))).is_some() {
             return Err(UsageError(format!("{setting} is given twice")));
@@ -143,12 +142,10 @@ impl SettingsArgs {
         let (stored, members) = session::run(self.member, connector, async |session| {
             Ok((session.settings().values(), session.statuses().await?))
         })?;
-        let reported = || members.iter().filter_map(|(_, status)| status.settings.as_ref());
-        let is_configured = |setting: Setting| reported().any(|it| it.configured.contains_key(&setting));
         let source = |compared: &ComparedSetting| match compared.name.parse::<Setting>() {
             Ok(setting) if stored.contains_key(&setting) => "cluster",
-            Ok(setting) if !is_configured(setting) => "default",
-            _ => "node",
+            Ok(_) => "default",
+            Err(_) => "node",
         };
         let settings = compare(members.iter().map(|(name, status)| (name.as_str(), status)));
         if self.json {
@@ -174,21 +171,14 @@ impl SetArgs {
         ensure_tables_stay_writable(&self.settings, &self.member, connector)?;
         session::run(self.member, connector, async |session| {
             let mut values = resolve(&self.settings, session.replicas())?;
-            let statuses = session.statuses().await?;
             // A number would no longer be a majority if the replication factor rose at the same time.
-            if statuses.iter().all(|(_, status)| status.formats.cluster.enabled() >= FormatLevel::V3) {
-                for (setting, value) in &mut values {
-                    if setting.is_quorum() && *value == setting.default_value(session.replicas()) {
-                        *value = KEYWORD;
-                    }
+            for (setting, value) in &mut values {
+                if setting.is_quorum() && *value == setting.default_value(session.replicas()) {
+                    *value = KEYWORD;
                 }
             }
-            // A member of release 0.3 may apply a value from its configuration, which the others do not know.
-            for (name, status) in statuses {
-                let Some(effective) = status.settings.and_then(|it| it.effective) else { continue };
-                let checked = effective.check_change(&values, &allowed);
-                checked.with_context(|| format!("cannot change the settings of {name}; nothing was changed"))?;
-            }
+            let checked = session.settings().effective(session.replicas()).check_change(&values, &allowed);
+            checked.context("cannot change the settings; nothing was changed")?;
             let settings = session.settings().change(&values, session.now())?;
             session.apply_settings(&SettingsChange { settings, allowed }).await?;
             let stored = session.settings().values();
@@ -208,7 +198,7 @@ impl SetArgs {
 }
 
 /// Fails if `assignments` turn implicit tables off while one of them has items.
-pub(super) fn ensure_tables_stay_writable(
+fn ensure_tables_stay_writable(
     assignments: &[Assignment],
     member: &MemberArgs,
     connector: &Connector,
@@ -249,16 +239,6 @@ pub(super) struct InitialSettings {
 }
 
 impl InitialSettings {
-    /// Checks the `given` settings against those of `cluster`.
-    pub(super) fn for_upgrade(
-        cluster: &ClusterMetadata,
-        given: &[Assignment],
-        allowed: &[Consequence],
-    ) -> anyhow::Result<Self> {
-        let replicas = cluster.layout().parameters().replicas;
-        Self::check(cluster.settings(), replicas, resolve(given, replicas)?, allowed)
-    }
-
     /// Checks the settings of a new cluster, or those of a repeated command against the `existing` cluster.
     pub(super) fn for_create(plan: &CreatePlan, existing: Option<&ClusterMetadata>) -> anyhow::Result<Self> {
         let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
@@ -311,24 +291,10 @@ impl InitialSettings {
 }
 
 /// Gives each of the `nodes` that has not joined the `planned` settings, so that findings include it.
-///
-/// Fails if such a node would refuse to join, because its configuration has a value that is not `stored`.
-pub(super) fn plan_joins(
-    nodes: &mut [MemberStatus],
-    stored: &ClusterSettings,
-    replicas: u8,
-    planned: EffectiveSettings,
-) -> anyhow::Result<()> {
+pub(super) fn plan_joins(nodes: &mut [MemberStatus], planned: EffectiveSettings) {
     for status in nodes.iter_mut().filter_map(|node| node.status.as_mut().ok()) {
-        if let Some(settings) = &mut status.settings
-            && settings.effective.is_none()
-        {
-            let checked = stored.check_configured(replicas, &settings.configured);
-            checked.with_context(|| format!("cannot add {}; nothing was changed", status.name))?;
-            settings.effective = Some(planned);
-        }
+        status.settings.effective.get_or_insert(planned);
     }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use quorate_client::Client;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{ConflictPolicy, TableName};
 
@@ -22,9 +21,6 @@ pub(super) async fn restore(client: &Client, export: &InputSummary) -> anyhow::R
     let tables = client.tables();
     let current = tables.all().await.context("cannot read the table settings")?;
     let mut exported: BTreeMap<_, _> = export.tables.iter().cloned().collect();
-    if exported.values().any(|settings| settings.quorum.is_some()) {
-        tables.formats().await?.require(FormatLevel::V3, "a table's quorum")?;
-    }
     // An implicit table is created if the nodes might otherwise refuse its items.
     let requires_create = tables.defaults().await?.requires_create;
     for table in export.used_tables.iter().filter(|table| !table.is_model_table() && !current.is_configured(table)) {

@@ -47,7 +47,6 @@ struct RawTableSettings {
     conflicts: String,
     ttl_ms: Option<u64>,
     versions: Option<u16>,
-    /// Release 0.3 rejects an export that has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     quorum: Option<Strictness>,
 }

@@ -1,5 +1,4 @@
 use super::*;
-use crate::formats::{ClusterFormats, FormatLevel};
 use crate::ring::{ClusterMetadata, MemberRegistry, RingParameters, Roster, Scatter};
 
 const WAIT: Duration = Duration::from_mins(15);
@@ -17,7 +16,7 @@ fn cluster(zones: &str, replicas: u8) -> HealingInput {
     let members: Vec<_> = (1..).zip(zones.chars()).map(member).collect();
     let parameters = RingParameters { partitions: 64, replicas, hash_seed: 1 };
     let layout = Layout::initial(&Roster::new(members.clone()).unwrap(), parameters).unwrap();
-    HealingInput { layout, members, reports: BTreeMap::new(), heal_after: Ok(WAIT), now: WallTime::default() }
+    HealingInput { layout, members, reports: BTreeMap::new(), heal_after: Some(WAIT), now: WallTime::default() }
         .with_down(&[])
 }
 
@@ -91,7 +90,7 @@ fn flapping_node_goes_out_only_if_it_is_mostly_down() {
     assert_eq!(out_at(60, 14), None);
 }
 
-/// Release 0.3 gave six nodes two fixed replica sets. Even shares after a death would take 44 moves for 32 copies.
+/// A narrow layout gives six nodes two fixed replica sets. Even shares after a death would take 44 moves for 32 copies.
 #[test]
 fn healing_moves_few_copies_beyond_the_missing_ones() {
     for zones in ["      ", "         "] {
@@ -130,7 +129,7 @@ fn each_guard_blocks_the_decision_and_the_forecast() {
     }
     let receiving = pairs.with_report(2, |report| report.copies.clear());
     assert_eq!(receiving.check_down(), Err(HealingGuard::DiskSpace(receiver)), "moves in progress count");
-    let not_yet_due = HealingInput { heal_after: Ok(WAIT * 100), ..receiving };
+    let not_yet_due = HealingInput { heal_after: Some(WAIT * 100), ..receiving };
     assert_eq!(not_yet_due.check_down(), Err(HealingGuard::DiskSpace(receiver)), "a flapping node is never due");
     assert_eq!(cluster("      ", 3).with_down(&[1, 2, 3]).after(WAIT), Ok(None), "a half decides nothing");
     assert_eq!(pairs.committed(WAIT).out(), [1]);
@@ -170,7 +169,6 @@ fn removed_node_leaves_the_layout_and_never_returns() {
 fn administrator_beats_automatic_layouts_and_keeps_nodes_out() {
     let out = five_with_one_out();
     let change = out.layout.next(out.layout.layout_nodes().to_vec(), Vec::new(), "ann").unwrap();
-    let change = change.numbered_for(FormatLevel::V3).unwrap();
     assert!(change.is_child_of(out.layout.id()) && change.is_out(NodeId::new(5)));
     let rival = out.committed(WAIT).with_down(&[4]).committed(WAIT).layout;
     assert!(rival.id().to_string().starts_with("1.3-") && change.id().to_string().starts_with("2-"));
@@ -178,13 +176,9 @@ fn administrator_beats_automatic_layouts_and_keeps_nodes_out() {
 }
 
 #[test]
-fn out_nodes_are_encoded_only_from_format_level_3() {
+fn out_nodes_are_encoded_in_the_metadata() {
     let first = cluster("     ", 3);
     let metadata = ClusterMetadata::initial(&Roster::new(first.members).unwrap(), first.layout).unwrap();
-    let metadata = metadata.with_formats(ClusterFormats::at(FormatLevel::V3));
     let metadata = metadata.next(MemberRegistry::default(), five_with_one_out().layout).unwrap();
     assert_eq!(ClusterMetadata::from_record(&metadata.to_record()).as_ref(), Ok(&metadata));
-    let older = ClusterMetadata::from_record(&metadata.to_record_at(FormatLevel::V2)).unwrap();
-    assert!(older.layout().healing().is_empty() && older.previous_layout().is_none());
-    assert_eq!(older.join(metadata.clone()), metadata);
 }

@@ -25,7 +25,7 @@ fn second_record() -> LayoutRecord {
 fn error_after(change: impl FnOnce(&mut LayoutRecord)) -> String {
     let mut layout_record = second_record();
     change(&mut layout_record);
-    Layout::from_record(&layout_record.to_record(layout_record.id(), FormatLevel::LATEST)).unwrap_err().to_string()
+    Layout::from_record(&layout_record.to_record(layout_record.id())).unwrap_err().to_string()
 }
 
 #[test]
@@ -39,10 +39,7 @@ fn layout_round_trips() {
 #[test]
 fn golden_bytes_pin_the_record() {
     let hex = |layout_record: LayoutRecord| {
-        let digits = layout_record
-            .to_record(layout_record.id(), FormatLevel::LATEST)
-            .into_iter()
-            .flat_map(|byte| [byte >> 4, byte & 15]);
+        let digits = layout_record.to_record(layout_record.id()).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
         digits.map(|digit| char::from_digit(u32::from(digit), 16).unwrap()).collect::<String>()
     };
     assert_eq!(hex(first_record()), GOLDEN_FIRST);
@@ -80,7 +77,7 @@ fn invalid_layout_is_rejected_with_the_reason() {
     let cases: [RejectionCase; 13] = [
         ("partition count 3", |layout_record| layout_record.parameters.partitions = 3),
         ("replication factor 0", |layout_record| layout_record.parameters.replicas = 0),
-        ("cannot come after", |layout_record| layout_record.number = 7),
+        ("cannot come after", |layout_record| layout_record.parent = LayoutId::new(2, 0)),
         ("cannot come after", |layout_record| (layout_record.number, layout_record.parent) = (1, LayoutId::default())),
         ("0 owning", |layout_record| layout_record.nodes.clear()),
         ("out of order", |layout_record| layout_record.nodes.swap(0, 1)),
@@ -96,9 +93,9 @@ fn invalid_layout_is_rejected_with_the_reason() {
         let refused = error_after(change);
         assert!(refused.contains(expected), "expected {expected:?} in {refused:?}");
     }
-    let corrupt = second_record().to_record(first_record().id(), FormatLevel::LATEST);
+    let corrupt = second_record().to_record(first_record().id());
     assert!(matches!(Layout::from_record(&corrupt), Err(LayoutError::Corrupt { .. })));
-    assert_eq!(Layout::from_record(&[2, 0]), Err(LayoutError::Format(2)));
+    assert_eq!(Layout::from_record(&[3, 0]), Err(LayoutError::Format(3)));
     assert_eq!(Layout::from_record(&[]), Err(LayoutError::Malformed));
 }
 
@@ -128,13 +125,13 @@ fn pause_resume_and_undo_each_create_a_successor_layout() {
     let layout_nodes = first.layout_nodes()[..2].to_vec();
     let removal = first.nodes()[2];
     let change = first.next(layout_nodes.clone(), vec![removal], "alice").unwrap();
-    assert_eq!((change.id().number(), change.record.parent, change.author()), (2, first.id(), "alice"));
+    assert_eq!((change.id().major(), change.record.parent, change.author()), (2, first.id(), "alice"));
     assert_eq!((change.layout_nodes(), change.leaving()), (&layout_nodes[..], &[removal][..]));
     let paused = change.with_pause(true, "bob").unwrap();
     let resumed = paused.with_pause(false, "bob").unwrap();
     assert!(paused.is_paused() && !resumed.is_paused() && resumed.is_child_of(paused.id()));
     let undone = resumed.revert_to(&first, "bob").unwrap();
-    assert_eq!((undone.id().number(), undone.leaving()), (5, &[][..]));
+    assert_eq!((undone.id().major(), undone.leaving()), (5, &[][..]));
     for at in first.partitions() {
         assert_eq!(change.owner_indices(at), resumed.owner_indices(at));
         assert_eq!(undone.owner_indices(at), first.owner_indices(at));
@@ -171,7 +168,7 @@ proptest! {
         byte in any::<u8>(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let record = second_record().to_record(second_record().id(), FormatLevel::LATEST);
+        let record = second_record().to_record(second_record().id());
         let mut changed = record.clone();
         changed[at.index(record.len())] = byte;
         // The author's name is not in the hash.
@@ -183,8 +180,8 @@ proptest! {
 }
 
 const GOLDEN_FIRST: &str =
-    "01e0d6c9faeffeede6dae1fefabcaeaee2e3c20201000004022a0301027a3101f03d0002df7b027a3201080001010201000201000000";
+    "02e0d6c9faeffeede6dae1fefabcaeaee2e3c20201000004022a0301027a3101f03d0002df7b027a32010800010102010002010000000000";
 const GOLDEN_SECOND: &str = concat!(
-    "018ae495e9c48ec5bfb196e998a3cfc8cce8d8030201e0d6c9faeffeede6dae1fefabcaeaee2e3c20204022a0301027a3101f03d0002df7b",
-    "027a320108000101020100020101050105616c696365"
+    "028ae495e9c48ec5bfb196e998a3cfc8cce8d8030201e0d6c9faeffeede6dae1fefabcaeaee2e3c20204022a0301027a3101f03d0002df7b",
+    "027a320108000101020100020101050105616c6963650000"
 );

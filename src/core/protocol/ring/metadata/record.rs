@@ -1,22 +1,13 @@
-//! The encodings of the cluster metadata, on disk and on the wire.
+//! The encoding of the cluster metadata, on disk and on the wire: a format byte, followed by tagged sections.
 //!
-//! ```text
-//!   format 2 (level 1)   2 | registry | layout | optional previous layout | access policy | table settings
-//!   format 3 (level 2)   3 | section count | (tag u8 | length | content) for each section, by ascending tag
-//! ```
-//!
-//! Format 2 is only decoded, never written. In format 3, a new setting is a new section, which is omitted until its
-//! level is enabled. A grant names its kind of resource in text, so a new kind needs no new section. An unknown section
-//! is an error: a member that skipped it would neither obey it nor pass it on.
-
-use std::collections::BTreeMap;
+//! A new kind of metadata is a new section, which is omitted until its format level is enabled. A grant names its kind
+//! of resource in text, so a new kind needs no new section. An unknown section is an error: a member that skipped it
+//! would neither obey it nor pass it on.
 
 use super::ClusterMetadata;
-use crate::access::{AccessPolicy, Quotas};
-use crate::formats::{ClusterFormats, FormatLevel};
+use crate::access::AccessPolicy;
 use crate::ring::{Layout, LayoutError, MemberRegistry, RegistryError, Tables, TablesError};
-use crate::settings::ClusterSettings;
-use crate::wire::encode_control;
+use crate::wire::sections::{MalformedSections, SectionReader, SectionWriter};
 
 /// An error from decoding cluster metadata that came from a peer or from disk. No state has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -41,8 +32,14 @@ pub enum MetadataError {
     Tables(#[from] TablesError),
 }
 
-const POSITIONAL_FORMAT: u8 = 2;
-const SECTIONS_FORMAT: u8 = 3;
+impl From<MalformedSections> for MetadataError {
+    fn from(_: MalformedSections) -> Self {
+        Self::Malformed
+    }
+}
+
+/// The format version, stored in the first byte of the record.
+const FORMAT: u8 = 4;
 
 /// The tags of the sections. A tag is never reused.
 mod tag {
@@ -52,113 +49,49 @@ mod tag {
     pub(super) const PREVIOUS_LAYOUT: u8 = 4;
     pub(super) const ACCESS: u8 = 5;
     pub(super) const TABLES: u8 = 6;
-    pub(super) const REVOKED_CERTIFICATES: u8 = 7;
-    pub(super) const QUOTAS: u8 = 8;
-    pub(super) const SETTINGS: u8 = 9;
-}
-
-/// The components of a record in either format, before they are validated.
-struct Components<'a> {
-    formats: ClusterFormats,
-    registry: &'a [u8],
-    layout: &'a [u8],
-    previous_layout: Option<&'a [u8]>,
-    access: AccessPolicy,
-    tables: &'a [u8],
-    settings: ClusterSettings,
+    pub(super) const QUOTAS: u8 = 7;
+    pub(super) const SETTINGS: u8 = 8;
 }
 
 impl ClusterMetadata {
     /// Encodes the metadata for the disk or for another member.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        self.to_record_at(self.formats.prepared())
+        let mut sections = SectionWriter::default();
+        sections.put(tag::FORMATS, &self.formats);
+        sections.put_record(tag::REGISTRY, self.registry.to_record());
+        sections.put_record(tag::LAYOUT, self.layout.to_record());
+        if let Some(previous) = &self.previous_layout {
+            sections.put_record(tag::PREVIOUS_LAYOUT, previous.to_record());
+        }
+        sections.put(tag::ACCESS, &self.access);
+        sections.put_record(tag::TABLES, self.tables.to_record().into());
+        sections.put(tag::QUOTAS, self.access.quotas());
+        sections.put(tag::SETTINGS, &self.settings);
+        [&[FORMAT], &sections.finish()[..]].concat()
     }
 
-    /// Encodes the metadata in the format of `level`, and omits what that format cannot hold. This is safe for an older
-    /// administrator that sends the metadata back, because a merge removes nothing.
-    #[must_use]
-    pub fn to_record_at(&self, level: FormatLevel) -> Vec<u8> {
-        let registry = self.registry.to_record();
-        let layout = self.layout.to_record_at(level);
-        // Release 0.3 requires consecutive numbers.
-        let is_decodable = |it: &&Layout| level >= FormatLevel::V3 || it.id().number() == self.layout.id().number() - 1;
-        let previous_layout = self.previous_layout.as_ref().filter(is_decodable).map(|it| it.to_record_at(level));
-        let tables = self.tables.to_record_at(level);
-        let settings = self.settings.at(level);
-        let mut sections = BTreeMap::from([
-            (tag::FORMATS, encode_control(&self.formats.capped(level)).into()),
-            (tag::REGISTRY, registry),
-            (tag::LAYOUT, layout),
-            (tag::ACCESS, encode_control(&self.access).into()),
-            (tag::TABLES, tables.into()),
-        ]);
-        sections.extend(previous_layout.map(|record| (tag::PREVIOUS_LAYOUT, record)));
-        if !self.access.certificates.is_empty() {
-            sections.insert(tag::REVOKED_CERTIFICATES, encode_control(&self.access.certificates).into());
-        }
-        if !self.access.quotas().is_empty() {
-            sections.insert(tag::QUOTAS, encode_control(self.access.quotas()).into());
-        }
-        if !settings.is_empty() {
-            sections.insert(tag::SETTINGS, encode_control(&settings).into());
-        }
-        encode_control(&(SECTIONS_FORMAT, sections)).into()
-    }
-
-    /// Decodes and validates metadata in any supported format.
+    /// Decodes and validates the result of [`Self::to_record`].
     pub fn from_record(record: &[u8]) -> Result<Self, MetadataError> {
-        let Components { formats, registry, layout, previous_layout, access, tables, settings } = match record {
-            [POSITIONAL_FORMAT, rest @ ..] => decode_positional(rest)?,
-            [SECTIONS_FORMAT, rest @ ..] => decode_sections(rest)?,
+        let mut sections = match record {
+            [FORMAT, rest @ ..] => SectionReader::new(rest)?,
             [other, ..] => return Err(MetadataError::Format(*other)),
             [] => return Err(MetadataError::Malformed),
         };
-        let tables = Tables::from_record(tables)?;
-        let metadata = Self::new(MemberRegistry::from_record(registry)?, Layout::from_record(layout)?)?;
-        let previous_layout = previous_layout.map(Layout::from_record).transpose()?;
-        if previous_layout.as_ref().is_some_and(|previous| !metadata.layout.is_child_of(previous.id())) {
+        let formats = sections.required(tag::FORMATS)?;
+        let registry = MemberRegistry::from_record(sections.record(tag::REGISTRY).ok_or(MalformedSections)?)?;
+        let layout = Layout::from_record(sections.record(tag::LAYOUT).ok_or(MalformedSections)?)?;
+        let previous_layout = sections.record(tag::PREVIOUS_LAYOUT).map(Layout::from_record).transpose()?;
+        let access = sections.required::<AccessPolicy>(tag::ACCESS)?.with_quotas(sections.required(tag::QUOTAS)?);
+        let tables = Tables::from_record(sections.record(tag::TABLES).ok_or(MalformedSections)?)?;
+        let settings = sections.required(tag::SETTINGS)?;
+        if let Some(unknown) = sections.first_unread() {
+            return Err(MetadataError::Section(unknown));
+        }
+        if previous_layout.as_ref().is_some_and(|previous| !layout.is_child_of(previous.id())) {
             return Err(MetadataError::Malformed);
         }
-        Ok(Self { previous_layout, tables, access, formats, settings, ..metadata })
-    }
-}
-
-fn decode_positional(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
-    let ((registry, layout, previous_layout, access), tables) =
-        postcard::take_from_bytes(bytes).map_err(|_| MetadataError::Malformed)?;
-    let formats = ClusterFormats::at(FormatLevel::V1);
-    Ok(Components { formats, registry, layout, previous_layout, access, tables, settings: ClusterSettings::default() })
-}
-
-fn decode_sections(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
-    let sections: Vec<(u8, &[u8])> = decode_all(bytes)?;
-    if !sections.is_sorted_by(|one, next| one.0 < next.0) {
-        return Err(MetadataError::Malformed);
-    }
-    let mut sections = BTreeMap::from_iter(sections);
-    let quotas: Quotas = sections.remove(&tag::QUOTAS).map(decode_all).transpose()?.unwrap_or_default();
-    let settings = sections.remove(&tag::SETTINGS).map(decode_all).transpose()?.unwrap_or_default();
-    let mut take = |tag| sections.remove(&tag).ok_or(MetadataError::Malformed);
-    let mut components = Components {
-        formats: decode_all(take(tag::FORMATS)?)?,
-        registry: take(tag::REGISTRY)?,
-        layout: take(tag::LAYOUT)?,
-        previous_layout: take(tag::PREVIOUS_LAYOUT).ok(),
-        access: decode_all::<AccessPolicy>(take(tag::ACCESS)?)?.with_quotas(quotas),
-        tables: take(tag::TABLES)?,
-        settings,
-    };
-    if let Some(section) = sections.remove(&tag::REVOKED_CERTIFICATES) {
-        components.access.certificates = decode_all(section)?;
-    }
-    sections.into_keys().next().map_or(Ok(components), |unknown| Err(MetadataError::Section(unknown)))
-}
-
-fn decode_all<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, MetadataError> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        _ => Err(MetadataError::Malformed),
+        Ok(Self { previous_layout, tables, access, formats, settings, ..Self::new(registry, layout)? })
     }
 }
 
@@ -166,19 +99,12 @@ fn decode_all<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Metad
 mod tests {
     use super::super::tests::initial;
     use super::*;
+    use crate::access::Quotas;
 
     #[test]
-    fn record_for_release_0_3_names_no_level_that_it_cannot_decode() {
-        let enabled = initial().with_formats(ClusterFormats::at(FormatLevel::V3));
-        assert_eq!(enabled.to_record()[..6], [SECTIONS_FORMAT, 5, tag::FORMATS, 2, 3, 3]);
-        assert_eq!(enabled.to_record_at(FormatLevel::V2), initial().to_record());
-    }
-
-    #[test]
-    fn revoked_certificates_are_a_section() {
+    fn revoked_certificates_are_encoded_and_change_the_digest() {
         let before = initial();
         let after = before.clone().with_access(AccessPolicy::certificate_revocation("a".to_owned(), 5.into()));
-        assert!(after.to_record().ends_with(&[7, 4, 1, 1, b'a', 5]));
         assert_eq!(ClusterMetadata::from_record(&after.to_record()).as_ref(), Ok(&after));
         assert_ne!(after.digests(), before.digests());
     }
@@ -188,7 +114,7 @@ mod tests {
         let plain = initial();
         let quotas = Quotas::default().change(&"table:a".parse().unwrap(), Some(9), crate::types::WallTime::default());
         let limited = plain.clone().with_access(AccessPolicy::default().with_quotas(quotas));
-        assert!(limited.to_record().ends_with(b"\x08\x0c\x01\x07table:a\x01\x01\x09"));
+        assert!(limited.to_record().ends_with(b"\x07\x0c\x01\x07table:a\x01\x01\x09\x08\x01\x00"));
         assert_eq!(ClusterMetadata::from_record(&limited.to_record()).as_ref(), Ok(&limited));
         assert_ne!(limited.digests(), plain.digests());
     }
@@ -199,7 +125,7 @@ mod tests {
         let values = [(crate::settings::Setting::WriteQuorum, 3)].into();
         let set =
             plain.clone().with_settings(plain.settings().change(&values, crate::types::WallTime::default()).unwrap());
-        assert!(set.to_record().ends_with(&[9, 4, 1, 1, 1, 3]));
+        assert!(set.to_record().ends_with(&[8, 4, 1, 1, 1, 3]));
         assert_eq!(ClusterMetadata::from_record(&set.to_record()).as_ref(), Ok(&set));
         assert_ne!(set.digests(), plain.digests());
         assert_eq!(plain.join(set.clone()), set);
@@ -207,8 +133,8 @@ mod tests {
 
     #[test]
     fn unknown_or_repeated_section_is_rejected() {
-        for (tag, error) in [(200, MetadataError::Section(200)), (tag::TABLES, MetadataError::Malformed)] {
-            let mut record = initial().to_record_at(FormatLevel::V2);
+        for (tag, error) in [(200, MetadataError::Section(200)), (tag::SETTINGS, MetadataError::Malformed)] {
+            let mut record = initial().to_record();
             record[1] += 1;
             record.extend([tag, 1, 0]);
             assert_eq!(ClusterMetadata::from_record(&record), Err(error));

@@ -117,7 +117,7 @@ proptest! {
             now = change_replicas(&now, &nodes, replicas);
             // A replica set has N owners, or all nodes if there are fewer.
             prop_assert_eq!(now.replica_set_size(), nodes.len().min(usize::from(replicas)));
-            prop_assert!(is_even(&now) && now.is_even_across_zones());
+            prop_assert!(is_even(&now));
         }
     }
 
@@ -195,7 +195,7 @@ fn unchanged_nodes_repair_three_of_five_copies_in_one_zone() {
     let mut record = LayoutRecord::from_record(&initial_layout(&nodes, 6, 5).to_record()).unwrap();
     record.owners[..5].copy_from_slice(&[0, 3, 6, 1, 2]);
     let uneven = Layout::from(record);
-    assert!(!uneven.is_even_across_zones());
+    assert!(!is_even(&uneven));
     assert!(is_even(&change(&uneven, &nodes)));
 }
 

@@ -117,15 +117,10 @@ fn dropped_table_frees_its_slot_but_keeps_its_name() {
 }
 
 #[test]
-fn fields_of_level_3_are_appended_and_survive_a_merge_with_an_older_copy() {
-    let create = |quorum| {
-        let settings = TableSettings { quorum, ..TableSettings::default() };
-        Tables::default().change(&name("t~2"), Some(settings), "ann", NOW).unwrap()
-    };
-    let old = create(None);
-    let new = create(Some(Strictness::Strict)).reserve(|other| other.as_str() == "t.cas");
-    assert_eq!(new.to_record_at(FormatLevel::V2), old.to_record());
-    assert_eq!(new.to_record(), [&old.to_record()[..], &[1, 1, 0, 0b1_0010]].concat());
+fn reservation_is_encoded_and_survives_a_merge_with_an_older_copy() {
+    let settings = TableSettings { quorum: Some(Strictness::Strict), ..TableSettings::default() };
+    let old = Tables::default().change(&name("t~2"), Some(settings), "ann", NOW).unwrap();
+    let new = old.reserve(|other| other.as_str() == "t.cas");
     assert_eq!(Tables::from_record(&new.to_record()).as_ref(), Ok(&new));
     assert_ne!(new.digest(), old.digest());
     assert_eq!(new.clone().join(old.clone()), new);

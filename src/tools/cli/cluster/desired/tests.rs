@@ -49,7 +49,7 @@ fn grown() -> ClusterMetadata {
 #[test]
 fn add_assigns_an_equal_share_and_is_idempotent() {
     let after = grown();
-    assert_eq!((after.roster().members().len(), after.layout().id().number()), (4, 2));
+    assert_eq!((after.roster().members().len(), after.layout().id().major()), (4, 2));
     assert_eq!(after.layout().owned_by(NodeId::new(4)).count(), 48);
     let again = DesiredChange { add: vec![named("n4", address(4))], ..DesiredChange::default() };
     assert_eq!(again.apply(&after, &[waiting(4)], "ann").unwrap(), None);
