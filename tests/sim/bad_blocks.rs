@@ -1,4 +1,4 @@
-//! Damage that the storage engine detects, and checker 34: I38 (repair does no harm).
+//! Damage that the storage engine detects, and checker 35: I38 (repair does no harm).
 //!
 //! [`Fault::BadBlocks`] makes records unreadable in one of three ways:
 //!

@@ -122,6 +122,13 @@ pub enum SimBug {
     LockAnyRevision,
     /// A process announces its address only once, even if the members know a higher generation that its disk lacks.
     AnnounceAddressOnce,
+    /// Violates I22 (new formats reach only prepared nodes): an upgraded node encodes the cluster metadata in its
+    /// newest format, regardless of the level.
+    WriteNewFormatEarly,
+    /// Violates I22 (new formats reach only prepared nodes): a member is enabled before the next one is prepared.
+    EnableBeforeAllPrepared,
+    /// Violates I22 (new formats reach only prepared nodes): a handshake ignores the format levels.
+    SkipFormatGate,
     /// Violates I34 (ordered scans are sorted): a scan omits the items on which the replicas differ.
     ScanOmitsDisputed,
     /// Violates I35 (rows keep their files): a chunk file is reported as written before it is fsynced.
@@ -145,7 +152,7 @@ pub enum SimBug {
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 53] = [
+    const HARNESS_BUGS: [Self; 56] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -190,6 +197,9 @@ impl SimBug {
         Self::UpdateAnyRevision,
         Self::LockAnyRevision,
         Self::AnnounceAddressOnce,
+        Self::WriteNewFormatEarly,
+        Self::EnableBeforeAllPrepared,
+        Self::SkipFormatGate,
         Self::ScanOmitsDisputed,
         Self::CommitBeforeFileFsync,
         Self::IgnoreDistance,

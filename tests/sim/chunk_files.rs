@@ -1,4 +1,4 @@
-//! The model of chunk files, and checker 33: I35 (rows keep their files).
+//! The model of chunk files, and checker 34: I35 (rows keep their files).
 //!
 //! A third of the runs store the values of all ordinary tables in files, from a size of a few bytes. Writes are slow
 //! and sometimes stall, so that deletes, purges, moves and crashes come between the steps. The faults of the disk apply

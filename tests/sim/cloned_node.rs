@@ -29,7 +29,7 @@ use crate::{degraded, process};
 
 /// Clones a node's disk, and starts a second process on the copy.
 pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
-    if sim.cloned_node.is_some() || !degraded::try_degrade(sim, original_idx) {
+    if sim.cloned_node.is_some() || sim.options.has_upgrade() || !degraded::try_degrade(sim, original_idx) {
         return;
     }
     let clone_idx = sim.clone_index();

@@ -38,6 +38,7 @@ use crate::report::SimStats;
 use crate::rng::SimRng;
 use crate::sites::client::CHUNK_BYTES;
 use crate::sites::wan::Wan;
+use crate::upgrades::Upgrade;
 use crate::workload::feed::requests::FeedRequests;
 use crate::workload::registers::attempts::RegisterRequests;
 use crate::workload::sessions::{VALUE_BYTES_LIMIT, Workload};
@@ -76,6 +77,7 @@ pub(crate) struct SimCluster {
     pub(crate) nodes: Vec<SimNode>,
     /// The network address of each node. A clone has no entry.
     pub(crate) addresses: Vec<NodeAddress>,
+    pub(crate) upgrade: Upgrade,
     pub(crate) healing: Healing,
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
@@ -154,6 +156,7 @@ impl SimCluster {
             events: EventQueue::new(),
             addresses: (0..).zip(&nodes).map(|(at, node)| NodeAddress::new(at, &node.metadata)).collect(),
             nodes,
+            upgrade: Upgrade::new(seed),
             healing: Healing::default(),
             network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), wan, seed),
             workload: Workload::new(&options.load, options.nodes, seed),

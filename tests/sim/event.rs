@@ -44,6 +44,8 @@ pub(crate) enum SimEvent {
     AddressTick,
     /// The deciders of healing poll the members.
     HealingTick,
+    /// The administrator takes the next step of an upgrade.
+    UpgradeTick,
     /// A client session starts its next operation.
     SessionStep { session: usize },
     /// A client of the linearizable table sends its next request.
@@ -135,6 +137,7 @@ impl SimEvent {
             Self::Stutter { node, .. } => (21, u64::from(*node), 0, &[]),
             Self::AddressTick => (23, 0, 0, &[]),
             Self::HealingTick => (40, 0, 0, &[]),
+            Self::UpgradeTick => (25, 0, 0, &[]),
             Self::PurgeTick => (20, 0, 0, &[]),
             Self::NextPhase => (16, 0, 0, &[]),
             Self::Control(control_msg) => {

@@ -231,6 +231,7 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
         GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout }
             if sim.options.has_rebalancing()
                 || sim.options.has_table_changes()
+                || sim.options.has_upgrade()
                 || sim.options.has_address_changes() =>
         {
             let metadata = Arc::new(sim.nodes[usize::from(sim.index_of(from))].metadata.clone());

@@ -1,4 +1,4 @@
-//! Healing and changes of the replication factor, with checker 37.
+//! Healing and changes of the replication factor, with checker 38.
 //!
 //! In a run with [`Fault::Outage`], every node that reaches no lower one polls the others and runs the server's
 //! decision. Some decisions are committed seconds late. Once the faults have ended, every out node must return. After

@@ -35,6 +35,7 @@
 //! | `run` | The phases of a run, and event dispatch |
 //! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
 //! | `addresses` | Nodes that restart on other addresses, and their discovery |
+//! | `upgrades` | Nodes of two releases, rollbacks, and the enabling of a format level |
 //! | `sites` | Links between sites with distance, rate and queues, and the scenarios that measure their cost |
 //! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
 //! | `bad_blocks`, `remedies` | Unreadable records, and an operator who obeys the stop check |
@@ -88,6 +89,7 @@ mod scenarios;
 mod sites;
 mod strict_tables;
 mod trace;
+mod upgrades;
 mod workload;
 
 pub use bugs::SimBug;

@@ -24,7 +24,7 @@ use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
 use crate::sites::wan;
 use crate::workload::backups;
-use crate::{addresses, recheck_script, trace};
+use crate::{addresses, recheck_script, trace, upgrades};
 
 /// The number of old replication requests that are redelivered each time the simulator injects a replay fault.
 const REPLAYED_FRAMES_MAX: usize = 20;
@@ -288,6 +288,7 @@ pub(crate) fn dial(sim: &mut SimCluster, route: LinkId) {
         || !running(requester)
         || !running(responder)
         || !addresses::is_known(sim, route)
+        || !upgrades::admits(sim, route)
         || !sim.network.is_connected(requester, responder)
     {
         return;
@@ -301,6 +302,7 @@ pub(crate) fn dial(sim: &mut SimCluster, route: LinkId) {
     link.reported_up = true;
     link.epoch += 1;
     let epoch = link.epoch;
+    upgrades::check_link(sim, route);
     notify_link(sim, route, true);
     for in_flight in sim.network.take_resends(route) {
         transmit(sim, &InFlightFrame { epoch, ..in_flight });

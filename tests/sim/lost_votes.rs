@@ -6,7 +6,7 @@
 //! # Limitations
 //!
 //! Ordinary tables do lose writes in these faults, so only runs without their clients have them. The same goes for runs
-//! in which partitions move or a node is cloned.
+//! in which partitions move, a node is cloned or the cluster is upgraded.
 
 use quorate_shard::VoteState;
 
@@ -33,7 +33,7 @@ fn is_suitable(options: &SimOptions) -> bool {
         && load.models.models.is_empty()
         && load.dynamodb.duration_ms == 0;
     let has_clones = options.nemesis.kinds.contains(&Fault::CloneNode);
-    has_only_registers && options.n >= 3 && !options.has_rebalancing() && !has_clones
+    has_only_registers && options.n >= 3 && !options.has_rebalancing() && !options.has_upgrade() && !has_clones
 }
 
 /// Adds the faults to some seeds.

@@ -20,7 +20,7 @@ use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
     addresses, bad_blocks, cloned_node, degraded, healing, links, lost_votes, pauses, process, purge, recheck_script,
-    sites,
+    sites, upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -54,6 +54,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
             Fault::Crash
                 | Fault::ChangeAddress
                 | Fault::BadBlocks
+                | Fault::RollBack
                 | Fault::PowerLoss
                 | Fault::ClusterPowerLoss
                 | Fault::DisableFeedLog
@@ -153,6 +154,7 @@ pub(crate) fn inject_fault(
         Fault::Outage => healing::start_outage(sim, admins, node_idx),
         Fault::ChangeTable => admins.change_table(sim, node_idx),
         Fault::ChangeAddress => addresses::change(sim, node_idx, duration_ns),
+        Fault::RollBack => upgrades::roll_back(sim, node_idx, duration_ns),
         Fault::LoseMajority => lost_votes::start_majority_loss(sim, duration_ns),
         Fault::ShortRollback => lost_votes::start_short_rollback(sim, duration_ns),
         Fault::DisableFeedLog => feed::faults::disable_log(sim, node_idx, duration_ns),
@@ -356,6 +358,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     sites::heal(sim);
     bad_blocks::revert(sim);
     cloned_node::stop(sim, false);
+    upgrades::heal(sim);
     // Without an administrator's changes, the nodes must learn each other's addresses by themselves.
     if sim.options.has_rebalancing() || sim.options.has_table_changes() || !sim.options.has_address_changes() {
         layout_changes::converge_metadata(sim);

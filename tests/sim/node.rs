@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::{EpochTracker, Verification};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::membership::Membership;
 use quorate_protocol::purge::{PurgeEpoch, PurgeTracker};
 use quorate_protocol::ring::{ClusterMetadata, Layout};
@@ -102,6 +103,8 @@ pub(crate) struct SimNode {
     pub(crate) view: Arc<View>,
     /// The newest cluster metadata that the node has received.
     pub(crate) metadata: ClusterMetadata,
+    /// The highest format level of the release that is installed on the node.
+    pub(crate) supported_level: FormatLevel,
 }
 
 /// The wall-clock time at the start of every run, in milliseconds since the Unix epoch.
@@ -144,6 +147,7 @@ impl SimNode {
             former_shards: 0,
             view,
             metadata,
+            supported_level: FormatLevel::LATEST,
         }
     }
 

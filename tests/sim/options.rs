@@ -376,6 +376,8 @@ pub enum Fault {
     RestoreLoop,
     /// A node restarts on another address, or swaps addresses with another node. It may forget earlier changes.
     ChangeAddress,
+    /// A node returns to the older release while an administrator upgrades the cluster.
+    RollBack,
     /// The disks of a majority of a partition's owners are wiped, restored or corrupted at once. See `lost_votes`.
     LoseMajority,
     /// A process is killed, and its disk loses its latest batches without a trace. It excludes all other faults.
@@ -407,7 +409,7 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 44] = [
+    pub const ALL: [Self; 45] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -439,6 +441,7 @@ impl Fault {
         Self::LosePurgeGossip,
         Self::RestoreLoop,
         Self::ChangeAddress,
+        Self::RollBack,
         Self::LoseMajority,
         Self::ShortRollback,
         Self::Freeze,
@@ -580,7 +583,10 @@ impl SimOptions {
         }
         // Injected bugs are detected without these faults, unless their scenario adds them.
         if overrides.bug.is_some() {
-            options.nemesis.kinds.retain(|kind| !matches!(kind, Fault::ChangeAddress | Fault::RecurringPause));
+            options
+                .nemesis
+                .kinds
+                .retain(|kind| !matches!(kind, Fault::ChangeAddress | Fault::RollBack | Fault::RecurringPause));
             options.nemesis.kinds.retain(|kind| !delayed_attempts::HTTP_FAULTS.contains(kind));
         }
         delayed_attempts::adjust_options(&mut options, overrides);
@@ -732,6 +738,11 @@ impl SimOptions {
     /// siblings and is updated only by read-modify-write clients. The third uses last-writer-wins.
     pub(crate) const fn tables(&self) -> [&'static str; 3] {
         if self.load.ordered_tables { ["items~4", "carts~1", "latest~8"] } else { ["items", "carts", "latest"] }
+    }
+
+    /// Returns whether the run starts in the middle of a rolling upgrade.
+    pub(crate) fn has_upgrade(&self) -> bool {
+        self.nemesis.kinds.contains(&Fault::RollBack)
     }
 
     /// Returns how many replicas of a partition may lose their data at the same time. The durability guarantee allows
@@ -891,6 +902,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         Fault::ChangeTable => tables,
         // These residues include no older regression seed, so those runs are unchanged.
         Fault::ChangeAddress => seed % 11 == 2,
+        Fault::RollBack => seed % 14 == 8,
         Fault::LoseMajority
         | Fault::ShortRollback
         | Fault::DisableFeedLog

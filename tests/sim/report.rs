@@ -125,6 +125,10 @@ pub struct SimStats {
     pub exchanges_deferred_max: u64,
     /// The number of times that a node restarted on a newly chosen address.
     pub address_changes: u64,
+    /// The number of times that a node restarted on the previous release.
+    pub rollbacks: u64,
+    /// The number of times that the command that enables new formats ran to its end.
+    pub formats_enabled: u64,
     /// The number of node clones that ran concurrently with their original.
     pub clones: u64,
     /// The number of connections from node clones that a peer accepted.
@@ -361,6 +365,8 @@ impl SimStats {
         self.files_corrupt_max = self.files_corrupt_max.max(run.files_corrupt_max);
         self.exchanges_deferred_max = self.exchanges_deferred_max.max(run.exchanges_deferred_max);
         self.address_changes += run.address_changes;
+        self.rollbacks += run.rollbacks;
+        self.formats_enabled += run.formats_enabled;
         self.clones += run.clones;
         self.clones_admitted += run.clones_admitted;
         self.clones_rejected += run.clones_rejected;

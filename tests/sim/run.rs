@@ -35,7 +35,7 @@ use crate::workload::ordered::OrderedScanner;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
-use crate::{addresses, gossip, healing, links, nemesis, process, purge};
+use crate::{addresses, gossip, healing, links, nemesis, process, purge, upgrades};
 
 /// The maximum duration of the simulated client workload. A run with a slow network or long process pauses can reach
 /// this limit.
@@ -98,6 +98,9 @@ impl Simulation {
     /// Runs until all phases are complete or a checker reports a violation.
     pub(crate) fn run(&mut self) {
         disk_state::check_owners(&mut self.sim);
+        if self.sim.options.has_upgrade() {
+            upgrades::start(&mut self.sim);
+        }
         (0..self.sim.options.nodes).for_each(|node_idx| process::start(&mut self.sim, node_idx));
         for session in 0..self.sim.workload.sessions.len() {
             self.sim.events.push(50 * MS, SimEvent::SessionStep { session });
@@ -213,9 +216,13 @@ impl Simulation {
             }
             // If the path is cut, gossip spreads the metadata later.
             SimEvent::Metadata { from, node, .. } if !sim.network.is_connected(from, node) => {}
+            SimEvent::Metadata { from, node, metadata } if sim.options.has_upgrade() => {
+                upgrades::deliver_metadata(sim, from, node, &metadata);
+            }
             SimEvent::Metadata { node, metadata, .. } => layout_changes::receive_metadata(sim, node, &metadata),
             SimEvent::AddressTick => addresses::tick(sim),
             SimEvent::HealingTick => healing::tick(sim, &mut self.admins),
+            SimEvent::UpgradeTick => upgrades::tick(sim),
             // A new epoch repeats the pre-reads in flight. Real epochs are too long for that to affect a percentile.
             SimEvent::PurgeTick if self.site_script.is_timing_requests(sim) => {
                 sim.events.push(sim.now + 1_000 * MS, SimEvent::PurgeTick);

@@ -89,6 +89,9 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::UpdateAnyRevision => with_model(options, Model::Update),
         SimBug::LockAnyRevision => with_model(options, Model::Lock),
         SimBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),
+        SimBug::WriteNewFormatEarly | SimBug::EnableBeforeAllPrepared | SimBug::SkipFormatGate => {
+            with_faults(options, &[Fault::RollBack, Fault::ChangeTable], options.durability);
+        }
         SimBug::IgnoreWalCorruption => with_faults(options, &[Fault::CorruptWal, Fault::Partition], Durability::Sync),
         SimBug::Purge(PurgeBug::AdmitStaleDisk) => with_purging(options, &[Fault::RestoreBackup]),
         SimBug::Purge(PurgeBug::IgnoreDisturbances) => with_purging(options, &[Fault::RestoreLoop]),

@@ -1,4 +1,4 @@
-//! Checker 29: I33 (the feed skips nothing), as the user of a watch sees it.
+//! Checker 30: I33 (the feed skips nothing), as the user of a watch sees it.
 //!
 //! A [`Mirror`] applies the changes of a watch. Each change must be a real state of its item, and none may go back
 //! within a run. In an audit, the mirror must equal the table. A write is *promised* if two nodes acknowledged it, and

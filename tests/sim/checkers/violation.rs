@@ -62,62 +62,64 @@ pub enum Checker {
     ///
     /// Scope: every committed proposal and every reply to a write, within the same limits.
     Consensus,
-    /// Checker 15: no acknowledged attribute of a record is lost, and no removed one returns.
+    /// Checker 15: no node gets a format that its release cannot read, or for which it is not prepared.
+    Formats,
+    /// Checker 16: no acknowledged attribute of a record is lost, and no removed one returns.
     Records,
-    /// Checker 16: no acknowledged value of a set is lost, and no removed one returns.
+    /// Checker 17: no acknowledged value of a set is lost, and no removed one returns.
     Sets,
-    /// Checker 17: a column shows its newest cells once each and in order, and no deleted one.
+    /// Checker 18: a column shows its newest cells once each and in order, and no deleted one.
     Rows,
-    /// Checker 18: an update is applied exactly once to the latest value, or as its error says.
+    /// Checker 19: an update is applied exactly once to the latest value, or as its error says.
     Updates,
-    /// Checker 19: conflicting holders of a lock never overlap, and their fencing tokens rise.
+    /// Checker 20: conflicting holders of a lock never overlap, and their fencing tokens rise.
     Locks,
-    /// Checker 20: a connected, healthy majority serves every kind of request through every node that can reach it.
+    /// Checker 21: a connected, healthy majority serves every kind of request through every node that can reach it.
     ///
     /// Scope: the end of a run with majority quorums, while a minority of the nodes is impaired.
     Liveness,
-    /// Checker 21: an object is linearizable, however often its requests are retried.
+    /// Checker 22: an object is linearizable, however often its requests are retried.
     Objects,
-    /// Checker 22: a DynamoDB item is linearizable in all operations, and a failed write does what its error says.
+    /// Checker 23: a DynamoDB item is linearizable in all operations, and a failed write does what its error says.
     DynamoDbItems,
-    /// Checker 23: a DynamoDB table shows no item of a deleted table, and loses none of its own.
+    /// Checker 24: a DynamoDB table shows no item of a deleted table, and loses none of its own.
     DynamoDbTables,
-    /// Checker 24: DynamoDB transactions are strictly serializable, and each token is applied at most once.
+    /// Checker 25: DynamoDB transactions are strictly serializable, and each token is applied at most once.
     DynamoDbTransactions,
-    /// Checker 25: the stored images of DynamoDB items, which a backup copies, show every acknowledged write.
+    /// Checker 26: the stored images of DynamoDB items, which a backup copies, show every acknowledged write.
     DynamoDbBackups,
-    /// Checker 26: a DynamoDB index shows no stale item, misses none whose key is stable, and ends equal to its table.
+    /// Checker 27: a DynamoDB index shows no stale item, misses none whose key is stable, and ends equal to its table.
     DynamoDbIndexes,
-    /// Checker 27: a DynamoDB stream has each change once and in order, from the time at which its write is answered.
+    /// Checker 28: a DynamoDB stream has each change once and in order, from the time at which its write is answered.
     DynamoDbStreams,
-    /// Checker 28: the TTL of a DynamoDB table deletes all items that have expired, and no others.
+    /// Checker 29: the TTL of a DynamoDB table deletes all items that have expired, and no others.
     DynamoDbTtl,
-    /// Checker 29: a watch delivers every promised write or fails, and one node neither delays nor ends it.
+    /// Checker 30: a watch delivers every promised write or fails, and one node neither delays nor ends it.
     Feed,
-    /// Checker 30: without other faults, congestion fails no request, and each byte crosses a link about once.
+    /// Checker 31: without other faults, congestion fails no request, and each byte crosses a link about once.
     ///
     /// Scope: the scenario `uploads` of runs with sites.
     Congestion,
-    /// Checker 31: requests and repairs use the nearest replicas, in no more round trips than documented.
+    /// Checker 32: requests and repairs use the nearest replicas, in no more round trips than documented.
     ///
     /// Scope: the other scripted scenarios of runs with sites.
     Distance,
-    /// Checker 32: no request waits for a paused node, unless its client sent it there.
+    /// Checker 33: no request waits for a paused node, unless its client sent it there.
     ///
     /// Scope: runs whose only fault is `RecurringPause`.
     PauseLatency,
-    /// Checker 33: a row that a crash could leave has all of its chunk files.
+    /// Checker 34: a row that a crash could leave has all of its chunk files.
     /// Scope: every commit, unlink and start. Checker 3 finds the files that outlive a scrub without a row.
     Files,
-    /// Checker 34: no repair destroys the last copy of a write, even if no owner can read it for a while.
+    /// Checker 35: no repair destroys the last copy of a write, even if no owner can read it for a while.
     Repairs,
-    /// Checker 35: a snapshot shows all items as they were at one instant between its request and its reply.
+    /// Checker 36: a snapshot shows all items as they were at one instant between its request and its reply.
     ///
     /// Scope: every snapshot that is read to its end, while the run is within the documented fault tolerance.
     Snapshots,
-    /// Checker 36: a pin keeps its chunk files and its partitions, and every object in it has its bytes.
+    /// Checker 37: a pin keeps its chunk files and its partitions, and every object in it has its bytes.
     Pins,
-    /// Checker 37: healing keeps to its guards, overrides no administrator, and rebuilds a dead node's copies.
+    /// Checker 38: healing keeps to its guards, overrides no administrator, and rebuilds a dead node's copies.
     Healing,
 }
 
@@ -161,6 +163,7 @@ impl Checker {
             Self::BlackBox => "as clients see it, no acknowledged strict write is lost or undone",
             Self::Linearizability => "as clients see it, every item of a .cas table is linearizable",
             Self::Consensus => "no proposal skips a chosen one, and a write has exactly the reported effect",
+            Self::Formats => "no node gets a format that its release cannot read, or for which it is not prepared",
             Self::Records => "no acknowledged attribute of a record is lost, and no removed one returns",
             Self::Sets => "no acknowledged value of a set is lost, and no removed one returns",
             Self::Rows => "a column shows its newest cells once each and in order, and no deleted one",

@@ -258,6 +258,19 @@ fn members_find_each_other_after_address_changes() {
     }
 }
 
+#[test]
+#[ignore = "check"]
+fn i22_upgrades_and_rollbacks_cause_no_violation() {
+    let faults = Some(FaultSet::of(&[Fault::RollBack, Fault::Crash, Fault::Partition, Fault::ChangeLayout]));
+    let overrides = Overrides { nodes: Some(4), faults, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    assert!(stats.rollbacks > 10 && stats.formats_enabled > 10, "{stats:?}");
+}
+
 /// Runs a scenario with sites, asserts that its seeds pass, and returns their combined stats.
 fn assert_sites_pass(scenario: SiteScenario, seeds: std::ops::Range<u64>) -> SimStats {
     let overrides = Overrides { sites: Some(scenario), ..Overrides::default() };
@@ -792,6 +805,9 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 2, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 227, 400),
     (SimBug::AnnounceAddressOnce, &[Checker::Detector], 1, 100),
+    (SimBug::WriteNewFormatEarly, &[Checker::Formats], 0, 60),
+    (SimBug::EnableBeforeAllPrepared, &[Checker::Formats], 0, 60),
+    (SimBug::SkipFormatGate, &[Checker::Formats], 0, 60),
     (SimBug::RepeatGossip, &[Checker::Detector], 0, 60),
     (SimBug::HideRecoveredPeers, &[Checker::Convergence, Checker::Termination], 13, 200),
     (SimBug::IgnoreWalCorruption, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 6, 400),

@@ -26,7 +26,7 @@ use crate::network::LinkId;
 use crate::node::{SimShard, node_id, owners_of};
 use crate::options::{Fault, SimOptions};
 use crate::rng::SimRng;
-use crate::{addresses, degraded, gossip, healing, links, process};
+use crate::{addresses, degraded, gossip, healing, links, process, upgrades};
 
 /// The maximum delay before a member receives a change of the cluster metadata.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
@@ -351,6 +351,9 @@ pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &A
     node.view = view.clone();
     gossip::update_metadata(sim, node_idx);
     addresses::dial_moved(sim, node_idx, &before);
+    if sim.nodes[usize::from(node_idx)].metadata.formats() != before.formats() {
+        upgrades::handle_raised(sim, node_idx, before.formats());
+    }
     for route in declared_dead
         .into_iter()
         .flat_map(|dead_node| LinkId::both(node_idx, dead_node).into_iter().chain(LinkId::both(dead_node, node_idx)))

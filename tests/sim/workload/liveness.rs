@@ -1,4 +1,4 @@
-//! Checker 20: I23 (a healthy majority serves).
+//! Checker 21: I23 (a healthy majority serves).
 //!
 //! The faults of the load end by themselves, and its clients change nodes, so a request that always fails through one
 //! node goes unnoticed there. At the end of a run, this module impairs a minority of the nodes for good, and waits

@@ -88,6 +88,13 @@ impl ClusterMetadata {
         self
     }
 
+    /// Returns the metadata as a disk has it that predates every raise of the format level.
+    #[cfg(feature = "fault-injection")]
+    #[must_use]
+    pub fn without_formats(self) -> Self {
+        Self { formats: ClusterFormats::default(), ..self }
+    }
+
     /// Returns the metadata with `settings` merged in.
     #[must_use]
     pub fn with_settings(mut self, settings: ClusterSettings) -> Self {
