@@ -38,34 +38,6 @@ impl HttpConnection {
         Ok(self.send("POST", "/", &headers, body).await?.body)
     }
 
-    /// Sends an S3 request and returns the response body.
-    pub(crate) async fn s3(&mut self, signer: &Signer, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
-        let headers = header_lines(&signer.sign_s3(&self.host, method, path));
-        Ok(self.send(method, path, &headers, body).await?.body)
-    }
-
-    /// Uploads an object, one chunk per `interval`.
-    pub(crate) async fn upload_paced(
-        &mut self,
-        signer: &Signer,
-        path: &str,
-        chunks: &[&[u8]],
-        interval: Duration,
-    ) -> Result<()> {
-        let headers = header_lines(&signer.sign_s3(&self.host, "PUT", path));
-        let head = self.head("PUT", path, &headers, chunks.iter().map(|chunk| chunk.len()).sum());
-        self.reconnect_if_idle().await?;
-        self.stream.write_all(head.as_bytes()).await?;
-        let mut ticks = tokio::time::interval(interval);
-        for chunk in chunks {
-            ticks.tick().await;
-            self.stream.write_all(chunk).await?;
-        }
-        let head = self.read_head().await?;
-        ensure!(head.split(' ').nth(1) == Some("200"), "PUT {path}: {head}");
-        Ok(())
-    }
-
     /// Sends a request and returns the response body. Fails unless the status is 200, 204, or 300 for siblings.
     pub(crate) async fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
         Ok(self.send(method, path, "", body).await?.body)
