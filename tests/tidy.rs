@@ -167,10 +167,11 @@ fn core_rules_have_no_hidden_conditions_or_embedded_bugs() {
             continue;
         }
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
-            let hides_condition = combinators.iter().any(|it| line.contains(it))
+            let hides_condition = combinators.iter().any(|combinator| line.contains(combinator))
                 || line.contains(".then(") && line.contains(".flatten()");
             let embeds_bug = line.rsplit_once("has_bug(").is_some_and(|(before, after)| {
-                let begins_statement = before.strip_prefix("if ").is_some_and(|it| !it.contains([' ', '!']));
+                let begins_statement =
+                    before.strip_prefix("if ").is_some_and(|receiver| !receiver.contains([' ', '!']));
                 !before.ends_with("fn ") && (!begins_statement || after.contains(" || ") || after.contains(" else "))
             });
             if hides_condition || embeds_bug {
@@ -259,7 +260,7 @@ fn every_ignored_test_belongs_to_one_tier() {
         };
         let pairs = text.lines().map(str::trim).zip(text.lines().skip(1));
         for (mark, next) in pairs.filter(|(line, _)| line.starts_with("#[ignore")) {
-            let tier = mark.strip_prefix("#[ignore = \"").and_then(|it| it.strip_suffix("\"]")).unwrap_or_default();
+            let tier = mark.strip_prefix("#[ignore = \"").and_then(|rest| rest.strip_suffix("\"]")).unwrap_or_default();
             let is_known = tier.starts_with("manual: ") || tiers.split(' ').any(|known| known == tier);
             match identifiers(next).skip_while(|word| *word != "fn").nth(1) {
                 Some(name) if is_known => tests.push((name, tier)),

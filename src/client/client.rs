@@ -273,8 +273,8 @@ impl Client {
     /// Returns the last verified backup of each repository, and the shortest backup interval that a member reports.
     async fn last_backups(&self) -> Result<(Vec<BackupStatus>, Option<Duration>), ClientError> {
         let readings = self.read_member_clocks().await?;
-        let interval = readings.iter().filter_map(|it| it.status.backup_interval()).min();
-        let mut backups: Vec<_> = readings.into_iter().filter_map(|it| it.status.backups).flatten().collect();
+        let interval = readings.iter().filter_map(|reading| reading.status.backup_interval()).min();
+        let mut backups: Vec<_> = readings.into_iter().filter_map(|reading| reading.status.backups).flatten().collect();
         // A member can be a minute behind.
         backups.sort_by(|a, b| a.repository.cmp(&b.repository).then(b.started.cmp(&a.started)));
         backups.dedup_by(|a, b| a.repository == b.repository);

@@ -122,7 +122,11 @@ impl RemoteNode {
     /// Records that this node has served the cluster view at `address`.
     pub(crate) fn set_seed_route(&self, address: SocketAddr) {
         match &mut self.lock().seed_route {
-            Some((known, connection)) if *known == address => connection.iter().for_each(|it| it.retry_now()),
+            Some((known, connection)) if *known == address => {
+                if let Some(connection) = connection {
+                    connection.retry_now();
+                }
+            }
             route => *route = Some((address, None)),
         }
         self.changed.notify_waiters();
@@ -143,7 +147,10 @@ impl RemoteNode {
             let (changed, on_up) = (self.changed.clone(), Box::new(|_: &_| {}));
             let options =
                 ConnectionOptions { node: self.id, address, purpose: ConnectionPurpose::Client, changed, on_up };
-            NodeConnection::open(&self.dialer, options).map(Arc::new).map_err(|it| *error = Some(it.to_string())).ok()
+            NodeConnection::open(&self.dialer, options)
+                .map(Arc::new)
+                .map_err(|cause| *error = Some(cause.to_string()))
+                .ok()
         };
         let shard = partition.as_index().checked_rem(shards.len())?;
         let (port, direct) = shards.get_mut(shard)?;
@@ -152,15 +159,18 @@ impl RemoteNode {
         }
         let direct = direct.clone();
         let Some((address, seed)) = seed_route else { return direct };
-        if direct.as_ref().is_some_and(|it| it.is_up() || seed.is_none() && it.opened_within(CONNECT_GRACE)) {
-            seed.take_if(|_| shards.iter().flat_map(|(_, connection)| connection).all(|it| it.is_up()));
+        if direct
+            .as_ref()
+            .is_some_and(|connection| connection.is_up() || seed.is_none() && connection.opened_within(CONNECT_GRACE))
+        {
+            seed.take_if(|_| shards.iter().flat_map(|(_, connection)| connection).all(|connection| connection.is_up()));
             return direct;
         }
         if seed.is_none() {
             *seed = open((*address).into());
         }
         // A new seed connection does not count as connecting, so that it does not delay the failover to another owner.
-        seed.clone().filter(|it| it.is_up()).or(direct)
+        seed.clone().filter(|connection| connection.is_up()).or(direct)
     }
 
     /// Returns the state of the connection to the shard for `partition`, opening it if necessary.

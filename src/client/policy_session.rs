@@ -131,7 +131,7 @@ impl PolicySession {
         self.merge(changed);
         let confirmations = self.others.drain(..).map(|(name, admin)| async move {
             let send = async { admin.change_access(change).await.map(drop) };
-            let confirmed = confirm(&admin, |it| it.access().includes(change), send).await;
+            let confirmed = confirm(&admin, |metadata| metadata.access().includes(change), send).await;
             (name, confirmed.map(|metadata| (metadata, admin)))
         });
         let replies = join_all(confirmations).await;
@@ -145,7 +145,8 @@ impl PolicySession {
         self.settings = changed.join(self.settings.clone());
         let confirmations = self.others.drain(..).map(|(name, admin)| async move {
             let send = async { admin.change_settings(change).await.map(drop) };
-            let confirmed = confirm(&admin, |it| it.settings().missing(&change.settings).is_empty(), send).await;
+            let confirmed =
+                confirm(&admin, |metadata| metadata.settings().missing(&change.settings).is_empty(), send).await;
             (name, confirmed.map(|metadata| (metadata, admin)))
         });
         let replies = join_all(confirmations).await;

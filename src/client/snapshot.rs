@@ -38,7 +38,7 @@ impl Client {
     /// Fails with `QuorumNotMet` if some partition lacks a quorum of holders. A retry is safe.
     pub async fn take_snapshot(&self, class: SnapshotClass, attempt: usize) -> Result<Snapshot, ClientError> {
         let partition = PartitionId::new(0);
-        let mut members: Vec<_> = self.read_member_clocks().await?.iter().map(|it| it.status.node).collect();
+        let mut members: Vec<_> = self.read_member_clocks().await?.iter().map(|reading| reading.status.node).collect();
         let map = self.0.map();
         members.sort_by_cached_key(|member| {
             let preference = map.node(*member).and_then(|node| Some(node.connection(partition)?.preference()));

@@ -94,7 +94,8 @@ pub(crate) async fn run(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlC
 /// Returns whether most members are known to have no write stall, while this node's has lasted for `duration`.
 pub(crate) fn is_write_stall_local(shared: &NodeShared, duration: Duration) -> bool {
     let Some((view, counts)) = shared.view().zip(shared.findings.get()) else { return false };
-    let stalled = counts.iter().find(|it| it.first.kind == FindingKind::WriteStall).map_or(0, |it| it.count);
+    let stalled =
+        counts.iter().find(|count| count.first.kind == FindingKind::WriteStall).map_or(0, |count| count.count);
     // Fetched findings can be two rounds old, and would then lack the stalls that began together with this one.
     duration > STALL_MIN + 2 * pause(&view) && 2 * u64::from(stalled) < view.roster.members().len() as u64
 }

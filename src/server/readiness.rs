@@ -130,7 +130,11 @@ fn check_data(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> Result<
              from other members");
     }
     match shared.verification() {
-        Verification::Verified if shared.cached_reports().all(|(_, it)| it.unverified_partitions.is_empty()) => Ok(()),
+        Verification::Verified
+            if shared.cached_reports().all(|(_, report)| report.unverified_partitions.is_empty()) =>
+        {
+            Ok(())
+        }
         Verification::Resumed | Verification::Fresh => {
             Err("waiting for the other members to confirm that this node's disk was not replaced or rolled back")
         }
@@ -150,7 +154,8 @@ fn check_data(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> Result<
 ///
 /// Otherwise a power loss that one member does not survive could keep all the others out of service.
 fn waits_only_for_down_members(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> bool {
-    let unverified: Vec<_> = shared.cached_reports().flat_map(|(_, it)| it.unverified_partitions.clone()).collect();
+    let unverified: Vec<_> =
+        shared.cached_reports().flat_map(|(_, report)| report.unverified_partitions.clone()).collect();
     let down: Vec<_> = peers.iter().filter(|peer| peer.liveness == state_name(MemberState::Unreachable)).collect();
     let has_down_owner = |partition| down.iter().any(|peer| view.layout.is_owner(partition, peer.node));
     // On a verified disk, only corrupt partitions are unverified.

@@ -422,7 +422,9 @@ impl NodeShared {
 
     /// Returns the `Hello` that this node sends at the start of every connection.
     pub(crate) fn hello(&self) -> Hello {
-        let port = |shard| self.config.shard_advertise(shard).map_or(self.shard_address(shard).port(), |it| it.port());
+        let port = |shard| {
+            self.config.shard_advertise(shard).map_or(self.shard_address(shard).port(), |address| address.port())
+        };
         let parameters = self.view().map(|view| view.layout.parameters());
         Hello {
             version_min: self.format_gate.prepared_level().protocol_version(),
@@ -552,10 +554,10 @@ impl NodeShared {
         let links = self.links();
         let failed = links.iter().filter(|(node, link)| link.is_up() && self.reachability.failure(**node).is_some());
         NodeHealth {
-            certificate_expires_in: credentials.as_ref().map(|it| until(it.not_after())),
-            ca_expires_in: credentials.as_ref().map(|it| until(it.authority_not_after())),
+            certificate_expires_in: credentials.as_ref().map(|credentials| until(credentials.not_after())),
+            ca_expires_in: credentials.as_ref().map(|credentials| until(credentials.authority_not_after())),
             certificate_reload_failing: self.cert_reload.is_failing()
-                || s3.iter().chain(&dynamodb).any(|it| it.is_reload_failing),
+                || s3.iter().chain(&dynamodb).any(|listener| listener.is_reload_failing),
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
             faults: self.health.state().faults,
@@ -566,9 +568,13 @@ impl NodeShared {
             reported_at_ms: now.as_millis(),
             failed_shard_links: failed.map(|(node, _)| *node).collect(),
             derived_shards: self.derived_shards,
-            s3_certificate_expires_in: s3.and_then(|it| it.not_after).map(until),
-            dynamodb_certificate_expires_in: dynamodb.and_then(|it| it.not_after).map(until),
-            dynamodb_plain_http: self.config.dynamodb.as_ref().is_some_and(|it| it.tls.exposes_plain_http(it.listen)),
+            s3_certificate_expires_in: s3.and_then(|listener| listener.not_after).map(until),
+            dynamodb_certificate_expires_in: dynamodb.and_then(|listener| listener.not_after).map(until),
+            dynamodb_plain_http: self
+                .config
+                .dynamodb
+                .as_ref()
+                .is_some_and(|dynamodb| dynamodb.tls.exposes_plain_http(dynamodb.listen)),
             client_certificates: self.client_certificates(reader),
             feed: self.feed_usage(),
             replicas: self.replica_health(),
@@ -707,7 +713,8 @@ impl NodeShared {
     pub(crate) fn details(&self) -> NodeDetails {
         let settings = self.config.effective().into_iter().filter(|(name, _)| PUBLIC_SETTINGS.contains(name));
         let cluster = self.metadata().map(|metadata| metadata.effective_settings());
-        let cluster = cluster.iter().flat_map(|it| Setting::ALL.map(|key| (key.name(), key.format(it.get(key)))));
+        let cluster =
+            cluster.iter().flat_map(|effective| Setting::ALL.map(|key| (key.name(), key.format(effective.get(key)))));
         let url = self.https_url().map(|url| (URL_SETTING, url));
         NodeDetails {
             settings: cluster.chain(settings).chain(url).map(|(name, value)| (name.to_owned(), value)).collect(),

@@ -65,7 +65,7 @@ fn parse(text: &str, item: &Item, field: fn(&mut Parameters) -> &mut Option<Stri
 }
 
 fn evaluate(text: &str, item: &Item) -> Option<bool> {
-    Some(parse(text, item, |it| &mut it.condition_expression)?.condition?.holds(item))
+    Some(parse(text, item, |parameters| &mut parameters.condition_expression)?.condition?.holds(item))
 }
 
 /// Checks that a condition keeps its meaning as a part of a larger one, unless that exceeds a limit.
@@ -78,7 +78,9 @@ fn check_condition(text: &str, item: &Item) {
 
 /// Checks that a key condition selects the item exactly if the same text holds as a condition.
 fn check_key_condition(text: &str, item: &Item) {
-    let Some(keys) = parse(text, item, |it| &mut it.key_condition_expression).and_then(|it| it.key_condition) else {
+    let Some(keys) = parse(text, item, |parameters| &mut parameters.key_condition_expression)
+        .and_then(|parsed| parsed.key_condition)
+    else {
         return;
     };
     let attribute = |name: &str| KeyAttribute { name: name.to_owned(), kind: KeyType::S };
@@ -104,7 +106,9 @@ fn check_key_condition(text: &str, item: &Item) {
 
 /// Checks that a projection is a part of the item, and is empty exactly if none of its paths exists.
 fn check_projection(text: &str, item: &Item) {
-    let Some(projection) = parse(text, item, |it| &mut it.projection_expression).and_then(|it| it.projection) else {
+    let Some(projection) =
+        parse(text, item, |parameters| &mut parameters.projection_expression).and_then(|parsed| parsed.projection)
+    else {
         return;
     };
     let projected = projection.apply(item);
@@ -130,7 +134,11 @@ fn is_part(part: &Value, whole: &Value) -> bool {
 
 /// Checks that an update gives an item that can be stored, and changes only attributes that it reports.
 fn check_update(text: &str, old: &Item) {
-    let Some(update) = parse(text, old, |it| &mut it.update_expression).and_then(|it| it.update) else { return };
+    let Some(update) =
+        parse(text, old, |parameters| &mut parameters.update_expression).and_then(|parsed| parsed.update)
+    else {
+        return;
+    };
     let Some(new) = client_result(update.apply(old)) else { return };
     let updated_old = update.updated(old);
     let updated_new = update.updated(&new);

@@ -145,7 +145,10 @@ fn decode_item(input: &[u8]) {
         *checksum = xxh3_64(header).to_be_bytes();
     }
     let record = Bytes::from(record);
-    black_box((has_no_live_value(&record, NOW), SingleValue::parse(&record).map(|it| it.context_entries().count())));
+    black_box((
+        has_no_live_value(&record, NOW),
+        SingleValue::parse(&record).map(|single| single.context_entries().count()),
+    ));
     black_box((ItemHeader::decode(&record).is_ok(), ItemHeader::value_lengths(&record).is_ok()));
     let Ok(item) = Siblings::decode(&record) else { return };
     assert_eq!(item.to_record(), record, "an accepted record is canonical");

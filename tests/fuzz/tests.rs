@@ -35,6 +35,10 @@ fn valid_s3_scripts_succeed() {
     assert!(!paths.is_empty());
     for path in paths {
         let statuses = s3::run_script(&fs::read(&path).unwrap());
-        assert!(statuses.iter().all(|it| it.is_some_and(|it| it.as_u16() < 400)), "{}: {statuses:?}", path.display());
+        assert!(
+            statuses.iter().all(|status| status.is_some_and(|status| status.as_u16() < 400)),
+            "{}: {statuses:?}",
+            path.display()
+        );
     }
 }

@@ -320,7 +320,10 @@ fn no_reply_leaks_key_names() {
                 .map(|(_, method, rest)| s3.request(method, &format!("/private{rest}"), None, &[]).expect(403)),
         );
         // The request ID is the last element of an S3 error.
-        responses.iter().map(|it| text(it).split("<RequestId>").take(1).collect::<String>()).collect::<Vec<_>>()
+        responses
+            .iter()
+            .map(|response| text(response).split("<RequestId>").take(1).collect::<String>())
+            .collect::<Vec<_>>()
     };
     let before = observe();
     assert!(before.concat().contains("<Name>own</Name>"), "{before:?}");

@@ -216,7 +216,7 @@ fn restored_node_takes_back_its_address_and_clients_follow() {
         net.wait_writable(&client);
         wait_for("the client learns the address", || {
             let roster = client.view().roster;
-            roster.members().iter().any(|it| it.address.host() == ip).then_some(()).ok_or(format!("{roster:?}"))
+            roster.members().iter().any(|member| member.address.host() == ip).then_some(()).ok_or(format!("{roster:?}"))
         });
     }
 }

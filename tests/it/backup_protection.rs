@@ -140,7 +140,10 @@ fn seven_daily_backups_read_every_file_again_and_each_a_part() {
     });
     println!("percent of the repository that each run read: {percentages:?}");
     assert_eq!(unread, BTreeSet::new());
-    assert!(percentages.iter().sum::<usize>() < 110 && percentages.iter().all(|it| *it < 50), "{percentages:?}");
+    assert!(
+        percentages.iter().sum::<usize>() < 110 && percentages.iter().all(|percentage| *percentage < 50),
+        "{percentages:?}"
+    );
 }
 
 #[test]

@@ -498,8 +498,8 @@ fn plan_names_missing_items_and_refuses_to_delete_them() {
             exact_bucket_config: false,
         };
         let error = runtime.block_on(RestorePlan::new(&cluster, &opened, backup, options)).err();
-        assert_eq!(error.map(|it| it.to_string().contains("--delete-others")), is_refused.then_some(true));
-        assert_eq!(progress.take_warnings().iter().any(|it| it.contains(&first)), table == "unreadable");
+        assert_eq!(error.map(|error| error.to_string().contains("--delete-others")), is_refused.then_some(true));
+        assert_eq!(progress.take_warnings().iter().any(|warning| warning.contains(&first)), table == "unreadable");
     }
     let plan = site.backup(&repository, "restore latest --existing skip --dry-run").run().expect_code(0).text();
     assert!(plan.contains("is a snapshot of"), "{plan}");

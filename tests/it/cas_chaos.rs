@@ -177,7 +177,8 @@ async fn use_registers(client: Client, log: SharedLog) {
         };
         let write = history::Write { condition: recorded, change, expires: None };
         let handle = log.lock().registers[index].begin_write(began, write);
-        let outcome = settle(&client, &item, request.condition(condition).send().await.map(|it| applied(&it))).await;
+        let outcome =
+            settle(&client, &item, request.condition(condition).send().await.map(|response| applied(&response))).await;
         let mut log = log.lock();
         let (ended, register) = (log.tick(), &mut log.registers[index]);
         match outcome {
@@ -229,7 +230,7 @@ async fn use_counter(client: Client, log: SharedLog, index: usize) {
 async fn race(clients: &[Client], item: &Address) -> Vec<Option<Outcome>> {
     let calls = clients.iter().cycle().zip(0..64).map(|(client, number)| async move {
         let result = client.put(item.clone(), format!("{number}")).if_absent().send().await;
-        settle(&clients[0], item, result.map(|it| applied(&it))).await.map(|(outcome, _)| outcome)
+        settle(&clients[0], item, result.map(|response| applied(&response))).await.map(|(outcome, _)| outcome)
     });
     let outcomes = join_all(calls.collect::<Vec<_>>()).await;
     let stored = read_value(&clients[0], item).await;
@@ -414,7 +415,7 @@ fn one_of_64_put_if_absent_wins() {
     let clients = [(); 3].map(|()| cluster.client(&runtime));
     for round in 0..8 {
         let outcomes = runtime.block_on(race(&clients, &address(TABLE, &format!("race {round}"))));
-        let count = |outcome| outcomes.iter().filter(|it| **it == Some(outcome)).count();
+        let count = |outcome| outcomes.iter().filter(|observed| **observed == Some(outcome)).count();
         assert_eq!((count(Outcome::Applied), count(Outcome::ConditionFailed)), (1, 63), "{outcomes:?}");
     }
 }

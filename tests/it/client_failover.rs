@@ -25,11 +25,13 @@ fn member_with_an_empty_disk_is_skipped() {
     let client = runtime.block_on(Client::connect(options)).unwrap();
     // Of the members that a client is connected to, it asks the one with the lowest ID first.
     let name = client.view().roster.members()[0].name.clone();
-    let node = ["n1", "n2", "n3"].iter().position(|it| *it == name).unwrap();
+    let node = ["n1", "n2", "n3"].iter().position(|candidate| *candidate == name).unwrap();
     cluster.nodes[node].kill();
     fs::remove_dir_all(cluster.path(&name)).unwrap();
     cluster.start_node(node);
-    wait_for("the node accepts connections", || runtime.block_on(client.status(&name)).map_err(|it| it.to_string()));
+    wait_for("the node accepts connections", || {
+        runtime.block_on(client.status(&name)).map_err(|error| error.to_string())
+    });
     runtime.block_on(client.tables().all()).unwrap();
     put(&runtime, &client).unwrap();
 
@@ -58,6 +60,8 @@ fn running_client_follows_a_revocation_and_a_new_ca() {
     run("for name in n1 app; do quorate cert renew $name --dir new --from certs/$name.crt; done; cp new/* certs");
     cluster.nodes[0].wait_for_log("reloaded the certificate");
     // A status request needs a new connection.
-    wait_for("the client trusts the new CA", || runtime.block_on(client.status("n1")).map_err(|it| it.to_string()));
+    wait_for("the client trusts the new CA", || {
+        runtime.block_on(client.status("n1")).map_err(|error| error.to_string())
+    });
     wait_for("the client has reconnected", || put(&runtime, &client));
 }

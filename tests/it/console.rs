@@ -100,8 +100,9 @@ fn submit(http: &HttpClient, action: &str, cookie: &str, form: &str) -> HttpResp
 
 fn log_in(http: &HttpClient, token: &str) -> String {
     let response = submit(http, "login", "", &format!("token={token}&next=/console")).expect(303);
-    let cookie =
-        response.header("set-cookie").and_then(|it| it.strip_suffix("; Path=/console; HttpOnly; SameSite=Strict"));
+    let cookie = response
+        .header("set-cookie")
+        .and_then(|cookie| cookie.strip_suffix("; Path=/console; HttpOnly; SameSite=Strict"));
     cookie.expect("the cookie is restricted").to_owned()
 }
 
@@ -259,7 +260,9 @@ fn pages_show_only_what_the_principal_may_read() {
         cluster.http(0).get(path).expect(403);
     }
     let open = page(&anonymous, "/console") + &page(&anonymous, "/console/node?name=n1");
-    assert!(open.contains("storage.block_cache") && !["carts", "photos", "certs/"].iter().any(|it| open.contains(it)));
+    assert!(
+        open.contains("storage.block_cache") && !["carts", "photos", "certs/"].iter().any(|text| open.contains(text))
+    );
 
     let (origin, admin) = (format!("https://{}", tls_address(&cluster)), "--cert certs/ops.crt --key certs/ops.key");
     let curl = |options: &str, path: &str| {

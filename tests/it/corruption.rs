@@ -556,7 +556,8 @@ fn running_node_replaces_corrupt_hints_and_feed_logs_under_a_watch() {
     write(&cluster, 110..120);
     assert_eq!(watcher.wait_for_mirror(&cluster, "client.toml"), 120);
     wait_for_slowly("no hint or damage is left", || {
-        let left = ["quorate_hints_pending", "quorate_corrupt_column_families"].map(|it| cluster.http(0).metric(it));
+        let left =
+            ["quorate_hints_pending", "quorate_corrupt_column_families"].map(|metric| cluster.http(0).metric(metric));
         if left.iter().sum::<f64>() == 0.0 { Ok(()) } else { Err(format!("{left:?}")) }
     });
     cluster.assert_running(&[0, 1, 2]);

@@ -110,11 +110,14 @@ pub(crate) fn wait_for_agreement(
         let json = output.json();
         let findings = json["findings"].as_array().expect("status lists findings");
         let mut counts = Counts::new();
-        for finding in findings.iter().filter(|it| ONLY_IN_STATUS.iter().all(|kind| it["kind"] != kind.as_str())) {
+        for finding in
+            findings.iter().filter(|finding| ONLY_IN_STATUS.iter().all(|kind| finding["kind"] != kind.as_str()))
+        {
             let field = |name: &str| finding[name].as_str().expect("the field is a string").to_owned();
             *counts.entry((field("kind"), field("severity"))).or_default() += 1;
         }
-        if let Some(kind) = expected.iter().find(|kind| findings.iter().all(|it| it["kind"] != kind.as_str())) {
+        if let Some(kind) = expected.iter().find(|kind| findings.iter().all(|finding| finding["kind"] != kind.as_str()))
+        {
             return Err(format!("no {kind:?} in {findings:#?}"));
         }
         for node in nodes {

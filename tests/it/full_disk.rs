@@ -371,7 +371,7 @@ fn dynamodb_items_streams_and_tables_are_deleted_when_every_disk_is_full() {
     let wait_for_bytes = |cluster: &TestCluster, range: Range<u64>| {
         wait_for_slowly(&format!("each node stores {range:?} bytes"), || {
             let bytes = live_bytes(cluster);
-            if bytes.iter().all(|it| it.is_some_and(|it| range.contains(&it))) {
+            if bytes.iter().all(|bytes| bytes.is_some_and(|bytes| range.contains(&bytes))) {
                 Ok(())
             } else {
                 Err(format!("{bytes:?}"))

@@ -17,7 +17,10 @@ fn send(http: &HttpClient, method: &str, target: &str, body: &Json) -> HttpRespo
 fn batch(http: &HttpClient, operations: &[Json]) {
     for chunk in operations.chunks(100) {
         let results = send(http, "POST", "/v1/batch?timeout_ms=30000", &json!(chunk)).expect(200).json();
-        assert!(results.as_array().expect("expected a list").iter().all(|it| it["stored"].is_object()), "{results}");
+        assert!(
+            results.as_array().expect("expected a list").iter().all(|result| result["stored"].is_object()),
+            "{results}"
+        );
     }
 }
 

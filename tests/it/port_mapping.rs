@@ -30,7 +30,7 @@ fn client_behind_a_port_mapping() {
     network.cut(&[ProxyPeer::Clients(0)], &[0, 1, 2, 3].map(ProxyPeer::Node));
 
     let runtime = runtime();
-    let options = ClientOptions::new(mappings.iter().map(|it| it.advertised), cluster.credentials("app"));
+    let options = ClientOptions::new(mappings.iter().map(|mapping| mapping.advertised), cluster.credentials("app"));
     let client = runtime.block_on(Client::connect(options)).unwrap();
     let write_and_read = |round| {
         for key in (0..40).map(|key| format!("k{key}")) {

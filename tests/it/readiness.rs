@@ -42,8 +42,8 @@ fn single_node_is_ready_until_it_drains() {
 fn node_is_not_ready_until_its_peers_have_connected_to_it() {
     let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
     let forward = |cluster: &TestCluster, node, offset: u16| {
-        let [real, advertised] =
-            [cluster.ports.control(node), cluster.address(node)].map(|it| (it.ip(), it.port() + offset).into());
+        let [real, advertised] = [cluster.ports.control(node), cluster.address(node)]
+            .map(|address| (address.ip(), address.port() + offset).into());
         FaultProxy::start(&[NodePorts { real, advertised, ports: 1 }])
     };
     let _others = [(0, 0), (0, 1), (1, 0), (1, 1), (2, 0)].map(|(node, offset)| forward(&cluster, node, offset));

@@ -18,7 +18,10 @@ fn assert_page(name: &str, paragraphs: &[String]) {
     if env::var_os("UPDATE_REFERENCE").is_some() {
         fs::write(&path, &page).expect("failed to write the page");
     }
-    assert!(fs::read_to_string(&path).is_ok_and(|it| it == page), "{path} is out of date; run `make reference`");
+    assert!(
+        fs::read_to_string(&path).is_ok_and(|stored| stored == page),
+        "{path} is out of date; run `make reference`"
+    );
 }
 
 /// Appends the help of a command, and that of its subcommands.
@@ -29,7 +32,7 @@ fn describe_command(words: &[&str], paragraphs: &mut Vec<String>) {
     // Every command has these options, so only the first one lists them.
     let is_common = |block: &&str| {
         let option = block.trim_start();
-        block.lines().count() <= 3 && ["--profile ", "-h, ", "-V, "].iter().any(|it| option.starts_with(it))
+        block.lines().count() <= 3 && ["--profile ", "-h, ", "-V, "].iter().any(|common| option.starts_with(common))
     };
     let blocks: Vec<_> = help.split("\n\n").filter(|block| !is_common(block)).collect();
     let level = if words.len() > 1 { "###" } else { "##" };
@@ -51,7 +54,7 @@ fn describe_command(words: &[&str], paragraphs: &mut Vec<String>) {
 fn commands_page_is_current() {
     let mut paragraphs = vec!["# Commands".to_owned(), "This page has the `--help` of every command.".to_owned()];
     describe_command(&[], &mut paragraphs);
-    assert!(paragraphs.iter().any(|it| it == "### quorate access token add"), "subcommands are missing");
+    assert!(paragraphs.iter().any(|paragraph| paragraph == "### quorate access token add"), "subcommands are missing");
     assert_page("commands.md", &paragraphs);
 }
 
@@ -82,7 +85,7 @@ fn configuration_page_is_current() {
         }
         comment.clear();
     }
-    paragraphs.retain(|it| !it.is_empty());
+    paragraphs.retain(|paragraph| !paragraph.is_empty());
     assert_page("configuration.md", &paragraphs);
 }
 

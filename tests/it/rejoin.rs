@@ -231,7 +231,7 @@ fn concurrent_layout_does_not_readmit_a_removed_node() {
     let control = cluster.address(0);
     for port in [control, (control.ip(), control.port() + 1).into()] {
         let refusal = runtime.block_on(RawConnection::connect(&cluster.credentials("n3"), port)).err();
-        assert!(refusal.as_ref().is_some_and(|it| it.contains("no longer a member")), "{refusal:?}");
+        assert!(refusal.as_ref().is_some_and(|message| message.contains("no longer a member")), "{refusal:?}");
     }
 
     cluster.start_node(2);

@@ -73,9 +73,12 @@ fn wait_for_finding(cluster: &TestCluster, kind: FindingKind, expected: &[&str])
         let status = admin(cluster, "status --json --timeout 1s").run().json();
         let summaries = |kind: FindingKind| -> Vec<String> {
             let findings = status["findings"].as_array().expect("status lists findings").iter();
-            findings.filter(|it| it["kind"] == kind.as_str()).map(|it| it["summary"].to_string()).collect()
+            findings
+                .filter(|finding| finding["kind"] == kind.as_str())
+                .map(|finding| finding["summary"].to_string())
+                .collect()
         };
-        let blamed = [SlowDisk, NodeDown, LossyLink, ClockSkew].into_iter().filter(|it| !summaries(*it).is_empty());
+        let blamed = [SlowDisk, NodeDown, LossyLink, ClockSkew].into_iter().filter(|kind| !summaries(*kind).is_empty());
         let is_named = summaries(kind).iter().all(|summary| expected.iter().all(|text| summary.contains(text)));
         if blamed.eq([kind]) && is_named { Ok(()) } else { Err(status["findings"].to_string()) }
     });
@@ -237,7 +240,7 @@ fn every_api_has_records_without_values_or_secrets() {
         .unwrap_err();
     DynamoDbClient { secret: "wrong".to_owned(), ..dynamodb.clone() }.call("PutItem", put("a", CANARY)).unwrap_err();
     wait_for("the bucket exists", || {
-        Some(s3.request("PUT", "/photos", None, b"").status).filter(|it| *it == 200).ok_or_else(String::new)
+        Some(s3.request("PUT", "/photos", None, b"").status).filter(|status| *status == 200).ok_or_else(String::new)
     });
     s3.request("PUT", &format!("/photos/{CANARY}"), None, CANARY.as_bytes()).expect(200);
     let expired = s3.presign_at(SystemTime::now() - Duration::from_hours(1), "GET", &format!("/photos/{CANARY}"), None);

@@ -78,7 +78,7 @@ fn check(holds: bool, otherwise: impl std::fmt::Display) -> Result<(), String> {
 }
 
 fn ok(response: Result<HttpResponse, String>) -> Result<Vec<u8>, String> {
-    response.and_then(|it| if it.status == 200 { Ok(it.body) } else { Err(it.to_string()) })
+    response.and_then(|response| if response.status == 200 { Ok(response.body) } else { Err(response.to_string()) })
 }
 
 /// A client of one node. A target is the path of an item or an object, and determines its contents.
@@ -229,7 +229,8 @@ impl Scenario {
                 Err("it is running".to_owned())
             });
             let status = self.cluster.nodes[node].wait();
-            let is_final = status.code().is_some_and(|code| codes.split(' ').any(|it| it == code.to_string()));
+            let is_final =
+                status.code().is_some_and(|code| codes.split(' ').any(|expected| expected == code.to_string()));
             assert!(!status.success() && !is_final, "{} would stay down after {status}", NAMES[node]);
         }
     }
@@ -243,7 +244,10 @@ impl Scenario {
         let status = self.cluster.quorate().args(["status", "--check", "--json"]).run();
         let findings = status.json()["findings"].as_array().cloned().unwrap_or_default();
         let count = |kind: &str, text: &str| {
-            findings.iter().filter(|it| it["kind"] == kind && it["summary"].to_string().contains(text)).count()
+            findings
+                .iter()
+                .filter(|finding| finding["kind"] == kind && finding["summary"].to_string().contains(text))
+                .count()
         };
         let is_named = match reaction {
             Unready(text) => count("node_unhealthy", text) == self.nodes.len() && status.code == Some(1),
@@ -251,7 +255,7 @@ impl Scenario {
             Exits(_) => return check(count("node_down", "") == self.nodes.len(), status),
             Ignores => status.code == Some(0),
         };
-        check(is_named && ["link_down", "node_isolated", "node_down"].iter().all(|it| count(it, "") == 0), status)?;
+        check(is_named && ["link_down", "node_isolated", "node_down"].iter().all(|kind| count(kind, "") == 0), status)?;
         if self.fault == NoDescriptors {
             // The nodes cannot accept a connection.
             return Ok(());
@@ -262,7 +266,9 @@ impl Scenario {
             if let Unready(_) = reaction {
                 let s3 = HttpClient::new(self.cluster.s3_address(node)).get("/_health");
                 let dynamodb = HttpClient::new(self.cluster.dynamodb_address(node)).get("/");
-                [http.get("/readyz"), s3, dynamodb].iter().try_for_each(|it| check(it.status == 503, it))?;
+                [http.get("/readyz"), s3, dynamodb]
+                    .iter()
+                    .try_for_each(|response| check(response.status == 503, response))?;
                 check(http.metric("quorate_component_failing") > 0.0, "the metric shows no fault")?;
             } else {
                 ok(Ok(http.get("/readyz")))?;

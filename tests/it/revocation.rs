@@ -26,7 +26,7 @@ fn start(settings: impl FnOnce(&TestCluster) -> String) -> TestCluster {
 #[test]
 #[ignore = "system"]
 fn access_key_is_refused_once_it_has_expired() {
-    let cluster = start(|it| format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", it.s3_address(0)));
+    let cluster = start(|ports| format!("[s3]\nlisten = \"{}\"\ntls = \"off\"\n", ports.s3_address(0)));
     let list_buckets = |key| S3Client::new(cluster.s3_address(0), key).request("GET", "/", None, b"");
     let [valid, expiring] = ["1h", "1ms"]
         .map(|lifetime| cluster.access(&format!("key add app --json --expires {lifetime}")).expect_code(0).json());
@@ -69,7 +69,7 @@ fn restart(cluster: &mut TestCluster) {
 #[test]
 #[ignore = "system"]
 fn revoked_administrator_loses_every_listener_but_not_the_renewed_certificate() {
-    let mut cluster = start(|it| format!("[http.data]\nlisten = \"{}\"\n", it.s3_address(0)));
+    let mut cluster = start(|ports| format!("[http.data]\nlisten = \"{}\"\n", ports.s3_address(0)));
     keep_copy_and_renew(&cluster, "ops");
     let https = |cluster: &TestCluster, name: &str| {
         let url = format!("https://{}/healthz", cluster.s3_address(0));

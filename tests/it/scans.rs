@@ -40,7 +40,10 @@ fn command_pages(cluster: &TestCluster, line: &str) -> Vec<String> {
         Some(run(cluster, &format!("{line} --after {}", cursor.trim())))
     };
     let outputs = std::iter::successors(Some(run(cluster, line)), next).take(1_000);
-    outputs.inspect(|output| assert!(matches!(output.code, Some(0 | 3 | 4)), "{output}")).map(|it| it.text()).collect()
+    outputs
+        .inspect(|output| assert!(matches!(output.code, Some(0 | 3 | 4)), "{output}"))
+        .map(|output| output.text())
+        .collect()
 }
 
 fn json_lines(text: &str) -> Vec<Json> {

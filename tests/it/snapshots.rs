@@ -61,7 +61,7 @@ fn open_accounts(client: &DynamoDbClient) {
 
 fn balances(client: &DynamoDbClient, table: &str) -> Vec<i64> {
     let page = client.call("Scan", json!({ "TableName": table })).expect("failed to scan the table");
-    let balance = |item: &Json| item["balance"]["N"].as_str().and_then(|it| it.parse().ok()).expect("a number");
+    let balance = |item: &Json| item["balance"]["N"].as_str().and_then(|text| text.parse().ok()).expect("a number");
     page["Items"].as_array().expect("a scan has items").iter().map(balance).collect()
 }
 
@@ -101,7 +101,7 @@ fn chain_length(site: &Site, table: &str) -> u64 {
     let mut latest = BTreeMap::<_, u64>::new();
     for line in site.run(&format!("export --table {table}")).text().lines() {
         let item: Json = serde_json::from_str(line).expect("an export is JSON");
-        let Some(number) = item["value"].as_str().and_then(|it| it.parse::<u64>().ok()) else { continue };
+        let Some(number) = item["value"].as_str().and_then(|text| text.parse::<u64>().ok()) else { continue };
         let latest = latest.entry(number % CHAIN_KEYS).or_default();
         *latest = number.max(*latest);
     }

@@ -111,7 +111,8 @@ impl Load {
     fn with_backend<T>(&self, round: u64, request: impl Fn(&HttpClient, &S3Client) -> T) -> T {
         wait_for("a node is in the load balancer", || {
             let mut backends = self.backends.iter().cycle().skip((round % 3) as usize).take(3);
-            let result = backends.find_map(|it| it.try_read().ok()?.as_ref().map(|(http, s3)| request(http, s3)));
+            let result =
+                backends.find_map(|backend| backend.try_read().ok()?.as_ref().map(|(http, s3)| request(http, s3)));
             result.ok_or_else(String::new)
         })
     }

@@ -112,7 +112,8 @@ fn values(change: &Json) -> Vec<String> {
     let decode = |version: &Json| STANDARD.decode(text(&version["value"])).expect("expected base64");
     let versions = change["versions"].as_array().expect("expected an array");
     assert_eq!(change["deleted"], versions.is_empty());
-    let mut values: Vec<_> = versions.iter().map(|it| String::from_utf8_lossy(&decode(it)).into_owned()).collect();
+    let mut values: Vec<_> =
+        versions.iter().map(|version| String::from_utf8_lossy(&decode(version)).into_owned()).collect();
     values.sort();
     values
 }

@@ -73,8 +73,9 @@ fn restart_at(sim: &mut SimCluster, node_idx: u16, current: HostPort, duration_n
     sim.stats.address_changes += 1;
     let (node, address) = (&mut sim.nodes[usize::from(node_idx)], &mut sim.addresses[usize::from(node_idx)]);
     // Only addresses are forgotten, because the rest of the metadata must match the node's disk.
-    let rest =
-        |it: &ClusterMetadata| (it.layout().id(), it.tables().digest(), it.registry().removals_digest(), it.formats());
+    let rest = |metadata: &ClusterMetadata| {
+        (metadata.layout().id(), metadata.tables().digest(), metadata.registry().removals_digest(), metadata.formats())
+    };
     if rest(&address.backup) != rest(&node.metadata) {
         address.backup = node.metadata.clone();
     } else if sim.address_rng.chance(300_000) {

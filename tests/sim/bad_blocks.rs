@@ -129,7 +129,7 @@ pub(crate) fn inject(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
         return remedies::follow(sim, node_idx, duration_ns);
     }
     // To a node that has not read its items again, two passing faults would be a long one.
-    let mut shards = sim.nodes.iter().flat_map(|node| &node.shards).flat_map(|it| &it.shard);
+    let mut shards = sim.nodes.iter().flat_map(|node| &node.shards).flat_map(|state| &state.shard);
     if shards.any(|shard| !shard.unreadable_partitions().is_empty()) {
         return;
     }

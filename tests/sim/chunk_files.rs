@@ -130,7 +130,7 @@ impl SimFiles {
 
     /// Returns the record that was committed as `stored`.
     pub(crate) fn original<'a>(&'a self, stored: &'a Bytes) -> &'a Bytes {
-        Some(stored).filter(|it| FileRow::is_row(it)).and_then(|row| self.records.get(row)).unwrap_or(stored)
+        Some(stored).filter(|record| FileRow::is_row(record)).and_then(|row| self.records.get(row)).unwrap_or(stored)
     }
 
     /// Returns the record that a read of `stored` finds. If a file is corrupt, that is the row, which does not decode.

@@ -69,7 +69,7 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
 
 /// Marks the nodes whose data loss has been repaired as intact again, so that the simulator can destroy data on others.
 pub(crate) fn clear_repaired(sim: &mut SimCluster) {
-    let starts = sim.workload.operations.values().map(|it| it.started_at);
+    let starts = sim.workload.operations.values().map(|operation| operation.started_at);
     let oldest_request = starts
         .chain(sim.register_requests.oldest_start())
         .chain(sim.feed_requests.oldest_read_start())
@@ -124,7 +124,7 @@ fn is_replicated(sim: &SimCluster, item: &ItemHistory) -> bool {
     let has_touches = touched.all(|version| {
         let has_touch = |copy: &&Siblings| {
             copy.has_replaced(version.dot)
-                || copy.version(version.dot).is_some_and(|it| it.touch_rank() >= version.touch_rank())
+                || copy.version(version.dot).is_some_and(|stored| stored.touch_rank() >= version.touch_rank())
         };
         copies.iter().filter(has_touch).count() >= sim.current_write_quorum()
     });

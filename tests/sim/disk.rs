@@ -256,8 +256,10 @@ impl SimDisk {
                 self.files.record_commit(mutation.partition, &mutation.key, stored);
             }
         }
-        let undo =
-            mutations.iter().map(|it| Mutation { value: self.row(it.partition, &it.key).cloned(), ..it.clone() });
+        let undo = mutations.iter().map(|mutation| Mutation {
+            value: self.row(mutation.partition, &mutation.key).cloned(),
+            ..mutation.clone()
+        });
         self.undo_log.push_back((self.boot_record.purge_record.clone(), undo.collect()));
         if self.undo_log.len() > UNDO_BATCHES_MAX {
             self.undo_log.pop_front();
@@ -427,7 +429,8 @@ impl SimDisk {
     pub(crate) fn recoverable_items(&self, partition: PartitionId) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         let durable = self.durable.get(&partition).into_iter().flat_map(|map| rows_of_kind(map, KeyKind::Item));
         let pending = self.pending.iter().flat_map(|(_, mutations)| mutations);
-        let pending = pending.filter(move |it| it.partition == partition && it.key[0] == KeyKind::Item as u8);
+        let pending =
+            pending.filter(move |mutation| mutation.partition == partition && mutation.key[0] == KeyKind::Item as u8);
         durable.chain(pending.filter_map(|mutation| Some((&mutation.key, mutation.value.as_ref()?))))
     }
 

@@ -181,13 +181,19 @@ fn answers(sim: &SimCluster, decider: u16, other: u16) -> bool {
 fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
     let report = |node: &SimNode| {
         let down_since = node.gossip.iter().flat_map(|gossip| &gossip.down_since);
-        let mut moves = node.shards.iter().flat_map(|it| &it.shard).flat_map(Shard::moves);
+        let mut moves = node.shards.iter().flat_map(|state| &state.shard).flat_map(Shard::moves);
         HealingReport {
             layout: node.view.layout.id(),
             down_for: down_since.map(|(peer, since)| (*peer, Duration::from_nanos(sim.now - since))).collect(),
             serving_for: node.is_admitted().then_some(Duration::MAX),
             is_moving: moves.any(|status| status.role != ReplicaRole::NotOwner),
-            copies: node.view.layout.partitions().filter(|it| node.disk.has_partition(*it)).map(|it| (it, 1)).collect(),
+            copies: node
+                .view
+                .layout
+                .partitions()
+                .filter(|partition| node.disk.has_partition(*partition))
+                .map(|partition| (partition, 1))
+                .collect(),
             disks: vec![DiskUsage {
                 used: 0,
                 free: if node.disk.full { 0 } else { 1 << 30 },
@@ -218,7 +224,8 @@ pub(crate) fn merge(sim: &mut SimCluster, ours: &ClusterMetadata, theirs: &Clust
     if sim.options.bug == Some(SimBug::MergeOutNodes) && are_rivals {
         let mut union = layouts[0].healing().clone();
         union.out.extend(&layouts[1].healing().out);
-        let nodes = merged.layout().layout_nodes().iter().filter(|it| !union.out.contains_key(&it.node)).cloned();
+        let nodes =
+            merged.layout().layout_nodes().iter().filter(|member| !union.out.contains_key(&member.node)).cloned();
         let layout = merged.layout().next_automatic(nodes.collect(), union).expect("a node remains");
         merged = merged.next(MemberRegistry::default(), layout).expect("the layout contains only members");
     }
@@ -226,7 +233,7 @@ pub(crate) fn merge(sim: &mut SimCluster, ours: &ClusterMetadata, theirs: &Clust
     if 4 * winner.healing().out.len() > sim.options.nodes.into() {
         sim.report_violation(Checker::Healing, format!("layout {} has over a quarter of the nodes out", winner.id()));
     }
-    if let Some(lost) = layouts.iter().find(|it| changes_in(sim, it) > changes_in(sim, winner)) {
+    if let Some(lost) = layouts.iter().find(|layout| changes_in(sim, layout) > changes_in(sim, winner)) {
         let message = format!("layout {} has overridden an administrator's change in {}", winner.id(), lost.id());
         sim.report_violation(Checker::Healing, message);
     }
@@ -261,8 +268,9 @@ pub(crate) fn is_settled(sim: &mut SimCluster) -> bool {
     let input = poll(sim, decider);
     let has_copies = |partition| {
         owners_of(&input.layout, partition).into_iter().all(|owner| {
-            let config = shard_of(&sim.nodes[usize::from(owner)], partition).map(|it| it.replica_config(partition));
-            config.is_some_and(|it| it.owners().into_iter().eq(input.layout.owners(partition)))
+            let config =
+                shard_of(&sim.nodes[usize::from(owner)], partition).map(|shard| shard.replica_config(partition));
+            config.is_some_and(|config| config.owners().into_iter().eq(input.layout.owners(partition)))
         })
     };
     if input.layout.partitions().all(has_copies) {

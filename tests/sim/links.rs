@@ -117,7 +117,7 @@ pub(crate) fn send(
 /// Redelivers some of the replication requests that were sent to a node, however old they are. The replies are
 /// discarded.
 pub(crate) fn replay(sim: &mut SimCluster, to: u16) {
-    let frames: Vec<_> = sim.network.recorded.iter().filter(|it| it.to == to).cloned().collect();
+    let frames: Vec<_> = sim.network.recorded.iter().filter(|frame| frame.to == to).cloned().collect();
     for _ in 0..frames.len().min(REPLAYED_FRAMES_MAX) {
         let InFlightFrame { from, from_shard, to_shard, bytes, .. } = &frames[sim.nemesis_rng.index(frames.len())];
         // No connection has this epoch.

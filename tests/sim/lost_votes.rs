@@ -135,11 +135,13 @@ pub(crate) fn check_reported_loss(sim: &mut SimCluster, node_idx: u16, what: &st
 /// Accepts the losses that nodes report, as an operator who follows `quorate status` would.
 pub(crate) fn accept_majority_losses(sim: &mut SimCluster) {
     for node_idx in 0..sim.options.nodes {
-        let mut shards = sim.nodes[usize::from(node_idx)].shards.iter().flat_map(|it| &it.shard);
+        let mut shards = sim.nodes[usize::from(node_idx)].shards.iter().flat_map(|state| &state.shard);
         let Some(loss) = shards.find_map(|shard| {
             let partition =
                 shard.partitions_in(VoteState::MajorityLost).chain(shard.replica_health().lost_partitions).next();
-            partition.map(|it| it.to_string()).or_else(|| Some(format!("{:?}", shard.lost_items().next()?.parts())))
+            partition
+                .map(|partition| partition.to_string())
+                .or_else(|| Some(format!("{:?}", shard.lost_items().next()?.parts())))
         }) else {
             continue;
         };

@@ -300,7 +300,7 @@ pub(crate) fn set_disk_level(sim: &mut SimCluster, node_idx: u16, level: DiskLev
 }
 
 fn fill_only_chunk_dir(sim: &mut SimCluster, node_idx: u16) {
-    let shards = sim.nodes[usize::from(node_idx)].shards.iter_mut().filter_map(|it| it.shard.as_mut());
+    let shards = sim.nodes[usize::from(node_idx)].shards.iter_mut().filter_map(|state| state.shard.as_mut());
     shards.for_each(|shard| shard.set_disk_level(DiskLevel::Normal, DiskSpace::default()));
 }
 

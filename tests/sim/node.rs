@@ -153,7 +153,7 @@ impl SimNode {
 
     /// Returns whether the running process votes in all of its partitions.
     pub(crate) fn has_all_votes(&self) -> bool {
-        self.shards.iter().flat_map(|it| &it.shard).all(|shard| shard.partitions_without_vote() == 0)
+        self.shards.iter().flat_map(|state| &state.shard).all(|shard| shard.partitions_without_vote() == 0)
     }
 
     pub(crate) const fn is_degraded(&self) -> bool {

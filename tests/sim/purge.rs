@@ -49,7 +49,9 @@ pub(crate) fn start_restore_loop(sim: &mut SimCluster, node_idx: u16) {
 
 fn continue_restore_loop(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
-    let Some(mut state) = sim.nodes[at].restore_loop.take_if(|it| it.restored_in < sim.purge.epoch) else { return };
+    let Some(mut state) = sim.nodes[at].restore_loop.take_if(|state| state.restored_in < sim.purge.epoch) else {
+        return;
+    };
     if state.restores_left == 0 || sim.phase != RunPhase::Load {
         return;
     }
@@ -85,7 +87,7 @@ pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
 pub(crate) fn tick(sim: &mut SimCluster) {
     // A node that missed the start of an epoch cannot complete an exchange until a peer's tick repeats the gossip.
     let lags = |node: &SimNode| {
-        node.shards.iter().flat_map(|it| &it.shard).any(|it| it.purge_progress().epoch < sim.purge.epoch)
+        node.shards.iter().flat_map(|state| &state.shard).any(|shard| shard.purge_progress().epoch < sim.purge.epoch)
     };
     let has_work = |node: &SimNode| {
         !node.removed && (!node.is_admitted() || lags(node) || node.disk.has_purge_rows_below(sim.required_horizon))
@@ -99,7 +101,8 @@ pub(crate) fn tick(sim: &mut SimCluster) {
     for node_idx in (0_u16..).take(if is_active { sim.nodes.len() } else { 0 }) {
         continue_restore_loop(sim, node_idx);
         let node = &mut sim.nodes[usize::from(node_idx)];
-        let progress: Vec<_> = node.shards.iter().filter_map(|it| Some(it.shard.as_ref()?.purge_progress())).collect();
+        let progress: Vec<_> =
+            node.shards.iter().filter_map(|state| Some(state.shard.as_ref()?.purge_progress())).collect();
         let (now, verified) = (node.clocks(sim.now), !node.is_unverified());
         if let Some(tracker) = node.purge_tracker.as_mut().filter(|_| node.paused_until <= sim.now) {
             tracker.handle_tick(now.instant, now.wall_time, &progress, verified);

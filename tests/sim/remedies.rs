@@ -75,7 +75,7 @@ fn report(sim: &SimCluster, node: &SimNode) -> Option<ReplicaHealth> {
     if !node.running || node.paused_until > sim.now.saturating_sub(NOTICE_NS) || !node.is_admitted() {
         return None;
     }
-    let shards = node.shards.iter().flat_map(|it| &it.shard);
+    let shards = node.shards.iter().flat_map(|state| &state.shard);
     Some(shards.fold(ReplicaHealth::default(), |health, shard| health.with_shard(&shard.replica_health())))
 }
 
@@ -95,7 +95,8 @@ fn find_harm(sim: &SimCluster, sets: &ReplicaSets, stopping: NodeId, item: &Item
         }
     }
     // The stop check cannot know of corruption that no read has found yet.
-    let records = sim.nodes.iter().filter(|node| is_usable(node)).filter_map(|it| it.disk.stored(item.partition, key));
+    let records =
+        sim.nodes.iter().filter(|node| is_usable(node)).filter_map(|node| node.disk.stored(item.partition, key));
     let copies: Vec<_> = records.map(|record| decode_verified(&item.address, record).ok()).collect::<Option<_>>()?;
     let is_missing = |dot: &_| !item.is_forgotten(*dot) && !copies.iter().any(|copy| copy.knows(*dot));
     let dot = item.required.iter().find(is_missing)?;

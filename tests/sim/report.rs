@@ -444,8 +444,10 @@ impl RunReport {
         command.push_str(&watchers.map(|count| format!(" --watchers {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
-        command.push_str(&dynamodb_scenario.map(|it| format!(" --scenario {}", it.name())).unwrap_or_default());
-        command.push_str(&sites.map(|it| format!(" --sites {}", it.name())).unwrap_or_default());
+        command.push_str(
+            &dynamodb_scenario.map(|scenario| format!(" --scenario {}", scenario.name())).unwrap_or_default(),
+        );
+        command.push_str(&sites.map(|scenario| format!(" --sites {}", scenario.name())).unwrap_or_default());
         let flags = [
             (registers, " --registers"),
             (models, " --models"),

@@ -136,8 +136,9 @@ pub fn measure_healing(nodes: u16, partitions: u32, deaths: usize) -> Vec<Healin
             assert!(run.sim.violation.is_none(), "{:?}", run.sim.violation);
         }
         let after = run.sim.layout();
-        let only_in =
-            |a: &Layout, b: &Layout, node: &NodeId| a.owned_by(*node).filter(|it| !b.is_owner(*it, *node)).count();
+        let only_in = |a: &Layout, b: &Layout, node: &NodeId| {
+            a.owned_by(*node).filter(|partition| !b.is_owner(*partition, *node)).count()
+        };
         HealingCost {
             missing: after.healing().out.keys().map(|node| only_in(&before, after, node)).sum(),
             moved: after.nodes().iter().map(|node| only_in(after, &before, node)).sum(),

@@ -57,7 +57,9 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
         Kind::Merge | Kind::Accept => MergeRequest::decode(body).ok().and_then(|MergeRequest { address, record }| {
             Some(format!("{address:?} {}", format_item(&Siblings::decode(&record).ok()?)))
         }),
-        Kind::Prepare => PrepareRequest::decode(body).ok().map(|it| format!("{:?} {:?}", it.address, it.ballot)),
+        Kind::Prepare => {
+            PrepareRequest::decode(body).ok().map(|request| format!("{:?} {:?}", request.address, request.ballot))
+        }
         Kind::Vote => Vote::decode(body).ok().map(|vote| format!("granted: {}", vote.granted)),
         Kind::Read => ReadRequest::decode(body).ok().map(|read| format!("{:?}", read.address)),
         Kind::Error => decode_control::<Failure>(&body, "error").ok().map(|failure| failure.message),
@@ -67,21 +69,25 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
 }
 
 pub(crate) fn format_item(item: &Siblings) -> String {
-    let versions = item.versions().iter().map(|it| {
-        let kind = if it.tombstone { "delete" } else { "value" };
-        let expiry = it.lifetime.expires_at.time().map(|end| format!(" until {}", end.as_millis())).unwrap_or_default();
-        let touches =
-            if it.lifetime.touch_count == 0 { String::new() } else { format!(" (touch {})", it.lifetime.touch_count) };
-        format!("{kind} {} of {} at {}{expiry}{touches}", it.dot, it.origin.write_id, it.hlc.to_bits())
+    let versions = item.versions().iter().map(|version| {
+        let kind = if version.tombstone { "delete" } else { "value" };
+        let expiry =
+            version.lifetime.expires_at.time().map(|end| format!(" until {}", end.as_millis())).unwrap_or_default();
+        let touches = if version.lifetime.touch_count == 0 {
+            String::new()
+        } else {
+            format!(" (touch {})", version.lifetime.touch_count)
+        };
+        format!("{kind} {} of {} at {}{expiry}{touches}", version.dot, version.origin.write_id, version.hlc.to_bits())
     });
     if item.register().is_some() {
         let ballots =
             format!("ballot {:x}, promised {:x}", item.proposal_id().ballot.to_bits(), item.promised().to_bits());
         return versions.chain([ballots]).collect::<Vec<_>>().join(", ");
     }
-    let receipts = item.receipts().entries().iter().map(|it| match it.covered_at {
-        Some(time) => format!("receipt {} closed at {}", it.dot, time.to_bits()),
-        None => format!("receipt {}", it.dot),
+    let receipts = item.receipts().entries().iter().map(|receipt| match receipt.covered_at {
+        Some(time) => format!("receipt {} closed at {}", receipt.dot, time.to_bits()),
+        None => format!("receipt {}", receipt.dot),
     });
     versions.chain(receipts).chain([format!("version vector {:?}", item.vector())]).collect::<Vec<_>>().join(", ")
 }

@@ -34,7 +34,7 @@ impl ClientCertificates {
         let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         latest.insert(role.clone(), ClientHandshake { not_after, at: now });
         if latest.len() > IDENTITIES_MAX {
-            let evicted = latest.iter().max_by_key(|(_, it)| (now >= it.at + RETENTION, it.not_after));
+            let evicted = latest.iter().max_by_key(|(_, seen)| (now >= seen.at + RETENTION, seen.not_after));
             if let Some(role) = evicted.map(|(role, _)| role.clone()) {
                 latest.remove(&role);
             }
@@ -45,7 +45,7 @@ impl ClientCertificates {
     #[must_use]
     pub fn recent(&self, now: Instant) -> Vec<(Role, ClientHandshake)> {
         let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.iter().filter(|(_, it)| now < it.at + RETENTION).map(|(role, it)| (role.clone(), *it)).collect()
+        latest.iter().filter(|(_, seen)| now < seen.at + RETENTION).map(|(role, seen)| (role.clone(), *seen)).collect()
     }
 }
 
@@ -59,7 +59,8 @@ mod tests {
         let record = |name: i64, not_after, now| {
             certificates.record(&Role::Client(name.to_string()), CertTime::from_unix(not_after), now);
         };
-        let expiries = |now| certificates.recent(now).iter().map(|(_, it)| it.not_after.as_unix()).collect::<Vec<_>>();
+        let expiries =
+            |now| certificates.recent(now).iter().map(|(_, seen)| seen.not_after.as_unix()).collect::<Vec<_>>();
         let start = Instant::now();
         record(0, 1, start);
         record(0, 2, start);

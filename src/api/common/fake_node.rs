@@ -409,7 +409,7 @@ fn changes(state: &State, view: &View, request: &ChangesRequest, now: Instant) -
         complete_until: now,
         now,
         entries: rows.unwrap_or_default().iter().filter(matches).map(entry).collect(),
-        members: Some(FeedMembers::of(&view.registry)).filter(|it| it.digest() != request.members_digest),
+        members: Some(FeedMembers::of(&view.registry)).filter(|members| members.digest() != request.members_digest),
     }
 }
 

@@ -304,7 +304,8 @@ pub fn start(
 ) -> RequestId {
     let id = next_id();
     let mut record = RequestRecord::new(id, interface, client.clone(), backend.instant());
-    record.traceparent = headers.get("traceparent").and_then(|it| parse_traceparent(it.as_bytes())).map(Box::from);
+    record.traceparent =
+        headers.get("traceparent").and_then(|value| parse_traceparent(value.as_bytes())).map(Box::from);
     with_current(|recorder| *recorder.lock() = Some((record, backend.clone())));
     id
 }

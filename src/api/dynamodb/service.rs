@@ -270,8 +270,9 @@ fn validate_http(request: &Parts) -> Result<(), RequestError> {
         return Err(Rejection::NotFound.with("the DynamoDB API accepts only POST /; remove any path from the endpoint"));
     }
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
-    if !media_type.is_some_and(|it| [JSON, "application/json"].iter().any(|json| it.trim().eq_ignore_ascii_case(json)))
-    {
+    if !media_type.is_some_and(|media_type| {
+        [JSON, "application/json"].iter().any(|json| media_type.trim().eq_ignore_ascii_case(json))
+    }) {
         return Err(Rejection::NotFound.with(format!("Content-Type must be {JSON}")));
     }
     if headers.get_all(CONTENT_ENCODING).iter().any(|encoding| encoding != "identity") {

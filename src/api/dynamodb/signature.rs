@@ -46,7 +46,8 @@ pub(crate) fn parse_invocation(
     }
     let id = headers.get("amz-sdk-invocation-id").filter(|id| !id.is_empty())?;
     let retry = headers.get("amz-sdk-request").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let attempt = if retry.split(';').any(|it| it.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
+    let attempt =
+        if retry.split(';').any(|field| field.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
     let parts = [signature.key_id().as_bytes(), id.as_bytes(), operation.name().as_bytes(), payload.as_bytes()];
     Some(Invocation::new(&parts, signature.signed_at()?, attempt))
 }

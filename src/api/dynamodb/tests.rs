@@ -139,15 +139,27 @@ async fn invalid_headers_are_rejected_before_the_body_is_read() {
     let header = |name, value| with_header(list_tables().sign(), name, value);
     let signing = |signed_headers| Unsigned { signed_headers, ..list_tables() }.sign();
     let cases = [
-        (changed(|it| drop(it.headers_mut().remove("authorization"))), 400, "#MissingAuthenticationTokenException"),
-        (changed(|it| drop(it.headers_mut().remove("x-amz-date"))), 400, "'X-Amz-Date' header"),
-        (changed(|it| drop(it.headers_mut().remove("x-amz-target"))), 400, "#UnknownOperationException"),
-        (changed(|it| assert!(it.headers_mut().append("host", 1.into()))), 400, "host must occur once"),
-        (changed(|it| assert!(it.headers_mut().append("x-amz-target", 1.into()))), 400, "target must occur once"),
-        (changed(|it| *it.uri_mut() = "/?X-Amz-Signature=1".parse().unwrap()), 400, "query string authentication"),
-        (changed(|it| *it.uri_mut() = "/?a".parse().unwrap()), 400, "a query string is not supported"),
-        (changed(|it| *it.uri_mut() = "/prefix/".parse().unwrap()), 404, "only POST /"),
-        (changed(|it| *it.method_mut() = Method::PUT), 404, "only POST /"),
+        (
+            changed(|request| drop(request.headers_mut().remove("authorization"))),
+            400,
+            "#MissingAuthenticationTokenException",
+        ),
+        (changed(|request| drop(request.headers_mut().remove("x-amz-date"))), 400, "'X-Amz-Date' header"),
+        (changed(|request| drop(request.headers_mut().remove("x-amz-target"))), 400, "#UnknownOperationException"),
+        (changed(|request| assert!(request.headers_mut().append("host", 1.into()))), 400, "host must occur once"),
+        (
+            changed(|request| assert!(request.headers_mut().append("x-amz-target", 1.into()))),
+            400,
+            "target must occur once",
+        ),
+        (
+            changed(|request| *request.uri_mut() = "/?X-Amz-Signature=1".parse().unwrap()),
+            400,
+            "query string authentication",
+        ),
+        (changed(|request| *request.uri_mut() = "/?a".parse().unwrap()), 400, "a query string is not supported"),
+        (changed(|request| *request.uri_mut() = "/prefix/".parse().unwrap()), 404, "only POST /"),
+        (changed(|request| *request.method_mut() = Method::PUT), 404, "only POST /"),
         (header("content-type", "application/cbor"), 404, "Content-Type must be"),
         (header("content-encoding", "gzip"), 400, "Content-Encoding is not supported"),
         (header("x-amz-security-token", "token"), 400, "session tokens"),
@@ -231,7 +243,8 @@ async fn only_configured_origins_get_cors_headers_also_with_errors() {
         ] {
             let request = with_header(request, "origin", ORIGIN);
             let response = router.clone().route(HttpPeer::from_ip([10, 0, 0, 1].into()), request).await;
-            let header = |name| response.headers().get(format!("access-control-{name}")).map(|it| it.to_str().unwrap());
+            let header =
+                |name| response.headers().get(format!("access-control-{name}")).map(|value| value.to_str().unwrap());
             assert_eq!((response.status().as_u16(), header("allow-origin")), (status, expected));
             assert_eq!(header(name).is_some_and(|list| list.contains(value)), expected.is_some());
         }

@@ -194,7 +194,8 @@ impl TableLister<'_> {
         let describe = |table: TableDefinition| async move {
             let status = read_status(store, &table).await.ok().filter(|status| status.is_counted(&table.id));
             let counts = status.map(|status| status.counts(&table.id));
-            let usage = counts.map(|it| Usage { items: it.items, live_items: it.items, bytes: it.bytes });
+            let usage =
+                counts.map(|counts| Usage { items: counts.items, live_items: counts.items, bytes: counts.bytes });
             ListedTable { name: table.name.as_str().to_owned(), usage }
         };
         Ok(stream::iter(tables).map(describe).buffered(READ_CONCURRENCY).collect().await)

@@ -68,7 +68,10 @@ pub(super) async fn get(request: &S3Request) -> S3Result<Response> {
 /// Handles `PutBucketEncryption`, which can only confirm the configuration that every bucket has.
 pub(super) async fn put(request: &S3Request) -> S3Result<Response> {
     require_encrypted(&request.shared, "PutBucketEncryption")?;
-    request.xml("ServerSideEncryptionConfiguration").await?.fields(|it| it.required("Rule")?.fields(check_rule))?;
+    request
+        .xml("ServerSideEncryptionConfiguration")
+        .await?
+        .fields(|fields| fields.required("Rule")?.fields(check_rule))?;
     require_bucket(request).await?;
     Ok(response::empty(StatusCode::OK))
 }

@@ -255,7 +255,7 @@ mod tests {
         let address = S3Address::parse(None, &headers, path).unwrap();
         let mut query = Query::parse(query).unwrap();
         let operation =
-            Operation::find(&method.parse().unwrap(), &address, &query, &headers).map_err(|it| it.message)?;
+            Operation::find(&method.parse().unwrap(), &address, &query, &headers).map_err(|error| error.message)?;
         operation.filter_options(&mut query, &mut headers).map_err(|error| error.message)?;
         let options = query.iter().map(|(name, _)| name).chain(headers.keys().map(axum::http::HeaderName::as_str));
         Ok(options.fold(operation.name.to_owned(), |all, name| all + " " + name))

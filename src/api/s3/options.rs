@@ -163,7 +163,8 @@ impl Operation {
                 _ => Err(self.unsupported(&format!("{name} other than {}", values.join(" or ")))),
             };
         }
-        let is_known = is_listed(RESPONSE_HEADERS, name) || OPERATIONS.iter().any(|it| it.evaluates_header(name));
+        let is_known =
+            is_listed(RESPONSE_HEADERS, name) || OPERATIONS.iter().any(|operation| operation.evaluates_header(name));
         if self.method.is_safe() || (is_known && !self.is_narrowed_by(name)) { Ok(false) } else { Err(refusal()) }
     }
 

@@ -55,7 +55,8 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
 pub(super) fn parse_invocation(caller: &S3Caller, operation: &str, headers: &HeaderMap) -> Option<Invocation> {
     let id = header_text(headers, "amz-sdk-invocation-id")?;
     let retry = header_text(headers, "amz-sdk-request").unwrap_or_default();
-    let attempt = if retry.split(';').any(|it| it.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
+    let attempt =
+        if retry.split(';').any(|field| field.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
     Some(Invocation::new(caller.key_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes()))
 }
 

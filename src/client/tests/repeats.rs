@@ -75,11 +75,12 @@ async fn writes_that_wait_for_a_silent_owner_are_repeated_at_another() {
     let puts = (0..150).map(|_| client.put(item.clone(), "x").timeout(Duration::from_secs(3_600)).send());
     let written = within("the hedges", futures_util::future::try_join_all(puts)).await.unwrap();
     let requests = cluster.take_requests(Kind::Put);
-    let abandoned: Vec<_> = requests.iter().filter(|it| it.node == owners[0].id && !it.is_repeat).collect();
+    let abandoned: Vec<_> =
+        requests.iter().filter(|request| request.node == owners[0].id && !request.is_repeat).collect();
     assert!(!abandoned.is_empty());
     for first in abandoned {
         assert!(written.iter().any(|written| Some(written.write_id) == first.write_id));
-        assert!(requests.iter().any(|it| it.write_id == first.write_id && it.is_repeat), "{first:?}");
+        assert!(requests.iter().any(|request| request.write_id == first.write_id && request.is_repeat), "{first:?}");
     }
 }
 

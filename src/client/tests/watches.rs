@@ -38,7 +38,7 @@ async fn unanswered_polls_are_limited_and_do_not_count_against_their_node() {
     let client = cluster.client().await;
     let node = &cluster.nodes[1];
     let connection = || client.0.map().node(node.id).unwrap().connection(PartitionId::new(1));
-    wait_until("the shard is connected", || connection().is_some_and(|it| it.is_up())).await;
+    wait_until("the shard is connected", || connection().is_some_and(|connection| connection.is_up())).await;
     node.set_behavior(Behavior::Unresponsive);
     assert!(ClientItemStore::is_unavailable(&failing_poll(client.clone(), node.id, Duration::from_millis(300)).await));
     let connection = connection().unwrap();
@@ -71,7 +71,7 @@ async fn poll_of_an_unknown_or_unreachable_member_is_forwarded() {
     let stopped = &cluster.nodes[2];
     stopped.stop();
     wait_until("the client notices the stop", || {
-        map.node(stopped.id).unwrap().connection(PartitionId::new(1)).is_none_or(|it| !it.is_up())
+        map.node(stopped.id).unwrap().connection(PartitionId::new(1)).is_none_or(|connection| !connection.is_up())
     })
     .await;
     assert_eq!(failing_poll(client, stopped.id, TIMEOUT).await.code(), Some(FailureCode::Overloaded));

@@ -32,7 +32,8 @@ pub enum DurationError {
 pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     // humantime ignores spaces inside a number, and panics if the parts add up to exactly 2^64 seconds.
     let compact: String = text.split_whitespace().collect();
-    let numbers: Vec<u64> = compact.split(|c: char| !c.is_ascii_digit()).filter_map(|it| it.parse().ok()).collect();
+    let numbers: Vec<u64> =
+        compact.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok()).collect();
     if numbers.len() > 1 && numbers.into_iter().fold(0, u64::saturating_add) > DURATION_PARTS_MAX {
         return Err(humantime::DurationError::NumberOverflow.into());
     }

@@ -119,7 +119,7 @@ pub fn public_server_config(
     let key = read_key(key)?;
     let validity = chain.first().and_then(|leaf| crate::Validity::from_certificate(leaf).ok());
     let pair = CertifiedKey::from_der(chain, key, &provider())?;
-    Ok((no_client_auth_config(Arc::new(SingleCertAndKey::from(pair)))?, validity.map(|it| it.not_after)))
+    Ok((no_client_auth_config(Arc::new(SingleCertAndKey::from(pair)))?, validity.map(|validity| validity.not_after)))
 }
 
 fn no_client_auth_config(pair: Arc<SingleCertAndKey>) -> Result<ServerConfig, TlsError> {

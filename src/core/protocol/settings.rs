@@ -211,7 +211,10 @@ impl FromStr for Setting {
     type Err = SettingError;
 
     fn from_str(name: &str) -> Result<Self, SettingError> {
-        Self::ALL.into_iter().find(|it| it.name() == name).ok_or_else(|| SettingError::Unknown(name.to_owned()))
+        Self::ALL
+            .into_iter()
+            .find(|setting| setting.name() == name)
+            .ok_or_else(|| SettingError::Unknown(name.to_owned()))
     }
 }
 
@@ -560,7 +563,7 @@ mod tests {
             ([(PurgeAfter, 60_000)].into(), Consequence::RepeatedWrites),
         ];
         for (values, needed) in cases {
-            let others: Vec<_> = all.into_iter().filter(|it| *it != needed).collect();
+            let others: Vec<_> = all.into_iter().filter(|setting| *setting != needed).collect();
             let error = defaults(5).check_change(&values, &others).unwrap_err().to_string();
             assert!(error.ends_with(&format!("pass --{needed} to accept that")), "{error}");
             assert_eq!(defaults(5).check_change(&values, &[needed]), Ok(()));

@@ -138,7 +138,7 @@ impl OwnTimes {
             let children = spans[at + 1..].iter().take_while(|other| other.depth > span.depth);
             // Stalls are the last spans of their level.
             let siblings = spans[at + 1..].iter().take_while(|other| other.depth >= span.depth);
-            let stalls = siblings.filter(|it| it.depth == span.depth && is_stall(it) && !is_stall(span));
+            let stalls = siblings.filter(|sibling| sibling.depth == span.depth && is_stall(sibling) && !is_stall(span));
             let ComponentTime { intervals, rest, .. } = self.entry(span.component);
             intervals.extend(gaps(span, children.chain(stalls).chain(winners(spans, at))));
             intervals.sort_unstable();
@@ -158,7 +158,8 @@ impl OwnTimes {
     /// Returns the components that took at least half as long as the longest, in descending order.
     #[must_use]
     pub fn into_largest(self) -> Vec<(Component, Duration)> {
-        let mut times: Vec<_> = self.0.iter().map(|it| (it.component, it.rest + length(&it.intervals))).collect();
+        let mut times: Vec<_> =
+            self.0.iter().map(|entry| (entry.component, entry.rest + length(&entry.intervals))).collect();
         times.sort_by_key(|(_, time)| core::cmp::Reverse(*time));
         let longest = times.first().map(|(_, time)| *time).unwrap_or_default();
         times.retain(|(_, time)| *time >= longest / 2);
@@ -172,7 +173,7 @@ impl OwnTimes {
             Step::Commit => (Step::DiskWrite, node),
             step => (step, node),
         };
-        let index = self.0.iter().position(|it| it.component == component).unwrap_or_else(|| {
+        let index = self.0.iter().position(|entry| entry.component == component).unwrap_or_else(|| {
             self.0.push(ComponentTime { component, intervals: Vec::new(), rest: Duration::ZERO });
             self.0.len() - 1
         });
@@ -186,7 +187,7 @@ fn winners(spans: &[Span], at: usize) -> impl Iterator<Item = &Span> {
     let Span { component: (step, _), depth, is_unfinished, .. } = spans[at];
     let first = match step {
         Step::Coordinator if is_unfinished => {
-            spans[..at].iter().rposition(|it| it.depth < depth).map_or(0, |it| it + 1)
+            spans[..at].iter().rposition(|span| span.depth < depth).map_or(0, |parent| parent + 1)
         }
         _ => spans.len(),
     };

@@ -448,7 +448,8 @@ impl FeedPolls {
             self.members = members;
             self.release_parked(cx);
             let is_removed = |poll: &ForwardedPoll| cx.env().is_removed(poll.peer);
-            let removed: BTreeSet<_> = self.forwarded.values().filter(|it| is_removed(it)).map(|it| it.peer).collect();
+            let removed: BTreeSet<_> =
+                self.forwarded.values().filter(|poll| is_removed(poll)).map(|poll| poll.peer).collect();
             for peer in removed {
                 self.handle_peer_down(cx.env_mut(), peer);
             }

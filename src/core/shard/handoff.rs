@@ -47,7 +47,8 @@ impl Handoff {
         for peer in due {
             let now = cx.now().instant;
             let is_in_transit = |id| cx.env().is_in_transit(peer, Correlation::handoff(id), DELIVERY_TIMEOUT, now);
-            let is_delayed = cx.local().hints().target(peer).is_some_and(|it| it.delivery_ids().any(is_in_transit));
+            let is_delayed =
+                cx.local().hints().target(peer).is_some_and(|target| target.delivery_ids().any(is_in_transit));
             let Some(target) = cx.hint_target_mut(peer) else { continue };
             target.wake_at = None;
             if is_delayed {

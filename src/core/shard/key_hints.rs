@@ -463,7 +463,7 @@ impl Target {
         let is_unchanged = self.unchanged.remove(&item);
         let is_lasting = |frame: &Frame| {
             decode_control::<Failure>(&frame.body, "error")
-                .is_ok_and(|it| matches!(it.code, FailureCode::Unreadable | FailureCode::TooLarge))
+                .is_ok_and(|failure| matches!(failure.code, FailureCode::Unreadable | FailureCode::TooLarge))
         };
         match frame.and_then(Frame::kind) {
             Some(Kind::MergeReply) => {
@@ -484,7 +484,8 @@ impl Target {
     fn is_in_transit(&self, cx: &ShardContext<'_>) -> bool {
         cx.env().view.peer_of(self.node).is_some_and(|peer| {
             let mut correlations = self.sent.keys().map(|id| Correlation::rpc(*id));
-            correlations.any(|it| cx.env().is_in_transit(peer, it, DELIVERY_TIMEOUT, cx.now().instant))
+            correlations
+                .any(|correlation| cx.env().is_in_transit(peer, correlation, DELIVERY_TIMEOUT, cx.now().instant))
         })
     }
 

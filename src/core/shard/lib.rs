@@ -302,8 +302,9 @@ impl Shard {
     /// Returns the number of partitions in which this node does not vote for any reason.
     #[must_use]
     pub fn partitions_without_vote(&self) -> usize {
-        let abstains =
-            |it: &PartitionId| self.local.readiness().is_unverified(*it) || self.local.votes().get(*it).is_some();
+        let abstains = |partition: &PartitionId| {
+            self.local.readiness().is_unverified(*partition) || self.local.votes().get(*partition).is_some()
+        };
         self.local.partitions().filter(abstains).count()
     }
 

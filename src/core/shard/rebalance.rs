@@ -676,7 +676,8 @@ fn inject_skipped_exchanges(cx: &ShardContext<'_>, state: &mut MoveState) {
     if cx.env().has_bug(InjectedBug::ShrinkWithoutCatchUp) {
         let current = config.current().owners();
         let smaller = config.pending().iter().filter(|set| set.owners().len() < current.len());
-        let kept: Vec<_> = smaller.flat_map(ReplicaSet::owners).copied().filter(|it| current.contains(it)).collect();
+        let kept: Vec<_> =
+            smaller.flat_map(ReplicaSet::owners).copied().filter(|owner| current.contains(owner)).collect();
         for node in kept {
             state.ownership.handle_catch_up(node, CatchUpStatus::Ready);
         }

@@ -93,7 +93,7 @@ impl Recheck {
         let Some(partners) = self.partitions.get_mut(&pair.partition) else { return };
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::CompareReply));
         let incarnation =
-            reply.and_then(|frame| CompareReply::decode(frame.body.clone()).ok()).map(|it| it.incarnation);
+            reply.and_then(|frame| CompareReply::decode(frame.body.clone()).ok()).map(|reply| reply.incarnation);
         if incarnation.as_ref() != partners.incarnations.get(&pair.peer) {
             partners.incarnations.remove(&pair.peer);
             partners.pending.remove(&pair.peer);

@@ -378,7 +378,7 @@ fn concurrency(env: &ShardEnv, partition: PartitionId) -> usize {
 
 fn is_overloaded(frame: &Frame) -> bool {
     frame.kind() == Some(Kind::Error)
-        && decode_control::<Failure>(&frame.body, "error").is_ok_and(|it| it.code == FailureCode::Overloaded)
+        && decode_control::<Failure>(&frame.body, "error").is_ok_and(|failure| failure.code == FailureCode::Overloaded)
 }
 
 /// Returns whether the transfer of `partition` must wait, because all sources are down or the rebalance is paused.

@@ -117,8 +117,9 @@ impl Trigger {
 /// RocksDB takes this number as a share of all files, and applies it anew in each key range. If the selected files are
 /// gone by then, it copies from the same share of the remaining ones, so those must fit into `budget` as well.
 pub(crate) fn next_step(files: &[BlobUsage], last: u64, budget: u64) -> (usize, u64) {
-    let live =
-        |skip, count| files.iter().skip(skip).take(count).map(|it| it.bytes.saturating_sub(it.garbage)).sum::<u64>();
+    let live = |skip, count| {
+        files.iter().skip(skip).take(count).map(|file| file.bytes.saturating_sub(file.garbage)).sum::<u64>()
+    };
     let fits = |count: &usize| live(0, *count).max(live(*count, count * (files.len() - count) / files.len())) <= budget;
     let count = (2..=files.partition_point(|file| file.number <= last)).take_while(fits).last().unwrap_or(1);
     (count, live(0, count))
@@ -444,8 +445,9 @@ impl<F: Fn() -> u64> Compactor<F> {
         trigger: Trigger,
     ) -> Result<(), CompactError> {
         let (started, mut previous_oldest, mut is_retry) = (Instant::now(), None, false);
-        let has_collected =
-            |file: &BlobUsage| blob_usage(&self.database, family.name()).iter().all(|it| it.number != file.number);
+        let has_collected = |file: &BlobUsage| {
+            blob_usage(&self.database, family.name()).iter().all(|usage| usage.number != file.number)
+        };
         loop {
             let files = blob_usage(&self.database, family.name());
             let Some(oldest) = files.first().filter(|file| file.number <= last) else { return Ok(()) };

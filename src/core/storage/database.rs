@@ -96,7 +96,9 @@ impl Database {
     ) -> Self {
         stats.set_corrupt_families(0);
         Self {
-            open: OpenDb::new(db, |db| RwLock::new(names.into_iter().map(|it| (it, open_family(db, it))).collect())),
+            open: OpenDb::new(db, |db| {
+                RwLock::new(names.into_iter().map(|name| (name, open_family(db, name))).collect())
+            }),
             swap_gate: SwapGate::default(),
             family_options,
             sync,

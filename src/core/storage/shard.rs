@@ -167,7 +167,7 @@ impl<'db> ShardStorage<'db> {
         let is_config = |mutation: &Mutation| mutation.key.first() == Some(&(KeyKind::ReplicaConfig as u8));
         let swapping = self.database.swap_gate().begin_write(|name| match name {
             CfName::Meta => batch.mutations.iter().any(is_config),
-            _ => batch.mutations.iter().any(|it| family_of(it.partition, &it.key) == name),
+            _ => batch.mutations.iter().any(|mutation| family_of(mutation.partition, &mutation.key) == name),
         });
         self.refresh_shared_writers();
         let mut write_batch = WriteBatch::with_capacity_bytes(encoded_bytes(batch));

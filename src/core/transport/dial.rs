@@ -58,7 +58,8 @@ fn start_lookup(host: String) -> Result<Lookup, String> {
     let thread = std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
         let result = (name.as_str(), 0).to_socket_addrs().map_err(|error| error.to_string());
         lock().remove(&name);
-        result_tx.send_replace(Some(result.map(|found| found.map(|it| it.ip()).take(ADDRESSES_MAX).collect())));
+        result_tx
+            .send_replace(Some(result.map(|found| found.map(|address| address.ip()).take(ADDRESSES_MAX).collect())));
     });
     thread.map_err(|error| format!("cannot start a thread: {error}"))?;
     lookups.insert(host, lookup.clone());

@@ -251,7 +251,8 @@ pub(crate) async fn read_page_with<I: ItemStore>(
                 Ok(found) => item = found,
                 Err(error) => on_unreadable(sort.clone(), error)?,
             }
-            reread_bytes += item.iter().flat_map(|item| &item.versions).map(|it| it.value.len()).sum::<usize>();
+            reread_bytes +=
+                item.iter().flat_map(|item| &item.versions).map(|version| version.value.len()).sum::<usize>();
         }
         page.items.extend(item.filter(|item| !item.versions.is_empty()).map(|item| (sort, item)));
     }

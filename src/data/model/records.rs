@@ -303,7 +303,7 @@ impl Attributes {
         let mut all = Self::merge(&versions);
         all.apply_evicted_removals(&versions);
         // A read that returns a write also returns the actor's earlier writes, or versions that replaced them.
-        let live = versions.iter().flat_map(|version| version.by_name.values()).filter(|it| it.value.is_some());
+        let live = versions.iter().flat_map(|version| version.by_name.values()).filter(|field| field.value.is_some());
         let read = live.map(|state| VectorEntry { dot: state.stamp.dot, stamp: VectorEntry::UNREPLACED });
         all.history.join(&read.collect());
         Ok(all)

@@ -302,7 +302,8 @@ impl Cell {
     pub fn read<'a>(sort: &Bytes, versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Option<Self> {
         let (column, time) = parse_sort_key(sort)?;
         // Equal values can differ in their expiry, which must not depend on the dots that a restore assigns.
-        let order = |it: &StampedValue<'_>| (it.stamp.hlc, it.stamp.value_hash, it.expires_at, it.stamp.dot);
+        let order =
+            |value: &StampedValue<'_>| (value.stamp.hlc, value.stamp.value_hash, value.expires_at, value.stamp.dot);
         let latest = versions.into_iter().map(Into::into).max_by_key(order);
         let StampedValue { stamp, expires_at, value, .. } = latest?;
         let time = time.unwrap_or(Timestamp(stamp.hlc.wall_time().as_millis().saturating_mul(1_000)));

@@ -194,7 +194,8 @@ impl SnapshotReader {
             use_quorum: true,
         };
         let page = self.scan(store, scan).await?;
-        let is_in_range = |it: &Address| it.key() == first.key() && (until.is_empty() || it.sort() < until);
+        let is_in_range =
+            |address: &Address| address.key() == first.key() && (until.is_empty() || address.sort() < until);
         let mut reply = RangeReply { end: !page.more, last_sort_key: first.sort().clone(), items: Vec::new() };
         // The cursor of a scan is exclusive.
         if !after_first && is_in_range(first) {

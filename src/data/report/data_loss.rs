@@ -77,7 +77,8 @@ pub fn check_data_loss(
         let planned = before.into_iter().chain([current.layout()]).map(|layout| ReplicaSet::of(layout, partition));
         // Only one previous layout is kept, and a pause or an automatic layout displaces it.
         let statuses = reports.values().filter_map(|report| report.status.as_ref());
-        let mut moving: Vec<_> = statuses.filter_map(|it| it.health.replicas.moving_sets.get(&partition)).collect();
+        let mut moving: Vec<_> =
+            statuses.filter_map(|status| status.health.replicas.moving_sets.get(&partition)).collect();
         if settled.contains(&partition) {
             moving.clear();
         }

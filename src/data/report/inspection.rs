@@ -91,7 +91,9 @@ pub fn acceptor_lines(item: &Siblings) -> Vec<String> {
     let ProposalId { ballot, counter } = item.proposal_id();
     let proposal = match item.versions().first() {
         _ if item.register().is_none() => return Vec::new(),
-        Some(it) => format!("ballot {}, counter {counter}, revision {}", format_ballot(ballot), it.hlc.to_bits()),
+        Some(version) => {
+            format!("ballot {}, counter {counter}, revision {}", format_ballot(ballot), version.hlc.to_bits())
+        }
         None => "none".to_owned(),
     };
     let state = if item.is_at_rest() { "at rest" } else { "no proposal with this ballot has arrived" };

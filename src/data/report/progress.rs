@@ -184,8 +184,9 @@ impl ChangeProgress {
             }
             // A new copy that waits for no particular node is giving an absent owner time to return.
             if waits_for.remove(&to) && copy.is_some() {
-                let was_owner =
-                    |node: &&NodeId| metadata.previous_layout().is_some_and(|it| it.is_owner(partition, **node));
+                let was_owner = |node: &&NodeId| {
+                    metadata.previous_layout().is_some_and(|previous| previous.is_owner(partition, **node))
+                };
                 waits_for.extend(self.unresponsive.iter().filter(was_owner));
             }
             let is_unverified = |node: &NodeId| *node != to && replicas.get(node).is_some_and(|copy| copy.unverified);
@@ -258,7 +259,7 @@ impl ChangeProgress {
             "layout": metadata.layout().id().to_string(),
             "author": metadata.layout().author(),
             "paused": metadata.layout().is_paused(),
-            "out": names(&mut metadata.registry().members().map(|it| it.id).filter(|it| metadata.layout().is_out(*it))),
+            "out": names(&mut metadata.registry().members().map(|member| member.id).filter(|node| metadata.layout().is_out(*node))),
             "done": self.is_done(),
             "copies": self.copies,
             "moved": self.moved(),

@@ -91,7 +91,7 @@ pub fn trace_row(trace: &RequestTrace) -> Vec<TableCell> {
         if trace.resource.is_empty() { TableCell::none() } else { TableCell::new(&trace.resource) },
         TableCell::styled(&trace.outcome, style),
         TableCell::new(units::latency(trace.elapsed)),
-        TableCell::new(cause.split(';').next().and_then(|it| it.split(": ").next()).unwrap_or_default()),
+        TableCell::new(cause.split(';').next().and_then(|clause| clause.split(": ").next()).unwrap_or_default()),
     ]
 }
 
@@ -103,7 +103,7 @@ pub fn cause_rows(traces: &[RequestTrace]) -> Vec<Vec<TableCell>> {
         for cause in causes(trace) {
             // Messages differ in their figures. The names of nodes are in the other causes.
             let is_message = cause.contains([';', ':']);
-            let kind = cause.replace(|it: char| is_message && (it.is_ascii_digit() || it == '.'), "");
+            let kind = cause.replace(|c: char| is_message && (c.is_ascii_digit() || c == '.'), "");
             counts.entry(kind).or_insert((0, trace, cause)).0 += 1;
         }
     }
@@ -177,7 +177,9 @@ pub fn waterfall(trace: &RequestTrace) -> Vec<WaterfallRow> {
     };
     let label = trace.operation.clone();
     let whole = TraceSpan { depth: 0, label, start: Duration::ZERO, duration: trace.elapsed, is_unfinished: false };
-    std::iter::once(row(0, &whole)).chain(trace.spans.iter().map(|it| row(usize::from(it.depth) + 1, it))).collect()
+    std::iter::once(row(0, &whole))
+        .chain(trace.spans.iter().map(|span| row(usize::from(span.depth) + 1, span)))
+        .collect()
 }
 
 /// Returns a trace for `--json`.
@@ -244,10 +246,10 @@ pub fn hot_keys_json(hot: &HotKeys) -> Json {
             "requests_per_second": key.load.requests, "bytes_per_second": key.load.bytes, "write_queue": key.queue,
         })
     };
-    let partition = |it: &PartitionLoad| {
+    let partition = |load: &PartitionLoad| {
         json!({
-            "partition": it.partition.as_u16(), "owners": it.owners, "stored_bytes": it.stored_bytes,
-            "requests_per_second": it.load.requests, "bytes_per_second": it.load.bytes,
+            "partition": load.partition.as_u16(), "owners": load.owners, "stored_bytes": load.stored_bytes,
+            "requests_per_second": load.load.requests, "bytes_per_second": load.load.bytes,
         })
     };
     json!({

@@ -54,6 +54,9 @@ pub fn values(status: &NodeStatus) -> Vec<(String, String)> {
     let entry = |setting: Setting, value| (setting.to_string(), setting.format(value));
     let durability = ("durability".to_owned(), status.durability.clone());
     let settings = &status.settings;
-    let cluster = settings.effective.iter().flat_map(|it| Setting::ALL.map(|setting| entry(setting, it.get(setting))));
+    let cluster = settings
+        .effective
+        .iter()
+        .flat_map(|effective| Setting::ALL.map(|setting| entry(setting, effective.get(setting))));
     cluster.chain([durability]).chain(settings.compared.iter().cloned()).collect()
 }

@@ -165,7 +165,10 @@ impl NodeMonitor {
                 ("node", credentials.not_after().as_unix()),
                 ("ca", credentials.authority_not_after().as_unix()),
             ],
-            findings: findings.iter().map(|it| (it.first.kind, it.first.severity, it.count)).collect(),
+            findings: findings
+                .iter()
+                .map(|finding| (finding.first.kind, finding.first.severity, finding.count))
+                .collect(),
             access_denials: self.shared.access.denials(),
             quotas: self.quotas(),
             job_ages: self.shared.job_ages.lock().unwrap_or_else(PoisonError::into_inner).clone(),

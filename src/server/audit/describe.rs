@@ -133,7 +133,8 @@ fn metadata_changes(ours: &ClusterMetadata, theirs: &ClusterMetadata) -> Vec<Act
     let (mut actions, mut changes) = (Vec::new(), Vec::new());
     for new in merged.registry().all_members() {
         let (old_removal, removal) = (ours.registry().removal(new.id), merged.registry().removal(new.id));
-        if removal.is_some_and(|it| it.accept_loss) && !old_removal.is_some_and(|it| it.accept_loss) {
+        if removal.is_some_and(|removal| removal.accept_loss) && !old_removal.is_some_and(|removal| removal.accept_loss)
+        {
             actions.push(Action::new("cluster.accept_loss", &new.name));
         }
         let verb = match (has_share(ours, new.id), has_share(theirs, new.id)) {

@@ -197,7 +197,9 @@ fn config_actions(frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
     let request = UpdateRequest::decode(frame.body.clone()).ok()?;
     let config = match request.change {
         Change::Resolve => return Some(Vec::new()),
-        Change::Put { value, .. } if verdict == Verdict::Permitted => BucketConfig::decode(&value).ok().map(|it| it.1),
+        Change::Put { value, .. } if verdict == Verdict::Permitted => {
+            BucketConfig::decode(&value).ok().map(|decoded| decoded.1)
+        }
         Change::Put { .. } | Change::Add { .. } => None,
         Change::Delete => Some(BucketConfig::default()),
     };

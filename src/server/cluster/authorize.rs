@@ -157,7 +157,10 @@ impl RosterAuthorizer {
 
     /// Returns whether the given process of `node` has an open connection to this node's control port.
     pub(crate) fn is_connected(&self, node: NodeId, id: ProcessId) -> bool {
-        self.lock().processes.get(&node).is_some_and(|it| it.id == id && it.open_connections().next().is_some())
+        self.lock()
+            .processes
+            .get(&node)
+            .is_some_and(|process| process.id == id && process.open_connections().next().is_some())
     }
 
     fn lock(&self) -> MutexGuard<'_, AuthorizerState> {

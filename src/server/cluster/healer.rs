@@ -44,7 +44,7 @@ impl Healer {
 
         let mut changes = vec![format!("layout {}", layout.id())];
         for member in metadata.roster().members() {
-            match [metadata.layout(), &layout].map(|it| it.nodes().contains(&member.id)) {
+            match [metadata.layout(), &layout].map(|layout| layout.nodes().contains(&member.id)) {
                 [true, false] => changes.push(format!("{} out", member.name)),
                 [false, true] => changes.push(format!("{} back", member.name)),
                 _ => {}

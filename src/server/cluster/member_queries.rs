@@ -76,12 +76,14 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             }
             MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
             MemberQuery::Tables => {
-                let tables = shared.require_view().map_err(|it| it.message)?.tables().to_record();
+                let tables = shared.require_view().map_err(|error| error.message)?.tables().to_record();
                 frame(Kind::TablesReply, 0, tables)
             }
             MemberQuery::Traces(query) => frame(Kind::TracesReply, 0, encode_control(&requests::traces(shared, query))),
             MemberQuery::HotKeys => frame(Kind::HotKeysReply, 0, encode_control(&local_hot_keys(shared))),
-            MemberQuery::Inspect(request) => inspect(shared, node, request.to_body()).await.map_err(|it| it.message)?,
+            MemberQuery::Inspect(request) => {
+                inspect(shared, node, request.to_body()).await.map_err(|error| error.message)?
+            }
         }
     } else {
         let (kind, body) = match query {
@@ -104,7 +106,8 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
         reply.ok().and_then(Result::ok).ok_or_else(|| format!("no reply within {TIMEOUT_MS} ms"))?
     };
     if reply.kind() == Some(Kind::Error) {
-        return Err(decode_control::<Failure>(&reply.body, "error").map_or_else(|it| it.to_string(), |it| it.message));
+        return Err(decode_control::<Failure>(&reply.body, "error")
+            .map_or_else(|error| error.to_string(), |failure| failure.message));
     }
     Ok(reply)
 }

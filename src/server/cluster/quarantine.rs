@@ -47,7 +47,8 @@ impl Source {
 
     /// Returns whether `metadata` has removed the node or revoked its certificate.
     pub(crate) fn is_rejected_by(self, metadata: &ClusterMetadata) -> bool {
-        let is_own = |identity: &str| identity.parse::<Identity>().is_ok_and(|it| it.role == Role::Node(self.node));
+        let is_own =
+            |identity: &str| identity.parse::<Identity>().is_ok_and(|identity| identity.role == Role::Node(self.node));
         let mut revoked = metadata.access().revoked_certificates().iter();
         metadata.registry().removal(self.node).is_some()
             || revoked.any(|(identity, cutoff)| self.issued < cutoff && is_own(identity))

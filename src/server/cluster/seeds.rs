@@ -91,7 +91,8 @@ async fn search(cx: ControlContext, former: Vec<HostPort>) {
         let seeds: Vec<_> = config.seeds.iter().chain(former).map(|seed| resolve(seed, LOOKUP_TIMEOUT)).collect();
         let (own, seeds) = join(own, join_all(seeds)).await;
         let configured = seeds.iter().take(config.seeds.len()).chain([&own]);
-        let errors: BTreeSet<_> = configured.filter_map(|it| Some(it.as_ref().err()?.to_string())).collect();
+        let errors: BTreeSet<_> =
+            configured.filter_map(|resolved| Some(resolved.as_ref().err()?.to_string())).collect();
         all_resolved = errors.is_empty();
         resolved_at = Instant::now();
         cx.shared.set_resolve_errors(errors.into_iter().collect());

@@ -92,7 +92,8 @@ pub(crate) struct SharedHealth {
 impl SharedHealth {
     /// Adds the HTTP thread and its workers to the health check.
     pub(crate) fn watch_http_threads(&self, thread: PollCounter, workers: &[PollCounter]) {
-        let workers = workers.iter().enumerate().map(|(number, it)| (format!("HTTP worker {number}"), it.clone()));
+        let workers =
+            workers.iter().enumerate().map(|(number, counter)| (format!("HTTP worker {number}"), counter.clone()));
         let threads = workers.chain([("the HTTP thread".to_owned(), thread)]).collect();
         self.http_threads.set(threads).expect("a node starts its HTTP threads once");
     }
@@ -311,8 +312,8 @@ impl HealthCheck {
     /// Adds the fault that has stalled `thread` for `time`.
     fn explain_stall(&self, thread: &str, time: Duration, state: &mut HealthState) {
         // An idle thread's timer starts before the thread blocks, so a shorter stall of the database explains it too.
-        let waits_for_disk =
-            state.has_fault(NodeComponent::DataDisk) || self.database.iter().any(|it| it.elapsed >= STALL_MIN / 2);
+        let waits_for_disk = state.has_fault(NodeComponent::DataDisk)
+            || self.database.iter().any(|operation| operation.elapsed >= STALL_MIN / 2);
         if self.is_write_stall() {
             // A shard can wait behind many delayed writes, none of which takes long enough for a fault.
             state.add_write_stall(time);

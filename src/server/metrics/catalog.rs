@@ -188,7 +188,7 @@ const METRICS: &[Metric] = &[
          range or a scan. Each vote on a linearizable item counts as a get or a put.",
         |n, out| {
             by_verb(n, out, |verb| &verb.quorum_latency);
-            out.push_histogram(&["page"], &merge_histograms(n.request_stats().map(|it| &it.page_quorum_latency)));
+            out.push_histogram(&["page"], &merge_histograms(n.request_stats().map(|stats| &stats.page_quorum_latency)));
         },
     ),
     family(
@@ -304,7 +304,7 @@ const METRICS: &[Metric] = &[
         &[],
         "Time for which a shard paused for a snapshot.",
         |n, out| {
-            out.push_histogram(&[], &merge_histograms(n.request_stats().map(|it| &it.hold_times)));
+            out.push_histogram(&[], &merge_histograms(n.request_stats().map(|stats| &stats.hold_times)));
         },
     ),
     gauge("quorate_snapshot_pins", "Number of pins that the shards keep for backups.", |n| {

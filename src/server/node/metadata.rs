@@ -118,7 +118,10 @@ impl ControlPlane {
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
-        if change.settings.is_some_and(|it| it != TableSettings { ttl_ms: it.ttl_ms, ..TableSettings::default() }) {
+        if change
+            .settings
+            .is_some_and(|settings| settings != TableSettings { ttl_ms: settings.ttl_ms, ..TableSettings::default() })
+        {
             name.require_ordinary("conflict policies or cell versions").map_err(|error| bad_input(&error))?;
         }
         if matches!(role, Role::Client(_)) && change.settings.is_some() {

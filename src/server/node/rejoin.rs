@@ -146,8 +146,12 @@ async fn request_confirmations(cx: &ControlContext) {
         return;
     }
     // A member may have moved to the address of a seed.
-    let seeds =
-        cx.shared.config.seeds.iter().filter(|seed| view.roster.members().iter().all(|it| it.address != **seed));
+    let seeds = cx
+        .shared
+        .config
+        .seeds
+        .iter()
+        .filter(|seed| view.roster.members().iter().all(|member| member.address != **seed));
     let addresses = pending.iter().map(|member| &member.address).chain(seeds);
     let mut queries: FuturesUnordered<_> = addresses.map(|address| query(cx, address)).collect();
     while let Some(result) = queries.next().await {
@@ -167,7 +171,8 @@ async fn try_rejoin(cx: &ControlContext, attempt: usize) -> Result<(), String> {
     let roster = states.first().ok_or_else(|| errors.join("; "))?.metadata.roster();
     if !states.iter().any(|state| state.remembers_disk) {
         let batch = roster.members().chunks(OTHER_MEMBERS_MAX).cycle().nth(attempt).unwrap_or_default();
-        let others: Vec<_> = batch.iter().filter(|it| it.id != cx.shared.node).map(|it| &it.address).collect();
+        let others: Vec<_> =
+            batch.iter().filter(|member| member.id != cx.shared.node).map(|member| &member.address).collect();
         states.extend(query_all(cx, others.into_iter()).await.0);
     }
     let bootstrap = Box::new(combine(cx.shared.node, &states)?);

@@ -104,7 +104,7 @@ fn is_local(config: &ServerConfig, seed: &HostPort) -> bool {
     let seed = seed.to_string();
     let found = crate::blocking::with_timeout(LOOKUP_TIMEOUT, move || seed.to_socket_addrs());
     let mut addresses = found.into_iter().flatten().flatten();
-    addresses.any(|it| it.ip() == own || own.is_unspecified() && UdpSocket::bind((it.ip(), 0)).is_ok())
+    addresses.any(|address| address.ip() == own || own.is_unspecified() && UdpSocket::bind((address.ip(), 0)).is_ok())
 }
 
 fn bindable_shards(config: &ServerConfig, wanted: u16) -> u16 {

@@ -98,7 +98,7 @@ impl TableJobs {
         let started = Instant::now();
         let meters = self.shared.quotas.meters();
         let is_due = |(_, meter): &(&String, &Arc<StorageMeter>)| !is_standby || meter.is_overdue(started);
-        let mut sums: Vec<_> = meters.tables.iter().filter(is_due).map(|it| (it, TableSum::default())).collect();
+        let mut sums: Vec<_> = meters.tables.iter().filter(is_due).map(|meter| (meter, TableSum::default())).collect();
         let dynamodb_meters: Vec<_> = meters.dynamodb.iter().filter(is_due).collect();
         let mut slice = Slice::after(PAUSE);
         if sums.is_empty() && dynamodb_meters.is_empty() {
@@ -214,7 +214,7 @@ impl TableScan {
         let after = std::mem::take(&mut self.after);
         let request = ScanRequest { partition, limit: RANGE_ITEMS_MAX, table, after, use_quorum: true };
         let mut slice = Slice::after(Duration::ZERO);
-        let page = slice.note(jobs.shards.scan(&jobs.client, &request, TIMEOUT).await.map_err(|it| it.message));
+        let page = slice.note(jobs.shards.scan(&jobs.client, &request, TIMEOUT).await.map_err(|error| error.message));
         self.sum.add(page.as_ref().map(|page| {
             page.items.iter().filter(|item| item.live).map(|item| u64::from(item.bytes) + item.key.len() as u64).sum()
         }));

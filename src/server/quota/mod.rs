@@ -299,6 +299,7 @@ async fn run_exchanges(shared: &NodeShared) {
         let members: Vec<_> = shared.links().iter().filter(|(_, link)| link.is_up()).map(|(node, _)| *node).collect();
         let queries = members.into_iter().map(|node| member_queries::send(shared, node, MemberQuery::Quotas));
         let replies = join_all(queries).await.into_iter().flatten();
-        meters.merge_reports(replies.filter_map(|it| decode_control(&it.body, "quota usage").ok()).collect(), now);
+        meters
+            .merge_reports(replies.filter_map(|reply| decode_control(&reply.body, "quota usage").ok()).collect(), now);
     }
 }

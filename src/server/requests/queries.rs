@@ -86,12 +86,12 @@ pub(crate) async fn hot_keys(node: &Arc<NodeShared>) -> Result<Gathered<HotKeys>
     add_up(&mut all);
     let exists = |partition: PartitionId| u32::from(partition.as_u16()) < view.layout.parameters().partitions;
     all.keys.retain(|key| exists(key.partition));
-    all.partitions.retain(|it| exists(it.partition));
+    all.partitions.retain(|load| exists(load.partition));
     select_keys(&mut all);
     select_partitions(&mut all.partitions);
     let owners = |partition| view.layout.owners(partition).map(|node| view.roster.name_of(node)).collect();
     all.keys.iter_mut().for_each(|key| key.owners = owners(key.partition));
-    all.partitions.iter_mut().for_each(|it| it.owners = owners(it.partition));
+    all.partitions.iter_mut().for_each(|load| load.owners = owners(load.partition));
     let mut definitions = Vec::new();
     if all.keys.iter().any(|key| table_of(key).is_some_and(|table| table.dynamodb_id().is_some())) {
         match tokio::time::timeout(CATALOG_TIMEOUT, list_definitions(&node.item_store())).await {
@@ -119,8 +119,8 @@ fn select_keys(all: &mut HotKeys) {
 
 fn select_partitions(partitions: &mut Vec<PartitionLoad>) {
     partitions.sort_by(|a, b| b.load.requests.total_cmp(&a.load.requests));
-    let busiest = partitions.iter().take(PARTITIONS_MAX).filter(|it| it.load.requests > 0.0).count();
-    partitions[busiest..].sort_by_key(|it| Reverse(it.stored_bytes));
+    let busiest = partitions.iter().take(PARTITIONS_MAX).filter(|load| load.load.requests > 0.0).count();
+    partitions[busiest..].sort_by_key(|load| Reverse(load.stored_bytes));
     partitions.truncate(busiest + PARTITIONS_MAX);
 }
 

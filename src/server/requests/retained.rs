@@ -84,7 +84,8 @@ impl RetainedRecords {
             return evicted;
         }
         let histories = self.principals.values_mut().flatten().map(|history| &mut history.records);
-        let longest = histories.max_by_key(|records| (records.len(), Reverse(records.front().map(|it| it.started))))?;
+        let longest =
+            histories.max_by_key(|records| (records.len(), Reverse(records.front().map(|oldest| oldest.started))))?;
         if longest.capacity() > 4 * longest.len() {
             longest.shrink_to(2 * longest.len());
         }
@@ -102,7 +103,9 @@ impl RetainedRecords {
                 TraceFilter::Slow => is_slow,
                 TraceFilter::Failed => record.outcome != Outcome::Served,
                 TraceFilter::Id(id) => record.id == id,
-                TraceFilter::TraceId(_) => record.traceparent.as_ref().is_some_and(|it| it.contains(&trace_id)),
+                TraceFilter::TraceId(_) => {
+                    record.traceparent.as_ref().is_some_and(|traceparent| traceparent.contains(&trace_id))
+                }
             });
             found.extend(matches.take(limit.into()).enumerate());
         }

@@ -141,7 +141,7 @@ mod tests {
             }
         }
         let totals = counts.totals();
-        let requests = |name| totals.iter().find(|table| table.name == name).map(|it| it.operations[0].requests);
+        let requests = |name| totals.iter().find(|table| table.name == name).map(|table| table.operations[0].requests);
         assert_eq!([requests("early"), requests("denied")], [Some(400), None]);
         assert!(requests("late") > Some(150), "{:?}", requests("late"));
         assert_eq!(totals.len(), TABLES_MAX + 1);

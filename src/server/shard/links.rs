@@ -57,7 +57,8 @@ impl PeerLinks {
     /// Changes the mesh, and stops the links that the local `shard` does not have in the new one.
     fn set_mesh(&mut self, mesh: LinkMesh, shard: usize) {
         self.mesh = mesh;
-        for (target, link) in self.links.extract_if(.., |target, _| mesh.targets(shard).all(|it| it != *target)) {
+        for (target, link) in self.links.extract_if(.., |target, _| mesh.targets(shard).all(|linked| linked != *target))
+        {
             link.stop();
             self.connected.remove(&target);
         }

@@ -54,7 +54,8 @@ impl AccessSnapshot {
         });
         let known: BTreeSet<_> = current.credential_entries().map(|(id, _)| id).collect();
         let credentials = self.credentials.iter().filter(|(id, _)| !known.contains(id.as_str()));
-        let credentials = credentials.map(|(id, it)| AccessPolicy::new_credential(id.clone(), it.clone()));
+        let credentials =
+            credentials.map(|(id, credential)| AccessPolicy::new_credential(id.clone(), credential.clone()));
         let known: BTreeMap<_, _> = current.revoked_certificates().iter().collect();
         let revoked = self.revoked_certificates.iter().filter(|(identity, cutoff)| known.get(identity) < Some(cutoff));
         let revoked = revoked.map(|(identity, cutoff)| AccessPolicy::certificate_revocation(identity.into(), cutoff));
@@ -68,11 +69,12 @@ impl AccessSnapshot {
     pub(crate) fn absent_from(&self, policy: &AccessPolicy) -> Vec<String> {
         let grants = self.grants.iter().filter(|(who, pattern, level)| policy.level(who, pattern) != Some(*level));
         let present: BTreeMap<_, _> = policy.credentials().collect();
-        let credentials = self.credentials.iter().filter(|(id, it)| present.get(id.as_str()) != Some(it));
+        let credentials =
+            self.credentials.iter().filter(|(id, credential)| present.get(id.as_str()) != Some(credential));
         let quotas = self.quotas.iter().filter(|(subject, limit)| policy.quotas().limit(subject) != Some(*limit));
         grants
             .map(|(principal, pattern, level)| format!("the grant `{principal} {level} {pattern}`"))
-            .chain(credentials.map(|(id, it)| format!("the credential {id} of {}", it.principal)))
+            .chain(credentials.map(|(id, credential)| format!("the credential {id} of {}", credential.principal)))
             .chain(quotas.map(|(subject, _)| format!("the quota of {subject}")))
             .collect()
     }

@@ -61,7 +61,7 @@ impl DefinitionFile<'_> {
         for (storage, (name, counts)) in &self.0 {
             let (encoded, rest) = postcard::take_from_bytes::<&[u8]>(content).ok()?;
             let table = TableDefinition::decode(encoded).ok();
-            tables.push((table.filter(|it| it.storage().as_str() == *storage && it.name == **name)?, *counts));
+            tables.push((table.filter(|table| table.storage().as_str() == *storage && table.name == **name)?, *counts));
             content = rest;
         }
         content.is_empty().then_some(tables)

@@ -107,7 +107,9 @@ impl From<ObjectError<ClientError>> for BackupError {
         match error {
             ObjectError::Store(error) => Self::Client(error),
             // A restore passes the errors of its blob files through the object store.
-            ObjectError::Source(error) => error.downcast().unwrap_or_else(|it| Self::Object(ObjectError::Source(it))),
+            ObjectError::Source(error) => {
+                error.downcast().unwrap_or_else(|error| Self::Object(ObjectError::Source(error)))
+            }
             other => Self::Object(other),
         }
     }

@@ -122,7 +122,7 @@ impl Snapshot {
     }
 
     fn retain_markers(&mut self, is_needed: impl Fn(&StoredMarker) -> bool) {
-        self.stale_markers.extend(self.markers.extract_if(.., |it| !is_needed(it)).map(|it| it.path()));
+        self.stale_markers.extend(self.markers.extract_if(.., |marker| !is_needed(marker)).map(|marker| marker.path()));
     }
 
     /// Returns whether the owner of a marker may use unreferenced files that backup `id` wrote.
@@ -163,7 +163,8 @@ impl<'a> PrunePlan<'a> {
         plan.expire_markers(OwnerState::Interrupted, progress).await;
         let newest = plan.kept.last().map(|manifest| manifest.id);
         let markers = plan.snapshot.markers.iter();
-        let in_use: BTreeMap<_, _> = markers.flat_map(|it| it.content.backups().map(|id| (id, it.path()))).collect();
+        let in_use: BTreeMap<_, _> =
+            markers.flat_map(|marker| marker.content.backups().map(|id| (id, marker.path()))).collect();
         let describe = |path| format!("a running or resumable command needs it; if there is none, delete {path}");
         for id in remove {
             let reason = match in_use.get(id) {
@@ -215,7 +216,8 @@ impl<'a> PrunePlan<'a> {
                  --remove, or move them to the repository that they belong to"
             )));
         }
-        snapshot.retain_markers(|it| it.kind != MarkerKind::Backup || kept.iter().all(|done| done.id != it.id));
+        snapshot
+            .retain_markers(|marker| marker.kind != MarkerKind::Backup || kept.iter().all(|done| done.id != marker.id));
         Ok(Self { repository, snapshot, kept, removed: Vec::new(), unusable })
     }
 
@@ -256,8 +258,10 @@ impl<'a> PrunePlan<'a> {
             for manifests in clusters.values() {
                 let backups: Vec<_> = manifests.iter().map(|manifest| (manifest.id, manifest.started)).collect();
                 let mut selected = select_in_cluster(retention, &backups, remove, &incomplete)?;
-                let remaining: Vec<_> = manifests.iter().copied().filter(|it| !remove.contains(&it.id)).collect();
-                let intact: Vec<_> = remaining.iter().copied().filter(|it| !incomplete.contains(&it.id)).collect();
+                let remaining: Vec<_> =
+                    manifests.iter().copied().filter(|manifest| !remove.contains(&manifest.id)).collect();
+                let intact: Vec<_> =
+                    remaining.iter().copied().filter(|manifest| !incomplete.contains(&manifest.id)).collect();
                 for (id, reason) in [protected(&remaining, &selected), protected(&intact, &selected)].concat() {
                     if selected.insert(id) {
                         reasons.insert(id, reason);
@@ -361,7 +365,8 @@ impl<'a> PrunePlan<'a> {
         let memory = &MemoryBudget::new();
         let check = PartitionCheck { inventory, depth: VerifyDepth::Files, reads: &|_, _| false, memory, progress };
         let (defects, _) = check.backups(&self.kept).await?;
-        let unreferenced = || inventory.files().filter(|(_, state)| *state == FileState::Unreferenced).map(|it| it.0);
+        let unreferenced =
+            || inventory.files().filter(|(_, state)| *state == FileState::Unreferenced).map(|entry| entry.0);
         let writers = unreferenced().map(|file| file.backup).chain(partial_uploads.iter().map(|(id, _)| *id));
         let mut over = self.without_users(writers.collect(), mode).await?;
         // An unusable file hides the files that it refers to, and the operator may have another copy of it.
@@ -380,7 +385,11 @@ impl<'a> PrunePlan<'a> {
                 directory.delete_partial_upload(path)?;
             }
         }
-        Ok(SweepStats { files: garbage().count() as u64, bytes: garbage().map(|it| u64::from(it.size)).sum(), defects })
+        Ok(SweepStats {
+            files: garbage().count() as u64,
+            bytes: garbage().map(|file| u64::from(file.size)).sum(),
+            defects,
+        })
     }
 
     /// Returns those of `writers` whose unreferenced files no command can use. The files must have been listed before.
@@ -403,7 +412,7 @@ fn protected(backups: &[&BackupManifest], selected: &BTreeSet<BackupId>) -> Vec<
     let snapshot = backups.iter().find(|backup| backup.snapshot.is_some());
     // Once a loss has been accepted, the newest backup lacks nothing, although the item may not be restored yet.
     let needed: BTreeSet<_> =
-        backups.iter().filter(|it| selected.contains(&it.id)).flat_map(|it| &it.missing.kept).collect();
+        backups.iter().filter(|backup| selected.contains(&backup.id)).flat_map(|backup| &backup.missing.kept).collect();
     let last_copies = backups.iter().filter(|backup| needed.contains(&backup.id));
     (snapshot.map(|backup| (backup.id, "it is the newest snapshot")).into_iter())
         .chain(last_copies.map(|backup| (backup.id, "it is the last one with an item that later backups lack")))

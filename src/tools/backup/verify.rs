@@ -66,8 +66,9 @@ pub(crate) async fn verify_manifests(
     let mut partitions = BTreeSet::new();
     for manifest in manifests {
         manifest.require_supported()?;
-        partitions
-            .extend(manifest.partitions.iter().enumerate().filter_map(|(at, it)| it.and(Some((manifest.source, at)))));
+        partitions.extend(
+            manifest.partitions.iter().enumerate().filter_map(|(at, file)| file.and(Some((manifest.source, at)))),
+        );
         if !manifest.dynamodb_tables.is_empty() {
             partitions.insert((manifest.source, manifest.definitions_directory()));
         }

@@ -197,8 +197,8 @@ fn parse_age(text: &str) -> anyhow::Result<Duration> {
 
 impl RetentionArgs {
     fn get(self) -> Retention {
-        let [last, daily, weekly, monthly] =
-            [self.keep_last, self.keep_daily, self.keep_weekly, self.keep_monthly].map(|it| it.map_or(0, usize::from));
+        let [last, daily, weekly, monthly] = [self.keep_last, self.keep_daily, self.keep_weekly, self.keep_monthly]
+            .map(|count| count.map_or(0, usize::from));
         Retention { last, within: self.keep_within, daily, weekly, monthly }
     }
 }
@@ -292,8 +292,9 @@ impl BackupArgs {
         {
             bail!(UsageError::for_argument("--key-file", &"the key must not be stored in the repository"));
         }
-        let key =
-            || key_file.map(|it| if it.exists() { BackupKey::load(it) } else { BackupKey::create(it) }).transpose();
+        let key = || {
+            key_file.map(|path| if path.exists() { BackupKey::load(path) } else { BackupKey::create(path) }).transpose()
+        };
         let name = Repository::init(location, key).await?.location().to_string();
         let advice = key_file.map_or_else(
             || "it is not encrypted, so backups leave out tokens and access keys".to_owned(),
@@ -398,15 +399,19 @@ impl BackupArgs {
         let passed = if depth == VerifyDepth::Data { "all data is intact" } else { "all files are present" };
         let line = |id| {
             let result = format!("backup {id}: {}", if incomplete.contains(id) { "INCOMPLETE" } else { passed });
-            backups.iter().filter(|backup| backup.id == *id).flat_map(notes).fold(result, |all, it| all + "; " + &it)
+            backups
+                .iter()
+                .filter(|backup| backup.id == *id)
+                .flat_map(notes)
+                .fold(result, |all, note| all + "; " + &note)
         };
         let text = ids.iter().map(line).collect::<Vec<_>>().join("\n");
         ids.retain(|id| !incomplete.contains(id));
         let json = json!({
             "intact": ids_json(&ids),
             "incomplete": ids_json(&incomplete),
-            "not_snapshots": ids_json(backups.iter().filter(|it| it.snapshot.is_none()).map(|it| &it.id)),
-            "lacking_items": ids_json(backups.iter().filter(|it| !it.missing.is_empty()).map(|it| &it.id)),
+            "not_snapshots": ids_json(backups.iter().filter(|backup| backup.snapshot.is_none()).map(|backup| &backup.id)),
+            "lacking_items": ids_json(backups.iter().filter(|backup| !backup.missing.is_empty()).map(|backup| &backup.id)),
             "defects": defects_json(&defects),
         });
         let printed = self.print(&json, &text);

@@ -446,7 +446,7 @@ async fn create(
     let mut unverified = Vec::new();
     if *is_new && outcome == CommandOutcome::Success {
         let waits = spec.roster.members().iter().map(|member| wait_until_verified(member, credentials, deadline));
-        unverified.extend(join_all(waits).await.into_iter().filter_map(Result::err).map(|it| it.to_string()));
+        unverified.extend(join_all(waits).await.into_iter().filter_map(Result::err).map(|error| error.to_string()));
     }
     if !unverified.is_empty() {
         outcome = CommandOutcome::Unconfirmed;

@@ -93,7 +93,8 @@ fn parse_env_file(text: &str) -> anyhow::Result<Vec<(OsString, OsString)>> {
         let (name, value) = line.split_once('=').with_context(|| format!("line {number} is not NAME=VALUE"))?;
         ensure!(!name.trim().contains(' '), "systemd ignores line {number}; write NAME=VALUE, without `export`");
         let value = value.trim();
-        let value = ['"', '\''].iter().find_map(|it| value.strip_prefix(*it)?.strip_suffix(*it)).unwrap_or(value);
+        let value =
+            ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote)).unwrap_or(value);
         ensure!(
             !value.contains(['\\', '"', '\'']),
             "line {number} has escapes or inner quotes, which cannot be checked"

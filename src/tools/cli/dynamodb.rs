@@ -115,7 +115,7 @@ fn verify(args: VerifyArgs, connector: &Connector) -> anyhow::Result<CommandOutc
 fn to_json(name: &TableName, verification: &Verification) -> serde_json::Value {
     let Verification { table, indexes, findings, .. } = verification;
     let indexes = indexes.iter().map(
-        |(name, counts)| json!({"name": name, "items": counts.map(|it| it.items), "bytes": counts.map(|it| it.bytes)}),
+        |(name, counts)| json!({"name": name, "items": counts.map(|counts| counts.items), "bytes": counts.map(|counts| counts.bytes)}),
     );
     json!({
         "table": name,

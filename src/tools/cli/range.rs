@@ -124,6 +124,6 @@ impl RangeArgs {
 
 /// Formats one `NAME<tab>[REVISION<tab>]VALUE` line per value of an item.
 pub(super) fn format_values(name: &[u8], versions: &Versions) -> Vec<u8> {
-    let separator = versions.revision().map_or_else(|| "\t".to_owned(), |it| format!("\t{it}\t"));
+    let separator = versions.revision().map_or_else(|| "\t".to_owned(), |revision| format!("\t{revision}\t"));
     versions.values.iter().flat_map(|value| [name, separator.as_bytes(), &value.bytes, b"\n"].concat()).collect()
 }

@@ -95,7 +95,7 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
         output::print(format!("{text}\n{}", findings_text(&found, width, colors)).as_bytes())?;
     }
     let responding = rows.iter().any(|row| row.status.is_ok());
-    let has_loss = rows.iter().any(|row| row.status.as_ref().is_ok_and(|it| it.majority_loss_partitions > 0));
+    let has_loss = rows.iter().any(|row| row.status.as_ref().is_ok_and(|status| status.majority_loss_partitions > 0));
     let fails_check = args.check && found.iter().any(|finding| finding.severity == Severity::Critical);
     Ok(if responding && !has_loss && !fails_check { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
@@ -145,7 +145,8 @@ pub(super) async fn query_cluster(options: &ClientOptions, timeout: Duration) ->
 /// Returns the tokens and S3 keys that expire soon, if there are any and the caller may read the access policy.
 async fn credential_names(credentials: &Credentials, rows: &[MemberStatus], timeout: Duration) -> Option<Vec<String>> {
     let Role::Admin(_) = credentials.identity().role else { return None };
-    let row = rows.iter().find(|row| row.status.as_ref().is_ok_and(|it| it.health.expiring_credentials.is_some()))?;
+    let row =
+        rows.iter().find(|row| row.status.as_ref().is_ok_and(|status| status.health.expiring_credentials.is_some()))?;
     let control = AdminClient::connect(credentials, &row.address, timeout).await.ok()?;
     let session = PolicySession::open(control).await.ok()?;
     let expiring = expiring_credentials(session.policy(), session.now());
@@ -194,7 +195,7 @@ impl Survey {
         // A node with the data directory of another cluster must not make the members look foreign. Neither must a
         // quarantined node, which only repeats what its seed has claimed.
         let confirmed = || self.reports.values().filter(|report| report.rejoin_source.is_none());
-        let support = |layout: &Layout| confirmed().filter(|it| it.is_same_cluster(layout)).count();
+        let support = |layout: &Layout| confirmed().filter(|other| other.is_same_cluster(layout)).count();
         let best = rings.into_iter().max_by_key(|(_, layout)| (support(layout), layout.id()));
         self.ring = self.ring.take().or(best);
     }

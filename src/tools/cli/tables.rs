@@ -322,7 +322,7 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
 pub(super) fn warn_about_similar_names<'a>(table: &TableName, others: impl Iterator<Item = &'a str>) {
     let similar: Vec<_> = table.similar_names().collect();
     let name = table.as_str();
-    for other in others.filter(|other| similar.iter().any(|it| it.as_str() == *other)) {
+    for other in others.filter(|other| similar.iter().any(|name| name.as_str() == *other)) {
         output::print_stderr(&format!("warning: there is also a table {other}, which shares no items with {name}"));
     }
 }
@@ -441,7 +441,10 @@ async fn list(client: &Client, json: bool, owners: &[TableOwner]) -> anyhow::Res
     if json {
         let mut list = serde_json::to_value(TableListJson::new(&all, defaults, listed, &listing))?;
         let entry = |ListedTable { name, usage }: &ListedTable| {
-            (name.clone(), json!({ "items": usage.map(|it| it.live_items), "bytes": usage.map(|it| it.bytes) }))
+            (
+                name.clone(),
+                json!({ "items": usage.map(|usage| usage.live_items), "bytes": usage.map(|usage| usage.bytes) }),
+            )
         };
         list["dynamodb"] = Json::Object(listing.dynamodb.iter().map(entry).collect());
         list["buckets"] = Json::Object(listing.buckets.iter().map(entry).collect());

@@ -150,7 +150,7 @@ impl WatchArgs {
                     false
                 }
                 WatchEvent::Checkpoint(checkpoint) => {
-                    self.exit_after.is_some_and(|it| it.is_met(changes, &checkpoint.cursor))
+                    self.exit_after.is_some_and(|condition| condition.is_met(changes, &checkpoint.cursor))
                 }
             };
             if events.send((event, Instant::now())).await.is_err() || is_last {

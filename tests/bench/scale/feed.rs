@@ -91,7 +91,8 @@ async fn busy_watch(options: &Options, cluster: &Cluster, label: &str, keys: Key
         while is_writing.get() || !undelivered.borrow().is_empty() {
             let WatchEvent::Change(change) = watch.next().await? else { continue };
             let values = Versions::from(change.item).values;
-            let newest = values.iter().filter_map(|it| it.bytes.first_chunk().copied().map(u64::from_be_bytes)).max();
+            let newest =
+                values.iter().filter_map(|value| value.bytes.first_chunk().copied().map(u64::from_be_bytes)).max();
             let mut undelivered = undelivered.borrow_mut();
             let Some(writes) = undelivered.get_mut(&change.address) else { continue };
             delays.extend(writes.extract_if(.., |(number, _)| Some(*number) <= newest).map(|(_, at)| at.elapsed()));

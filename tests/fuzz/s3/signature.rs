@@ -143,7 +143,8 @@ impl ScriptRequest {
     /// Returns the version 4 signature of the canonical request, which covers all headers.
     fn signature(&self, signer: &Signer, payload: &str) -> String {
         let query = self.query.replace('+', " ");
-        let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")));
+        let pairs =
+            query.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let mut pairs: Vec<_> = pairs.map(|(name, value)| [name, value].map(|text| escape(text, ESCAPED))).collect();
         pairs.sort();
         let query = pairs.iter().map(|pair| pair.join("=")).collect::<Vec<_>>().join("&");

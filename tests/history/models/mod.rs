@@ -140,7 +140,9 @@ impl ModelHistory {
                 let value = shown.get(&field).copied();
                 let writes = || self.calls.iter().filter(|call| call.writes(field) && !read.precedes(call));
                 let is_initial = value.is_none() && !writes().any(|write| self.is_visible(write, read));
-                if !is_initial && !writes().any(|it| it.value(field) == value && self.may_survive(it, field, read)) {
+                if !is_initial
+                    && !writes().any(|write| write.value(field) == value && self.may_survive(write, field, read))
+                {
                     let last = writes().rfind(|write| self.is_visible(write, read));
                     let last = last.map_or_else(|| "no write".to_owned(), Call::to_string);
                     return Err(format!("{read} shows {value:?} for field {field} after {last}"));
@@ -182,13 +184,17 @@ impl ModelHistory {
             self.check_order(read, shown)?;
             for (put, value) in self.appends().filter(|(put, _)| self.is_visible(put, read)) {
                 if shown.contains(&value) {
-                    if let Some(delete) = self.deletes().find(|it| put.precedes(it) && it.precedes(read)) {
+                    if let Some(delete) = self.deletes().find(|delete| put.precedes(delete) && delete.precedes(read)) {
                         return Err(format!("{read} shows {put} after {delete}"));
                     }
                     continue;
                 }
-                let newer = self.appends().filter(|(it, _)| *it != put && !it.is_seen_by(put) && !read.precedes(it));
-                if newer.count() < versions && self.deletes().all(|it| it.precedes(put) || read.precedes(it)) {
+                let newer = self
+                    .appends()
+                    .filter(|(append, _)| *append != put && !append.is_seen_by(put) && !read.precedes(append));
+                if newer.count() < versions
+                    && self.deletes().all(|delete| delete.precedes(put) || read.precedes(delete))
+                {
                     return Err(format!("{read} lacks {put}"));
                 }
             }
@@ -201,10 +207,12 @@ impl ModelHistory {
     pub fn check_updates(&self) -> Result<(), String> {
         for (read, shown) in self.lists() {
             self.check_order(read, shown)?;
-            if let Some((append, _)) = self.appends().find(|(it, value)| it.precedes(read) && !shown.contains(value)) {
+            if let Some((append, _)) =
+                self.appends().find(|(append, value)| append.precedes(read) && !shown.contains(value))
+            {
                 return Err(format!("{read} lacks {append}"));
             }
-            let mut earlier = self.lists().filter(|(it, list)| it.precedes(read) || list.len() <= shown.len());
+            let mut earlier = self.lists().filter(|(other, list)| other.precedes(read) || list.len() <= shown.len());
             if let Some((other, _)) = earlier.find(|(_, list)| !shown.starts_with(list)) {
                 return Err(format!("{read} does not extend {other}"));
             }
@@ -242,7 +250,7 @@ impl ModelHistory {
             if older.contains(&append) {
                 return Err(format!("{read} shows {append} twice"));
             }
-            if let Some(later) = older.iter().find(|it| append.is_seen_by(it)) {
+            if let Some(later) = older.iter().find(|earlier| append.is_seen_by(earlier)) {
                 return Err(format!("{read} shows {later} as older than {append}"));
             }
             older.push(append);

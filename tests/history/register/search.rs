@@ -191,16 +191,18 @@ pub(super) fn check(operations: &[Operation], steps_max: u64) -> Result<usize, C
     if replies.is_empty() || WGLChecker::<Register>::is_linearizable(search.history()) {
         return Ok(replies.len());
     }
-    let unknown: Vec<_> = operations.iter().filter(|it| matches!(it.event, Event::Unknown(_))).collect();
+    let unknown: Vec<_> = operations.iter().filter(|operation| matches!(operation.event, Event::Unknown(_))).collect();
     if search.steps_left.get() == 0 {
         return Err(CheckError::TooLarge { operations: operations.len(), unknown: unknown.len() });
     }
     let unexplained = || replies.iter().enumerate().filter(|&(_, &index)| !search.explained[index].get());
     let at = unexplained().next().map_or(replies.len() - 1, |(at, _)| at);
-    let earliest = unexplained().map(|(_, &index)| &operations[index]).min_by_key(|it| it.ended);
-    let before: Vec<_> = replies[at.saturating_sub(CONTEXT_REPLIES)..at].iter().map(|&it| &operations[it]).collect();
-    let canceled =
-        operations.iter().filter_map(|it| if let Event::NotApplied(write) = &it.event { Some(write) } else { None });
+    let earliest = unexplained().map(|(_, &index)| &operations[index]).min_by_key(|operation| operation.ended);
+    let before: Vec<_> =
+        replies[at.saturating_sub(CONTEXT_REPLIES)..at].iter().map(|&index| &operations[index]).collect();
+    let canceled = operations
+        .iter()
+        .filter_map(|operation| if let Event::NotApplied(write) = &operation.event { Some(write) } else { None });
     Err(CheckError::NotLinearizable(format!(
         "no order explains {:?}\nearliest unexplained reply: {earliest:?}\npreceding revisions: {before:?}\n\
          unknown: {unknown:?}\nnot applied: {:?}",

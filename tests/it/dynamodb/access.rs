@@ -336,7 +336,8 @@ fn storage_quota_refuses_only_growth_and_follows_the_name() {
     let wait_for_items = |items: usize| {
         wait_for_slowly("the node knows the usage", || {
             let page = cluster.http(1).get("/metrics").to_string();
-            let usage = page.lines().find_map(|it| it.strip_prefix("quorate_quota_usage{quota=\"dynamodb:Orders\"} "));
+            let usage =
+                page.lines().find_map(|line| line.strip_prefix("quorate_quota_usage{quota=\"dynamodb:Orders\"} "));
             let usage = usage.and_then(|usage| usage.parse::<usize>().ok());
             usage.filter(|usage| usage / BYTES == items).ok_or_else(|| format!("{usage:?}"))
         })
@@ -377,7 +378,9 @@ fn storage_quota_refuses_only_growth_and_follows_the_name() {
     client.create_table("Orders");
     wait_for_items(0);
     for id in ["a", "b"] {
-        wait_for("the new table has the whole quota", || put(client, "Orders", id, BYTES).map_err(|it| it.message));
+        wait_for("the new table has the whole quota", || {
+            put(client, "Orders", id, BYTES).map_err(|error| error.message)
+        });
     }
     wait_for_items(2);
     assert_eq!(put(client, "Orders", "c", BYTES).unwrap_err().name, "ValidationException");
@@ -387,7 +390,7 @@ fn storage_quota_refuses_only_growth_and_follows_the_name() {
     client.call("UpdateTable", json!({ "TableName": "Orders", "StreamSpecification": stream })).unwrap();
     client.call("DeleteItem", json!({ "TableName": "Orders", "Key": key("a") })).unwrap();
     set_quota("1MiB");
-    wait_for("the node knows the quota", || put(client, "Orders", "c", 3 * BYTES).map_err(|it| it.message));
+    wait_for("the node knows the quota", || put(client, "Orders", "c", 3 * BYTES).map_err(|error| error.message));
     wait_for_items(4);
 }
 

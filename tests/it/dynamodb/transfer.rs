@@ -71,7 +71,8 @@ fn killed_transfers_resume_despite_throttling_and_a_dead_node() {
     clients[0].create_table("target");
     let fill = |item: fn(u32) -> Json| {
         for batch in 0..80 {
-            let puts: Vec<_> = (0..25).map(|it| json!({ "PutRequest": { "Item": item(batch * 25 + it) } })).collect();
+            let puts: Vec<_> =
+                (0..25).map(|offset| json!({ "PutRequest": { "Item": item(batch * 25 + offset) } })).collect();
             clients[0].call("BatchWriteItem", json!({ "RequestItems": { "source": puts } })).unwrap();
         }
     };
@@ -80,7 +81,11 @@ fn killed_transfers_resume_despite_throttling_and_a_dead_node() {
         let process = command(&cluster, &slow, arguments).spawn();
         wait_for("the command saves some progress", || {
             let saved = serde_json::from_slice::<Json>(&fs::read(cluster.path(file)).unwrap_or_default());
-            saved.ok().and_then(|it| it.pointer(pointer)?.as_u64()).filter(|it| *it > 0).ok_or_else(|| process.log())
+            saved
+                .ok()
+                .and_then(|progress| progress.pointer(pointer)?.as_u64())
+                .filter(|count| *count > 0)
+                .ok_or_else(|| process.log())
         });
         process
     };

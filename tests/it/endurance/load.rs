@@ -82,7 +82,9 @@ impl Load {
         cluster.access("grant app admin dynamodb:*").expect_code(0);
         let access_key = cluster.access("key add app --json").expect_code(0).json();
         let dynamodb = DynamoDbClient::new(cluster.dynamodb_address(0), &access_key);
-        wait_for_slowly("n1 knows the key", || dynamodb.call("DescribeLimits", json!({})).map_err(|it| it.message));
+        wait_for_slowly("n1 knows the key", || {
+            dynamodb.call("DescribeLimits", json!({})).map_err(|error| error.message)
+        });
         let bank = Bank::create(&dynamodb);
         S3Client::new(cluster.s3_address(0), &access_key).request("PUT", &format!("/{BUCKET}"), None, &[]).expect(200);
 

@@ -231,7 +231,8 @@ impl FaultInjector {
     fn wait_for_all_copies(&self) {
         wait_for_within(REBALANCE_TIMEOUT, "all copies are rebuilt", || {
             thread::sleep(Duration::from_secs(1));
-            let copies: f64 = self.members.iter().map(|it| self.cluster.http(*it).metric("quorate_partitions")).sum();
+            let copies: f64 =
+                self.members.iter().map(|member| self.cluster.http(*member).metric("quorate_partitions")).sum();
             let is_done = copies >= f64::from(3 * PARTITIONS) && progress(&self.cluster)["done"] == true;
             if is_done { Ok(()) } else { Err(format!("the members have {copies} copies")) }
         });
@@ -262,7 +263,7 @@ fn run_scheduled_backups(profile: &Path, bank: &Bank, stop: &Receiver<()>) {
     while stop.recv_timeout(BACKUP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let bounds = bank.bounds_during(|| drop(command.clone().run().expect_code(0)));
         let backups = repository.run("list --json").json();
-        let latest = backups.as_array().and_then(|it| it.last()).expect("no backup is listed");
+        let latest = backups.as_array().and_then(|backups| backups.last()).expect("no backup is listed");
         assert_eq!(latest["snapshot"], true, "{latest}");
         if count % RESTORE_EVERY == 0 {
             let site = Site::small_with_dynamodb();
@@ -327,7 +328,7 @@ fn run(scenario: &Scenario) {
         assert!(!backups.as_ref().is_some_and(thread::JoinHandle::is_finished), "a scheduled backup has failed");
     }
     drop(running);
-    assert!(backups.is_none_or(|it| it.join().is_ok()), "a scheduled backup has failed");
+    assert!(backups.is_none_or(|thread| thread.join().is_ok()), "a scheduled backup has failed");
     injector.wait_for_all_copies();
     load.print_counts();
     if minutes >= PLATEAU_MINUTES_MIN {

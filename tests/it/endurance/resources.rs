@@ -72,7 +72,8 @@ impl Samples {
                     continue;
                 }
                 let peak = |from: Duration, until: Duration| {
-                    let samples = self.0.iter().filter(|it| it.node == node && (from..until).contains(&it.time));
+                    let samples =
+                        self.0.iter().filter(|sample| sample.node == node && (from..until).contains(&sample.time));
                     let peak = samples.map(|sample| sample.values[index]).max().filter(|peak| *peak > 0);
                     peak.unwrap_or_else(|| panic!("{} has no sample of {name} after {from:?}", NAMES[node]))
                 };

@@ -58,7 +58,9 @@ impl TestCluster {
         let key = self.access(&format!("key add {principal} --json")).expect_code(0).json();
         let connect = |node| {
             let client = DynamoDbClient::new(self.dynamodb_address(node), &key);
-            wait_for("the node knows the key", || client.call("DescribeLimits", json!({})).map_err(|it| it.message));
+            wait_for("the node knows the key", || {
+                client.call("DescribeLimits", json!({})).map_err(|error| error.message)
+            });
             client
         };
         (0..self.nodes.len()).map(connect).collect()

@@ -85,8 +85,8 @@ fn check_closing(item: &ItemHistory, sent: &SentWrite, before: &Siblings, after:
     };
     // One closed receipt drops all duplicates of a write, including those with receipts of their own or of a touch.
     let is_open = |receipt: &&Receipt| {
-        let writes = item.version(receipt.dot).map(|it| it.write_id).into_iter().chain([receipt.write_id]);
-        writes.flat_map(|write_id| after.receipts().of(write_id)).all(|it| it.covered_at.is_none())
+        let writes = item.version(receipt.dot).map(|version| version.write_id).into_iter().chain([receipt.write_id]);
+        writes.flat_map(|write_id| after.receipts().of(write_id)).all(|receipt| receipt.covered_at.is_none())
     };
     let was_known = |receipt: &&Receipt| before.receipts().entries().contains(receipt);
     match after.receipts().entries().iter().filter(is_open).filter(must_close).find(was_known) {

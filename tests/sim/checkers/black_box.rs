@@ -224,7 +224,7 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
     match (&operation.kind, frame.kind()) {
         (&OperationKind::Put { item, mode: WriteMode::Touch, .. }, kind) => {
             let is_conflict =
-                || decode_control::<Failure>(&body, "error").is_ok_and(|it| it.code == FailureCode::Conflict);
+                || decode_control::<Failure>(&body, "error").is_ok_and(|failure| failure.code == FailureCode::Conflict);
             match kind {
                 Some(Kind::PutReply) => end_touch(sim, id, item, TouchOutcome::Acknowledged),
                 Some(Kind::Error) if is_conflict() => end_touch(sim, id, item, TouchOutcome::Absent),

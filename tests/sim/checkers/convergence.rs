@@ -130,7 +130,7 @@ pub(crate) fn check_convergence(sim: &mut SimCluster) {
 /// successors of the partition's removed owners.
 fn outdated_node(sim: &SimCluster) -> Option<String> {
     sim.nodes.iter().zip(1..).find_map(|(node, number)| {
-        let status = node.shards.iter().find_map(|it| it.shard.as_ref()?.moves().pop())?;
+        let status = node.shards.iter().find_map(|state| state.shard.as_ref()?.moves().pop())?;
         Some(format!("n{number} has not finished {status:?}"))
     })
 }
@@ -139,7 +139,8 @@ fn outdated_node(sim: &SimCluster) -> Option<String> {
 fn undelivered_hints(sim: &SimCluster) -> Option<String> {
     let undelivered = |node_idx: usize| {
         let SimNode { disk, shards, .. } = &sim.nodes[node_idx];
-        let counted = shards.iter().flat_map(|it| &it.shard).map(|it| it.hint_usage().0 + it.key_hint_count());
+        let counted =
+            shards.iter().flat_map(|state| &state.shard).map(|shard| shard.hint_usage().0 + shard.key_hint_count());
         (disk.stored_hints().chain(disk.stored_key_hints()).count() as u64).max(counted.sum())
     };
     let node_idx = (0..sim.nodes.len()).find(|node_idx| !sim.nodes[*node_idx].removed && undelivered(*node_idx) > 0)?;

@@ -43,7 +43,7 @@ pub(crate) fn check_commit(
         // A node that lost its disk acts as a fallback until it has learned which partitions it owns.
         let shard = shard_of(node, mutation.partition);
         let knows_config =
-            !node.is_degraded() && shard.is_none_or(|it| it.replica_config(mutation.partition).is_known());
+            !node.is_degraded() && shard.is_none_or(|shard| shard.replica_config(mutation.partition).is_known());
         let copy_kind = if hint.is_some() { CopyKind::Hint { knows_config } } else { CopyKind::Owner };
         sim.oracle.check_commit((identity, copy_kind), mutation.partition, key, record, sim.purge.horizon)?;
     }
@@ -93,7 +93,8 @@ pub(crate) fn check_commit(
         return Err(Violation::new(Checker::Durability, message));
     }
     let has_expired = |dot| after.version(dot).is_some_and(|version| version.tombstone);
-    sim.stats.expired += before.versions().iter().filter(|it| !it.tombstone && has_expired(it.dot)).count() as u64;
+    sim.stats.expired +=
+        before.versions().iter().filter(|version| !version.tombstone && has_expired(version.dot)).count() as u64;
     sim.stats.purged += u64::from(after.is_empty());
     sim.stats.purged_under_load += u64::from(after.is_empty() && sim.phase == RunPhase::Load);
     sim.stats.pruned += u64::from(!after.is_empty() && after.vector().len() < before.vector().len());

@@ -139,7 +139,7 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
             return;
         }
         let stored = node.disk.stored_key_hints().count() as u64;
-        let counted: u64 = node.shards.iter().filter_map(|it| Some(it.shard.as_ref()?.key_hint_count())).sum();
+        let counted: u64 = node.shards.iter().filter_map(|state| Some(state.shard.as_ref()?.key_hint_count())).sum();
         if node.running && !is_explained(counted, stored) {
             let message = format!("n{node_idx} reports a key hint count of {counted}, but its disk has {stored}");
             sim.report_violation(Checker::Bounds, message);

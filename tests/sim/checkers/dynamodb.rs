@@ -99,7 +99,8 @@ impl ItemHistory {
             let calls = || open.iter().map(|index| (*index, &self.calls[*index]));
             let deadline = calls().filter(|(_, call)| call.is_acknowledged).map(|(_, call)| call.period.ended).min();
             let Some(deadline) = deadline else { return true };
-            let mut next: Vec<_> = calls().filter(|(_, it)| it.period.began <= deadline && it.accepts(state)).collect();
+            let mut next: Vec<_> =
+                calls().filter(|(_, call)| call.period.began <= deadline && call.accepts(state)).collect();
             // Placing a read at once rules out no order of the others.
             if let Some(read) = next.iter().find(|(_, call)| call.effect == Effect::None) {
                 next = vec![*read];

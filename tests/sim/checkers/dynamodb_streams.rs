@@ -118,7 +118,8 @@ impl StreamHistory {
         }
         for Reading { shard, records, ends, .. } in &self.readings {
             let Some((_, first)) = records.first() else { continue };
-            let mut expected = known.range((*shard, first.sequence)..=(*shard, u128::MAX)).map(|(_, (_, it))| it);
+            let mut expected =
+                known.range((*shard, first.sequence)..=(*shard, u128::MAX)).map(|(_, (_, record))| record);
             for (_, record) in records {
                 let expected = expected.next();
                 if expected != Some(record) {

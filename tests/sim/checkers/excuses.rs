@@ -95,7 +95,7 @@ impl Excuse {
 
     /// Returns the exceptions that this excuse grants to `write`. `all` are the writes of the same history.
     pub(super) fn exceptions(self, sim: &SimCluster, write: &ClientWrite, all: &[ClientWrite]) -> Vec<Exception> {
-        let Some(item) = sim.oracle.writes.get(&write.write_id).map(|it| &sim.oracle.items[it.item]) else {
+        let Some(item) = sim.oracle.writes.get(&write.write_id).map(|written| &sim.oracle.items[written.item]) else {
             return Vec::new();
         };
         let versions = || item.versions.iter().filter(|version| version.write_id == write.write_id);
@@ -151,7 +151,7 @@ impl Excuse {
                 ]
             }
             Self::EvictedReceipt => {
-                let is_repeated = |it: &&ClientWrite| it.is_repeated || was_forwarded(sim, it.write_id);
+                let is_repeated = |write: &&ClientWrite| write.is_repeated || was_forwarded(sim, write.write_id);
                 let may_be_evicted = has_duplicates && all.iter().filter(is_repeated).count() > RECEIPTS_MAX;
                 vec![may_be_evicted.then_some(Exception::Unacknowledged)]
             }

@@ -143,9 +143,11 @@ impl Delivery {
             WrittenState::Dot(dot) => dot,
         };
         // Under last-writer-wins, the later state can be the one that arrived first.
-        let mut rivals = history.versions.iter().filter(|it| it.is_lww && self.seen.covers(it.dot));
+        let mut rivals = history.versions.iter().filter(|version| version.is_lww && self.seen.covers(version.dot));
         self.seen.covers(dot)
-            || history.version(dot).is_some_and(|own| own.is_lww && rivals.any(|it| it.precedence > own.precedence))
+            || history
+                .version(dot)
+                .is_some_and(|own| own.is_lww && rivals.any(|rival| rival.precedence > own.precedence))
     }
 }
 
@@ -238,7 +240,7 @@ impl Mirror {
             for version in history.versions.iter().filter(|version| history.is_forgotten(version.dot)) {
                 seen.add(version.dot, Hlc::ZERO);
             }
-            previous.as_ref().is_some_and(|it| !seen.descends(&decode_token(sim, item, &it.token).vector))
+            previous.as_ref().is_some_and(|previous| !seen.descends(&decode_token(sim, item, &previous.token).vector))
         };
         if let Some(previous) = previous.filter(|_| goes_back && is_within_tolerance(sim)) {
             return Err(format!("goes back from {} to {} of {address:?}", describe(&previous), describe(&reply)));
@@ -312,13 +314,16 @@ impl Mirror {
         let has_all_touches = is_exact
             || is_converged && self.possible_losses(sim) == 1 && sim.options.n >= 3 && !sim.options.has_rebalancing();
         let is_relevant = |version: &&Version| {
-            let mut duplicates = history.versions.iter().filter(|it| it.write_id == version.origin.write_id);
-            let may_lack_touch = !has_all_touches && duplicates.any(|it| it.may_have_expired(latest_clock));
+            let mut duplicates =
+                history.versions.iter().filter(|duplicate| duplicate.write_id == version.origin.write_id);
+            let may_lack_touch =
+                !has_all_touches && duplicates.any(|duplicate| duplicate.may_have_expired(latest_clock));
             is_exact || !version.lifetime.expires_at.is_expired(latest_clock) && !may_lack_touch
         };
-        let content = |it: &Version| (it.value.clone(), has_all_touches.then_some(it.lifetime.expires_at));
+        let content =
+            |version: &Version| (version.value.clone(), has_all_touches.then_some(version.lifetime.expires_at));
         let values = |reply: &GetReply| -> BTreeSet<_> {
-            reply.versions.iter().filter(is_relevant).map(|it| (content(it), reply.revision())).collect()
+            reply.versions.iter().filter(is_relevant).map(|version| (content(version), reply.revision())).collect()
         };
         let mirrored = values(reply);
         if mirrored == values(current) {
@@ -332,8 +337,10 @@ impl Mirror {
             !is_exact && has_promised && !promised.contains(&WrittenState::Revision(revision))
         } else {
             let is_promised = |dot| promised.contains(&WrittenState::Dot(dot));
-            let is_missing = |it: &Version| is_promised(it.dot) && !mirrored.contains(&(content(it), None));
-            let may_be_hidden = history.versions.iter().any(|it| !is_promised(it.dot) && !seen.covers(it.dot));
+            let is_missing =
+                |version: &Version| is_promised(version.dot) && !mirrored.contains(&(content(version), None));
+            let may_be_hidden =
+                history.versions.iter().any(|version| !is_promised(version.dot) && !seen.covers(version.dot));
             // A change of the policy hides or shows siblings without a write.
             let has_other_policy =
                 history.policy_changes && seen.descends(&decode_token(sim, item, &current.token).vector);
@@ -353,7 +360,8 @@ impl Mirror {
 }
 
 fn describe(reply: &GetReply) -> String {
-    let dots: Vec<_> = reply.versions.iter().map(|it| format!("{} {:?}", it.dot, it.lifetime.expires_at)).collect();
+    let dots: Vec<_> =
+        reply.versions.iter().map(|version| format!("{} {:?}", version.dot, version.lifetime.expires_at)).collect();
     let revision = reply.revision().map(|revision| format!(" at revision {revision}")).unwrap_or_default();
     format!("the versions [{}]{revision}", dots.join(", "))
 }

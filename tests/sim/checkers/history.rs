@@ -192,7 +192,7 @@ impl ItemHistory {
         observed.end = observed.end.min(end_of(version));
         let stamp = |expiry: Expiry| expiry.time().map_or(Hlc::MAX, Hlc::at);
         let new = stamp(version.lifetime.expires_at);
-        let may_be_raised = new <= *cuts.end() && self.requested_expiries.iter().any(|it| stamp(*it) < new);
+        let may_be_raised = new <= *cuts.end() && self.requested_expiries.iter().any(|expiry| stamp(*expiry) < new);
         if !may_be_raised && !self.requested_expiries.contains(&version.lifetime.expires_at) {
             Err("no client has asked for that expiry")
         } else if new < *cuts.start() {
@@ -221,7 +221,8 @@ impl ItemHistory {
         let may_be_closed = |(dot, _): &(Dot, WriteId), receipt: &mut Receipt| {
             receipt.stamp < horizon && state.has_replaced(*dot) && state.receipts().of(receipt.write_id).count() == 0
         };
-        self.closed_writes.extend(self.open_receipts.extract_if(.., may_be_closed).map(|(_, it)| it.write_id));
+        self.closed_writes
+            .extend(self.open_receipts.extract_if(.., may_be_closed).map(|(_, receipt)| receipt.write_id));
     }
 
     /// Records a last-writer-wins version that lost to one in its coordinator's copy, `state`, and left only its dot.
@@ -355,7 +356,7 @@ impl ItemHistory {
                 && state.has_replaced(observed.dot)
         };
         let is_current = |of: &&ObservedVersion| {
-            self.versions.iter().all(|it| it.write_id != of.write_id || it.replaced_by.is_empty())
+            self.versions.iter().all(|version| version.write_id != of.write_id || version.replaced_by.is_empty())
         };
         match self.versions.iter().skip(raced).filter(is_later_write).find(is_current) {
             None => Ok(()),

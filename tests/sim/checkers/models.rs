@@ -40,7 +40,7 @@ impl ModelKey {
         let mut history = self.history.borrow_mut();
         sim.stats.model_histories += 1;
         sim.stats.model_histories_cut_short += u64::from(!is_within_tolerance(sim));
-        sim.stats.model_calls[self.model as usize] += history.calls.iter().filter_map(|it| it.ended).count() as u64;
+        sim.stats.model_calls[self.model as usize] += history.calls.iter().filter_map(|call| call.ended).count() as u64;
         let Err(mut message) = self.verdict(&history) else { return };
         for &excuse in Excuse::allowed(sim) {
             self.grant(sim, excuse, &mut history);

@@ -239,7 +239,8 @@ impl Oracle {
         // it as replaced, while a replica with a slower clock still stores it. No read may return it.
         let is_purgeable =
             |version: &&Version| version.lifetime.expires_at.time().is_some_and(|end| Hlc::at(end) < horizon);
-        let current: Vec<Dot> = state.versions().iter().filter(|it| !is_purgeable(it)).map(|it| it.dot).collect();
+        let current: Vec<Dot> =
+            state.versions().iter().filter(|version| !is_purgeable(version)).map(|version| version.dot).collect();
         let item = &self.items[at];
         item.check_concurrency(&current)
             .and_then(|()| item.check_survivor(&state, horizon).or_else(|message| self.excuse_reused_id(item, message)))
@@ -290,13 +291,18 @@ impl Oracle {
                 );
                 return Err(Violation::new(Checker::Deletes, message));
             }
-            let is_same_write =
-                |it: &ObservedVersion| it.write_id == version.origin.write_id && it.checksum == version.origin.checksum;
-            let has_expiry =
-                |it: &ObservedVersion| it.expiries().any(|(_, expiry)| expiry == version.lifetime.expires_at);
+            let is_same_write = |observed: &ObservedVersion| {
+                observed.write_id == version.origin.write_id && observed.checksum == version.origin.checksum
+            };
+            let has_expiry = |observed: &ObservedVersion| {
+                observed.expiries().any(|(_, expiry)| expiry == version.lifetime.expires_at)
+            };
             // A read reports the latest expiry among the duplicates of a value.
             let same = recorded.is_some_and(is_same_write)
-                && recorded.into_iter().chain(&item.versions).any(|it| is_same_write(it) && has_expiry(it));
+                && recorded
+                    .into_iter()
+                    .chain(&item.versions)
+                    .any(|observed| is_same_write(observed) && has_expiry(observed));
             if !same || !version.has_valid_checksum(&item.address) {
                 let message = format!(
                     "{reader} returned a value of {:?} (dot {}, write {}) that differs from what the client wrote",

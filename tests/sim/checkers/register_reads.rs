@@ -61,7 +61,7 @@ pub(super) fn check_proposal(sim: &mut SimCluster, node_idx: u16, at: usize, rec
     sim.stats.register_rewrites += u64::from(previous.hlc() == record.hlc() && receipts(previous) == receipts(record));
     // The others ignore a node that the purge epochs have left behind.
     let horizon = if is_fenced(sim, node) { Hlc::ZERO } else { sim.purge.horizon };
-    let is_final = previous.proposal_summary().is_some_and(|it| it.is_final(horizon));
+    let is_final = previous.proposal_summary().is_some_and(|proposal| proposal.is_final(horizon));
     if is_final && previous.proposal_id().ballot == id.ballot {
         report(sim, Checker::Consensus, at, &format!("{} follows a final proposal of its ballot", id.dot()));
     }
@@ -76,7 +76,8 @@ pub(crate) fn begin_audit(sim: &mut SimCluster, at: usize) {
     let is_first = sim.proposals.records(at).count() == 1;
     let is_final_on = |owner: &u16| {
         let node = &sim.nodes[usize::from(*owner)];
-        let copy = node.disk.stored(item.partition, item.key.as_bytes()).and_then(|it| Siblings::decode(it).ok());
+        let copy =
+            node.disk.stored(item.partition, item.key.as_bytes()).and_then(|record| Siblings::decode(record).ok());
         copy.is_some_and(|copy| copy.is_at_rest() && copy.proposal_id() == last.proposal_id())
             && (is_first || proposal.is_final(sim.proposals.reads.horizon(*owner)))
     };
@@ -84,7 +85,8 @@ pub(crate) fn begin_audit(sim: &mut SimCluster, at: usize) {
     let is_lasting =
         last.versions().iter().all(|version| !version.tombstone && version.lifetime.expires_at == Expiry::NEVER);
     // The retry of a write is proposed again, and a read can share its round.
-    let has_attempt = receipts(last).entries().iter().any(|it| sim.proposals.has_attempt_at(it.write_id, sim.now));
+    let has_attempt =
+        receipts(last).entries().iter().any(|receipt| sim.proposals.has_attempt_at(receipt.write_id, sim.now));
     if is_lasting && !has_attempt && owners_of(sim.layout(), item.partition).iter().all(is_final_on) {
         sim.stats.final_reads += u64::from(has_ended(sim, proposal.proposer, sim.now));
         sim.proposals.reads.audited = Some((at, last.proposal_id()));

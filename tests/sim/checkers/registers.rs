@@ -64,8 +64,8 @@ impl ProposalOracle {
     /// Returns whether a committed proposal of an item has `version`. A read in the middle of a proposal's batch of
     /// writes returns a version that leaves only its receipt.
     pub(crate) fn has_version(&self, item: usize, version: &Version) -> bool {
-        let is_receipt = |it: &CallerReceipt| {
-            it.write_id == version.origin.write_id && it.revision.as_u64() == version.hlc.to_bits()
+        let is_receipt = |receipt: &CallerReceipt| {
+            receipt.write_id == version.origin.write_id && receipt.revision.as_u64() == version.hlc.to_bits()
         };
         self.records(item).any(|record| match record.hlc() == version.hlc {
             true => record.versions()[0].value == version.value,
@@ -129,7 +129,10 @@ impl Proposals {
     fn choose(&mut self, id: ProposalId) -> Result<(), String> {
         let Some(chosen) = self.records.get(&id).filter(|_| self.chosen.insert(id)).cloned() else { return Ok(()) };
         self.records.range(id..).skip(1).try_for_each(|(_, later)| check_descent(&chosen, later))?;
-        receipts(&chosen).entries().iter().try_for_each(|it| self.record_result(it.write_id, it.outcome, it.revision))
+        receipts(&chosen)
+            .entries()
+            .iter()
+            .try_for_each(|receipt| self.record_result(receipt.write_id, receipt.outcome, receipt.revision))
     }
 
     fn record_result(&mut self, write_id: WriteId, outcome: Outcome, revision: Revision) -> Result<(), String> {
@@ -153,7 +156,8 @@ fn check_descent(chosen: &Siblings, later: &Siblings) -> Result<(), String> {
     let (old, new) = (receipts(chosen), receipts(later));
     let is_kept = |old: &CallerReceipt| {
         let supersedes = |id: WriteId| id.caller() == old.write_id.caller() && id > old.write_id;
-        old.write_id.sequence() <= new.horizon() || new.entries().iter().any(|it| it == old || supersedes(it.write_id))
+        old.write_id.sequence() <= new.horizon()
+            || new.entries().iter().any(|receipt| receipt == old || supersedes(receipt.write_id))
     };
     let is_same_value = later.versions()[0].origin.checksum == chosen.versions()[0].origin.checksum;
     let lacks = if later.hlc() < chosen.hlc() || later.hlc() == chosen.hlc() && !is_same_value {
@@ -226,12 +230,13 @@ fn check_purge(
     let (proposals, horizon) = (sim.proposals.items.entry(at).or_default(), sim.purge.horizon);
     if after.versions().is_empty() && !before.versions().is_empty() {
         // One commit can replace a copy with a tombstone and purge that.
-        let tombstone = proposals.records.range(before.proposal_id()..).find(|(_, it)| is_purgeable(it, horizon));
+        let tombstone =
+            proposals.records.range(before.proposal_id()..).find(|(_, record)| is_purgeable(record, horizon));
         let (id, _) = tombstone.ok_or("dropped a version that the purge horizon does not stand for")?;
         proposals.purged = proposals.purged.max(Some(*id));
         sim.stats.registers_purged_under_load += u64::from(sim.phase == RunPhase::Load);
     }
-    match after.versions().iter().find(|it| !it.tombstone && Some(after.proposal_id()) < proposals.purged) {
+    match after.versions().iter().find(|version| !version.tombstone && Some(after.proposal_id()) < proposals.purged) {
         Some(version) if !is_fenced => Err(format!("stored {}, which is older than a purged tombstone", version.dot)),
         _ => Ok(()),
     }
@@ -274,7 +279,7 @@ pub(crate) fn check_decision(sim: &mut SimCluster, at: usize, decision: &Decisio
     let Some(&id) = proposals.ids.get(&decision.dot) else { return };
     // A former owner may already have handed over its copy.
     let is_kept = !sim.options.has_rebalancing() && proposals.purged < Some(id);
-    let lacks_vote = |voter: &u16| is_kept && durable_copy(sim, *voter, at).is_some_and(|it| it.proposal_id() < id);
+    let lacks_vote = |voter: &u16| is_kept && durable_copy(sim, *voter, at).is_some_and(|copy| copy.proposal_id() < id);
     if let Some(voter) = decision.voters.iter().map(|voter| sim.index_of(*voter)).find(lacks_vote) {
         report(sim, Checker::Durability, at, &format!("n{} has not fsynced its vote for {}", voter + 1, id.dot()));
     }

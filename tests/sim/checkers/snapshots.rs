@@ -108,8 +108,9 @@ impl RegisterWrites {
             Some((_, revision)) if revision < required => Err(format!("has {revision:?} instead of {required:?}")),
             Some(_) => Ok(()),
             None => {
-                let may_follow = |write: &RegisterWrite| write.acked.is_none_or(|(_, it)| Some(it) >= required);
-                let is_explained = required.is_none() || writes.iter().any(|it| it.may_remove && may_follow(it));
+                let may_follow = |write: &RegisterWrite| write.acked.is_none_or(|(_, acked)| Some(acked) >= required);
+                let is_explained =
+                    required.is_none() || writes.iter().any(|write| write.may_remove && may_follow(write));
                 if is_explained { Ok(()) } else { Err(format!("lacks the value of {required:?}")) }
             }
         }
@@ -126,7 +127,8 @@ pub(crate) fn check_backup(sim: &mut SimCluster, mut window: SnapshotWindow, bac
     stats.items += backup.items.len() as u64;
     stats.reused_items += backup.reused_items;
     stats.objects += backup.objects;
-    let versions = backup.items.iter().flat_map(|(at, item)| item.reply.versions.iter().map(move |it| (at, it)));
+    let versions =
+        backup.items.iter().flat_map(|(at, item)| item.reply.versions.iter().map(move |version| (at, version)));
     let write_times = versions.filter_map(|(address, version)| match address.table().is_linearizable() {
         true => window.registers.began(address, version.origin.write_id),
         false => window.items.began(address, version).map(|micros| micros * 1_000),

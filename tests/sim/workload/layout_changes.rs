@@ -146,7 +146,7 @@ impl AdminWorkload {
         }
         let (incarnation, until) = closed.unwrap_or((node.incarnation, sim.now + FEED_DRAIN_NS));
         let has_readers =
-            node.shards.iter().flat_map(|it| &it.shard).any(|it| it.has_feed_readers(node.clocks(sim.now)));
+            node.shards.iter().flat_map(|state| &state.shard).any(|shard| shard.has_feed_readers(node.clocks(sim.now)));
         if has_readers && is_drained && incarnation == node.incarnation && sim.now < until {
             if self.closed_feeds.insert(node_idx, (incarnation, until)).is_none() {
                 sim.log(|| format!("n{} closes its feed logs", node_idx + 1));
@@ -207,7 +207,7 @@ impl AdminWorkload {
     pub(crate) fn assign_to(&mut self, sim: &mut SimCluster, owners: &[u16]) {
         let metadata = sim.nodes[usize::from(owners[0])].metadata.clone();
         let mut nodes = self.remaining_nodes(sim);
-        nodes.retain(|it| owners.contains(&sim.index_of(it.node)));
+        nodes.retain(|member| owners.contains(&sim.index_of(member.node)));
         self.commit_layout(sim, owners[0], &metadata, MemberRegistry::default(), nodes);
     }
 
@@ -228,7 +228,7 @@ impl AdminWorkload {
     /// item whose tombstone was purged.
     pub(crate) fn accept_loss(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let (n, remaining) = (usize::from(sim.options.n), self.remaining_nodes(sim));
-        let others = remaining.iter().map(|it| sim.index_of(it.node)).filter(|other| *other != node_idx);
+        let others = remaining.iter().map(|member| sim.index_of(member.node)).filter(|other| *other != node_idx);
         let victims: Vec<u16> = others.take(remaining.len().saturating_sub(n).min(n)).collect();
         if victims.is_empty() || sim.cloned_node.is_some() || self.removed.contains(&node_idx) {
             return;
@@ -276,7 +276,7 @@ impl AdminWorkload {
         nodes: Vec<LayoutNode>,
     ) {
         let leaving =
-            metadata.layout().leaving().iter().copied().filter(|it| metadata.registry().removal(*it).is_none());
+            metadata.layout().leaving().iter().copied().filter(|node| metadata.registry().removal(*node).is_none());
         let layout = metadata.layout().next(nodes, leaving.collect(), "ann").expect("at least one node remains");
         let layout = healing::numbered(sim, metadata.layout(), layout);
         sim.stats.layouts += 1;

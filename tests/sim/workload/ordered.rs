@@ -155,10 +155,10 @@ fn check_page(sim: &mut SimCluster, page: &PendingPage, entries: &Entries, next:
     let reader = format!("the page of {scan:?}");
     let is_valid = match entries {
         Entries::Keys(keys) => {
-            keys.is_sorted_by(|a, b| a < b) && keys.iter().all(|key| covered.iter().any(|it| it.key() == key))
+            keys.is_sorted_by(|a, b| a < b) && keys.iter().all(|key| covered.iter().any(|address| address.key() == key))
         }
         Entries::Items(items) => {
-            items.is_sorted_by(|a, b| a.address < b.address) && items.iter().all(|it| covered.contains(&it.address))
+            items.is_sorted_by(|a, b| a.address < b.address) && items.iter().all(|item| covered.contains(&item.address))
         }
     };
     if !is_valid {
@@ -177,7 +177,7 @@ fn check_page(sim: &mut SimCluster, page: &PendingPage, entries: &Entries, next:
         }
     };
     for address in covered {
-        let reply = items.iter().find(|it| it.address == address).map(|it| &it.item);
+        let reply = items.iter().find(|item| item.address == address).map(|item| &item.item);
         let wall_clocks = page.earliest_clock..=sim.clock_range().latest.as_millis();
         let read = Read { began: page.began, quorum: Quorum::Strict, values: Vec::new(), wall_clocks };
         black_box::check_item(sim, &reader, &address, reply, read, None);

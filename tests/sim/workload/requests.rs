@@ -333,7 +333,9 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         (None, Some(client)) if is_put => client.first_attempt(),
         (None, _) => Attempt::First,
     };
-    sim.workload.start_epochs.insert(id, store_request.and_then(|it| it.call_epoch).unwrap_or(sim.purge.epoch));
+    sim.workload
+        .start_epochs
+        .insert(id, store_request.and_then(|request| request.call_epoch).unwrap_or(sim.purge.epoch));
     let operation = Operation {
         session: session_idx,
         kind: op_kind,

@@ -92,8 +92,9 @@ fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
     requests::retry_late(sim, id, &operation);
     requests::plan_follow_ups(sim, &operation, item);
     // A patch is identified by its write ID alone, so the reply may name an attempt with another value.
-    let attempt =
-        sim.oracle.items[item].version(reply.dot).filter(|it| mode == WriteMode::Patch && it.write_id == write_id);
+    let attempt = sim.oracle.items[item]
+        .version(reply.dot)
+        .filter(|version| mode == WriteMode::Patch && version.write_id == write_id);
     let checksum = attempt.map_or(checksum, |attempt| attempt.checksum);
     sim.stats.patches += u64::from(mode == WriteMode::Patch);
     sim.stats.restores += u64::from(write_id.restore_start().is_some());

@@ -243,7 +243,9 @@ impl HttpBody for TrackedResponseBody {
                 *bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
                 *sent_at = Some(Instant::now());
             }
-            Some(Err(error)) => recorder.update(|it| it.set_error(Outcome::Failed, "aborted", &error.to_string())),
+            Some(Err(error)) => {
+                recorder.update(|record| record.set_error(Outcome::Failed, "aborted", &error.to_string()));
+            }
             None => {}
         }
         Poll::Ready(frame)

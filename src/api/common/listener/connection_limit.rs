@@ -110,7 +110,11 @@ impl ConnectionLimit {
         };
         let candidates = states.into_iter().filter(|((class, _), _)| group.contains(class));
         let mut held = BTreeMap::<u64, usize>::new();
-        table.entries.values().filter_map(|it| it.principal()).for_each(|it| *held.entry(it).or_default() += 1);
+        table
+            .entries
+            .values()
+            .filter_map(|entry| entry.principal())
+            .for_each(|principal| *held.entry(principal).or_default() += 1);
         let held_by_owner = |id| table.entries.get(&id)?.principal().and_then(|principal| held.get(&principal));
         let victim = candidates.min_by_key(|((_, last_active), id)| (Reverse(held_by_owner(*id)), *last_active));
         let Some((_, id)) = victim else { return false };

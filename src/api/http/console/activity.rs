@@ -66,7 +66,8 @@ impl History {
     fn new(members: &[MemberStatus], activity: &BTreeMap<NodeId, NodeActivity>) -> Self {
         let mut points = vec![Point::default(); SAMPLES_MAX];
         for activity in members.iter().filter_map(|member| activity.get(&member.node?)) {
-            for (point, sample) in points.iter_mut().zip(&activity.samples).filter(|(_, it)| it.duration_ms > 0) {
+            for (point, sample) in points.iter_mut().zip(&activity.samples).filter(|(_, sample)| sample.duration_ms > 0)
+            {
                 point.nodes += 1;
                 point.counts.merge(&sample.counts);
                 point.dynamodb = point.dynamodb.combine(sample.dynamodb, u64::saturating_add);

@@ -17,7 +17,9 @@ pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
     let snapshot = snapshot::get(&request.state).await?;
     let elements = match ObjectStore::new(request.store()).buckets().await {
         Ok(mut buckets) => {
-            buckets.retain(|it| request.state.backend.may_read(&request.principal, Resource::Bucket(it.name.as_str())));
+            buckets.retain(|bucket| {
+                request.state.backend.may_read(&request.principal, Resource::Bucket(bucket.name.as_str()))
+            });
             let rows = buckets.iter().map(|bucket| {
                 let name = bucket.name.as_str();
                 let [objects, size] = usage_cells(bucket_usage(snapshot.details.values(), name));

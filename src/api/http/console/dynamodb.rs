@@ -100,7 +100,7 @@ fn elements(value: &Json) -> &[Json] {
 
 /// Returns the type and the content of an attribute value.
 fn typed(value: &Json) -> (&str, &Json) {
-    value.as_object().and_then(|it| it.iter().next()).map_or(("", value), |(kind, content)| (kind, content))
+    value.as_object().and_then(|object| object.iter().next()).map_or(("", value), |(kind, content)| (kind, content))
 }
 
 /// Formats an attribute value without its types.
@@ -109,7 +109,7 @@ fn untyped(value: &Json) -> String {
     match typed(value) {
         ("N", number) => text(number).to_owned(),
         ("NULL", _) => "null".to_owned(),
-        ("NS", set) => format!("[{}]", join(elements(set).iter().map(|it| text(it).to_owned()).collect())),
+        ("NS", set) => format!("[{}]", join(elements(set).iter().map(|element| text(element).to_owned()).collect())),
         ("L", list) => format!("[{}]", join(elements(list).iter().map(untyped).collect())),
         ("M", map) => format!("{{{}}}", untyped_members(map, |_| true)),
         (_, content) => content.to_string(),
@@ -134,8 +134,9 @@ impl Description {
     fn keys(&self) -> impl Iterator<Item = (&str, &str)> {
         elements(&self.0["KeySchema"]).iter().filter_map(|key| {
             let name = &key["AttributeName"];
-            let definition =
-                elements(&self.0["AttributeDefinitions"]).iter().find(|it| it["AttributeName"] == *name)?;
+            let definition = elements(&self.0["AttributeDefinitions"])
+                .iter()
+                .find(|definition| definition["AttributeName"] == *name)?;
             Some((text(name), text(&definition["AttributeType"])))
         })
     }
@@ -173,7 +174,8 @@ impl Description {
     }
 
     fn status(&self) -> Cell {
-        let is_backfilling = elements(&self.0["GlobalSecondaryIndexes"]).iter().any(|it| it["Backfilling"] == true);
+        let is_backfilling =
+            elements(&self.0["GlobalSecondaryIndexes"]).iter().any(|index| index["Backfilling"] == true);
         match text(&self.0["TableStatus"]) {
             "ACTIVE" if !is_backfilling => Cell::new("active"),
             "CREATING" => Cell::new("being restored").with_class("warn"),

@@ -24,7 +24,7 @@ pub(super) fn page(snapshot: &Snapshot, name: &str) -> Result<Page, ApiError> {
     let unknown = || ApiError::new(ErrorCode::NoSuchPath, "no member has this name; the cluster page lists them");
     let member = snapshot.members.iter().find(|member| member.label() == name).ok_or_else(unknown)?;
     let node = member.node.ok_or_else(unknown)?;
-    let findings: Vec<_> = snapshot.findings().iter().filter(|it| it.node == member.name).cloned().collect();
+    let findings: Vec<_> = snapshot.findings().iter().filter(|finding| finding.node == member.name).cloned().collect();
     let mut panels = vec![Panel::new("", Element::findings(&findings)).with_class("bare findings")];
     let cells = COLUMNS.iter().zip(member_row(member, &snapshot.members)).filter(|(_, cell)| cell.text != "-");
     let facts = cells.map(|(column, cell)| (column.header.to_lowercase(), cell.into()));

@@ -52,8 +52,11 @@ impl Sessions {
     fn start(&self, principal: Role, token: String, now: Instant) -> u128 {
         let mut sessions = self.lock();
         sessions.retain(|_, session| now < session.expires);
-        let own: Vec<_> =
-            sessions.iter().filter(|(_, it)| it.principal == principal).map(|(id, it)| (it.expires, *id)).collect();
+        let own: Vec<_> = sessions
+            .iter()
+            .filter(|(_, session)| session.principal == principal)
+            .map(|(id, session)| (session.expires, *id))
+            .collect();
         if let Some((_, oldest)) = own.iter().min().filter(|_| own.len() >= PRINCIPAL_SESSIONS_MAX) {
             sessions.remove(oldest);
         }

@@ -75,7 +75,8 @@ impl FormPolicy {
 
     /// Checks that the fields satisfy every condition, and that every field has a condition.
     pub(super) fn check_fields(&self, fields: &Query) -> S3Result<()> {
-        if let Some(FieldCondition { field, operand, is_prefix }) = self.conditions.iter().find(|it| !it.holds(fields))
+        if let Some(FieldCondition { field, operand, is_prefix }) =
+            self.conditions.iter().find(|condition| !condition.holds(fields))
         {
             let operator = if *is_prefix { "starts-with" } else { "eq" };
             let condition = format!("[\"{operator}\", \"${field}\", {operand:?}]");

@@ -87,7 +87,7 @@ async fn read_acl(request: &S3Request) -> S3Result<BucketAcl> {
 fn parse_policy(policy: &mut XmlFields) -> S3Result<BucketAcl> {
     if policy
         .optional("Owner")?
-        .map(|it| it.fields(parse_id))
+        .map(|owner| owner.fields(parse_id))
         .transpose()?
         .is_some_and(|id| id.as_deref() != Some(OWNER))
     {

@@ -113,9 +113,10 @@ fn parse_rule(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
     };
     let id = fields.text("ID")?.filter(|id| !id.is_empty());
     let id = id.unwrap_or_else(|| format!("{:016x}", u64::from_be_bytes(random())));
-    let expiration = fields.optional("Expiration")?.map(|it| it.fields(parse_expiration)).transpose()?;
+    let expiration = fields.optional("Expiration")?.map(|element| element.fields(parse_expiration)).transpose()?;
     let abort = fields.optional("AbortIncompleteMultipartUpload")?;
-    let abort_upload_days = abort.map(|it| it.fields(|it| parse_days(it, "DaysAfterInitiation"))).transpose()?;
+    let abort_upload_days =
+        abort.map(|element| element.fields(|children| parse_days(children, "DaysAfterInitiation"))).transpose()?;
     Ok(LifecycleRule { id, is_enabled, expiration, abort_upload_days, ..filter })
 }
 

@@ -38,7 +38,8 @@ pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
     let encoding = KeyEncoding::parse(query)?;
     let size = PageSize::parse(query, "max-uploads")?;
-    let [prefix, delimiter, after_name] = ["prefix", "delimiter", "key-marker"].map(|it| query.get(it).unwrap_or(""));
+    let [prefix, delimiter, after_name] =
+        ["prefix", "delimiter", "key-marker"].map(|parameter| query.get(parameter).unwrap_or(""));
     // AWS defines that the upload ID has no effect without a key.
     let id_marker = query.get("upload-id-marker").filter(|_| !after_name.is_empty());
     let invalid = |id| invalid_argument("upload-id-marker", id, "invalid upload-id-marker; use NextUploadIdMarker");

@@ -46,7 +46,7 @@ pub(crate) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
 
 /// Removes [`AWS_CHUNKED`] from a list of codings, and keeps the others as they were written.
 fn without_aws_chunked(codings: &str) -> String {
-    let others: Vec<_> = codings.split(',').filter(|it| !it.trim().eq_ignore_ascii_case(AWS_CHUNKED)).collect();
+    let others: Vec<_> = codings.split(',').filter(|coding| !coding.trim().eq_ignore_ascii_case(AWS_CHUNKED)).collect();
     others.join(",").trim_matches([' ', '\t', ',']).to_owned()
 }
 

@@ -63,7 +63,7 @@ const HOST_BYTES_MAX: usize = 253;
 pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigError> {
     let file = document.parse::<raw::Server>()?.overlay(document.parse_environment()?);
     let listen = document.require(file.listen, "listen", "listen = \"127.0.0.1:7400\"")?;
-    let shards = file.shards.as_ref().map(|it| document.int_in_range(Some(it), 1, 1..=SHARDS_MAX)).transpose()?;
+    let shards = file.shards.as_ref().map(|count| document.int_in_range(Some(count), 1, 1..=SHARDS_MAX)).transpose()?;
     let (listen, advertise) = addresses(document, &listen, file.advertise.as_ref(), shards.unwrap_or(1))?;
     let name = node_name(document, &document.require(file.name, "name", "name = \"n1\"")?)?;
     let data_dir = path(document, &document.require(file.data_dir, "data_dir", "data_dir = \"data\"")?)?;
@@ -292,7 +292,7 @@ fn http(document: &ConfigDocument, http: &raw::Http) -> Result<HttpConfig, Confi
         return Err(document.reject(text.span(), reason));
     }
     let hosts = http.hosts.iter().flatten().map(|host| host_name(document, host)).collect::<Result<_, _>>()?;
-    let connections = |it| document.int_in_range(Some(it), 0, CONNECTIONS_MIN..=CONNECTIONS_MAX);
+    let connections = |count| document.int_in_range(Some(count), 0, CONNECTIONS_MIN..=CONNECTIONS_MAX);
     let connections_max = http.connections_max.as_ref().map(connections).transpose()?;
     Ok(HttpConfig { listen, expose, hosts, connections_max, data })
 }

@@ -17,7 +17,7 @@ impl ServerConfig {
         let interval = (self.durability == Durability::Interval).then(|| time(self.interval));
         let [s3_tls, s3_certificate, s3_key] = tls_fields(self.s3.as_ref().map(|s3| &s3.tls));
         let dynamodb = self.dynamodb.as_ref();
-        let [dynamodb_tls, dynamodb_certificate, dynamodb_key] = tls_fields(dynamodb.map(|it| &it.tls));
+        let [dynamodb_tls, dynamodb_certificate, dynamodb_key] = tls_fields(dynamodb.map(|dynamodb| &dynamodb.tls));
         let fields = [
             ("name", Some(text(&self.name))),
             ("data_dir", Some(path(&self.data_dir))),
@@ -45,13 +45,13 @@ impl ServerConfig {
             ("s3.certificate", s3_certificate),
             ("s3.key", s3_key),
             ("s3.transfer_memory", self.s3.as_ref().map(|s3| text(&s3.transfer_memory))),
-            ("dynamodb.listen", dynamodb.map(|it| text(&it.listen))),
+            ("dynamodb.listen", dynamodb.map(|dynamodb| text(&dynamodb.listen))),
             ("dynamodb.tls", dynamodb_tls),
             ("dynamodb.certificate", dynamodb_certificate),
             ("dynamodb.key", dynamodb_key),
-            ("dynamodb.region", dynamodb.map(|it| text(&it.region))),
-            ("dynamodb.account", dynamodb.map(|it| text(&it.account))),
-            ("dynamodb.cors_origins", dynamodb.map(|it| list(&it.cors_origins))),
+            ("dynamodb.region", dynamodb.map(|dynamodb| text(&dynamodb.region))),
+            ("dynamodb.account", dynamodb.map(|dynamodb| text(&dynamodb.account))),
+            ("dynamodb.cors_origins", dynamodb.map(|dynamodb| list(&dynamodb.cors_origins))),
             ("storage.memory", Some(text(&self.storage.memory))),
             ("storage.block_cache", Some(text(&self.storage.block_cache))),
             ("storage.item_cache", Some(text(&self.storage.item_cache))),
@@ -83,9 +83,9 @@ impl ServerConfig {
             ("request_timeout", Some(duration(self.request_timeout))),
             ("tls.crl", Some(if self.tls.crl.is_some() { "set" } else { "unset" }.to_owned())),
             ("s3.domain", self.s3.as_ref().map(|s3| s3.domain.clone().unwrap_or_else(|| "unset".to_owned()))),
-            ("dynamodb.region", self.dynamodb.as_ref().map(|it| it.region.clone())),
-            ("dynamodb.account", self.dynamodb.as_ref().map(|it| it.account.clone())),
-            ("dynamodb.cors_origins", self.dynamodb.as_ref().map(|it| list(&it.cors_origins))),
+            ("dynamodb.region", self.dynamodb.as_ref().map(|dynamodb| dynamodb.region.clone())),
+            ("dynamodb.account", self.dynamodb.as_ref().map(|dynamodb| dynamodb.account.clone())),
+            ("dynamodb.cors_origins", self.dynamodb.as_ref().map(|dynamodb| list(&dynamodb.cors_origins))),
             ("storage.encrypted", Some(self.storage.encrypted.to_string())),
         ];
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect()

@@ -144,7 +144,9 @@ fn revocation_covers_exactly_the_earlier_certificates_of_the_identity() {
     for revoked in [1, 3] {
         revoke(&fixture.authority, fixture.dir.path(), &history[revoked], CertTime::now()).unwrap();
         let n1 = Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap();
-        let is_valid = |it: &CertificateDer<'_>| n1.verify_client(std::slice::from_ref(it), CertTime::now()).is_ok();
+        let is_valid = |certificate: &CertificateDer<'_>| {
+            n1.verify_client(std::slice::from_ref(certificate), CertTime::now()).is_ok()
+        };
         for (position, certificate) in history.iter().enumerate() {
             assert_eq!(is_valid(certificate), position > revoked, "{position} after revoking {revoked}");
         }

@@ -77,7 +77,10 @@ impl FromStr for AccessLevel {
     type Err = GrantSyntaxError;
 
     fn from_str(text: &str) -> Result<Self, GrantSyntaxError> {
-        [Self::Read, Self::Write, Self::Admin].into_iter().find(|it| it.as_str() == text).ok_or(GrantSyntaxError::Level)
+        [Self::Read, Self::Write, Self::Admin]
+            .into_iter()
+            .find(|level| level.as_str() == text)
+            .ok_or(GrantSyntaxError::Level)
     }
 }
 

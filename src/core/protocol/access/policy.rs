@@ -193,10 +193,12 @@ impl AccessPolicy {
         match self.credentials.get(key.id()) {
             None => Ok(None),
             Some(None) => Err(AccessKeyError::Revoked),
-            Some(Some(it)) if it.principal != *principal => Err(AccessKeyError::OtherPrincipal(it.principal.clone())),
-            Some(Some(it)) if it.secret() != Some(key.secret()) => Err(AccessKeyError::OtherSecret),
-            Some(Some(it)) if !it.is_valid_at(now) => Err(AccessKeyError::Expired),
-            Some(Some(it)) => Ok(Some(it)),
+            Some(Some(stored)) if stored.principal != *principal => {
+                Err(AccessKeyError::OtherPrincipal(stored.principal.clone()))
+            }
+            Some(Some(stored)) if stored.secret() != Some(key.secret()) => Err(AccessKeyError::OtherSecret),
+            Some(Some(stored)) if !stored.is_valid_at(now) => Err(AccessKeyError::Expired),
+            Some(Some(stored)) => Ok(Some(stored)),
         }
     }
 

@@ -59,7 +59,10 @@ fn dynamodb_tables_match_only_their_own_kind_of_grant() {
     let levels = |grants| {
         let named = ["Orders", "orders", "Orders2"].map(Resource::DynamoDb);
         let internal = [Resource::table(&items), Resource::Table(DYNAMODB_CATALOG_TABLE.as_bytes())];
-        (named.map(|it| highest(&index(grants), it)), internal.map(|it| highest(&index(grants), it)))
+        (
+            named.map(|resource| highest(&index(grants), resource)),
+            internal.map(|resource| highest(&index(grants), resource)),
+        )
     };
     assert_eq!(levels(&[("table:*", Admin), ("bucket:*", Admin)]), ([None; 3], [None; 2]));
     assert_eq!(levels(&[("dynamodb:Orders", Write)]), ([Some(Write), None, None], [None; 2]));
@@ -69,7 +72,10 @@ fn dynamodb_tables_match_only_their_own_kind_of_grant() {
     );
     assert_eq!(levels(&[("dynamodb:*", Read)]), ([Some(Read); 3], [Some(Read); 2]));
     let all = index(&[("dynamodb:*", Admin)]);
-    assert_eq!([Resource::Table(b"orders"), Resource::Bucket("orders")].map(|it| highest(&all, it)), [None; 2]);
+    assert_eq!(
+        [Resource::Table(b"orders"), Resource::Bucket("orders")].map(|resource| highest(&all, resource)),
+        [None; 2]
+    );
 }
 
 #[test]

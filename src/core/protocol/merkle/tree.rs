@@ -212,7 +212,8 @@ impl MerkleTree {
         let BuildProgress::Building { cursor, written } = &mut self.progress else { return };
         let Some(written) = written.take() else { return };
         let last = page.last().map(|listed| listed.key.clone());
-        let mut counted: BTreeMap<_, _> = page.into_iter().map(|it| (it.key.clone(), Some(it.summary()))).collect();
+        let mut counted: BTreeMap<_, _> =
+            page.into_iter().map(|item| (item.key.clone(), Some(item.summary()))).collect();
         let reached = |key: &Bytes| !more || last.as_ref().is_some_and(|last| index_order(key) <= index_order(last));
         // Concurrent writes take precedence over the page, which may be stale.
         counted.extend(written.into_iter().filter(|(key, _)| reached(key)));

@@ -136,7 +136,9 @@ impl RegisterState {
         let is_resolve = request.change == Change::Resolve;
         let latest = self.receipts.latest_of(write_id.caller());
         let shared = if request.receipt_key == ReceiptKey::Caller { latest } else { None };
-        if let Some(&receipt) = shared.filter(|it| it.outcome.is_applied() || it.outcome == Outcome::Canceled) {
+        if let Some(&receipt) =
+            shared.filter(|receipt| receipt.outcome.is_applied() || receipt.outcome == Outcome::Canceled)
+        {
             return Evaluation::Replayed(receipt);
         }
         if let Some(&receipt) = latest.filter(|receipt| receipt.write_id == write_id) {
@@ -148,7 +150,8 @@ impl RegisterState {
         let floor = shared.map_or(Hlc::ZERO, |receipt| receipt.write_id.sequence()).max(self.receipts.horizon());
         let now = clock.receipt_time();
         let in_range = floor.tick(now);
-        let is_forgotten = sequence <= self.receipts.horizon() || latest.is_some_and(|it| it.write_id > write_id);
+        let is_forgotten =
+            sequence <= self.receipts.horizon() || latest.is_some_and(|latest| latest.write_id > write_id);
         // A first attempt can still get a new ID. Its receipt would be evicted too early for its retries.
         let is_behind = !needs_receipt && Hlc::at(now).ahead_of(sequence.wall_time()) > clock.receipt_window / 2;
         // The limit does not follow the receipt horizon, or evictions could push both ever further into the future.

@@ -70,7 +70,7 @@ proptest! {
         prop_assert_eq!(record.len(), item.record_bytes());
         prop_assert!(ItemHeader::decode(&ItemHeader::extract(&record)?)?.item().same_metadata(&item));
         prop_assert_eq!(decode_verified(&address("t"), &record).is_ok(), item.is_empty());
-        prop_assert_eq!(decode_verified(&address("t.cas"), &record).ok(), Some(item).filter(|it| !it.is_empty()));
+        prop_assert_eq!(decode_verified(&address("t.cas"), &record).ok(), Some(item).filter(|item| !item.is_empty()));
     }
 
     #[test]
@@ -156,7 +156,7 @@ fn client_with_a_fast_clock_does_not_lock_out_the_others() {
     for (lead, admitted) in [(60_000, 512), (100, 768)] {
         let mut state = absent();
         let burst = (0..1_100).map(|caller| state.apply(&add(caller, NOW + lead), true, &clock(NOW)));
-        let executed = burst.filter(|it| matches!(it, Evaluation::Executed(_))).count();
+        let executed = burst.filter(|evaluation| matches!(evaluation, Evaluation::Executed(_))).count();
         let item = state.into_proposal(&address("t.cas"), ProposalId { ballot: ballot(1), counter: 1 }, &clock(NOW));
         let mut state = RegisterState::of(&item, Hlc::ZERO);
         let mut apply = |caller, millis, is_repeat, now| state.apply(&add(caller, millis), is_repeat, &clock(now));

@@ -230,7 +230,8 @@ impl DigestRange {
             if until.is_some_and(|until| index_order(&item.key) > until) {
                 break;
             }
-            let next = self.leaves.as_ref().map_or(Some(key.hash), |it| it.next_hash(key.hash, self.partition_bits));
+            let next =
+                self.leaves.as_ref().map_or(Some(key.hash), |leaves| leaves.next_hash(key.hash, self.partition_bits));
             if next != Some(key.hash) {
                 let target = next.map_or_else(|| key.next_table(), |hash| key.with_hash(hash));
                 cursor.seek(&target);

@@ -181,7 +181,9 @@ impl FileJob {
             FileTask::Write(values, unverified) => FileOutcome::Written(write(dir, partition, &values, unverified)),
             FileTask::Read(address, row) => FileOutcome::Read(read_verified(dir, partition, &address, &row)),
             FileTask::ReadPage(mut page) => {
-                for (item, stored) in page.items.iter().zip(&mut page.records).filter(|(_, it)| FileRow::is_row(it)) {
+                for (item, stored) in
+                    page.items.iter().zip(&mut page.records).filter(|(_, record)| FileRow::is_row(record))
+                {
                     // The receiver verifies the record.
                     let record = FileRow::decode(&item.key, stored).and_then(|row| row.read(dir, partition).ok());
                     *stored = record.unwrap_or_default();

@@ -199,7 +199,8 @@ impl Listing {
     #[must_use]
     pub fn with_prefix(order: ScanOrder, table: &TableName, prefix: Bytes, after: Option<&Address>) -> Self {
         let first = after.map_or(0, |after| order.partition(after).as_u16());
-        let partitions = (first..=u16::MAX).take_while(|it| u32::from(*it) < order.partitions).map(PartitionId::new);
+        let partitions =
+            (first..=u16::MAX).take_while(|partition| u32::from(*partition) < order.partitions).map(PartitionId::new);
         let cursor = after.map_or_else(Bytes::new, |after| order.position(after).0.as_bytes().clone());
         Self { prefix, cursor, ..Self::of_partitions(order, partitions.collect(), Some(table)) }
     }

@@ -214,8 +214,9 @@ impl HealingInput {
     /// Returns the nodes of the layout that no answering member reaches, or that were removed.
     #[must_use]
     pub fn down(&self) -> BTreeSet<NodeId> {
-        let is_unreached =
-            |node| !self.reports.contains_key(node) && self.reports.values().all(|it| it.down_for.contains_key(node));
+        let is_unreached = |node| {
+            !self.reports.contains_key(node) && self.reports.values().all(|report| report.down_for.contains_key(node))
+        };
         self.layout.nodes().iter().filter(|node| !self.is_member(**node) || is_unreached(*node)).copied().collect()
     }
 
@@ -238,16 +239,20 @@ impl HealingInput {
         self.or_with_ready(|returning| {
             let nodes = self.remaining_nodes(failed, returning)?;
             let mut incoming = BTreeMap::<_, u128>::new();
-            for lost in self.layout.layout_nodes().iter().filter(|it| failed.contains(&it.node)) {
+            for lost in self.layout.layout_nodes().iter().filter(|member| failed.contains(&member.node)) {
                 let bytes: u128 = match self.reports.get(&lost.node) {
                     Some(report) => report.copies.values().copied().map(u128::from).sum(),
-                    None => self.layout.owned_by(lost.node).map(|it| self.size_of(it)).sum::<Result<_, _>>()?,
+                    None => self
+                        .layout
+                        .owned_by(lost.node)
+                        .map(|partition| self.size_of(partition))
+                        .sum::<Result<_, _>>()?,
                 };
                 // If every zone has a copy of every partition, the lost copies stay in their zone.
                 let stays = zone_sizes(&nodes).len() <= self.layout.replica_set_size()
-                    && nodes.iter().any(|it| it.zone == lost.zone);
-                let receivers = || nodes.iter().filter(|it| !stays || it.zone == lost.zone);
-                let weight: u128 = receivers().map(|it| u128::from(it.weight)).sum();
+                    && nodes.iter().any(|member| member.zone == lost.zone);
+                let receivers = || nodes.iter().filter(|member| !stays || member.zone == lost.zone);
+                let weight: u128 = receivers().map(|member| u128::from(member.weight)).sum();
                 for receiver in receivers() {
                     *incoming.entry(receiver.node).or_default() += bytes * u128::from(receiver.weight) / weight;
                 }
@@ -259,8 +264,8 @@ impl HealingInput {
     /// Returns the time for which an out node must be ready before it returns. It doubles with each recent return.
     pub fn return_wait(&self, node: NodeId) -> Result<Duration, HealingGuard> {
         let wait = self.wait()?;
-        let returns = self.layout.healing().returns.get(&node).filter(|it| it.is_recent(self.now));
-        Ok(backoff(wait, returns.map_or(0, |it| it.count), wait + RETURN_MEMORY))
+        let returns = self.layout.healing().returns.get(&node).filter(|returns| returns.is_recent(self.now));
+        Ok(backoff(wait, returns.map_or(0, |returns| returns.count), wait + RETURN_MEMORY))
     }
 
     /// Returns `heal_after`, or the guard that stops all healing.
@@ -288,7 +293,8 @@ impl HealingInput {
 
     /// Returns the time for which a majority of the members has not reached `node`.
     fn downtime(&self, node: NodeId) -> Duration {
-        let mut times: Vec<_> = self.reports.values().filter_map(|it| it.down_for.get(&node).copied()).collect();
+        let mut times: Vec<_> =
+            self.reports.values().filter_map(|report| report.down_for.get(&node).copied()).collect();
         times.sort_unstable();
         times.into_iter().nth_back(self.members.len() / 2).unwrap_or_default()
     }
@@ -322,10 +328,11 @@ impl HealingInput {
         failed: &BTreeSet<NodeId>,
         returning: &BTreeSet<NodeId>,
     ) -> Result<Vec<LayoutNode>, HealingGuard> {
-        let kept = self.layout.layout_nodes().iter().filter(|it| !failed.contains(&it.node)).cloned();
+        let kept = self.layout.layout_nodes().iter().filter(|member| !failed.contains(&member.node)).cloned();
         let added = self.members.iter().filter(|member| returning.contains(&member.id));
-        let nodes: Vec<_> =
-            kept.chain(added.map(|it| LayoutNode { node: it.id, zone: it.zone.clone(), weight: it.weight })).collect();
+        let nodes: Vec<_> = kept
+            .chain(added.map(|member| LayoutNode { node: member.id, zone: member.zone.clone(), weight: member.weight }))
+            .collect();
         if failed.is_empty() {
             return Ok(nodes);
         }

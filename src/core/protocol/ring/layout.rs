@@ -109,7 +109,7 @@ impl Layout {
         parameters.validate()?;
         let owners = plan_owners(self, &layout_nodes, replicas, priority);
         let mut healing = self.record.healing.clone();
-        healing.out.retain(|node, _| !leaving.contains(node) && layout_nodes.iter().all(|it| it.node != *node));
+        healing.out.retain(|node, _| !leaving.contains(node) && layout_nodes.iter().all(|member| member.node != *node));
         self.successor(
             LayoutRecord {
                 parameters,
@@ -146,7 +146,7 @@ impl Layout {
         if self.id.minor() + 1 == MAJOR_STEP {
             return Err(LayoutError::TooManyAutomatic);
         }
-        let has_return = layout_nodes.iter().any(|it| !self.nodes.contains(&it.node));
+        let has_return = layout_nodes.iter().any(|member| !self.nodes.contains(&member.node));
         let priority = if has_return { Priority::FairShares } else { Priority::FewMoves };
         let replicas = self.parameters().replicas;
         let next = self.plan_next(replicas, layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR, priority)?;

@@ -229,7 +229,7 @@ impl Ownership {
     /// promoted without them, and might lack the quorum that the current set still has.
     pub fn set_down(&mut self, is_down: impl Fn(NodeId) -> bool) {
         self.down_in_smaller_set.clear();
-        if self.config.replica_sets().any(|it| self.desired.owners().len() < it.owners().len()) {
+        if self.config.replica_sets().any(|set| self.desired.owners().len() < set.owners().len()) {
             self.down_in_smaller_set.extend(self.desired.owners().iter().filter(|node| is_down(**node)));
         }
     }

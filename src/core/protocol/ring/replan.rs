@@ -44,7 +44,8 @@ pub(super) fn rearrange(
         };
         let shares = shares.iter().map(widen).collect();
         let assignment = Balancer::new(rule.clone(), shares, size, before.to_vec(), kept.clone()).solve();
-        let gained = |(after, before): (&Vec<u16>, &Vec<u16>)| after.iter().filter(|it| !before.contains(it)).count();
+        let gained =
+            |(after, before): (&Vec<u16>, &Vec<u16>)| after.iter().filter(|owner| !before.contains(owner)).count();
         let moved: usize = assignment.iter().zip(before).map(gained).sum();
         if priority == Priority::FairShares || moved <= missing + missing / 10 || slack == SLACK_PERCENT_MAX {
             break assignment;

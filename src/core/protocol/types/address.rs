@@ -326,7 +326,7 @@ mod tests {
             for base in ["pages", "pages.cas"] {
                 let ordered = table(base).unwrap().with_stripes(count).ok();
                 assert_eq!(ordered.as_ref().map(TableName::stripes), expected.map(Some));
-                assert!(ordered.is_none_or(|it| it.is_linearizable() == (base == "pages.cas")));
+                assert!(ordered.is_none_or(|table| table.is_linearizable() == (base == "pages.cas")));
             }
         }
         for name in ["~16", "a~", "a~016", "a~+16", "a~16~16", "a~16x", "a.cas~16", "a~16.cas.cas", "a~.cas", "a~16 "] {

@@ -27,7 +27,10 @@ impl Siblings {
         if self.register.is_some() {
             return 0;
         }
-        let expired = self.versions.iter_mut().filter(|it| !it.tombstone && it.lifetime.expires_at.is_expired(cutoff));
+        let expired = self
+            .versions
+            .iter_mut()
+            .filter(|version| !version.tombstone && version.lifetime.expires_at.is_expired(cutoff));
         expired.map(|version| (version.tombstone, version.value) = (true, Bytes::new())).count()
     }
 
@@ -60,18 +63,20 @@ impl Siblings {
         let tombstones = self.versions.iter().filter_map(purge_stamp);
         let duplicates = self.duplicates();
         let receipts = self.receipts.entries().iter().filter(|receipt| !is_needed(receipt, &duplicates));
-        let receipts = receipts.map(|receipt| receipt.stamp).chain(self.receipts.evicted().map(|it| it.stamp));
+        let receipts =
+            receipts.map(|receipt| receipt.stamp).chain(self.receipts.evicted().map(|evicted| evicted.stamp));
         let entries = if self.has_prunable_vector() { self.vector.entries() } else { &[] };
         DueTimes { expiry, purge: tombstones.chain(receipts).chain(entries.iter().map(|entry| entry.stamp)).min() }
     }
 
     /// Returns the versions whose writes have a receipt for another dot.
     fn duplicates(&self) -> Vec<Duplicate> {
-        let is_duplicate = |it: &&Version| self.receipts.of(it.origin.write_id).any(|receipt| receipt.dot != it.dot);
-        let duplicate = |it: &Version| Duplicate {
-            write_id: it.origin.write_id,
-            dot: it.dot,
-            spared_by: self.receipts.closed_at(it.origin.write_id).is_some().then_some(it.hlc),
+        let is_duplicate =
+            |version: &&Version| self.receipts.of(version.origin.write_id).any(|receipt| receipt.dot != version.dot);
+        let duplicate = |version: &Version| Duplicate {
+            write_id: version.origin.write_id,
+            dot: version.dot,
+            spared_by: self.receipts.closed_at(version.origin.write_id).is_some().then_some(version.hlc),
         };
         self.versions.iter().filter(is_duplicate).map(duplicate).collect()
     }

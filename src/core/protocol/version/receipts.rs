@@ -136,7 +136,9 @@ impl Receipts {
 
     /// Returns whether the receipt of another write was last closed at the timestamp of `version`.
     fn has_closed(&self, version: &Version) -> bool {
-        self.entries.iter().any(|it| it.covered_at == Some(version.hlc) && it.write_id != version.origin.write_id)
+        self.entries
+            .iter()
+            .any(|receipt| receipt.covered_at == Some(version.hlc) && receipt.write_id != version.origin.write_id)
     }
 
     pub(super) fn join(&mut self, other: &Self) {

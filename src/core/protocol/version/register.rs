@@ -180,7 +180,9 @@ impl Siblings {
     /// Returns the timestamp that the purge horizon must pass before [`Self::purge_register`] changes the item.
     pub(super) fn register_purge_at(&self) -> Option<Hlc> {
         let header = self.register()?;
-        self.versions.first().map_or(Some(header.promised.number), |it| it.tombstone.then_some(header.purge_at))
+        self.versions
+            .first()
+            .map_or(Some(header.promised.number), |version| version.tombstone.then_some(header.purge_at))
     }
 
     /// Removes a tombstone and then a promise that are below `horizon`. A recent promise outlives an old tombstone,

@@ -179,7 +179,7 @@ impl UpdateRequest {
             // No addition has an empty range.
             Change::Put { .. } | Change::Delete | Change::Resolve => [0, 1, 0],
         };
-        let [revision, floor] = [revision, self.revision_floor].map(|it| it.unwrap_or_default().as_u64());
+        let [revision, floor] = [revision, self.revision_floor].map(|revision| revision.unwrap_or_default().as_u64());
         let words = [self.checksum, tag.into(), revision, delta, min, max, floor];
         xxh3_64(words.map(u64::to_be_bytes).as_flattened()) as u32
     }
@@ -323,7 +323,7 @@ impl UpdateReply {
             if !is_same_write || is_mismatch {
                 return Err(WireError::Field { what: "outcome for this write", found: outcome.to_parts().0.into() });
             }
-            if !versions.all(|it| it.has_valid_checksum(&request.address)) {
+            if !versions.all(|version| version.has_valid_checksum(&request.address)) {
                 return Err(WireError::Field { what: "version checksum", found: 0 });
             }
         }

@@ -376,7 +376,9 @@ impl AntiEntropy {
 
     /// Returns whether a paused exchange should let one with a nearer peer remove the partition's differences first.
     fn waits_for_nearer_peer(&self, cx: &ShardContext<'_>, exchange_id: u64) -> bool {
-        let Some(paused) = self.running.get(&exchange_id).filter(|it| it.pause_until.is_some()) else { return false };
+        let Some(paused) = self.running.get(&exchange_id).filter(|exchange| exchange.pause_until.is_some()) else {
+            return false;
+        };
         let now = cx.now().instant;
         let peers = &cx.env().peers;
         let distance = peers.distance(PeerIndex::new(paused.pair.peer));
@@ -395,7 +397,12 @@ impl AntiEntropy {
     fn update_window(&mut self, env: &ShardEnv, exchange_id: u64) {
         let Some(peer) = self.running.get(&exchange_id).map(|running| running.pair.peer) else { return };
         let Some(window) = Window::of_long_link(env.peers.latency.link(PeerIndex::new(peer))) else { return };
-        let sharing = self.running.values().filter(|it| it.pair.peer == peer && it.differences > 0).count().max(1);
+        let sharing = self
+            .running
+            .values()
+            .filter(|exchange| exchange.pair.peer == peer && exchange.differences > 0)
+            .count()
+            .max(1);
         if let Some(running) = self.running.get_mut(&exchange_id) {
             let share = window.items_of(running.item_bytes) / sharing;
             running.exchange.set_window(share.min(INITIAL_WINDOW + running.merged));
@@ -657,7 +664,7 @@ impl AntiEntropy {
                 running.peer_unverified |= reply.unverified;
                 running.peer_votes = running.peer_votes.max(reply.votes);
                 running.peer_lags |=
-                    !reply.ready || frame.is_some_and(|it| it.header.purge_epoch < cx.env().purge.epoch);
+                    !reply.ready || frame.is_some_and(|frame| frame.header.purge_epoch < cx.env().purge.epoch);
                 let is_same_copy = *running.peer_incarnation.get_or_insert(reply.incarnation) == reply.incarnation;
                 match cx.local().trees().get(running.pair.partition) {
                     Some(ours) if reply.ready && is_same_copy => running.exchange.handle_sums(ours, &reply.sums),
@@ -677,7 +684,8 @@ impl AntiEntropy {
             }
             // A large reply can fill the peer's send queue. Ending the exchange would discard that reply each time.
             ExchangeRpc::Fetch { exchange, key }
-                if code == Some(FailureCode::Overloaded) && self.rpcs.values().any(|it| it.exchange() == exchange) =>
+                if code == Some(FailureCode::Overloaded)
+                    && self.rpcs.values().any(|rpc| rpc.exchange() == exchange) =>
             {
                 self.skip_unavailable(cx, exchange, &key);
             }
@@ -776,7 +784,8 @@ impl AntiEntropy {
             running.has_skipped_loss = true;
         }
         // I8 (deletes are permanent): the lost copy may return with the value that a local tombstone has replaced.
-        let has_tombstone = ours.iter().flatten().flat_map(|it| it.item.versions()).any(|version| version.tombstone);
+        let has_tombstone =
+            ours.iter().flatten().flat_map(|stored| stored.item.versions()).any(|version| version.tombstone);
         let result = if has_tombstone { SyncResult::Unreadable } else { SyncResult::Synced };
         self.finish_item(cx, exchange_id, at.key, result);
     }

@@ -17,7 +17,7 @@ impl LinkMesh {
     /// Returns the links between nodes with these numbers of shards. `shards` must not be 0.
     #[must_use]
     pub fn new(shards: usize, peer_shards: usize) -> Self {
-        let divides_both = |it: &usize| shards.is_multiple_of(*it) && peer_shards.is_multiple_of(*it);
+        let divides_both = |divisor: &usize| shards.is_multiple_of(*divisor) && peer_shards.is_multiple_of(*divisor);
         Self { peer_shards, stride: (1..=shards).rev().find(divides_both).expect("a node has a shard") }
     }
 
@@ -54,7 +54,7 @@ mod tests {
                 let mut shared = BTreeSet::new();
                 for partition in (0..256).map(PartitionId::new) {
                     let target = mesh.route(shard, partition).unwrap();
-                    assert!(mesh.targets(shard).any(|it| it == target));
+                    assert!(mesh.targets(shard).any(|linked| linked == target));
                     if partition.as_index() % shards == shard {
                         assert_eq!(target, partition.as_index() % peer_shards);
                         shared.insert(target);

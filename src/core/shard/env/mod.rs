@@ -512,7 +512,8 @@ impl ShardEnv {
     /// `local`.
     pub(crate) fn record_waits(&mut self, source: Source, owners: &Owners, slots: SlotSet, local: Step, now: Instant) {
         let me = self.view.my_index();
-        let peers = (0..owners.count()).map(Slot::new).filter(|slot| slots.contains(*slot)).map(|it| owners.peer(it));
+        let peers =
+            (0..owners.count()).map(Slot::new).filter(|slot| slots.contains(*slot)).map(|slot| owners.peer(slot));
         let components = peers.map(|peer| if peer == me { (local, None) } else { (Step::Replica, Some(peer)) });
         self.timelines.wait_for(source, components, now);
     }

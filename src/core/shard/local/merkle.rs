@@ -136,7 +136,9 @@ impl MerkleTrees {
     pub(super) fn recover(&mut self, partition: PartitionId, image: &PartitionImage, bits: u32) -> bool {
         let Some(record) = &image.tree else { return false };
         let recovered = MerkleTree::from_record(record)
-            .filter(|(_, it)| it.partition == partition.as_u16() && u32::from(it.partition_bits) == bits)
+            .filter(|(_, metadata)| {
+                metadata.partition == partition.as_u16() && u32::from(metadata.partition_bits) == bits
+            })
             .and_then(|(tree, metadata)| {
                 let deltas = RecentWrites::deltas_after(&image.log, metadata.sequence)?;
                 Some((deltas.into_iter().try_fold(tree, MerkleTree::replay)?, metadata))

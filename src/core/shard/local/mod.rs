@@ -116,7 +116,9 @@ impl ShardContext<'_> {
             loses_value = false;
         }
         assert!(!loses_value, "cannot keep a value that was not read");
-        if self.shrink(&mut stored) && before.map_or(stored.item.is_empty(), |it| it.item.same_metadata(&stored.item)) {
+        if self.shrink(&mut stored)
+            && before.map_or(stored.item.is_empty(), |before| before.item.same_metadata(&stored.item))
+        {
             return;
         }
         // A dot of this node is coming back, as a version or in the vector, so its record was lost. This copy may lack
@@ -142,7 +144,7 @@ impl ShardContext<'_> {
             log.record(key, version);
         }
         let stored = Some(stored).filter(|stored| !stored.item.is_empty());
-        let (old, new) = (before.map(|it| it.summary(key)), stored.as_ref().map(|it| it.summary(key)));
+        let (old, new) = (before.map(|before| before.summary(key)), stored.as_ref().map(|stored| stored.summary(key)));
         self.update_tree(ItemRef::new(partition, key), old, new);
         let value = stored.as_ref().map(|stored| stored.stored_value().clone());
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
@@ -151,8 +153,12 @@ impl ShardContext<'_> {
             None => ListedItem::absent(key.as_bytes().clone()),
         };
         self.write_digest(partition, &listed);
-        self.local.batch.replaced.extend(before.map(|it| (partition, key.as_bytes().len() + it.stored_value_bytes())));
-        let due_times = |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |it| it.item.due_times());
+        self.local
+            .batch
+            .replaced
+            .extend(before.map(|before| (partition, key.as_bytes().len() + before.stored_value_bytes())));
+        let due_times =
+            |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |stored| stored.item.due_times());
         self.update_indexes(partition, key, due_times(before), due_times(stored.as_ref()));
         match stored {
             Some(stored) => self.local.items.record_write(key, stored),
@@ -270,8 +276,9 @@ impl ShardContext<'_> {
             theirs.record = theirs.item.to_record();
         }
         let initial_policy = self.env.initial_policy(address.table());
-        let are_siblings =
-            |item: &Siblings| item.versions().iter().all(|it| it.policy(initial_policy) == ConflictPolicy::Siblings);
+        let are_siblings = |item: &Siblings| {
+            item.versions().iter().all(|version| version.policy(initial_policy) == ConflictPolicy::Siblings)
+        };
         Some(match ours {
             None if theirs.item.is_empty() => return None,
             Some(ours) if ours.item == theirs.item => return None,
@@ -541,7 +548,9 @@ impl ShardContext<'_> {
         theirs: &Siblings,
     ) {
         let newest = ours.hlc();
-        for version in theirs.versions().iter().filter(|it| it.hlc <= newest && ours.version(it.dot).is_none()) {
+        for version in
+            theirs.versions().iter().filter(|version| version.hlc <= newest && ours.version(version.dot).is_none())
+        {
             if let Some(log) = self.local.partitions.get_mut(&partition)
                 && log.uses_of(version.origin.write_id, key).next().is_none()
             {

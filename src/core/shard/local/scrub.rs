@@ -137,7 +137,9 @@ impl Scrubs {
 
     /// Scrubs a partition now, unless an earlier request is still being served.
     pub(crate) fn request(&mut self, partition: PartitionId) {
-        let Some(progress) = self.partitions.get_mut(&partition).filter(|it| !it.is_requested) else { return };
+        let Some(progress) = self.partitions.get_mut(&partition).filter(|progress| !progress.is_requested) else {
+            return;
+        };
         progress.request();
         self.reading.take_if(|page| page.partition == partition);
         self.wake_at = Instant::default();
@@ -170,8 +172,11 @@ impl Scrubs {
     ) -> Option<(PartitionId, Instant)> {
         let last_page_at = *self.last_page_at.get_or_insert(now.instant);
         let pages = |bytes: u64| u32::try_from(bytes / PAGE_BYTES + 1).unwrap_or(u32::MAX);
-        let mut queue: Vec<_> =
-            self.partitions.iter().filter(|(_, it)| !it.awaits_tree && it.retry_at <= now.instant).collect();
+        let mut queue: Vec<_> = self
+            .partitions
+            .iter()
+            .filter(|(_, progress)| !progress.awaits_tree && progress.retry_at <= now.instant)
+            .collect();
         queue.sort_by_key(|(_, progress)| (!progress.is_requested, progress.finished_at));
         let (mut interval, mut pages_left, mut pages_total) = (SCRUB_TARGET, 0_u32, 0_u32);
         for (partition, progress) in &queue {

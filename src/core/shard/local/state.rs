@@ -108,8 +108,8 @@ impl LocalState {
                 if cursor == Some(ready_marker(env, partition)) {
                     readiness.restore_ready(partition);
                 }
-                let cursor =
-                    cursor.map(|it| if it.starts_with(TRANSFER_READY) { TRANSFER_COMPLETE.into() } else { it });
+                let cursor = cursor
+                    .map(|cursor| if cursor.starts_with(TRANSFER_READY) { TRANSFER_COMPLETE.into() } else { cursor });
                 if is_current_owner && cursor.as_ref().is_some_and(|after| after != TRANSFER_COMPLETE) {
                     lost.insert(partition);
                 }

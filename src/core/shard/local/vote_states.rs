@@ -157,7 +157,7 @@ impl ShardContext<'_> {
 
     /// Returns whether this node's copy of `table` may lack acknowledged writes. An empty name stands for all tables.
     pub(crate) fn is_table_unverified(&self, partition: PartitionId, table: &[u8]) -> bool {
-        let is_ordinary = || TableName::new(Bytes::copy_from_slice(table)).is_ok_and(|it| !it.is_linearizable());
+        let is_ordinary = || TableName::new(Bytes::copy_from_slice(table)).is_ok_and(|table| !table.is_linearizable());
         self.is_unverified(partition) || self.vote_state(partition).is_some() && !is_ordinary()
     }
 

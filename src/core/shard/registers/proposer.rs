@@ -345,8 +345,8 @@ impl Proposer {
         }
         // The item latch has kept the local copy current, and the others have yet to be read.
         let horizon = cx.env().purge.horizon;
-        let open = item.proposal_summary().filter(|it| cx.needs_proposer(self.partition, *it, horizon));
-        confirms_read(cx.env(), item) && open.is_none_or(|it| votes.require_proposer(cx, it.proposer))
+        let open = item.proposal_summary().filter(|proposal| cx.needs_proposer(self.partition, *proposal, horizon));
+        confirms_read(cx.env(), item) && open.is_none_or(|proposal| votes.require_proposer(cx, proposal.proposer))
     }
 
     /// Promises a new ballot locally, and asks the other owners to promise it too.
@@ -675,7 +675,9 @@ fn inject_state_bug(cx: &ShardContext<'_>, base: &Siblings, clock: &RegisterCloc
     if cx.env().has_bug(InjectedBug::ForgetPurgedRevision) {
         state.receipts = std::mem::replace(state, RegisterState::of(base, Hlc::ZERO)).receipts;
     }
-    if cx.env().has_bug(InjectedBug::ExpireWithoutWrite) && base.versions().iter().any(|it| !it.is_live(clock.now)) {
+    if cx.env().has_bug(InjectedBug::ExpireWithoutWrite)
+        && base.versions().iter().any(|version| !version.is_live(clock.now))
+    {
         state.receipts = std::mem::replace(state, RegisterState::of(&Siblings::default(), base.hlc())).receipts;
     }
 }

@@ -181,7 +181,7 @@ impl AntiEntropyServer {
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         let page = match (page, self.listings.get(&id).map(|listing| &listing.kind)) {
             (Ok(page), Some(ListingKind::Records(partition, _)))
-                if page.records.iter().any(|it| FileRow::is_row(it)) =>
+                if page.records.iter().any(|record| FileRow::is_row(record)) =>
             {
                 return cx.start_file_job(id, *partition, FileTask::ReadPage(page));
             }

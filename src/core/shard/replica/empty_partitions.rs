@@ -151,18 +151,19 @@ impl Search {
     }
 
     fn record(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, shard: u16, frame: Option<&Frame>) {
-        let is_valid = |it: &&Frame| {
-            it.kind() == Some(Kind::EmptyPartitionsReply) && cx.env().accepts_epoch(it.header.purge_epoch)
+        let is_valid = |frame: &&Frame| {
+            frame.kind() == Some(Kind::EmptyPartitionsReply) && cx.env().accepts_epoch(frame.header.purge_epoch)
         };
         let Some(Ok(EmptyCopies { shards, partitions: copies })) =
-            frame.filter(is_valid).map(|it| decode_control(&it.body, "copies"))
+            frame.filter(is_valid).map(|frame| decode_control(&frame.body, "copies"))
         else {
             self.spare_nodes = self.spare_nodes.saturating_sub(1);
             return;
         };
         let partitions = cx.env().view.layout.parameters().partitions as usize;
-        let reports =
-            copies.into_iter().flat_map(|(quorum, empty)| empty.into_iter().map(move |it| (it, quorum, peer)));
+        let reports = copies
+            .into_iter()
+            .flat_map(|(quorum, empty)| empty.into_iter().map(move |partition| (partition, quorum, peer)));
         self.reports.extend(reports.take(partitions));
         if shard == 0 {
             for other in (0..shards).take(partitions).skip(1) {

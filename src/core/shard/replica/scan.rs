@@ -131,7 +131,8 @@ impl LocalTombstones {
         let listed: BTreeSet<&Bytes> = page.items.iter().map(|item| &item.key).collect();
         let end = if page.more { page.items.last().map(|last| index_order(&last.key)) } else { None };
         let covered = self.items.partition_point(|item| end.is_none_or(|end| index_order(&item.key) < end));
-        let omitted: Vec<_> = self.items.iter().take(covered).filter(|it| !listed.contains(&it.key)).cloned().collect();
+        let omitted: Vec<_> =
+            self.items.iter().take(covered).filter(|item| !listed.contains(&item.key)).cloned().collect();
         if digest != digest_of(&omitted) {
             return None;
         }
@@ -252,7 +253,9 @@ impl Scans {
             match peer == cx.env().view.my_index() {
                 true if is_verified => {
                     let scope = scope_of(RunKind::CoordinatedScan, partition, &range);
-                    if let Some((scope, run)) = scope.as_ref().and_then(|it| Some((it.clone(), cx.find_run(it)?))) {
+                    if let Some((scope, run)) =
+                        scope.as_ref().and_then(|scope| Some((scope.clone(), cx.find_run(scope)?)))
+                    {
                         scan.count(slot, page_of(&scope, &run));
                         scan.local.proposals.clone_from(&run.proposals);
                         scan.local.cached = Some((scope, run));
@@ -385,7 +388,9 @@ impl Scans {
         }
         if must_wait || status == QuorumStatus::Pending {
             self.coordinated.insert(scan_id, scan);
-        } else if scan.local.cached.is_some() && scan.local.proposals.iter().any(|it| scan.lacks_proposer(cx, *it)) {
+        } else if scan.local.cached.is_some()
+            && scan.local.proposals.iter().any(|proposal| scan.lacks_proposer(cx, *proposal))
+        {
             self.start_again(cx, scan);
         } else {
             cx.env_mut().stats.page_quorum_latency.record_time(now.since(scan.started_at));
@@ -466,7 +471,8 @@ impl CoordinatedScan {
 
     fn count_local(&mut self, cx: &ShardContext<'_>, slot: Slot, page: ScanReply, tombstones: Vec<Option<Tombstone>>) {
         self.local.items = page.items.iter().filter(|item| is_deleted(item)).cloned().collect();
-        self.local.by_hash = page.items.iter().zip(tombstones).filter_map(|(item, it)| item.hash.zip(it)).collect();
+        self.local.by_hash =
+            page.items.iter().zip(tombstones).filter_map(|(item, tombstone)| item.hash.zip(tombstone)).collect();
         let proposals = self.local.by_hash.values().filter_map(|tombstone| tombstone.proposal);
         self.local.proposals = proposals.filter(|proposal| self.lacks_proposer(cx, *proposal)).collect();
         self.count(slot, page);
@@ -500,7 +506,9 @@ impl CoordinatedScan {
         }
         page.items.retain(|item| {
             let tombstone = item.hash.and_then(|hash| self.local.by_hash.get(&hash));
-            tombstone.is_none_or(|it| it.proposal.is_some_and(|it| !is_majority || self.lacks_proposer(cx, it)))
+            tombstone.is_none_or(|tombstone| {
+                tombstone.proposal.is_some_and(|proposal| !is_majority || self.lacks_proposer(cx, proposal))
+            })
         });
         page.items.extend(cursor);
         page.more |= page.items.len() > limit_of(&self.request);
@@ -608,7 +616,8 @@ fn page_of(scope: &RunScope, run: &TombstoneRun) -> ScanReply {
 fn merge_pair(env: &ShardEnv, first: ScanReply, mut second: ScanReply) -> ScanReply {
     if env.has_bug(InjectedBug::ScanKeepsFirstHash) {
         for item in &mut second.items {
-            item.hash = first.items.iter().find(|it| it.key == item.key).map_or(item.hash, |it| it.hash);
+            item.hash =
+                first.items.iter().find(|listed| listed.key == item.key).map_or(item.hash, |listed| listed.hash);
         }
     }
     first.merge(second)

@@ -114,7 +114,7 @@ pub(super) fn try_hedge_read(cx: &mut ShardContext<'_>, operation: &Operation) -
     let Some(read) = &operation.read else { return false };
     let is_awaited = |slot: &Slot| {
         read.contacted.contains(*slot) && !read.quorum.has_replied(*slot)
-            || read.quorum.fetching().any(|it| it == *slot)
+            || read.quorum.fetching().any(|fetching| fetching == *slot)
     };
     env.peers.latency.try_hedge()
         || operation.remote_slots().filter(is_awaited).any(|slot| {

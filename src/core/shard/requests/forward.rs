@@ -209,7 +209,10 @@ impl Forwarder {
     pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let now = cx.now().instant;
         let env = cx.env_mut();
-        let Some(forward) = replicator.in_flight.forward_mut(id).filter(|it| !it.candidates.is_empty()) else { return };
+        let Some(forward) = replicator.in_flight.forward_mut(id).filter(|forward| !forward.candidates.is_empty())
+        else {
+            return;
+        };
         let request = WaitingRequest {
             peer: forward.peer,
             waited: now.since(forward.sent_at),

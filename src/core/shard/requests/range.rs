@@ -303,7 +303,8 @@ impl RangeCoordinator {
             }
             (RangeReader::Peer { partition, source, correlation, hash, was_unverified }, Ok(page)) => {
                 let unverified = was_unverified || cx.is_unverified(partition) || !cx.env().owns(partition);
-                let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, it)| it.table().is_linearizable());
+                let is_linearizable =
+                    |key| ItemKey::parse(key).is_some_and(|(_, address)| address.table().is_linearizable());
                 let keys = || page.rows().map(|row| row.key);
                 let is_vote = keys().next().is_some_and(is_linearizable);
                 let proposer = if is_vote { cx.reported_proposer(partition) } else { None };
@@ -615,7 +616,8 @@ impl RangeCoordinator {
             }
             let needs_point_read = query.mismatched_keys.contains(key) || cx.is_unsynced(key);
             let row = row.filter(|row| !needs_point_read && row.record.len() <= query.record_bytes_max());
-            if row.and_then(|row| row.tombstone).is_some_and(|it| !query.lacks_proposer(cx, it.proposal)) {
+            if row.and_then(|row| row.tombstone).is_some_and(|tombstone| !query.lacks_proposer(cx, tombstone.proposal))
+            {
                 continue;
             }
             let row = row.filter(|row| row.tombstone.is_none());

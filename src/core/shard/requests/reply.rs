@@ -100,8 +100,11 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
                     _ => format!("the write is stored on {stored_on} and may still take effect"),
                 };
                 let required = plural(operation.required(), "copy");
-                let cause =
-                    operation.disk_full.as_ref().map(|it| format!("; a replica said: {it}")).unwrap_or_default();
+                let cause = operation
+                    .disk_full
+                    .as_ref()
+                    .map(|message| format!("; a replica said: {message}"))
+                    .unwrap_or_default();
                 let message = format!(
                     "write quorum not met: {ack_count} of {required} in {elapsed_ms} ms ({missing} did not \
                      acknowledge); {outcome}; retry with the same write ID{cause}"
@@ -132,7 +135,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     // A sloppy put that too few nodes have answered.
     if can_skip_read_quorum(operation) {
         let silent =
-            node_names(cx, operation, operation.remote_slots().filter(|it| !read.owners_answered.contains(*it)));
+            node_names(cx, operation, operation.remote_slots().filter(|slot| !read.owners_answered.contains(*slot)));
         let answers = read.answers();
         let required = plural(operation.required(), "node");
         let message = format!(

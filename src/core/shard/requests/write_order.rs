@@ -157,7 +157,9 @@ impl<'a> WriteOrder<'a> {
         let is_new_delete = |version: &Version| {
             version.tombstone && version.hlc >= Hlc::at(start) && version.hlc.ahead_of(now) <= HLC_AHEAD_MAX
         };
-        let wins = |it: &Version| !is_restored(it) && (!self.put.context.covers(it.dot) || is_new_delete(it));
+        let wins = |version: &Version| {
+            !is_restored(version) && (!self.put.context.covers(version.dot) || is_new_delete(version))
+        };
         if item.versions().iter().any(wins) {
             let message = "the item was written or deleted during the restore or import; nothing was written";
             return Err(Failure::new(FailureCode::Conflict, message));

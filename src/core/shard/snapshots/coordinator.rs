@@ -162,7 +162,10 @@ impl SnapshotCoordinator {
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, call: u64, frame: Option<&Frame>) {
         let found = self.attempts.iter_mut().find_map(|attempt| Some((attempt.awaited.remove(&call)?, attempt)));
         let Some((from, attempt)) = found else { return };
-        match frame.filter(|frame| frame.kind() == Some(Kind::HoldReply)).map(|it| decode_control(&it.body, "hold")) {
+        match frame
+            .filter(|frame| frame.kind() == Some(Kind::HoldReply))
+            .map(|frame| decode_control(&frame.body, "hold"))
+        {
             Some(Ok(reply)) => attempt.record(cx.env_mut(), from, reply),
             _ => {
                 attempt.refusals.entry(from.peer).or_insert_with(|| "it is not ready".to_owned());
@@ -264,7 +267,8 @@ impl Attempt {
         }
         self.round = Round::Release;
         self.ends_at = now.after(ROUND_TIMEOUT);
-        let tokens: Vec<_> = self.holds.iter().map(|(shard, held)| (*shard, held.as_ref().map(|it| it.0))).collect();
+        let tokens: Vec<_> =
+            self.holds.iter().map(|(shard, held)| (*shard, held.as_ref().map(|held| held.0))).collect();
         for (shard, token) in tokens {
             self.call(env, shard, token.map_or(HoldStep::Cancel, HoldStep::Release));
         }

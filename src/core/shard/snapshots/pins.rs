@@ -113,7 +113,7 @@ impl Pins {
         frame: &Frame,
     ) -> Result<(), Failure> {
         let HoldRequest { attempt, shard, step } =
-            decode_control(&frame.body, "hold").map_err(|it| decode_failure(&it))?;
+            decode_control(&frame.body, "hold").map_err(|error| decode_failure(&error))?;
         if let Some(shard) = cx.env().other_shard(PartitionId::new(shard)) {
             cx.env_mut().hold_outbox.push(Output::Forward { shard, source, frame: frame.clone() });
             return Ok(());
@@ -151,7 +151,7 @@ impl Pins {
             return Err("its free disk space is below twice the reserve");
         }
         self.recent_holds.retain(|(_, end, _)| now.since(*end) < lease * BUDGET_LEASES);
-        let used: Duration = self.recent_holds.iter().filter(|it| it.0 == class).map(|(.., cost)| *cost).sum();
+        let used: Duration = self.recent_holds.iter().filter(|hold| hold.0 == class).map(|(.., cost)| *cost).sum();
         if used + hold_timeout(cx.env()) > HOLD_BUDGET {
             return Err("it has paused for snapshots for 3 s within five minutes");
         }
@@ -213,7 +213,9 @@ impl Pins {
         self.publish_partitions(cx);
         let oldest = self.active.keys().next().copied();
         let mut unused = BTreeMap::<_, Vec<_>>::new();
-        for ((partition, name), _) in self.postponed.extract_if(.., |_, newest| oldest.is_none_or(|it| *newest < it)) {
+        for ((partition, name), _) in
+            self.postponed.extract_if(.., |_, newest| oldest.is_none_or(|oldest| *newest < oldest))
+        {
             unused.entry(partition).or_default().push(name);
         }
         for (partition, names) in unused {
@@ -391,7 +393,11 @@ fn copies(cx: &ShardContext<'_>) -> Vec<HeldCopy> {
         config: env.config_id(partition),
         sets: env.replica_config(partition).replica_sets().map(|set| set.owners().to_vec()).collect(),
     };
-    cx.local().partitions().filter(|it| env.owns(*it) && is_complete(cx, *it)).map(describe).collect()
+    cx.local()
+        .partitions()
+        .filter(|partition| env.owns(*partition) && is_complete(cx, *partition))
+        .map(describe)
+        .collect()
 }
 
 /// Has the live copy of each unreadable item read soon. The backup turns to other holders, and would hide the fault.

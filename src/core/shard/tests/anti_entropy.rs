@@ -246,8 +246,8 @@ fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
         assert_eq!(shard(&cluster, 0).lost_items().count(), usize::from(nodes == 3));
         super::repair::accept_losses(&mut cluster);
         let counters = [0, 1].map(|at| shard(&cluster, at).counters());
-        assert_eq!(counters.map(|it| it.corrupt_items_repaired), [1, 1]);
-        assert_eq!(counters.iter().any(|it| it.lossy_repairs > 0), nodes == 3);
+        assert_eq!(counters.map(|counters| counters.corrupt_items_repaired), [1, 1]);
+        assert_eq!(counters.iter().any(|counters| counters.lossy_repairs > 0), nodes == 3);
         assert_eq!(values(&cluster.get(0, &k, nodes).unwrap_get()), ["v"]);
         assert_converged(&cluster, &[k]);
         cluster.purge();

@@ -194,7 +194,7 @@ fn coordinator_whose_disk_stalls_forwards_its_puts_and_catches_up() {
 /// Returns the number of nodes that forwarded it.
 fn forwards_of_put(cluster: &mut TestCluster, id: u128, local: Duration, remote: Duration) -> u64 {
     let forwards = |cluster: &TestCluster| {
-        cluster.nodes.iter().flat_map(|node| &node.shard).map(|it| it.counters().forwarded_to_owner).sum::<u64>()
+        cluster.nodes.iter().flat_map(|node| &node.shard).map(|shard| shard.counters().forwarded_to_owner).sum::<u64>()
     };
     let before = forwards(cluster);
     for (node, time) in cluster.nodes.iter_mut().zip([local, remote, remote]) {
@@ -249,7 +249,8 @@ fn delete_that_waits_behind_a_failing_read_still_succeeds() {
 fn i5_staging_rejects_a_value_that_was_corrupted_in_transit() {
     let mut cluster = three_nodes(Durability::Sync);
     cluster.send_put(0, &put(&chunk("k"), 1));
-    for packet in cluster.network.iter_mut().filter(|it| it.to == 2 && it.frame.kind() == Some(Kind::Merge)) {
+    for packet in cluster.network.iter_mut().filter(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge))
+    {
         let body = [&packet.frame.body[..packet.frame.body.len() - 1], b"x"].concat();
         packet.frame = Frame::new(packet.frame.header, body.into());
     }

@@ -93,7 +93,7 @@ fn i36_write_on_a_delivering_link_is_neither_repeated_nor_hinted() {
         links.cluster.inject_bug(bug);
         let request = links.put(links.forwarder, 1);
         links.run(8, Some(LinkEvent::Sending));
-        let attempts = links.total(|it| it.puts + it.fallback_requests);
+        let attempts = links.total(|counters| counters.puts + counters.fallback_requests);
         assert_eq!(attempts == 1, bug.is_none(), "{attempts} attempts with {bug:?}");
         links.send_to_second_owner();
         links.cluster.wait_response(request).unwrap_put();
@@ -120,7 +120,7 @@ fn small_write_waits_for_a_saturated_owner_but_leaves_time_for_another() {
     links.cluster.deliver_all();
     links.cluster.drop_filter = Box::new(|_| false);
     links.run(7, saturated);
-    assert_eq!(links.total(|it| it.puts + it.fallback_requests), 1);
+    assert_eq!(links.total(|counters| counters.puts + counters.fallback_requests), 1);
     assert!(!links.cluster.responses.contains_key(&request));
     links.run(1, saturated);
     assert!(links.cluster.responses.contains_key(&request));
@@ -135,9 +135,9 @@ fn write_that_has_arrived_is_hinted_although_the_link_stays_busy() {
     links.put(links.owners[0], 1);
     links.run(3, Some(LinkEvent::Sending));
     links.send_to_second_owner();
-    assert_eq!(links.total(|it| it.fallback_requests), 0);
+    assert_eq!(links.total(|counters| counters.fallback_requests), 0);
     links.run(1, Some(LinkEvent::Sending));
-    assert_eq!(links.total(|it| it.fallback_requests), 1);
+    assert_eq!(links.total(|counters| counters.fallback_requests), 1);
 }
 
 #[test]
@@ -161,18 +161,19 @@ fn i36_copy_for_a_slower_link_is_not_fetched_and_becomes_a_key_hint() {
         links.cluster.wait_response(request).unwrap_put();
     }
     links.run(38, Some(LinkEvent::Sending));
-    assert!(links.total(|it| it.exchanges_deferred) > 0);
-    assert_eq!(links.total(|it| it.differences + it.key_hints_stored), 0);
+    assert!(links.total(|counters| counters.exchanges_deferred) > 0);
+    assert_eq!(links.total(|counters| counters.differences + counters.key_hints_stored), 0);
     links.run(4, Some(LinkEvent::Sending));
-    assert_eq!(links.total(|it| it.key_hints_stored), 1);
-    assert_eq!(links.total(|it| it.fallback_requests), 0);
+    assert_eq!(links.total(|counters| counters.key_hints_stored), 1);
+    assert_eq!(links.total(|counters| counters.fallback_requests), 0);
 }
 
 #[test]
 fn forwarded_get_waits_for_a_backlog_of_replies_but_not_until_its_deadline() {
     let mut links = SlowLinks::new(8_000);
     let owner = links.owners[0];
-    links.cluster.drop_filter = Box::new(move |it| it.from == owner && it.frame.kind() == Some(Kind::GetReply));
+    links.cluster.drop_filter =
+        Box::new(move |packet| packet.from == owner && packet.frame.kind() == Some(Kind::GetReply));
     let request = links.cluster.send_get(links.forwarder, &address("k"), 0);
     let mut waited = Duration::ZERO;
     while !links.cluster.responses.contains_key(&request) {

@@ -76,9 +76,11 @@ fn every_way_of_missing_a_write_is_repaired_without_an_exchange() {
             _ => {}
         }
         let is_lost = !matches!(way, "refused" | "not missed");
-        cluster.drop_filter = Box::new(move |it| is_lost && it.to == 2 || it.frame.kind() == Some(Kind::Compare));
+        cluster.drop_filter =
+            Box::new(move |packet| is_lost && packet.to == 2 || packet.frame.kind() == Some(Kind::Compare));
         let id = cluster.send_put(0, &put_request(&key, 1, &"v".repeat(1_000), &Bytes::new()));
-        let merge = cluster.network.iter().find(|it| it.frame.kind() == Some(Kind::Merge)).unwrap().frame.header;
+        let merge =
+            cluster.network.iter().find(|packet| packet.frame.kind() == Some(Kind::Merge)).unwrap().frame.header;
         cluster.wait_response(id).unwrap_put();
         match way {
             "send failed" => {
@@ -98,7 +100,11 @@ fn every_way_of_missing_a_write_is_repaired_without_an_exchange() {
         cluster.set_peer_up(0, 2, true);
         run_exchanges(&mut cluster);
         assert_converged(&cluster, &[key]);
-        assert_eq!((pending(&cluster), total(&cluster, |it| it.key_hints_stored)), (0, missed.into()), "{way}");
+        assert_eq!(
+            (pending(&cluster), total(&cluster, |counters| counters.key_hints_stored)),
+            (0, missed.into()),
+            "{way}"
+        );
     }
 }
 
@@ -115,7 +121,10 @@ fn key_hints_are_deduplicated_across_restarts_and_never_count_toward_w() {
     cluster.boot(2, false);
     run_exchanges(&mut cluster);
     assert_converged(&cluster, &keys);
-    assert_eq!((total(&cluster, |it| it.key_hints_delivered), total(&cluster, |it| it.differences)), (3, 0));
+    assert_eq!(
+        (total(&cluster, |counters| counters.key_hints_delivered), total(&cluster, |counters| counters.differences)),
+        (3, 0)
+    );
 }
 
 #[test]
@@ -206,7 +215,10 @@ fn no_exchange_repeats_the_work_of_a_slow_delivery() {
     cluster.set_peer_up(0, 2, true);
     run_slowly(&mut cluster, &[Kind::Merge], 20, 100);
     assert_converged(&cluster, &keys);
-    assert_eq!((total(&cluster, |it| it.key_hints_delivered), total(&cluster, |it| it.differences)), (1_500, 0));
+    assert_eq!(
+        (total(&cluster, |counters| counters.key_hints_delivered), total(&cluster, |counters| counters.differences)),
+        (1_500, 0)
+    );
     assert!(shard(&cluster, 1).counters().exchanges_deferred > 0);
 }
 
@@ -216,7 +228,7 @@ fn large_exchange_defers_the_other_exchanges_of_its_partition() {
     let keys = miss_writes(&mut cluster, 1_000);
     cluster.boot(2, false);
     cluster.set_peer_up(1, 2, false);
-    while total(&cluster, |it| it.differences) < 300 {
+    while total(&cluster, |counters| counters.differences) < 300 {
         run_slowly(&mut cluster, &[Kind::Merge, Kind::Read], 10, 1);
     }
     cluster.set_peer_up(1, 2, true);

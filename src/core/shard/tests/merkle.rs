@@ -103,14 +103,18 @@ fn i15_unusable_checkpoint_or_log_causes_a_rebuild() {
     let faults: [(&str, Fault); 10] = [
         ("lost checkpoint", |rows, of, _| drop(rows.remove(&checkpoint_key(of)))),
         ("corrupt checkpoint", |rows, of, _| flip_bit(rows.get_mut(&checkpoint_key(of)).unwrap())),
-        ("ahead of the log", |rows, of, _| edit_metadata(rows, of, |it| it.sequence += 4)),
-        ("other partition", |rows, of, _| edit_metadata(rows, of, |it| it.partition ^= 1)),
-        ("other bits", |rows, of, _| edit_metadata(rows, of, |it| it.partition_bits += 1)),
+        ("ahead of the log", |rows, of, _| edit_metadata(rows, of, |metadata| metadata.sequence += 4)),
+        ("other partition", |rows, of, _| edit_metadata(rows, of, |metadata| metadata.partition ^= 1)),
+        ("other bits", |rows, of, _| edit_metadata(rows, of, |metadata| metadata.partition_bits += 1)),
         ("corrupt delta", |rows, of, at| flip_bit(rows.get_mut(&(of, log_entry_key(at + 2))).unwrap())),
         ("gap after", |rows, of, at| drop(rows.remove(&(of, log_entry_key(at + 2))))),
         ("gap before", |rows, of, at| drop(rows.remove(&(of, log_entry_key(at - 1))))),
-        ("trimmed log", |rows, of, at| (0..=at + 1).for_each(|it| drop(rows.remove(&(of, log_entry_key(it)))))),
-        ("lost log", |rows, of, _| rows.retain(|(it, key), _| *it != of || key[0] != KeyKind::LogEntry as u8)),
+        ("trimmed log", |rows, of, at| {
+            (0..=at + 1).for_each(|sequence| drop(rows.remove(&(of, log_entry_key(sequence)))));
+        }),
+        ("lost log", |rows, of, _| {
+            rows.retain(|(partition, key), _| *partition != of || key[0] != KeyKind::LogEntry as u8);
+        }),
     ];
     for (case, fault) in faults {
         let (mut cluster, k) = (three_nodes(), address("k0"));

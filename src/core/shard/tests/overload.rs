@@ -111,7 +111,8 @@ fn forwarded_request_carries_remaining_time_budget() {
     cluster.deliver(packet);
     // Ignore anti-entropy frames, which have their own time budget.
     let merges = cluster.network.iter().map(|packet| packet.frame.header);
-    let merges: Vec<u32> = merges.filter(|it| it.kind == Kind::Merge.as_u8()).map(|it| it.budget_ms).collect();
+    let merges: Vec<u32> =
+        merges.filter(|header| header.kind == Kind::Merge.as_u8()).map(|header| header.budget_ms).collect();
     assert_eq!(merges, [100, 100], "network delay is unknown and must not be subtracted");
     cluster.deliver_all();
     cluster.wait_response(id).unwrap_put();

@@ -232,7 +232,7 @@ fn hint_age_is_kept_when_a_hint_is_copied() {
                 )
                 .unwrap_put();
             drop_deliveries(&mut cluster, fallback, move |item| {
-                item.receipts().entries().iter().any(|it| it.stamp >= now)
+                item.receipts().entries().iter().any(|receipt| receipt.stamp >= now)
             });
             cluster.nodes[fallback].disk.hold_hint_reads = false;
             set_links(&mut cluster, fallback, true);

@@ -265,7 +265,7 @@ fn stripe_range_spans_keys_and_returns_items_as_gets_do() {
     cluster.put(0, &put_request(&items[3], 9, "sibling", &Bytes::new())).unwrap_put();
     let mut read = |range: RangeRequest| -> Vec<_> {
         let found = page(&mut cluster, 1, &range).items;
-        found.into_iter().map(|(name, item)| (range.address_of(name).unwrap(), item.map(|it| it.token))).collect()
+        found.into_iter().map(|(name, item)| (range.address_of(name).unwrap(), item.map(|item| item.token))).collect()
     };
     let all = read(stripe_range());
     let [from, until] = ["a\0", "b"].map(|key| stripe_position(key.as_bytes(), b""));

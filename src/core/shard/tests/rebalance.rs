@@ -77,7 +77,7 @@ fn move_lists_a_down_owner_only_if_it_cannot_continue_without_it() {
         run_handoff(&mut cluster);
         let moves = shard(&cluster, 3).moves();
         assert!(!moves.is_empty());
-        assert!(moves.iter().all(|it| it.waits_for.contains(&NodeId::new(3)) == is_unverified), "{moves:?}");
+        assert!(moves.iter().all(|status| status.waits_for.contains(&NodeId::new(3)) == is_unverified), "{moves:?}");
         (0..4).for_each(|_| run_exchanges(&mut cluster));
         assert_eq!(shard(&cluster, 3).moves().is_empty(), !is_unverified);
     }

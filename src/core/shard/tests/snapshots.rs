@@ -148,7 +148,12 @@ fn i44_moved_partition_stays_for_ten_minutes() {
     while read(&mut cluster, pin, &address("k")) == Ok(vec!["v".into()]) {
         assert!(seconds < 700, "the pin never loses the partition");
         if seconds == 500 {
-            assert!(shard(&cluster, 2).moves().iter().any(|it| it.is_pinned && it.partition == PartitionId::new(0)));
+            assert!(
+                shard(&cluster, 2)
+                    .moves()
+                    .iter()
+                    .any(|status| status.is_pinned && status.partition == PartitionId::new(0))
+            );
         }
         cluster.advance(Duration::from_secs(1));
         cluster.deliver_all();

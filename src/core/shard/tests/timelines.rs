@@ -67,7 +67,7 @@ fn silent_peers_are_the_cause_for_every_kind_of_request() {
         let now = cluster.now.instant;
         let source = send(&mut cluster, 0, now, request);
         let causes = causes_after_delay(&mut cluster, source);
-        assert!(!causes.is_empty() && causes.iter().all(|it| REPLICAS.contains(it)), "{index}: {causes:?}");
+        assert!(!causes.is_empty() && causes.iter().all(|cause| REPLICAS.contains(cause)), "{index}: {causes:?}");
     }
 }
 

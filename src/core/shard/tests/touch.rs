@@ -61,7 +61,8 @@ fn touch_keeps_all_siblings_and_their_write_times() {
         cluster.put(0, &put(&k, id, value, &Bytes::new())).unwrap_put();
     }
     let writes = |reply: GetReply| {
-        let mut writes: Vec<_> = reply.versions.into_iter().map(|it| (it.write_time(), it.value)).collect();
+        let mut writes: Vec<_> =
+            reply.versions.into_iter().map(|version| (version.write_time(), version.value)).collect();
         writes.sort();
         writes
     };

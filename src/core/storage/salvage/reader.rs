@@ -111,7 +111,8 @@ impl<'db> SalvageReader<'db> {
 
     /// Fails if the store is closing, or the column family has been dropped or replaced.
     pub(super) fn check_current(&self) -> Result {
-        let is_current = self.database.family(self.family.name()).is_some_and(|it| Arc::ptr_eq(&it, &self.family));
+        let is_current =
+            self.database.family(self.family.name()).is_some_and(|family| Arc::ptr_eq(&family, &self.family));
         let is_stopping = self.stopping.is_some_and(|flag| flag.load(Ordering::Relaxed));
         if is_current && !is_stopping { Ok(()) } else { Err(RebuildError::Canceled) }
     }

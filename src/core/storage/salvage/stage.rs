@@ -237,8 +237,9 @@ impl Copier<'_> {
         let kinds = reader.kinds().filter(|kind| is_partition || is_in_hints_family(&[*kind]));
         let (items, others): (Vec<u8>, Vec<u8>) = kinds.partition(|kind| *kind == KeyKind::Item as u8);
         for kind in others.into_iter().chain(items) {
-            let is_derived = self.out.copy.mode == CopyMode::Discard && INDEX_KINDS.iter().any(|it| *it as u8 == kind);
-            if let Some(state) = STATE_KINDS.into_iter().find(|it| *it as u8 == kind) {
+            let is_derived =
+                self.out.copy.mode == CopyMode::Discard && INDEX_KINDS.iter().any(|known| *known as u8 == kind);
+            if let Some(state) = STATE_KINDS.into_iter().find(|known| *known as u8 == kind) {
                 reader.state_row(state)?.map_or(Ok(()), |value| self.out.write(&[kind], Some(&value)))?;
             } else if kind != KeyKind::LogEntry as u8 && !is_derived {
                 let gaps = reader.scan(&kind_span(kind), |key, value| {

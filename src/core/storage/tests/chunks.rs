@@ -96,7 +96,9 @@ fn file_is_private_and_compressed_only_if_its_start_shrinks() {
         assert_eq!(fs::metadata(&path).unwrap().len(), u64::from(file.length));
         assert_eq!(usize::try_from(file.length).unwrap() < VALUE_BYTES, is_compressed);
         assert!(read(&store, file) == Ok(value));
-        assert!(path.ancestors().take(4).all(|it| fs::metadata(it).unwrap().permissions().mode() % 0o100 == 0));
+        assert!(
+            path.ancestors().take(4).all(|ancestor| fs::metadata(ancestor).unwrap().permissions().mode() % 0o100 == 0)
+        );
     }
     (&*store.chunks).write(ZERO, name(0), b"another value").unwrap_err();
 }

@@ -434,7 +434,7 @@ fn rows_that_a_corrupt_block_hides_are_derived_or_looked_up() {
     let record = item.to_record();
     let chunk = ChunkFile { name: FileName { position: 0, writer: 0, counter: 0 }, codec: 0, length: 0 };
     let file_row =
-        FileRow::encode(with_file.as_bytes(), &item, &record, |it| (!it.tombstone).then_some(chunk)).unwrap();
+        FileRow::encode(with_file.as_bytes(), &item, &record, |version| (!version.tombstone).then_some(chunk)).unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let commit = |batch| store.shard_handle(callbacks().0).storage().commit(&batch).unwrap();
     commit(indexed_batch(vec![put(0, &key, &record), put(0, &with_file, &file_row)]));

@@ -33,7 +33,8 @@ async fn pipelined_frames_of_one_size_are_echoed_in_order() {
     }
     conn.wait_for_replies(usize::try_from(count).unwrap()).await;
     let frames = conn.received.frames.lock().unwrap();
-    let with_size = |bytes| frames.iter().filter(move |it| it.body.len() == bytes).map(|it| it.header.correlation);
+    let with_size =
+        |bytes| frames.iter().filter(move |frame| frame.body.len() == bytes).map(|frame| frame.header.correlation);
     assert!(with_size(3000).eq((0..count).step_by(7)));
     assert!(with_size(90).eq((0..count).filter(|n| n % 7 != 0)));
 }
@@ -140,7 +141,7 @@ async fn backlog_of_small_frames_is_overtaken_and_dropped_when_late() {
     }
     sender.try_send(untimed_frame(0, 0)).unwrap();
     conn.wait_for_replies(81).await;
-    let replies: Vec<_> = conn.received.frames.lock().unwrap().iter().map(|it| it.header.correlation).collect();
+    let replies: Vec<_> = conn.received.frames.lock().unwrap().iter().map(|frame| frame.header.correlation).collect();
     assert_eq!(replies, (0..=160).step_by(2).collect::<Vec<_>>());
     assert_eq!(sender.queued_bytes(), 0);
 }

@@ -124,7 +124,10 @@ impl Entry {
 
     /// Returns whether the address `entry` has the digest of the item at `item`.
     pub(super) fn is_for(entry: &Address, item: &Address) -> bool {
-        entry.sort().last_chunk::<SUFFIX_BYTES>().is_some_and(|it| it.starts_with(&digest_of(&pointer_to(item))))
+        entry
+            .sort()
+            .last_chunk::<SUFFIX_BYTES>()
+            .is_some_and(|suffix| suffix.starts_with(&digest_of(&pointer_to(item))))
     }
 
     /// Returns a copy that does not keep the buffer of a whole reply in memory.

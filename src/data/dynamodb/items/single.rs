@@ -137,7 +137,8 @@ async fn run<S: Store>(
     let address = write.action.address(table.definition())?;
     let Written { attributes, capacity, index_capacity, .. } =
         table.write_item(&address, &write, None, Some(session.requester), deadlines).await?;
-    let consumed_capacity = capacity.report(&name, write.options.capacity).map(|it| it.with_indexes(&index_capacity));
+    let consumed_capacity =
+        capacity.report(&name, write.options.capacity).map(|capacity| capacity.with_indexes(&index_capacity));
     let mut collections = Vec::new();
     write.report_collection(table.definition(), &mut collections);
     Ok(WriteResponse { attributes, consumed_capacity, item_collection_metrics: collections.pop() })

@@ -332,7 +332,9 @@ impl<S: Store> QueuedWrite<S> {
             table.database.stats.replayed_writes.add(1);
             draft.count_replay();
             let image = draft.image();
-            return PendingResult::new(answer.and_then(|it| answer::replay(write, &it, image.as_deref(), response)));
+            return PendingResult::new(
+                answer.and_then(|answer| answer::replay(write, &answer, image.as_deref(), response)),
+            );
         }
         let output = PendingResult::new(draft.apply(write, table.definition(), self.quota.as_mut(), response));
         let is_change = matches!(output.result, Ok(Written { is_change: true, .. }));
@@ -493,7 +495,9 @@ fn add_delete_remedies(message: &mut String, table: &TableDefinition) {
         message.push_str("; the item's last change needs space in the stream, so retry once that has ended");
     }
     // A local index is backfilled only after a restore, and cannot be deleted.
-    for index in table.indexes.iter().filter(|it| it.kind == IndexKind::Global && it.status == IndexStatus::Creating) {
+    for index in
+        table.indexes.iter().filter(|index| index.kind == IndexKind::Global && index.status == IndexStatus::Creating)
+    {
         message.extend(["; the item may need space in the new index ", &index.name, ", so delete that index first"]);
     }
 }

@@ -282,7 +282,8 @@ impl PageBuilder {
         while let Some(rereads) = self.rows.reread(&table, table.definition().storage()).await? {
             for reread in rereads {
                 self.rows.remove_missing(&reread);
-                let bytes = reread.items.iter().flat_map(|(_, reply)| &reply.versions).map(|it| it.value.len()).sum();
+                let bytes =
+                    reread.items.iter().flat_map(|(_, reply)| &reply.versions).map(|version| version.value.len()).sum();
                 for (address, reply) in reread.items {
                     self.add_stored(&table, &address, reply, requester).await?;
                 }

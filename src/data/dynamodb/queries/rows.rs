@@ -265,7 +265,8 @@ impl PageRows {
     pub(super) fn remove_missing(&mut self, reread: &Reread) {
         let Reread { first, covered, items } = reread;
         let start = self.rows.partition_point(|row| self.scope.compare_keys(&row.address, first).is_lt());
-        let known = self.rows[start..].iter().map(|row| &row.address).take_while(|it| it.key() == first.key());
+        let known =
+            self.rows[start..].iter().map(|row| &row.address).take_while(|address| address.key() == first.key());
         let is_missing = |address: &&Address| {
             covered.contains(&Position::At(address.sort().clone()))
                 && items.binary_search_by(|(found, _)| address.sort().cmp(found.sort())).is_err()

@@ -215,7 +215,8 @@ impl KeyQueue {
             after: if number == first { next.after.clone() } else { Bytes::new() },
             use_quorum: true,
         };
-        let numbers = (first..=partition(self.last_hash)).filter(|it| self.filter.includes(PartitionId::new(*it)));
+        let numbers =
+            (first..=partition(self.last_hash)).filter(|number| self.filter.includes(PartitionId::new(*number)));
         numbers.take(self.width.into()).map(request).collect()
     }
 

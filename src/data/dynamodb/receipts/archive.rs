@@ -249,7 +249,7 @@ impl BatchReceipts {
     pub(crate) fn find(&self, database: &Database, invocation: Invocation) -> Option<Result<Bytes, Error>> {
         let earliest = self.earliest(invocation);
         let rows = self.rows.iter().map(|row| &**row).filter(|row| row.signed >= earliest);
-        let found = [&self.added, &self.stored].into_iter().chain(rows).find_map(|it| it.find(invocation));
+        let found = [&self.added, &self.stored].into_iter().chain(rows).find_map(|receipts| receipts.find(invocation));
         if found.is_none() && self.unsearched(invocation).is_some() {
             database.stats.unprotected_writes.add(1);
         }

@@ -127,7 +127,8 @@ impl CatalogEntry {
     /// Returns the streams that can be read, oldest first, each with the key schema of its table.
     pub(crate) fn streams(&self) -> impl DoubleEndedIterator<Item = (&StreamDefinition, &KeySchema)> {
         let orphaned = self.orphaned_streams.iter().map(|orphan| (&orphan.stream, &orphan.key_schema));
-        orphaned.chain(self.table.iter().flat_map(|table| table.streams.iter().map(|it| (it, &table.key_schema))))
+        orphaned
+            .chain(self.table.iter().flat_map(|table| table.streams.iter().map(|stream| (stream, &table.key_schema))))
     }
 
     pub(super) fn streams_mut(&mut self) -> impl Iterator<Item = &mut StreamDefinition> {

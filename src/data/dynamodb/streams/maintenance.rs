@@ -177,7 +177,7 @@ async fn seal<S: Store>(store: &S, name: &TableName, stream: &StreamDefinition) 
     let logs = stream.logs(name);
     let seals = try_join_all(logs.iter().map(|log| seal_log(store, log))).await?;
     catalog::update(store, name, &mut |entry: &mut CatalogEntry| {
-        if let Some(sealed) = entry.streams_mut().find(|it| it.id == stream.id) {
+        if let Some(sealed) = entry.streams_mut().find(|candidate| candidate.id == stream.id) {
             sealed.status = StreamStatus::Disabled;
             sealed.seals.clone_from(&seals);
         }
@@ -228,9 +228,11 @@ async fn seal_log<S: Store>(store: &S, log: &Log) -> Result<u64, Error> {
 
 /// Makes the open stream of `table` enabled. The caller has waited for the leases since it read or wrote `table`.
 pub(crate) async fn finish_enabling<S: Store>(store: &S, table: &TableDefinition) -> Result<(), Error> {
-    let Some(stream) = table.open_stream().filter(|it| it.status == StreamStatus::Enabling) else { return Ok(()) };
+    let Some(stream) = table.open_stream().filter(|stream| stream.status == StreamStatus::Enabling) else {
+        return Ok(());
+    };
     catalog::update(store, &table.name, &mut |entry: &mut CatalogEntry| {
-        if let Some(open) = entry.streams_mut().find(|it| it.id == stream.id && it.is_open()) {
+        if let Some(open) = entry.streams_mut().find(|candidate| candidate.id == stream.id && candidate.is_open()) {
             open.status = StreamStatus::Enabled;
         }
         Ok(())

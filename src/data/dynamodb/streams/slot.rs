@@ -56,7 +56,8 @@ impl Slot {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut output = Vec::with_capacity(2 + self.entries().iter().map(|it| 20 + it.record.len()).sum::<usize>());
+        let mut output =
+            Vec::with_capacity(2 + self.entries().iter().map(|entry| 20 + entry.record.len()).sum::<usize>());
         output.extend([FORMAT, if *self == Self::Seal { KIND_SEAL } else { KIND_RECORDS }]);
         for entry in self.entries() {
             output.extend(entry.id.to_be_bytes());

@@ -89,7 +89,9 @@ impl Backfill {
         } else {
             let mut activate = |entry: &mut CatalogEntry| {
                 let indexes = entry.table.iter_mut().flat_map(|table| &mut table.indexes);
-                indexes.filter(|it| pass.indexes.contains(&it.id)).for_each(|it| it.status = IndexStatus::Active);
+                indexes
+                    .filter(|index| pass.indexes.contains(&index.id))
+                    .for_each(|index| index.status = IndexStatus::Active);
                 Ok(())
             };
             catalog::update(&cx.store, &table.definition().name, &mut activate).await?;
@@ -107,7 +109,11 @@ async fn fill_item<S: Store>(mut table: LeasedTable<S>, address: Address, item: 
     // An intent that was written under the new definition has all entries for either outcome. Waiting for it is
     // needless, and would never end on an item that one transaction after another holds.
     if let Some(Pending::Intent(intent)) = &item.envelope.pending
-        && intent.change.iter().chain([&item.envelope.content]).all(|it| indexes::is_complete(table.definition(), it))
+        && intent
+            .change
+            .iter()
+            .chain([&item.envelope.content])
+            .all(|content| indexes::is_complete(table.definition(), content))
     {
         return Ok(());
     }

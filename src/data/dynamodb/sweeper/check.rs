@@ -157,8 +157,9 @@ async fn check_item<S: Store>(
         result => result?,
     };
     let after = &settled.envelope.content;
-    let lists =
-        |content: &Content, index: &IndexDefinition| content.entries.iter().any(|it| it.index == index.id.as_u128());
+    let lists = |content: &Content, index: &IndexDefinition| {
+        content.entries.iter().any(|entry| entry.index == index.id.as_u128())
+    };
     // If the image is the same, the new entries are not those of a later write.
     let added = active_indexes(table.definition())
         .filter(|index| lists(after, index) && !lists(&before, index) && after.image == before.image)

@@ -290,7 +290,8 @@ async fn run_slice<S: Store>(
             let entry = catalog::read(&cx.store, &name()?).await?;
             let now = cx.store.instant();
             let jobs = jobs_of(&key.subject, &entry, owners, now, |delay| cx.scale(delay));
-            schedule.with(|schedule| schedule.replace(|it| it.subject == key.subject && *it.kind != READ, jobs, now));
+            schedule
+                .with(|schedule| schedule.replace(|task| task.subject == key.subject && *task.kind != READ, jobs, now));
             let delay = now.since(changed_at).saturating_mul(REREAD_FACTOR);
             Ok(Slice::after(delay.clamp(cx.scale(REREAD_DELAY_MIN), cx.scale(REREAD_DELAY_MAX))))
         }

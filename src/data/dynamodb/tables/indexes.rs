@@ -126,7 +126,8 @@ impl ThroughputChange {
         warm: Option<WarmThroughput>,
         path: &str,
     ) -> Result<Self, Error> {
-        let provisioned = provisioned.map(|it| it.parse(&format!("{path}.provisionedThroughput"))).transpose()?;
+        let provisioned =
+            provisioned.map(|throughput| throughput.parse(&format!("{path}.provisionedThroughput"))).transpose()?;
         Ok(Self { provisioned, on_demand: on_demand.unwrap_or_default(), warm: warm.unwrap_or_default() })
     }
 
@@ -217,7 +218,7 @@ impl NewIndex {
     /// Adds the index to `table`, which is invalid after an error.
     fn add_to(&self, table: &mut TableDefinition, status: IndexStatus) -> Result<(), Error> {
         let mut index = IndexDefinition { status, ..self.definition.clone() };
-        if table.indexes.iter().any(|it| it.name == index.name) {
+        if table.indexes.iter().any(|existing| existing.name == index.name) {
             return Err(match status {
                 IndexStatus::Active => Error::invalid_parameter(format!("Duplicate index name: {}", index.name)),
                 IndexStatus::Creating => Error::validation("Attempting to create an index which already exists"),
@@ -324,7 +325,7 @@ impl IndexUpdates {
         attributes: &[AttributeDefinition],
         id: &TableId,
     ) -> Result<Self, Error> {
-        if updates.iter().filter(|it| it.create.is_some() || it.delete.is_some()).count() > 1 {
+        if updates.iter().filter(|update| update.create.is_some() || update.delete.is_some()).count() > 1 {
             let message = "Subscriber limit exceeded: Only 1 online index can be created or deleted simultaneously \
                            per table";
             return Err(Error::new(ErrorKind::LimitExceeded, message));

@@ -97,7 +97,7 @@ pub(super) fn parse_parts(
     if partition.is_empty() {
         return Err(invalid("The first KeySchemaElement is not a HASH key type"));
     }
-    if keys.iter().any(|key| keys.iter().filter(|it| it.attribute_name == key.attribute_name).count() > 1) {
+    if keys.iter().any(|key| keys.iter().filter(|other| other.attribute_name == key.attribute_name).count() > 1) {
         return Err(Error::validation(
             "Both the Hash Key and the Range Key element in the KeySchema have the same name",
         ));
@@ -112,15 +112,17 @@ pub(super) fn parse_parts(
         });
     }
     let define = |key: &KeySchemaElement| {
-        let mut found = attributes.iter().filter(|it| it.attribute_name == key.attribute_name);
+        let mut found = attributes.iter().filter(|attribute| attribute.attribute_name == key.attribute_name);
         match (found.next(), found.next()) {
-            (Some(it), None) => Ok(KeyAttribute { name: it.attribute_name.clone(), kind: it.attribute_type }),
+            (Some(attribute), None) => {
+                Ok(KeyAttribute { name: attribute.attribute_name.clone(), kind: attribute.attribute_type })
+            }
             (Some(_), Some(_)) => Err(Error::validation("Cannot have two attributes with the same name")),
             (None, _) => Err(Error::invalid_parameter(format!(
                 "Some index key attributes are not defined in AttributeDefinitions. Keys: [{}], \
                  AttributeDefinitions: [{}]",
-                join(keys.iter().map(|it| &it.attribute_name)),
-                join(attributes.iter().map(|it| &it.attribute_name))
+                join(keys.iter().map(|key| &key.attribute_name)),
+                join(attributes.iter().map(|attribute| &attribute.attribute_name))
             ))),
         }
     };
@@ -139,8 +141,8 @@ pub(super) fn check_all_used(table: &TableDefinition, attributes: &[AttributeDef
         ),
         false => Error::invalid_parameter(format!(
             "Some AttributeDefinitions are not used. AttributeDefinitions: [{}], keys used: [{}]",
-            join(attributes.iter().map(|it| &it.attribute_name)),
-            join(table.key_attributes().map(|it| &it.name))
+            join(attributes.iter().map(|attribute| &attribute.attribute_name)),
+            join(table.key_attributes().map(|attribute| &attribute.name))
         )),
     })
 }

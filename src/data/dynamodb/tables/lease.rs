@@ -88,7 +88,8 @@ impl LeaseCache {
         let CachedTables { tables, bytes } = &mut *self.lock();
         let lease = table.filter(|table| table.status == TableStatus::Active).map(|table| {
             let cached = tables.get(name).map(|cached| &cached.lease);
-            let same = cached.filter(|it| it.definition.id == table.id && it.definition.version == table.version);
+            let same =
+                cached.filter(|lease| lease.definition.id == table.id && lease.definition.version == table.version);
             Lease { definition: Arc::new(table), start, known_since: same.map_or(end, |same| same.known_since) }
         });
         if lease.is_some() && tables.get(name).is_some_and(|cached| cached.lease.start > start) {
@@ -249,7 +250,8 @@ impl<S: Store> LeasedTable<S> {
 
     /// Returns the same lease for the steps of a deletion, which may use a part of the disk reserve.
     pub(crate) fn freeing_space(&self) -> Self {
-        let [store, node_store] = [&self.store, &self.node_store].map(|it| it.with_purpose(WritePurpose::FreeSpace));
+        let [store, node_store] =
+            [&self.store, &self.node_store].map(|store| store.with_purpose(WritePurpose::FreeSpace));
         Self { store, node_store, ..self.clone() }
     }
 

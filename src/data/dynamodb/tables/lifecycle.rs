@@ -140,7 +140,10 @@ impl CreateTable {
         let name = required(self.table_name.as_ref())?.without_arn();
         refuse_used(&[
             ("VectorIndexes", self.vector_indexes.is_some()),
-            ("An enabled SSESpecification", self.sse_specification.is_some_and(|it| it.is_enabled())),
+            (
+                "An enabled SSESpecification",
+                self.sse_specification.is_some_and(|specification| specification.is_enabled()),
+            ),
             ("ResourcePolicy", self.resource_policy.is_some()),
             ("GlobalTableSourceArn", self.global_table_source_arn.is_some()),
             ("GlobalTableSettingsReplicationMode", self.global_table_settings_replication_mode.is_some()),
@@ -216,7 +219,10 @@ impl Request for DescribeTable {
         let status = match table.status {
             // A local index has no status of its own. It is backfilled only after a restore.
             TableStatus::Active
-                if table.indexes.iter().any(|it| it.kind == IndexKind::Local && it.status == IndexStatus::Creating) =>
+                if table
+                    .indexes
+                    .iter()
+                    .any(|index| index.kind == IndexKind::Local && index.status == IndexStatus::Creating) =>
             {
                 "UPDATING"
             }

@@ -108,7 +108,8 @@ impl ProvisionedThroughput {
 impl SettingsChange {
     /// Makes the checks that need no table, and returns the capacity to provision.
     pub(super) fn validate(&self) -> Result<Option<[u64; 2]>, Error> {
-        let capacity = self.provisioned.as_ref().map(|it| it.parse("provisionedThroughput")).transpose()?;
+        let capacity =
+            self.provisioned.as_ref().map(|throughput| throughput.parse("provisionedThroughput")).transpose()?;
         if capacity.is_some() && self.billing_mode == Some(BillingMode::PayPerRequest) {
             return Err(capacity_on_demand());
         }

@@ -187,7 +187,8 @@ fn updates_change_indexes_or_are_refused_whole() {
 fn deleted_indexes_are_dropped_within_the_limit() {
     let cluster = TestCluster::new();
     cluster.call("CreateTable", table("psa", &many(20, &index("", "a")), &[])).unwrap();
-    let update = |update: Json| cluster.call("UpdateTable", updates(&json!([update]))).map(drop).map_err(|it| it.kind);
+    let update =
+        |update: Json| cluster.call("UpdateTable", updates(&json!([update]))).map(drop).map_err(|error| error.kind);
     let delete = |name: &str| update(json!({"Delete": {"IndexName": name}}));
     assert_eq!(update(json!({"Create": index("new", "b")})), Err(ErrorKind::LimitExceeded));
     let first = cluster.definition("things").indexes.remove(0).id;
@@ -235,7 +236,7 @@ fn description_has_the_counts_of_the_sweeper_if_they_can_be_read() {
     }
     let counts = || {
         let table = describe(&cluster);
-        let of = |it: &Json, size: &str| json!([it["ItemCount"], it[size]]);
+        let of = |description: &Json, size: &str| json!([description["ItemCount"], description[size]]);
         let index = |list: &str| of(&table[list][0], "IndexSizeBytes");
         json!([of(&table, "TableSizeBytes"), index("GlobalSecondaryIndexes"), index("LocalSecondaryIndexes")])
     };

@@ -62,7 +62,9 @@ fn put(item: &Json) -> Json {
 /// Returns a read of the index `whole`, unless `parameters` say otherwise. A query is for the partition key `g`.
 fn read(operation: &str, parameters: &Json) -> Json {
     let mut request = with(json!({"TableName": "things", "IndexName": "whole"}), parameters);
-    if operation == "Query" && ["KeyConditionExpression", "KeyConditions"].iter().all(|it| request.get(it).is_none()) {
+    if operation == "Query"
+        && ["KeyConditionExpression", "KeyConditions"].iter().all(|parameter| request.get(parameter).is_none())
+    {
         request["KeyConditionExpression"] = "g = :g".into();
         request["ExpressionAttributeValues"][":g"] = text("g");
     }
@@ -151,7 +153,9 @@ impl Things {
     /// Applies `fault` to the requests of one node and kind in one internal table.
     fn set_fault(&self, node: usize, kind: RequestKind, table: &TableName, fault: Fault) {
         let table = table.as_bytes().clone();
-        self.cluster.set_hook(move |it| (it.node == node && it.kind == kind && it.table == table).then_some(fault));
+        self.cluster.set_hook(move |request| {
+            (request.node == node && request.kind == kind && request.table == table).then_some(fault)
+        });
     }
 
     /// Leaves an entry behind, as a writer does that crashes before it writes its item.
@@ -169,8 +173,9 @@ impl Things {
         self.cluster.advance(SECOND);
         let requests = self.cluster.take_requests();
         tables.map(|table| {
-            [RequestKind::Range, RequestKind::Get, RequestKind::Write]
-                .map(|kind| requests.iter().filter(|it| it.kind == kind && it.table == table.as_bytes()).count())
+            [RequestKind::Range, RequestKind::Get, RequestKind::Write].map(|kind| {
+                requests.iter().filter(|request| request.kind == kind && request.table == table.as_bytes()).count()
+            })
         })
     }
 
@@ -314,7 +319,8 @@ fn index_shows_its_projection_and_only_a_local_one_fetches_more() {
         (with(local, &json!({"AttributesToGet": ["l", "y"]})), "ly"),
     ] {
         let page = things.read("Scan", &parameters).unwrap();
-        let names: BTreeSet<_> = page["Items"][0].as_object().into_iter().flatten().map(|it| it.0.as_str()).collect();
+        let names: BTreeSet<_> =
+            page["Items"][0].as_object().into_iter().flatten().map(|attribute| attribute.0.as_str()).collect();
         assert_eq!((String::from_iter(names).as_str(), &page["ScannedCount"]), (expected, &json!(1)), "{parameters}");
     }
 }
@@ -446,8 +452,9 @@ fn dead_entries_neither_show_nor_shorten_a_page_and_are_removed() {
     for operation in ["Query", "Scan"] {
         let things = Things::new();
         // The deletes of this node are lost.
-        things.cluster.set_hook(|it| {
-            (it.kind == RequestKind::Write && !it.is_for_caller).then_some(Fault::Fail(FailureCode::NotApplied))
+        things.cluster.set_hook(|request| {
+            (request.kind == RequestKind::Write && !request.is_for_caller)
+                .then_some(Fault::Fail(FailureCode::NotApplied))
         });
         for r in [b"a", b"z", b"b", b"z"] {
             (0..20).for_each(|id| things.put(&thing(id, r)));
@@ -541,8 +548,9 @@ fn i30_pages_are_complete_while_all_items_keep_moving() {
             assert_eq!((&page["Count"], BTreeSet::from_iter(ids(std::slice::from_ref(&page))).len()), (&json!(8), 8));
         }
     };
-    let first =
-        things.cluster.run(select(pin!(reads), join_all((0..8).map(beat))).map(|it| matches!(it, Either::Left(_))));
+    let first = things
+        .cluster
+        .run(select(pin!(reads), join_all((0..8).map(beat))).map(|first| matches!(first, Either::Left(_))));
     assert!(first, "the reads must end before the writes");
 }
 
@@ -560,18 +568,18 @@ fn i27_page_shows_no_later_item_of_a_transaction_without_an_earlier_one() {
         let table = things.table.storage().as_bytes().clone();
         let mut reads = 0;
         let mut item_requests = 0;
-        things.cluster.set_hook(move |it| {
-            if it.node == 0 {
+        things.cluster.set_hook(move |request| {
+            if request.node == 0 {
                 reads += 1;
                 return (reads == 1 + case / 4).then_some(Fault::DelayRequest(SECOND / 4));
             }
-            item_requests += usize::from(it.table == table);
+            item_requests += usize::from(request.table == table);
             let delay = match item_requests {
                 1 => SECOND / 10,
                 7 | 9 if stalls_installs => SECOND,
                 _ => return None,
             };
-            (it.table == table).then_some(Fault::DelayRequest(delay))
+            (request.table == table).then_some(Fault::DelayRequest(delay))
         });
         let [reader, writer, _] = &things.cluster.nodes;
         let puts =
@@ -652,8 +660,8 @@ fn entry_that_only_an_intent_names_is_kept() {
 fn acknowledged_write_is_listed_although_an_old_delete_arrives_late() {
     for bug in [None, Some(InjectedBug::EntryWithoutNonce), Some(InjectedBug::EntryAfterItem)] {
         let things = Things::with_bug(bug);
-        things.cluster.set_hook(|it| {
-            (it.kind == RequestKind::Write && !it.is_for_caller).then_some(Fault::DelayRequest(SECOND / 2))
+        things.cluster.set_hook(|request| {
+            (request.kind == RequestKind::Write && !request.is_for_caller).then_some(Fault::DelayRequest(SECOND / 2))
         });
         for r in [b"a", b"b", b"a"] {
             things.put(&thing(1, r));
@@ -686,8 +694,8 @@ fn failed_write_of_an_entry_reports_that_nothing_was_applied() {
 fn concurrent_writers_and_refused_deletes_leave_no_dead_entries() {
     let things = Things::new();
     let mut deletes = 0;
-    things.cluster.set_hook(move |it| {
-        let is_delete = it.kind == RequestKind::Write && !it.is_for_caller;
+    things.cluster.set_hook(move |request| {
+        let is_delete = request.kind == RequestKind::Write && !request.is_for_caller;
         deletes += usize::from(is_delete);
         (is_delete && deletes <= 50).then_some(Fault::Fail(FailureCode::Overloaded))
     });

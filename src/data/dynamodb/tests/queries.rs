@@ -55,7 +55,7 @@ impl Things {
         let mut request = parameters.clone();
         request["TableName"] = "things".into();
         if operation == "Query"
-            && ["KeyConditionExpression", "KeyConditions"].iter().all(|it| request.get(it).is_none())
+            && ["KeyConditionExpression", "KeyConditions"].iter().all(|parameter| request.get(parameter).is_none())
         {
             request["KeyConditionExpression"] = "p = :p".into();
             request["ExpressionAttributeValues"][":p"] = json!({"S": "a"});
@@ -85,7 +85,7 @@ impl Things {
         let mut requests = self.cluster.take_requests();
         requests.retain(|request| request.table == self.table.storage().as_bytes());
         [RequestKind::Get, RequestKind::Range, RequestKind::Scan]
-            .map(|kind| requests.iter().filter(|it| it.kind == kind).count())
+            .map(|kind| requests.iter().filter(|request| request.kind == kind).count())
     }
 
     /// Delays every reply from the table.
@@ -131,7 +131,9 @@ fn key_conditions_select_exactly_their_binary_keys_in_both_directions() {
         ("s BETWEEN :v AND :v", |key, bound| key == bound),
         ("begins_with(s, :v)", <[u8]>::starts_with),
     ];
-    for ((condition, holds), bound) in conditions.iter().flat_map(|it| keys.iter().map(move |bound| (it, bound))) {
+    for ((condition, holds), bound) in
+        conditions.iter().flat_map(|condition| keys.iter().map(move |bound| (condition, bound)))
+    {
         let mut expected: Vec<_> = keys.iter().filter(|key| holds(key, bound)).map(image).collect();
         for is_forward in [true, false] {
             let request = json!({
@@ -277,7 +279,9 @@ fn invalid_requests_get_the_errors_of_aws() {
             "correct Segment",
         ),
     ];
-    let both = both.into_iter().flat_map(|(request, text)| ["Query", "Scan"].map(|it| (it, request.clone(), text)));
+    let both = both
+        .into_iter()
+        .flat_map(|(request, text)| ["Query", "Scan"].map(|operation| (operation, request.clone(), text)));
     for (operation, request, text) in both.chain(one) {
         let error = things.call(operation, &request).unwrap_err();
         assert!(error.kind == ErrorKind::Validation && error.message.contains(text), "{operation} {request}: {error}");

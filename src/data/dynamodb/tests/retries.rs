@@ -76,7 +76,8 @@ fn send(cluster: &TestCluster, id: usize, attempt: Attempt, operation: &str, bod
 /// Adds to the counter through the last node, in batches of `width` writes.
 fn add_others(cluster: &TestCluster, batches: usize, width: usize) {
     for batch in 0..batches {
-        let callers: Vec<_> = (0..width).map(|it| sdk(1_000 + batch * width + it, First, now(cluster))).collect();
+        let callers: Vec<_> =
+            (0..width).map(|caller| sdk(1_000 + batch * width + caller, First, now(cluster))).collect();
         let calls = callers.iter().map(|caller| cluster.nodes[2].call_as(caller, "UpdateItem", increment()));
         assert!(cluster.run(join_all(calls)).iter().all(Result::is_ok));
     }
@@ -115,7 +116,8 @@ fn attempts_in_one_batch_count_once() {
     get(&cluster, "a");
     cluster.take_requests();
     let calls = callers.iter().map(|caller| cluster.nodes[0].call_as(caller, "UpdateItem", increment()));
-    let sums: Vec<_> = cluster.run(join_all(calls)).into_iter().map(|it| counter(&it.unwrap()["Attributes"])).collect();
+    let sums: Vec<_> =
+        cluster.run(join_all(calls)).into_iter().map(|response| counter(&response.unwrap()["Attributes"])).collect();
     assert_eq!((sums, count_writes(&cluster)), (vec![1, 2, 1], 1));
 }
 

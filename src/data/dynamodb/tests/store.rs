@@ -369,7 +369,11 @@ impl ScanStore for TestStore {
         }
         let items = state.items.keys().filter(|address| *address.table().as_bytes() == request.table);
         let used: BTreeSet<_> = items.map(|address| ORDER.partition(address)).collect();
-        (0..).take(ORDER.partitions as usize).map(PartitionId::new).filter(|it| !used.contains(it)).collect()
+        (0..)
+            .take(ORDER.partitions as usize)
+            .map(PartitionId::new)
+            .filter(|partition| !used.contains(partition))
+            .collect()
     }
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, Failure> {
@@ -432,7 +436,7 @@ impl RegisterStore for TestStore {
         let fault = self.begin(RequestKind::Wait, request.address.table().as_bytes());
         let end = self.instant().after(ITEM_WAIT_MAX);
         let is_unchanged = || self.shared.lock().get(&request.address).revision() == Some(request.revision);
-        while fault.is_none_or(|it| !matches!(it, Fault::Fail(_))) && is_unchanged() && self.instant() < end {
+        while fault.is_none_or(|fault| !matches!(fault, Fault::Fail(_))) && is_unchanged() && self.instant() < end {
             self.sleep(LATENCY).await;
         }
         self.execute(fault, |_| ()).await.is_ok()

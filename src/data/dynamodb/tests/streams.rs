@@ -79,7 +79,9 @@ impl Fixture {
     }
 
     fn describe(&self) -> Result<Json, Error> {
-        self.cluster.call("DescribeStream", json!({"StreamArn": self.arn})).map(|mut it| it["StreamDescription"].take())
+        self.cluster
+            .call("DescribeStream", json!({"StreamArn": self.arn}))
+            .map(|mut response| response["StreamDescription"].take())
     }
 
     fn iterator_at(&self, shard: usize, kind: &str, number: &Json) -> Result<Json, Error> {
@@ -439,9 +441,12 @@ fn writes_of_a_hot_item_share_an_event_of_bounded_size() {
         assert!(cluster.run(join_all(calls)).iter().all(Result::is_ok));
         let records = fixture.records();
         let changes: Vec<_> =
-            records[1..].iter().map(|it| ["OldImage", "NewImage"].map(|name| &it["dynamodb"][name])).collect();
+            records[1..].iter().map(|record| ["OldImage", "NewImage"].map(|name| &record["dynamodb"][name])).collect();
         assert!(changes.into_iter().eq(images.windows(2).map(|pair| [&pair[0], &pair[1]])));
-        assert_eq!(records.iter().map(|it| it["eventID"].to_string()).collect::<BTreeSet<_>>().len(), count + 1);
+        assert_eq!(
+            records.iter().map(|record| record["eventID"].to_string()).collect::<BTreeSet<_>>().len(),
+            count + 1
+        );
         assert_eq!(fixture.stored_items(), 1 + batches, "with {padding} bytes");
     }
 }
@@ -502,7 +507,8 @@ fn busy_nodes_share_slots_and_none_starves() {
     let mut iterator = fixture.iterator("TRIM_HORIZON");
     let records = [(); 2].map(|()| fixture.page(&mut iterator, 1_000).unwrap()).concat();
     for k in 0..61 {
-        let own: Vec<_> = records.iter().filter(|it| it["dynamodb"]["Keys"] == key(k)["Key"]).cloned().collect();
+        let own: Vec<_> =
+            records.iter().filter(|record| record["dynamodb"]["Keys"] == key(k)["Key"]).cloned().collect();
         assert_eq!(counts(&own), (1..=20).collect::<Vec<_>>());
     }
 }
@@ -717,7 +723,7 @@ fn every_delete_works_on_a_full_disk_and_has_its_record() {
     fixture.sweep(3);
     assert_eq!(cluster.call("Scan", json!({"TableName": "things"})).unwrap()["Count"], 0);
     let records = fixture.page(&mut iterator, 10).unwrap();
-    assert_eq!((records.len(), records.iter().filter(|it| it["eventName"] == "REMOVE").count()), (6, 5));
+    assert_eq!((records.len(), records.iter().filter(|record| record["eventName"] == "REMOVE").count()), (6, 5));
 }
 
 #[test]

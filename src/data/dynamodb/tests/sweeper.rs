@@ -124,7 +124,9 @@ fn hold(cluster: &TestCluster, table: &TableDefinition) {
 }
 
 fn fail_transaction_records(cluster: &TestCluster) {
-    cluster.set_hook(|it| (it.table == DYNAMODB_TRANSACTIONS_TABLE).then_some(Fault::Fail(FailureCode::Unreadable)));
+    cluster.set_hook(|request| {
+        (request.table == DYNAMODB_TRANSACTIONS_TABLE).then_some(Fault::Fail(FailureCode::Unreadable))
+    });
 }
 
 fn addresses(cluster: &TestCluster, id: &TableId) -> Vec<Address> {
@@ -143,7 +145,7 @@ fn status(cluster: &TestCluster) -> SweepStatus {
 
 /// Returns the number of gets of an internal table since the last call.
 fn take_gets(cluster: &TestCluster, table: &[u8]) -> usize {
-    cluster.take_requests().iter().filter(|it| it.kind == RequestKind::Get && it.table == table).count()
+    cluster.take_requests().iter().filter(|request| request.kind == RequestKind::Get && request.table == table).count()
 }
 
 #[test]
@@ -216,7 +218,8 @@ fn sweeper_whose_copy_of_the_catalog_is_unverified_asks_the_other_owners() {
     let cluster = TestCluster::new();
     let table = create_with_ttl(&cluster, "things");
     put_many(&cluster, &table, 1, -1);
-    cluster.set_hook(|it| (it.kind == RequestKind::LocalScan).then_some(Fault::Fail(FailureCode::Unreadable)));
+    cluster
+        .set_hook(|request| (request.kind == RequestKind::LocalScan).then_some(Fault::Fail(FailureCode::Unreadable)));
     assert!(Runner::new(&cluster, 0).reaches(&table.id, 0, 1));
 }
 
@@ -315,7 +318,9 @@ fn expiry_of_a_thousand_items_a_second_keeps_up_with_slow_writes() {
     let cluster = TestCluster::new();
     let table = create_with_ttl(&cluster, "things");
     put_many(&cluster, &table, 2_000, -1);
-    cluster.set_hook(|it| (it.kind == RequestKind::Write).then_some(Fault::DelayReply(Duration::from_millis(60))));
+    cluster.set_hook(|request| {
+        (request.kind == RequestKind::Write).then_some(Fault::DelayReply(Duration::from_millis(60)))
+    });
     assert!(Runner::new(&cluster, 0).reaches(&table.id, 0, 2));
 }
 
@@ -326,7 +331,9 @@ fn reads_that_change_nothing_take_two_percent_of_the_time_of_all_tables() {
     for table in &tables {
         put_many(&cluster, table, 40, 10_000);
     }
-    cluster.set_hook(|it| (it.kind == RequestKind::Scan).then_some(Fault::DelayReply(Duration::from_millis(30))));
+    cluster.set_hook(|request| {
+        (request.kind == RequestKind::Scan).then_some(Fault::DelayReply(Duration::from_millis(30)))
+    });
     let mut runner = Runner::new(&cluster, 0);
     runner.run(10);
     cluster.take_requests();
@@ -334,7 +341,11 @@ fn reads_that_change_nothing_take_two_percent_of_the_time_of_all_tables() {
     // A pass takes at least four rounds of listings, so 2% of 200 seconds suffice for at most 32. Checks add two each.
     let requests = cluster.take_requests();
     let is_read = |table: &TableDefinition| {
-        requests.iter().filter(|it| it.kind == RequestKind::Get && it.table == table.storage().as_bytes()).count() / 40
+        requests
+            .iter()
+            .filter(|request| request.kind == RequestKind::Get && request.table == table.storage().as_bytes())
+            .count()
+            / 40
     };
     let passes = tables.each_ref().map(is_read);
     assert!(passes.iter().all(|passes| (5..=13).contains(passes)), "{passes:?}");
@@ -353,7 +364,7 @@ fn unavailable_table_and_corrupt_or_failing_items_do_not_stop_other_work() {
     let storage = table.storage().as_bytes().clone();
     cluster.set_hook(move |request| match &request.table {
         table if *table == storage || table == DYNAMODB_CATALOG_TABLE => None,
-        table if broken.iter().any(|it| it.storage().as_bytes() == table) => {
+        table if broken.iter().any(|definition| definition.storage().as_bytes() == table) => {
             Some(Fault::TimeOut(Duration::from_secs(4)))
         }
         _ => Some(Fault::Fail(FailureCode::Unreadable)),
@@ -489,8 +500,8 @@ fn pass_that_another_node_finishes_counts_for_streams() {
     // One slice past the middle takes so long that its cursor is saved, and the sweeper is dropped during it.
     let storage = table.storage().as_bytes().clone();
     let mut gets = 0..;
-    cluster.set_hook(move |it| {
-        let is_slow = it.kind == RequestKind::Get && it.table == storage && gets.next() == Some(900);
+    cluster.set_hook(move |request| {
+        let is_slow = request.kind == RequestKind::Get && request.table == storage && gets.next() == Some(900);
         is_slow.then_some(Fault::DelayReply(Duration::from_secs(61)))
     });
     Runner::new(&cluster, 1).run(5);
@@ -585,7 +596,9 @@ fn second_owner_takes_over_only_if_the_first_makes_no_progress() {
         if work == "purge" {
             cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
         }
-        cluster.set_hook(move |it| (it.node == 1 && !is_first_working).then_some(Fault::Fail(FailureCode::TimedOut)));
+        cluster.set_hook(move |request| {
+            (request.node == 1 && !is_first_working).then_some(Fault::Fail(FailureCode::TimedOut))
+        });
         let sweeper = |rank| Runner::new(&cluster, rank + 1).sweeper.with_speed(20).with_rank(move |_| Some(rank));
         let [mut first, mut second] = [0, 1].map(sweeper);
         let mut taken_over = Vec::new();
@@ -603,7 +616,9 @@ fn stalled_backfill_is_taken_over_although_the_sweep_of_its_table_goes_on() {
     let cluster = TestCluster::new();
     put_many(&cluster, &create_with_ttl(&cluster, "things"), 1, 1_000);
     let index = add_index(&cluster).storage().as_bytes().clone();
-    cluster.set_hook(move |it| (it.node == 1 && it.table == index).then_some(Fault::Fail(FailureCode::TimedOut)));
+    cluster.set_hook(move |request| {
+        (request.node == 1 && request.table == index).then_some(Fault::Fail(FailureCode::TimedOut))
+    });
     let [mut first, mut second] = [0, 1].map(|rank| {
         let runner = Runner::new(&cluster, rank + 1);
         Runner { sweeper: runner.sweeper.with_speed(20).with_rank(move |_| Some(rank)), ..runner }
@@ -616,7 +631,7 @@ fn stalled_backfill_is_taken_over_although_the_sweep_of_its_table_goes_on() {
 fn slow_down(cluster: &TestCluster, table: &TableDefinition) {
     let storage = table.storage().as_bytes().clone();
     let delay = Fault::DelayReply(Duration::from_millis(60));
-    cluster.set_hook(move |it| (it.kind == RequestKind::Get && it.table == storage).then_some(delay));
+    cluster.set_hook(move |request| (request.kind == RequestKind::Get && request.table == storage).then_some(delay));
 }
 
 #[test]
@@ -658,8 +673,10 @@ fn tables_with_only_a_stream_are_swept_rarely_and_do_not_delay_expiry() {
         }
         let table = create_with_ttl(&cluster, "things");
         let storage = table.storage().as_bytes().clone();
-        cluster.set_hook(move |it| {
-            let is_slow = it.kind == RequestKind::Get && it.table.starts_with(b"quorate.ddb.") && it.table != storage;
+        cluster.set_hook(move |request| {
+            let is_slow = request.kind == RequestKind::Get
+                && request.table.starts_with(b"quorate.ddb.")
+                && request.table != storage;
             is_slow.then_some(Fault::DelayReply(Duration::from_millis(40)))
         });
         let mut runner = Runner::new(&cluster, 0);

@@ -30,7 +30,8 @@ fn target_names_an_operation_of_the_right_service() {
     let cluster = TestCluster::new();
     for (position, &operation) in Operation::ALL.iter().enumerate() {
         assert_eq!(operation as usize, position);
-        let targets = ["DynamoDB_20120810", "DynamoDBStreams_20120810"].map(|it| format!("{it}.{}", operation.name()));
+        let targets =
+            ["DynamoDB_20120810", "DynamoDBStreams_20120810"].map(|service| format!("{service}.{}", operation.name()));
         assert_eq!(targets.iter().filter(|target| Operation::from_target(target) == Ok(operation)).count(), 1);
         let error = cluster.call(operation.name(), json!({"Surprise": 1})).unwrap_err();
         let refused = if operation.is_supported() { "Surprise" } else { operation.name() };

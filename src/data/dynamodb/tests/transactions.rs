@@ -99,7 +99,7 @@ impl TestCluster {
 
     fn intent_count(&self) -> usize {
         let values = self.values_where(|address| address.table().dynamodb_id().is_some());
-        values.iter().filter(|value| Envelope::decode(value).is_ok_and(|it| it.pending.is_some())).count()
+        values.iter().filter(|value| Envelope::decode(value).is_ok_and(|envelope| envelope.pending.is_some())).count()
     }
 
     /// Applies `fault` to the first node's write with this number, and `then` to all its later writes. A transfer
@@ -164,11 +164,11 @@ fn transaction_of_n_items_costs_n_gets_and_2n_plus_3_writes() {
     let cluster = bank();
     let count = |kind| {
         let requests = cluster.state().requests.clone();
-        requests.iter().filter(|it| it.kind == kind && !it.table.ends_with(b"catalog.cas")).count()
+        requests.iter().filter(|request| request.kind == kind && !request.table.ends_with(b"catalog.cas")).count()
     };
     for n in [1, 100] {
         cluster.take_requests();
-        let request = with(actions((0..n).map(|it| put(it, n))), json!({"ClientRequestToken": n.to_string()}));
+        let request = with(actions((0..n).map(|id| put(id, n))), json!({"ClientRequestToken": n.to_string()}));
         cluster.call(WRITE, request).unwrap();
         cluster.advance(Duration::from_secs(1));
         assert_eq!([count(RequestKind::Get), count(RequestKind::Write)], [n, 2 * n + 3]);
@@ -217,8 +217,8 @@ fn invalid_or_forbidden_request_writes_nothing() {
     let mismatch = "reasons [None, ValidationError]";
     let cases = [
         (WRITE, actions([]), "Value '[]' at 'transactItems' failed to satisfy constraint"),
-        (WRITE, actions((0..101).map(|it| put(it, 1))), "less than or equal to 100"),
-        (WRITE, actions((0..11).map(|it| put(it, 400_000))), "cannot exceed 4MB"),
+        (WRITE, actions((0..101).map(|id| put(id, 1))), "less than or equal to 100"),
+        (WRITE, actions((0..11).map(|id| put(id, 400_000))), "cannot exceed 4MB"),
         (WRITE, second(check(0, "attribute_exists(id)")), "multiple operations on one item"),
         (WRITE, second(json!({})), "can only contain one of"),
         (WRITE, second(with(put(1, 1), json!({"Delete": key(3)}))), "can only contain one of"),
@@ -235,7 +235,7 @@ fn invalid_or_forbidden_request_writes_nothing() {
         (WRITE, token("t".repeat(37)), "less than or equal to 36"),
         ("TransactGetItems", gets(0), "greater than or equal to 1"),
         ("TransactGetItems", gets(101), "less than or equal to 100"),
-        ("TransactGetItems", actions([0, 0].map(|it| json!({"Get": key(it)}))), "multiple operations on one item"),
+        ("TransactGetItems", actions([0, 0].map(|id| json!({"Get": key(id)}))), "multiple operations on one item"),
         ("TransactGetItems", actions([json!({"Get": {"TableName": "odd", "Key": {}}})]), "[ValidationError]"),
         (WRITE, actions([0, 1].map(|_| json!({"Put": {"TableName": "odd", "Item": {}}}))), "[ValidationError, None]"),
     ];
@@ -301,8 +301,8 @@ fn stored_items_count_toward_4_mb_and_the_memory_of_the_response() {
     for account in 0..11 {
         cluster.call(WRITE, actions([put(account, 400_000)])).unwrap();
     }
-    let failing = |count| actions((0..count).map(|it| check(it, "attribute_not_exists(id)")));
-    let updates = actions((0..11).map(|it| json!({"Update": add(it, 1)})));
+    let failing = |count| actions((0..count).map(|id| check(id, "attribute_not_exists(id)")));
+    let updates = actions((0..11).map(|id| json!({"Update": add(id, 1)})));
     for (operation, request) in [(WRITE, updates), (WRITE, failing(11)), ("TransactGetItems", gets(11))] {
         assert!(cluster.call(operation, request).unwrap_err().message.contains("cannot exceed 4MB"));
     }
@@ -331,13 +331,13 @@ fn one_principal_cannot_use_up_the_transactions_of_a_node() {
     let node = &cluster.nodes[0];
     // Each transaction waits for its record, and then fails.
     cluster.set_hook(|request| is_record(request).then_some(Fault::Fail(FailureCode::NotApplied)));
-    let large = actions((0..100).map(|it| json!({"Delete": key(2 * it)})));
+    let large = actions((0..100).map(|id| json!({"Delete": key(2 * id)})));
     let other = TestRequester { prefix: "even", level: AccessLevel::Write };
     for _ in 0..2 {
         cluster.call("GetItem", key(0)).unwrap();
         let flood = join_all((0..170).map(|_| node.call(WRITE, large.clone())));
         let (flood, other) = cluster.run(join(flood, node.call_as(&other, WRITE, large.clone())));
-        let admitted = flood.into_iter().filter(|it| it.as_ref().unwrap_err().kind != ErrorKind::Throttling);
+        let admitted = flood.into_iter().filter(|result| result.as_ref().unwrap_err().kind != ErrorKind::Throttling);
         assert!((81..=82).contains(&admitted.count()));
         assert_eq!(other.unwrap_err().kind, ErrorKind::ServiceUnavailable);
     }
@@ -388,7 +388,8 @@ fn records_expire_after_5_seconds_never_and_10_minutes() {
         drop(cluster.call(WRITE, transfer_with_token()));
         cluster.advance(Duration::from_secs(1));
         let state = cluster.state();
-        let address = state.items.keys().find(|it| it.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE).unwrap();
+        let address =
+            state.items.keys().find(|address| address.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE).unwrap();
         let expiry = state.get(address).versions[0].lifetime.expires_at.time();
         assert_eq!(expiry.map(|time| (time.as_millis() - started) / 1_000), expected);
     }
@@ -403,11 +404,13 @@ fn crash_after_any_write_is_atomic_and_blocks_an_item_for_under_6_seconds() {
         let result = cluster.call(WRITE, transfer(0, 1));
         let moved = i64::from(crash >= 3);
         assert!(result.is_err() || crash >= 5, "{crash}");
-        assert!(moved == 0 || result.is_ok() || result.is_err_and(|it| it.kind == ErrorKind::InternalServerError));
+        assert!(
+            moved == 0 || result.is_ok() || result.is_err_and(|error| error.kind == ErrorKind::InternalServerError)
+        );
         let started = cluster.elapsed();
         assert_eq!(cluster.balances(), [-moved, moved], "{crash}");
         let snapshot = cluster.run(cluster.nodes[1].call("TransactGetItems", gets(2))).unwrap();
-        assert_eq!([0, 1].map(|it| balance(&snapshot["Responses"][it])), [-moved, moved], "{crash}");
+        assert_eq!([0, 1].map(|index| balance(&snapshot["Responses"][index])), [-moved, moved], "{crash}");
         for account in [0, 1] {
             cluster.run(cluster.nodes[1].call("UpdateItem", add(account, 10))).unwrap();
         }
@@ -436,9 +439,12 @@ fn repeat_after_a_crash_at_any_write_applies_once_and_installs_everything() {
 #[test]
 fn repeat_of_a_committed_transaction_never_claims_that_it_was_not_applied() {
     let stall: fn(&TestCluster) = |cluster| {
-        cluster.set_hook(|it| it.table.starts_with(b"quorate.ddb.").then_some(Fault::TimeOut(Duration::from_secs(4))));
+        cluster.set_hook(|request| {
+            request.table.starts_with(b"quorate.ddb.").then_some(Fault::TimeOut(Duration::from_secs(4)))
+        });
     };
-    let lose_replies: fn(&TestCluster) = |cluster| cluster.set_hook(|it| is_record(it).then_some(Fault::LoseReply));
+    let lose_replies: fn(&TestCluster) =
+        |cluster| cluster.set_hook(|request| is_record(request).then_some(Fault::LoseReply));
     for (crash, setback, expected) in [
         (4, stall, Some(ErrorKind::InternalServerError)),
         (4, lose_replies, Some(ErrorKind::InternalServerError)),
@@ -489,7 +495,7 @@ fn single_fault_at_any_write_gets_a_definite_answer() {
         cluster.fail_write(number, fault, None);
         let result = cluster.call(WRITE, transfer_with_token());
         let moved = i64::from(result.is_ok());
-        assert!(result.err().is_none_or(|it| it.kind == ErrorKind::ServiceUnavailable), "{number} {fault:?}");
+        assert!(result.err().is_none_or(|error| error.kind == ErrorKind::ServiceUnavailable), "{number} {fault:?}");
         assert!(moved == 1 || number <= 3 && fault != Fault::LoseReply, "{number} {fault:?}");
         cluster.advance(Duration::from_secs(1));
         assert_eq!(cluster.intent_count(), 0, "{number} {fault:?}");
@@ -607,7 +613,10 @@ fn change_of_a_table_before_the_commit_repeats_or_fails_the_attempt() {
         assert_eq!(result.err().map(|error| error.kind), (moved == 0).then_some(ErrorKind::ResourceNotFound));
         assert_eq!(balance(&cluster.call("GetItem", key(0)).unwrap()), -moved);
         let requests = cluster.take_requests();
-        assert_eq!(requests.iter().filter(|it| is_record(it) && it.kind == RequestKind::Write).count(), record_writes);
+        assert_eq!(
+            requests.iter().filter(|request| is_record(request) && request.kind == RequestKind::Write).count(),
+            record_writes
+        );
     }
 }
 
@@ -627,7 +636,8 @@ fn recovery_ends_a_committed_record_whatever_became_of_its_items() {
             cluster.state().put(Address::new(table, "1".into(), "".into()).unwrap(), "corrupt");
         },
         |cluster| {
-            cluster.set_hook(|it| (it.kind == RequestKind::Write).then_some(Fault::Fail(FailureCode::DiskFull)));
+            cluster
+                .set_hook(|request| (request.kind == RequestKind::Write).then_some(Fault::Fail(FailureCode::DiskFull)));
             assert_eq!(cluster.recover().unwrap_err().kind, ErrorKind::InsufficientStorage);
             assert_eq!(cluster.balances(), [-1, 1]);
             cluster.set_hook(|_| None);
@@ -777,7 +787,11 @@ fn writers_that_wait_for_a_slow_transaction_share_few_requests() {
             cluster.sleep(Duration::from_millis(400)).await;
             cluster.take_requests();
             cluster.sleep(Duration::from_millis(500)).await;
-            cluster.take_requests().iter().filter(|it| it.kind == RequestKind::Get && is_record(it)).count()
+            cluster
+                .take_requests()
+                .iter()
+                .filter(|request| request.kind == RequestKind::Get && is_record(request))
+                .count()
         };
         let writers = join(cluster.nodes[0].call(WRITE, transfer(0, 1)), join_all((0..40).map(writer)));
         let (_, count) = cluster.run(join(writers, count));

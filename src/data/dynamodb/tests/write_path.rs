@@ -222,8 +222,9 @@ fn refused_value_fails_only_its_own_write() {
 fn write_does_not_inherit_the_quota_of_an_earlier_caller() {
     for kind in [RequestKind::Get, RequestKind::Write] {
         let cluster = warm_cluster();
-        cluster
-            .set_hook(move |it| (it.is_for_caller && it.kind == kind).then_some(Fault::Fail(FailureCode::Overloaded)));
+        cluster.set_hook(move |request| {
+            (request.is_for_caller && request.kind == kind).then_some(Fault::Fail(FailureCode::Overloaded))
+        });
         let node = &cluster.nodes[0];
         let other = Session { store: node.store.clone(), ..node.session(&ADMIN) };
         let body = increment().to_string();
@@ -239,7 +240,9 @@ fn write_does_not_inherit_the_deadline_of_an_earlier_caller() {
     let cluster = warm_cluster();
     let table = address(&cluster).table().as_bytes().clone();
     let mut faults = [Fault::DelayReply(6 * SECOND), Fault::TimeOut(3 * SECOND)].into_iter();
-    cluster.set_hook(move |it| (it.kind == RequestKind::Get && it.table == table).then(|| faults.next()).flatten());
+    cluster.set_hook(move |request| {
+        (request.kind == RequestKind::Get && request.table == table).then(|| faults.next()).flatten()
+    });
     let write_at = async |seconds| {
         cluster.sleep(seconds * SECOND).await;
         failure(cluster.nodes[0].call("UpdateItem", increment()).await)
@@ -301,7 +304,11 @@ fn envelope_of_a_newer_definition_forces_a_read_of_the_catalog() {
         cluster.take_requests();
         cluster.call(operation, request).unwrap();
         let requests = cluster.take_requests();
-        assert_eq!(requests.iter().filter(|it| it.table != address.table().as_bytes()).count(), 1, "{operation}");
+        assert_eq!(
+            requests.iter().filter(|request| request.table != address.table().as_bytes()).count(),
+            1,
+            "{operation}"
+        );
     }
 }
 
@@ -568,7 +575,7 @@ fn write_reads_its_item_only_if_its_guess_leads_to_no_write() {
     let run = |operation, request| {
         cluster.take_requests();
         let error = failure(cluster.call(operation, request));
-        let requests = cluster.take_requests().into_iter().filter(|it| it.table != DYNAMODB_CATALOG_TABLE);
+        let requests = cluster.take_requests().into_iter().filter(|request| request.table != DYNAMODB_CATALOG_TABLE);
         (error, requests.map(|request| request.kind).collect::<Vec<_>>())
     };
     cluster.state().guesses = Some([].into());

@@ -81,10 +81,12 @@ async fn read_partition<S: Store>(store: &S, partition: PartitionId) -> Result<V
     loop {
         let mut page = store.scan(request.clone()).await.map_err(|error| Error::from_store::<S>(&error))?;
         // A row without a size is malformed, and may stand for any record.
-        let large = page.items.iter().filter(|it| it.live && !(1..COMMITTED_BYTES_MIN).contains(&(it.bytes as usize)));
+        let large =
+            page.items.iter().filter(|item| item.live && !(1..COMMITTED_BYTES_MIN).contains(&(item.bytes as usize)));
         for (_, address) in large.filter_map(|item| ItemKey::parse(&item.key)) {
             let stored = Snapshot::read(store, &address).await.map_err(|error| Error::from_store::<S>(&error));
-            let record = stored.and_then(|it| it.value.map(|it| TransactionRecord::decode(&address, &it)).transpose());
+            let record = stored
+                .and_then(|stored| stored.value.map(|value| TransactionRecord::decode(&address, &value)).transpose());
             records.extend(record.map_err(|error| Error::new(error.kind, format!("{address:?}: {}", error.message)))?);
         }
         match page.items.pop() {

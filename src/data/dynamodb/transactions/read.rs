@@ -151,7 +151,9 @@ impl<S: Store> SnapshotRead<S> {
     async fn read_states(&self) -> Result<States, Error> {
         let mut reads = BTreeMap::new();
         for (item, observation) in self.items.iter().zip(&self.observed) {
-            if let Some(attempt) = observation.attempt.as_ref().filter(|it| !self.outcomes.contains_key(&it.id)) {
+            if let Some(attempt) =
+                observation.attempt.as_ref().filter(|attempt| !self.outcomes.contains_key(&attempt.id))
+            {
                 reads.insert(attempt.id, identified_state(&self.tables.leases[item.table], attempt));
             }
         }
@@ -172,7 +174,11 @@ impl<S: Store> SnapshotRead<S> {
                 break;
             }
             rounds += 1;
-            bytes += next.iter().filter_map(|it| it.stored.value.as_ref()).map(bytes::Bytes::len).sum::<usize>();
+            bytes += next
+                .iter()
+                .filter_map(|observation| observation.stored.value.as_ref())
+                .map(bytes::Bytes::len)
+                .sum::<usize>();
             if rounds == ROUNDS_MAX
                 || rounds >= ROUNDS_MIN && (bytes > ROUNDS_BYTES_MAX || session.store.instant() >= end)
             {

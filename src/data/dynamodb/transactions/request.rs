@@ -192,7 +192,7 @@ impl Token {
 impl GivenAction {
     fn size(&self) -> usize {
         item_size(&self.item)
-            + self.parameters.values.iter().flat_map(|it| it.0.values()).map(Value::size).sum::<usize>()
+            + self.parameters.values.iter().flat_map(|values| values.0.values()).map(Value::size).sum::<usize>()
     }
 
     fn parse(self, options: ReturnOptions) -> Result<(TableName, Arc<ItemWrite>), Error> {

@@ -71,7 +71,9 @@ impl ActionResults {
     fn add(&mut self, position: usize, result: Result<Written, Error>) -> Result<(), Error> {
         match result {
             Ok(mut written) => {
-                written.intent.take_if(|it| it.value.as_ref().is_some_and(|value| value.len() > KEPT_BYTES_MAX));
+                written
+                    .intent
+                    .take_if(|intent| intent.value.as_ref().is_some_and(|value| value.len() > KEPT_BYTES_MAX));
                 self.bytes += written.bytes;
                 self.written[position] = Some(written);
             }
@@ -141,8 +143,9 @@ pub(super) async fn run<S: Store>(
     session: &Session<'_, S>,
     request: WriteTransaction,
 ) -> Result<TransactWriteResponse, Error> {
-    let changes = || request.writes.iter().filter(|it| !matches!(it.action, Action::Check { .. }));
-    let only_deletes = changes().next().is_some() && changes().all(|it| matches!(it.action, Action::Delete { .. }));
+    let changes = || request.writes.iter().filter(|write| !matches!(write.action, Action::Check { .. }));
+    let only_deletes =
+        changes().next().is_some() && changes().all(|write| matches!(write.action, Action::Delete { .. }));
     let purpose = if only_deletes { WritePurpose::FreeSpace } else { WritePurpose::Store };
     let node_store = &session.node_store.with_purpose(purpose);
     let session = &Session { store: session.store.with_purpose(purpose), node_store, ..*session };
@@ -231,7 +234,8 @@ impl<S: Store> Transaction<'_, S> {
         let deadline = self.deadlines.resolve;
         let id = store.random_id();
         let aborted = self.attempt_id.replace(id);
-        let key = self.token.as_ref().map_or_else(|| Bytes::copy_from_slice(&id.to_be_bytes()), |it| it.key.clone());
+        let key =
+            self.token.as_ref().map_or_else(|| Bytes::copy_from_slice(&id.to_be_bytes()), |token| token.key.clone());
         let attempt = Attempt { record: key, id };
         let digest = self.token.as_ref().map(|token| token.digest);
         let record = TransactionRecord { attempt: attempt.clone(), digest, phase: Phase::Pending };

@@ -165,7 +165,7 @@ proptest! {
         *place.get_mut(&mut changed) = byte;
         for bytes in [intact, changed.into()] {
             let expected = Envelope::decode(&bytes).ok().and_then(|envelope| {
-                let image = envelope.content.image.filter(|it| it.contains_key("n") && it.contains_key("s"))?;
+                let image = envelope.content.image.filter(|image| image.contains_key("n") && image.contains_key("s"))?;
                 let mut key = Vec::new();
                 stored::write_attributes(&image, &names, &mut key);
                 let json = serde_json::to_vec(&*image).unwrap();

@@ -34,7 +34,9 @@ pub(super) struct Scope {
 impl Scope {
     /// Returns the address of an item, or `None` if it is invalid or lacks the prefix.
     pub(super) fn address(&self, key: Bytes, sort: Bytes) -> Option<Address> {
-        Address::new(self.table.as_bytes().clone(), key, sort).ok().filter(|it| it.key().starts_with(&self.prefix))
+        Address::new(self.table.as_bytes().clone(), key, sort)
+            .ok()
+            .filter(|address| address.key().starts_with(&self.prefix))
     }
 
     /// Returns too few bits to reveal the seed to HTTP clients, which could use it to overload one partition.
@@ -164,7 +166,7 @@ impl Reader {
         let interval = if self.is_running || is_new { CHECKPOINT_INTERVAL } else { REPLY_TIME_MAX };
         let is_due = now >= *self.checkpoint_at.get_or_insert(now.after(interval));
         let is_ready = if self.is_running {
-            self.snapshot.take_if(|it| *it.cursor() == SnapshotCursor::Finished).is_some() || is_due
+            self.snapshot.take_if(|snapshot| *snapshot.cursor() == SnapshotCursor::Finished).is_some() || is_due
         } else {
             self.logs.try_start(is_due)?
         };

@@ -257,7 +257,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         let list = self.read(part_list_address(upload, list_hash)).await?;
         let Some(list) = list.versions.first() else { return Ok(0) };
-        let used: BTreeSet<u128> = PartList::decode(&list.value, size)?.extents.iter().map(|it| it.id).collect();
+        let used: BTreeSet<u128> =
+            PartList::decode(&list.value, size)?.extents.iter().map(|extent| extent.id).collect();
         let mut chunks = 0;
         for ((_, extent), part) in self.part_attempts(upload).await? {
             if !used.contains(&extent) {

@@ -176,7 +176,7 @@ impl<S: SpawningStore + ScanStore> Context<S> {
         }
         let is_listed = |key: &JobKey| *key.kind != LISTING && *key.kind != QUOTA && key.id != NEW_RULES;
         schedule.with(|schedule| schedule.replace(is_listed, wanted, self.objects.items.instant()));
-        let is_first = |bucket: &BucketName| self.owners(bucket).and_then(|it| self.host.rank(it)) == Some(0);
+        let is_first = |bucket: &BucketName| self.owners(bucket).and_then(|owners| self.host.rank(owners)) == Some(0);
         self.host.usage().retain(|bucket, _| buckets.contains(bucket) && is_first(bucket));
         Ok(LISTING_PAUSE / self.speed)
     }

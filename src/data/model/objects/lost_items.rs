@@ -181,7 +181,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         if lost.contains(&first) {
             return Ok((vec![(first.sort().clone(), None)], successor(first.sort())));
         }
-        let next_lost = lost.range(&first..).next().filter(|it| it.table() == first.table() && it.key() == first.key());
+        let next_lost = lost
+            .range(&first..)
+            .next()
+            .filter(|address| address.table() == first.table() && address.key() == first.key());
         let end = next_lost.map(|address| address.sort().clone());
         let until = end.clone().unwrap_or_default();
         let (items, rest) =

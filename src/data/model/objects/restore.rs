@@ -151,7 +151,10 @@ impl<I: RegisterStore> ObjectStore<I> {
             let age = Hlc::at(now).ahead_of(Hlc::from_bits(revision.as_u64()).wall_time());
             self.items.sleep(TOMBSTONE_RECORD_DELAY.saturating_sub(age)).await;
             let record = self.read(tombstone_record_address(address, revision)).await?;
-            let Some(previous) = record.versions.first().and_then(|it| Revision::from_token(&it.value)) else { break };
+            let Some(previous) = record.versions.first().and_then(|version| Revision::from_token(&version.value))
+            else {
+                break;
+            };
             revision = previous;
         }
         Ok(Some(revision))

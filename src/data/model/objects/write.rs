@@ -197,7 +197,9 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<ObjectInfo, StoreError<I>> {
         if let CommitOutcome::WrittenEarlier(revision) = outcome {
             let found = self.read(manifest_address(bucket, name)).await?;
-            if let Some(version) = found.versions.first().filter(|it| it.write_time().to_bits() == revision.as_u64()) {
+            if let Some(version) =
+                found.versions.first().filter(|version| version.write_time().to_bits() == revision.as_u64())
+            {
                 return Ok(ObjectInfo::new(name, Manifest::decode(&version.value)?, version.write_time().wall_time()));
             }
         }

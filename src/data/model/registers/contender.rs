@@ -158,7 +158,7 @@ impl<S: SpawningStore> Contender<S> {
         let mut wakeups = feed.map(|feed| Wakeups::new(self.lock.store.clone(), self.lock.address.clone(), feed));
         let mut last_request = self.read().await;
         // A stream of short acquisitions could otherwise outrun every renewal of a more distant holder.
-        if self.queue.iter().any(|it| self.is_renewal_late(it)) {
+        if self.queue.iter().any(|observed| self.is_renewal_late(observed)) {
             self.pause_until(self.now().after(LATE_RENEWAL_PAUSE)).await;
             last_request = self.read().await;
         }
@@ -182,15 +182,19 @@ impl<S: SpawningStore> Contender<S> {
                     return Ok(token);
                 }
             }
-            if patience.is_zero() && (setbacks == SETBACKS_MAX || self.blockers().any(|it| self.appears_alive(it))) {
+            if patience.is_zero()
+                && (setbacks == SETBACKS_MAX || self.blockers().any(|observed| self.appears_alive(observed)))
+            {
                 return Err(LockError::Busy);
             }
             let is_full = self.token.is_none() && self.others().count() >= ENTRIES_MAX;
-            if is_full && self.queue.iter().all(|it| self.appears_alive(it)) {
+            if is_full && self.queue.iter().all(|observed| self.appears_alive(observed)) {
                 return Err(LockError::QueueFull);
             }
             let write_at = match self.token {
-                Some(_) => self.blockers().map(|it| it.removable_at).fold(self.renewal_time(), Instant::min),
+                Some(_) => {
+                    self.blockers().map(|observed| observed.removable_at).fold(self.renewal_time(), Instant::min)
+                }
                 None if is_full => self.now().after(POLL_MAX),
                 None => started,
             };
@@ -244,14 +248,14 @@ impl<S: SpawningStore> Contender<S> {
 
     /// Returns the number of earlier entries that do not hold the lock.
     fn waiters_ahead(&self) -> u32 {
-        let holders = self.queue.iter().take_while(|it| it.entry.mode == LockMode::Shared).count().max(1);
-        let ahead = self.queue.iter().take_while(|it| it.entry.id != self.entry.id).skip(holders).count();
+        let holders = self.queue.iter().take_while(|observed| observed.entry.mode == LockMode::Shared).count().max(1);
+        let ahead = self.queue.iter().take_while(|observed| observed.entry.id != self.entry.id).skip(holders).count();
         u32::try_from(ahead).expect("a queue is short")
     }
 
     /// Returns whether the contenders together send at least one heartbeat per `period`.
     fn expects_heartbeat_within(&self, period: Duration) -> bool {
-        let thousandths = |it: &ObservedEntry| 3 * period.as_micros() / u128::from(it.entry.lease_ms);
+        let thousandths = |observed: &ObservedEntry| 3 * period.as_micros() / u128::from(observed.entry.lease_ms);
         self.queue.iter().map(thousandths).sum::<u128>() >= 1_000
     }
 
@@ -300,9 +304,9 @@ impl<S: SpawningStore> Contender<S> {
     async fn send_heartbeat(&mut self) -> Result<bool, LockError<S::Error>> {
         self.entry.heartbeat = self.lock.store.now().as_millis().max(self.entry.heartbeat + 1);
         let sent = self.now();
-        let keep = |it: &ObservedEntry| match it.entry.id == self.entry.id {
+        let keep = |observed: &ObservedEntry| match observed.entry.id == self.entry.id {
             true => self.token.map(|_| self.entry),
-            false => (sent < it.removable_at).then_some(it.entry),
+            false => (sent < observed.removable_at).then_some(observed.entry),
         };
         let queue = self.queue.iter().filter_map(keep).chain(self.token.is_none().then_some(self.entry)).collect();
         let is_applied = self.replace_queue(queue).await?;
@@ -353,7 +357,9 @@ impl<S: SpawningStore> Contender<S> {
         let Snapshot { value, revision, .. } = item.map_err(LockError::Store)?;
         let value = value.map_or_else(|| Ok(LockValue::default()), |value| serde_json::from_slice(&value));
         let value = value.map_err(|error| LockError::NotALock(error.to_string().chars().take(100).collect()))?;
-        if value.queue.len() > ENTRIES_MAX || !value.queue.iter().all(|it| LEASE_RANGE.contains(&it.lease())) {
+        if value.queue.len() > ENTRIES_MAX
+            || !value.queue.iter().all(|observed| LEASE_RANGE.contains(&observed.lease()))
+        {
             return Err(LockError::NotALock("too many entries or an invalid lease".to_owned()));
         }
         self.observe(value, revision);
@@ -375,13 +381,16 @@ impl<S: SpawningStore> Contender<S> {
 
     /// Returns the unexpired entries of the other contenders.
     fn others(&self) -> impl Iterator<Item = LockEntry> {
-        self.queue.iter().filter(|it| it.entry.id != self.entry.id && self.now() < it.removable_at).map(|it| it.entry)
+        self.queue
+            .iter()
+            .filter(|observed| observed.entry.id != self.entry.id && self.now() < observed.removable_at)
+            .map(|observed| observed.entry)
     }
 
     /// Returns the entries that must leave the queue before the lock is granted.
     fn blockers(&self) -> impl Iterator<Item = &ObservedEntry> {
-        let ahead = self.queue.iter().take_while(|it| it.entry.id != self.entry.id);
-        ahead.filter(|it| [it.entry.mode, self.entry.mode].contains(&LockMode::Exclusive))
+        let ahead = self.queue.iter().take_while(|observed| observed.entry.id != self.entry.id);
+        ahead.filter(|observed| [observed.entry.mode, self.entry.mode].contains(&LockMode::Exclusive))
     }
 
     /// Guesses whether an entry's contender is running. The guess decides only whether to give up, never who holds.

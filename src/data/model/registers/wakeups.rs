@@ -178,7 +178,8 @@ impl<S: SpawningStore> Wakeups<S> {
         if std::mem::replace(&mut log.start, LogStart::After(reply.position)) == LogStart::End {
             return true;
         }
-        let entries = reply.entries.iter().filter(|it| it.key == self.address.key() && it.sort == self.address.sort());
+        let entries =
+            reply.entries.iter().filter(|entry| entry.key == self.address.key() && entry.sort == self.address.sort());
         let revisions = entries.map(|entry| match entry.state {
             LoggedState::Revision(revision) => Some(revision),
             LoggedState::Unknown | LoggedState::Dots(_) => None,

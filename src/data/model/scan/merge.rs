@@ -182,7 +182,8 @@ impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
     /// Gets the next few items on which the replicas differ. Only those that precede the next range are read, so that
     /// their values do not pile up.
     async fn get_disputed(&mut self, sources: &mut [Source]) -> Result<(), S::Error> {
-        let next_range = sources.iter().filter(|it| !it.has_ended).filter_map(|it| it.read_until.as_ref()).min();
+        let next_range =
+            sources.iter().filter(|source| !source.has_ended).filter_map(|source| source.read_until.as_ref()).min();
         let mut disputed = Vec::new();
         for (source_index, source) in sources.iter().enumerate() {
             for (index, (position, address, item)) in source.buffer.iter().enumerate() {
@@ -229,7 +230,8 @@ impl Source {
     /// Discards the items up to `position`.
     fn skip_to(&mut self, position: Option<&Position>) {
         // In hash order, positions under different keys cannot be compared.
-        let Some(position) = position.filter(|it| self.range.stripe_from.is_some() || it.key == self.key()) else {
+        let Some(position) = position.filter(|position| self.range.stripe_from.is_some() || position.key == self.key())
+        else {
             return;
         };
         while self.buffer.front().is_some_and(|(first, ..)| first <= position) {

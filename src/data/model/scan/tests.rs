@@ -259,7 +259,7 @@ proptest! {
         let store = FakeStore::new(&scan.table, items, rows_max);
         let expected = expected_items(&store, &scan);
         let found = read_all(scan.clone(), |scan| run(scan.items(&store)));
-        let found: Vec<_> = found.into_iter().map(|it| (it.address, it.item.versions[0].value.clone())).collect();
+        let found: Vec<_> = found.into_iter().map(|found| (found.address, found.item.versions[0].value.clone())).collect();
         prop_assert_eq!(&found, &expected);
         let mut keys: Vec<_> = expected.iter().map(|(address, _)| address.key().clone()).collect();
         keys.dedup();
@@ -290,7 +290,7 @@ proptest! {
         if scan.bytes == SCAN_BYTES_MAX && scan.time_limit.is_none() && rows_max == RANGE_ROWS_MAX {
             prop_assert!(rows.windows(2).all(|pair| pair[0].key != pair[1].key), "a small row was split");
         }
-        let cells = |ScanRow { key, cells }| cells.into_iter().map(move |it| (key.clone(), it.sort, it.value));
+        let cells = |ScanRow { key, cells }| cells.into_iter().map(move |cell| (key.clone(), cell.sort, cell.value));
         prop_assert_eq!(rows.into_iter().flat_map(cells).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }
 

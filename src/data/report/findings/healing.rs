@@ -28,7 +28,7 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
     let (roster, placement) = observation.cluster?;
     let statuses = || reporting(observation).map(|(status, _)| status);
     let stored: u128 = statuses().map(|status| u128::from(status.stored_bytes)).sum();
-    let chunks: u128 = statuses().flat_map(|status| &status.health.chunks).map(|it| u128::from(it.bytes)).sum();
+    let chunks: u128 = statuses().flat_map(|status| &status.health.chunks).map(|chunks| u128::from(chunks.bytes)).sum();
     let percent = |part: u128| u64::try_from((part * 100).div_ceil(stored.max(1)).min(100)).unwrap_or(100);
     let report = |status: &NodeStatus, moves: &NodeMoves| {
         let health = &status.health;
@@ -60,7 +60,9 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
 /// Returns the reports of the members that have answered.
 fn reporting<'a>(observation: &Observation<'a>) -> impl Iterator<Item = (&'a NodeStatus, &'a NodeMoves)> {
     let members = observation.members.iter().filter(|member| !observation.is_outsider(member));
-    members.filter_map(|it| Some((observation.serving(it)?, observation.reports.get(&it.node?)?.moves.as_ref()?)))
+    members.filter_map(|member| {
+        Some((observation.serving(member)?, observation.reports.get(&member.node?)?.moves.as_ref()?))
+    })
 }
 
 /// Returns a node's file systems, given the percentages of the cluster's bytes that are in databases and chunk files.
@@ -108,24 +110,28 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
                 found.push(Finding::new(FindingKind::HealingBlocked, summary));
             }
         }
-    } else if observation.planned.is_none() && input.layout.nodes().iter().all(|it| input.reports.contains_key(it))
+    } else if observation.planned.is_none() && input.layout.nodes().iter().all(|node| input.reports.contains_key(node))
         // The ends of a broken link lack a report, and all observers must agree.
-        && found.iter().all(|it| it.kind != FindingKind::LinkDown)
+        && found.iter().all(|finding| finding.kind != FindingKind::LinkDown)
     {
         found.extend(forecast(&input, roster));
     }
     for member in observation.members.iter().filter(|member| !observation.is_outsider(member)) {
-        let Some((&node, out)) = member.node.and_then(|it| input.layout.healing().out.get_key_value(&it)) else {
+        let Some((&node, out)) = member.node.and_then(|node| input.layout.healing().out.get_key_value(&node)) else {
             continue;
         };
         lower_node_down(observation, found, node, "it is out, so its partitions are assigned to the other nodes");
-        found.extend(about_out_node(observation, &input, roster, node, *out).into_iter().map(|it| it.about(member)));
+        found.extend(
+            about_out_node(observation, &input, roster, node, *out).into_iter().map(|finding| finding.about(member)),
+        );
     }
 }
 
 fn lower_node_down(observation: &Observation<'_>, found: &mut [Finding], node: NodeId, effect: &str) {
     let Some(member) = observation.members.iter().find(|member| member.node == Some(node)) else { return };
-    for finding in found.iter_mut().filter(|it| it.kind == FindingKind::NodeDown && it.node == member.name) {
+    for finding in
+        found.iter_mut().filter(|finding| finding.kind == FindingKind::NodeDown && finding.node == member.name)
+    {
         finding.severity = Severity::Warning;
         effect.clone_into(&mut finding.effect);
         finding.stop = None;
@@ -194,7 +200,7 @@ fn about_out_node(
     let copies = format!("{} of {name}", plural(missing.len(), "copy"));
     let stage = if input.layout.is_paused() {
         Finding::new(FindingKind::HealingBlocked, format!("cannot rebuild {copies}: rebalancing is paused"))
-    } else if let stuck @ 1.. = missing.iter().filter(|it| lacks_sources(observation, **it)).count() {
+    } else if let stuck @ 1.. = missing.iter().filter(|partition| lacks_sources(observation, **partition)).count() {
         let summary = format!("cannot rebuild {stuck} of {copies}: another owner is down or unverified");
         Finding::new(FindingKind::HealingBlocked, summary).with_remedies(&[
             "start the nodes that are down with their old disks, which can have the only copies of writes",
@@ -221,13 +227,10 @@ fn missing_copies(observation: &Observation<'_>, input: &HealingInput, node: Nod
         let stored = &input.reports[&status.node].copies;
         let sets = &status.health.replicas.moving_sets;
         let names_node =
-            |partition: &_| sets.get(partition).is_some_and(|sets| sets.iter().flatten().any(|it| *it == node));
-        missing.extend(
-            input
-                .layout
-                .owned_by(status.node)
-                .filter(|it| input.layout.is_automatic() && !stored.contains_key(it) || names_node(it)),
-        );
+            |partition: &_| sets.get(partition).is_some_and(|sets| sets.iter().flatten().any(|owner| *owner == node));
+        missing.extend(input.layout.owned_by(status.node).filter(|partition| {
+            input.layout.is_automatic() && !stored.contains_key(partition) || names_node(partition)
+        }));
     }
     missing
 }
@@ -236,7 +239,8 @@ fn missing_copies(observation: &Observation<'_>, input: &HealingInput, node: Nod
 fn lacks_sources(observation: &Observation<'_>, partition: PartitionId) -> bool {
     let statuses = || reporting(observation).map(|(status, _)| status);
     let is_source = |node: &&NodeId| {
-        statuses().any(|it| it.node == **node && !it.health.replicas.recovering_partitions.contains(&partition))
+        statuses()
+            .any(|status| status.node == **node && !status.health.replicas.recovering_partitions.contains(&partition))
     };
     statuses().any(|status| {
         let current = status.health.replicas.moving_sets.get(&partition).and_then(|sets| sets.first());

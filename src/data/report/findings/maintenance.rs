@@ -83,18 +83,23 @@ fn client_certificates(observation: &Observation<'_>) -> Option<Finding> {
         by_identity.entry(certificate.pseudonym).or_default().push(certificate);
     }
     let in_use = by_identity.into_values().filter_map(|seen| {
-        let age_max = seen.iter().map(|it| it.age).min()?.saturating_add(HANDSHAKE_TOLERANCE);
-        seen.into_iter().filter(|it| it.age <= age_max).max_by_key(|it| it.expires_in)
+        let age_max = seen.iter().map(|certificate| certificate.age).min()?.saturating_add(HANDSHAKE_TOLERANCE);
+        seen.into_iter()
+            .filter(|certificate| certificate.age <= age_max)
+            .max_by_key(|certificate| certificate.expires_in)
     });
-    let mut expiring: Vec<_> = in_use.filter(|it| it.expires_in < CERTIFICATE_WARNING).collect();
-    expiring.sort_by_key(|it| it.expires_in);
+    let mut expiring: Vec<_> = in_use.filter(|certificate| certificate.expires_in < CERTIFICATE_WARNING).collect();
+    expiring.sort_by_key(|certificate| certificate.expires_in);
     let subject = match expiring.len() {
         1 => "a client certificate that is in use".to_owned(),
         count => format!("{count} client certificates that are in use expire soon; the first"),
     };
-    let mut finding =
-        expiry(FindingKind::ClientCertificateExpiring, &subject, expiring.first().map(|it| it.expires_in))?;
-    let names: Vec<_> = expiring.iter().filter_map(|it| it.name.clone()).collect();
+    let mut finding = expiry(
+        FindingKind::ClientCertificateExpiring,
+        &subject,
+        expiring.first().map(|certificate| certificate.expires_in),
+    )?;
+    let names: Vec<_> = expiring.iter().filter_map(|certificate| certificate.name.clone()).collect();
     finding.summary += &name_list(&names);
     // Any client can present a short-lived certificate, and must not be able to page the operator that way.
     Some(Finding { severity: Severity::Warning, ..finding })

@@ -253,7 +253,8 @@ pub fn groups(findings: &[Finding]) -> Vec<FindingGroup<'_>> {
         a.kind == b.kind && a.severity == b.severity && a.effect == b.effect && a.remedies == b.remedies
     };
     let groups = findings.chunk_by(is_alike).map(|alike| {
-        let mut summaries: Vec<_> = alike.iter().take(GROUP_SUMMARIES_MAX).map(|it| it.summary.clone()).collect();
+        let mut summaries: Vec<_> =
+            alike.iter().take(GROUP_SUMMARIES_MAX).map(|finding| finding.summary.clone()).collect();
         if let omitted @ 1.. = alike.len() - summaries.len() {
             summaries.push(format!("and {omitted} more; `quorate status --json` lists all"));
         }

@@ -77,7 +77,8 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
         found.extend(about_member.into_iter().map(|finding| finding.about(member)));
     }
     if let Some((roster, _)) = observation.cluster {
-        let listed: Vec<_> = roster.members().iter().filter(|it| observation.profile.contains(&it.address)).collect();
+        let listed: Vec<_> =
+            roster.members().iter().filter(|member| observation.profile.contains(&member.address)).collect();
         // Another address may be a name for several members, or lead to one through a tunnel.
         if let [only] = listed[..]
             && observation.profile.len() == 1
@@ -246,7 +247,7 @@ pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     }
     if let Some(chunks) = full_chunk_dir(status) {
         let space = format!("{} free, {} reserved", units::bytes(chunks.free), units::bytes(chunks.reserve));
-        let inodes = chunks.inodes.map(|it| format!("; {} inodes free, {} reserved", it.free, it.reserve));
+        let inodes = chunks.inodes.map(|inodes| format!("; {} inodes free, {} reserved", inodes.free, inodes.reserve));
         let inodes = inodes.unwrap_or_default();
         add(FindingKind::ChunkDirFull, format!("the chunk directory of {name} is nearly full ({space}{inodes})"));
     }

@@ -325,12 +325,15 @@ fn check_tolerance(observation: &Observation<'_>, placement: Placement<'_>, foun
     if scans > size - spare {
         about_zones = format!("{about_zones}; but scans, watches and backups need {scans} of {size} owners");
     }
-    let condition =
-        if observation.members.iter().all(|it| it.status.is_ok() || it.node.is_some_and(|node| layout.is_out(node))) {
-            ""
-        } else {
-            "once all nodes are up, "
-        };
+    let condition = if observation
+        .members
+        .iter()
+        .all(|member| member.status.is_ok() || member.node.is_some_and(|node| layout.is_out(node)))
+    {
+        ""
+    } else {
+        "once all nodes are up, "
+    };
     let summary =
         format!("{when}{condition}the layout survives the loss of any {}{about_zones}", plural(spare, "node"));
     found.push(Finding::new(FindingKind::FailureTolerance, summary));
@@ -350,7 +353,7 @@ fn check_tolerance(observation: &Observation<'_>, placement: Placement<'_>, foun
 /// Names the requests that every partition still serves without `zone`.
 fn describe_surviving_requests(observation: &Observation<'_>, placement: Placement<'_>, zone: &str) -> String {
     let survives =
-        |spare_of| zone_losses_with(observation, spare_of).iter().any(|it| it.name == zone && it.can_be_lost);
+        |spare_of| zone_losses_with(observation, spare_of).iter().any(|loss| loss.name == zone && loss.can_be_lost);
     let other_nodes = placement.layout.layout_nodes().iter().filter(|node| node.zone != zone).count();
     let requests = [
         ("gets of ordinary tables", survives(|placement, size| size - Quorums::new(placement, size).read)),

@@ -8,7 +8,7 @@ use crate::settings::{ComparedSetting, compare};
 
 pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     let is_planned =
-        |status: &NodeStatus| observation.planned.is_some_and(|it| it.layout.nodes().contains(&status.node));
+        |status: &NodeStatus| observation.planned.is_some_and(|planned| planned.layout.nodes().contains(&status.node));
     let is_member = |member| !observation.is_outsider(member) && observation.serving(member).is_some();
     let nodes = observation.responding().filter(|&(member, status)| is_member(member) || is_planned(status));
     let mut nodes: Vec<_> = nodes.collect();
@@ -30,8 +30,8 @@ fn overlap(placement: Placement<'_>, nodes: &[(&MemberStatus, &NodeStatus)]) -> 
     // A node that knows another replication factor reports the majorities of that one.
     let reported = || nodes.iter().filter_map(|(_, status)| status.settings.effective);
     let effective = || reported().filter(|settings| settings.replicas() == replicas);
-    let r = effective().map(|it| it.read_quorum()).fold(placement.read_quorum, u8::min);
-    let w = effective().map(|it| it.write_quorum()).fold(placement.write_quorum, u8::min);
+    let r = effective().map(|effective| effective.read_quorum()).fold(placement.read_quorum, u8::min);
+    let w = effective().map(|effective| effective.write_quorum()).fold(placement.write_quorum, u8::min);
     if r.saturating_add(w) > replicas {
         return None;
     }

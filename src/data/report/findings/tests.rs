@@ -187,7 +187,7 @@ fn owners_count_only_for_the_members_that_reach_them() {
     let mut sample = Sample::new("---", 3);
     let cut = |node| PeerStatus { connected: false, ..peer(node, "alive") };
     let counts =
-        |sample: &Sample| [FindingKind::NoQuorum, FindingKind::NodeIsolated].map(|it| sample.findings(it).len());
+        |sample: &Sample| [FindingKind::NoQuorum, FindingKind::NodeIsolated].map(|kind| sample.findings(kind).len());
     sample.status(1).peers = vec![cut(2)];
     assert_eq!(counts(&sample), [0, 0]);
     sample.status(1).peers = vec![cut(2), peer(3, "unreachable")];
@@ -240,16 +240,16 @@ const PARTITION: PartitionId = PartitionId::new(0);
 
 /// The faults after which n3 does not count toward some quorum.
 const FAULTS: &[fn(&mut Sample)] = &[
-    |it| it.stop(3),
-    |it| it.status(3).cluster = None,
-    |it| it.copies(3).clear(),
-    |it| it.copies(3)[0].unverified = true,
-    |it| it.status(3).disk_level = "emergency".to_owned(),
-    |it| it.status(3).health.replicas.is_stopping = true,
-    |it| it.status(3).health.replicas.corrupt_partitions = [PARTITION].into(),
-    |it| it.status(3).health.replicas.recovering_partitions = [PARTITION].into(),
-    |it| it.status(3).health.replicas.majority_losses = [PARTITION].into(),
-    |it| (1..=2).for_each(|node| it.status(node).peers.push(peer(3, "suspect"))),
+    |sample| sample.stop(3),
+    |sample| sample.status(3).cluster = None,
+    |sample| sample.copies(3).clear(),
+    |sample| sample.copies(3)[0].unverified = true,
+    |sample| sample.status(3).disk_level = "emergency".to_owned(),
+    |sample| sample.status(3).health.replicas.is_stopping = true,
+    |sample| sample.status(3).health.replicas.corrupt_partitions = [PARTITION].into(),
+    |sample| sample.status(3).health.replicas.recovering_partitions = [PARTITION].into(),
+    |sample| sample.status(3).health.replicas.majority_losses = [PARTITION].into(),
+    |sample| (1..=2).for_each(|node| sample.status(node).peers.push(peer(3, "suspect"))),
 ];
 
 #[test]
@@ -293,18 +293,22 @@ fn no_kind_has_a_fixed_remedy_that_stops_a_node_unchecked() {
 #[test]
 fn remedies_together_stop_no_more_nodes_than_the_quorums_allow() {
     let causes: [fn(&mut Sample, usize); 3] = [
-        |it, node| it.status(node).majority_loss_partitions = 1,
-        |it, node| {
-            it.status(3).peers.push(peer(node as u128, "unreachable"));
-            it.status(3).health.failed_shard_links.push(NodeId::new(node as u128));
+        |sample, node| sample.status(node).majority_loss_partitions = 1,
+        |sample, node| {
+            sample.status(3).peers.push(peer(node as u128, "unreachable"));
+            sample.status(3).health.failed_shard_links.push(NodeId::new(node as u128));
         },
-        |it, node| {
-            it.stop(node);
-            it.status(3).health.down_for.push((NodeId::new(node as u128), Duration::from_hours(2)));
+        |sample, node| {
+            sample.stop(node);
+            sample.status(3).health.down_for.push((NodeId::new(node as u128), Duration::from_hours(2)));
         },
     ];
     let stops = |sample: &Sample| {
-        findings(&sample.observation()).iter().flat_map(|it| &it.remedies).filter(|it| is_disruptive(it)).count()
+        findings(&sample.observation())
+            .iter()
+            .flat_map(|finding| &finding.remedies)
+            .filter(|remedy| is_disruptive(remedy))
+            .count()
     };
     for first in causes {
         for second in causes {
@@ -323,13 +327,13 @@ fn remedies_together_stop_no_more_nodes_than_the_quorums_allow() {
 fn lost_items_are_critical_and_corrupt_files_need_no_restart() {
     let mut sample = Sample::new("---", 3);
     sample.status(1).health.corrupt_column_families = 1;
-    assert!(!sample.findings(FindingKind::DatabaseCorrupt)[0].remedies.iter().any(|it| is_disruptive(it)));
+    assert!(!sample.findings(FindingKind::DatabaseCorrupt)[0].remedies.iter().any(|remedy| is_disruptive(remedy)));
     sample.status(1).health.replicas.corrupt_partitions = [PARTITION].into();
-    assert!(!sample.findings(FindingKind::DatabaseCorrupt)[0].remedies.iter().any(|it| is_disruptive(it)));
+    assert!(!sample.findings(FindingKind::DatabaseCorrupt)[0].remedies.iter().any(|remedy| is_disruptive(remedy)));
     assert_eq!(sample.findings(FindingKind::DataLoss), []);
     sample.status(1).health.replicas.lost_items = 1;
     sample.status(2).health.replicas.lost_partitions = [PARTITION].into();
-    let severities: Vec<_> = sample.findings(FindingKind::DataLoss).iter().map(|it| it.severity).collect();
+    let severities: Vec<_> = sample.findings(FindingKind::DataLoss).iter().map(|finding| finding.severity).collect();
     assert_eq!(severities, [Severity::Critical; 2]);
 }
 
@@ -357,7 +361,10 @@ fn certificate_becomes_a_warning_and_then_critical() {
     let mut sample = Sample::new("---", 3);
     for (days, severity) in [(30, None), (29, Some(Severity::Warning)), (6, Some(Severity::Critical))] {
         sample.status(2).health.certificate_expires_in = Some(Duration::from_hours(24 * days));
-        assert_eq!(sample.findings(FindingKind::NodeCertificateExpiring).first().map(|it| it.severity), severity);
+        assert_eq!(
+            sample.findings(FindingKind::NodeCertificateExpiring).first().map(|finding| finding.severity),
+            severity
+        );
     }
 }
 

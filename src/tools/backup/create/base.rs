@@ -155,7 +155,8 @@ impl<'a> BaseCursor<'a> {
         let check = async {
             inventory.require(file)?;
             let partition = inventory.directory.partition;
-            let is_due = scrub.share_of.is_none_or(|id| scrub.parent.is_some_and(|it| id.scrubs(it, partition, file)));
+            let is_due =
+                scrub.share_of.is_none_or(|id| scrub.parent.is_some_and(|parent| id.scrubs(parent, partition, file)));
             if is_due || inventory.is_suspect(file) {
                 let _memory = scrub.memory.reserve(bytes.saturating_add(file.size.into())).await;
                 inventory.directory.read(file).await?;

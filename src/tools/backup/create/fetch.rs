@@ -114,10 +114,10 @@ impl Fetcher<'_> {
             // Objects stay apart, so that several are copied at a time.
             Some(_) => pending
                 .chunk_by(|a, b| !a.is_object() && !b.is_object())
-                .flat_map(|it| it.chunks(PIN_READ_KEYS_MAX))
+                .flat_map(|run| run.chunks(PIN_READ_KEYS_MAX))
                 .collect(),
             None => {
-                pending.chunk_by(PendingEntry::shares_range_with).flat_map(|it| it.chunks(RANGE_ITEMS_MAX)).collect()
+                pending.chunk_by(PendingEntry::shares_range_with).flat_map(|run| run.chunks(RANGE_ITEMS_MAX)).collect()
             }
         };
         stream::iter(batches).map(|batch| self.fetch_batch(batch)).buffered(REQUEST_CONCURRENCY).try_concat().await

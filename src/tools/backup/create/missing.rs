@@ -47,15 +47,15 @@ impl DamageReport {
         let mut inherits = self.count > self.listed.len() as u64;
         for (mut item, presence) in self.listed {
             if let Some(previous) = previous {
-                let earlier = || previous.missing.listed.iter().filter(|it| it.collection == item.collection);
-                let find = |name: &str| earlier().find(|it| it.name == name);
+                let earlier = || previous.missing.listed.iter().filter(|missing| missing.collection == item.collection);
+                let find = |name: &str| earlier().find(|missing| missing.name == name);
                 let last_backup = match find(&item.name) {
                     Some(same) => same.last_backup,
                     None if presence == Presence::Possible => Some(previous.id),
                     None => find("").and_then(|definition| definition.last_backup),
                 };
                 // A table without its definition lacks all of its items.
-                inherits |= earlier().any(|it| it.name.is_empty() || item.name.is_empty());
+                inherits |= earlier().any(|missing| missing.name.is_empty() || item.name.is_empty());
                 item.last_backup = last_backup;
                 inherits |= previous.missing.count > previous.missing.listed.len() as u64;
             }

@@ -231,11 +231,11 @@ impl<'a> BackupJob<'a> {
         let source = self.manifest.get_mut().source;
         let find = async |partition: usize| {
             let directory = self.repository.partition(source, partition);
-            let is_checkpoint = |it: &FileRef| it.kind == FileKind::Partition && resumes.contains(&it.backup);
+            let is_checkpoint = |file: &FileRef| file.kind == FileKind::Partition && resumes.contains(&file.backup);
             let file = directory.list().await?.files().map(|(file, _)| file).rfind(is_checkpoint);
             Ok::<_, BackupError>(file.map(|file| (partition, file)))
         };
-        let partitions = stream::iter(self.cluster.partitions()).map(|it| find(it.as_index()));
+        let partitions = stream::iter(self.cluster.partitions()).map(|partition| find(partition.as_index()));
         let found: Vec<_> = partitions.buffer_unordered(PARTITION_CONCURRENCY).try_collect().await?;
         self.checkpoints = found.into_iter().flatten().collect();
         Ok(())
@@ -281,12 +281,12 @@ impl<'a> BackupJob<'a> {
         }
         let dynamodb_tables = self.select_dynamodb_tables(&source).await?;
         if snapshot.is_some() && !dynamodb_tables.is_empty() {
-            let read = source.read_item(async |it| Ok(CommittedTransactions::read(&it.store).await?));
+            let read = source.read_item(async |reader| Ok(CommittedTransactions::read(&reader.store).await?));
             source.transactions = read.await?;
         }
         let partitions = stream::iter(self.cluster.partitions()).map(Ok);
-        let copy =
-            partitions.try_for_each_concurrent(PARTITION_CONCURRENCY, |it| partition::back_up(self, &source, it));
+        let copy = partitions
+            .try_for_each_concurrent(PARTITION_CONCURRENCY, |partition| partition::back_up(self, &source, partition));
         tokio::try_join!(self.count_hints(), self.estimate_size(), copy)?;
         if snapshot.is_none() {
             // Tables that were created in the meantime may have items in the backup.
@@ -335,7 +335,7 @@ impl<'a> BackupJob<'a> {
     async fn copy_buckets(&self, source: &Source<'_>) -> Result<()> {
         let Source { cluster, objects, .. } = source;
         let mut unreadable = BTreeMap::new();
-        let buckets = match source.read_item(async |it| Ok(it.objects.buckets().await?)).await {
+        let buckets = match source.read_item(async |reader| Ok(reader.objects.buckets().await?)).await {
             Err(BackupError::Unreadable(_)) => {
                 let (buckets, skipped) = source.retry(async || Ok(objects.readable_buckets().await?)).await?;
                 let parse = |name: &[u8]| BucketName::new(str::from_utf8(name).ok()?).ok();
@@ -346,7 +346,7 @@ impl<'a> BackupJob<'a> {
         };
         let mut configs = BTreeMap::new();
         for bucket in source.retry(async || Ok(objects.configured_buckets().await?)).await? {
-            match source.read_item(async |it| Ok(it.objects.bucket_config(&bucket).await?)).await {
+            match source.read_item(async |reader| Ok(reader.objects.bucket_config(&bucket).await?)).await {
                 Err(BackupError::Object(ObjectError::NoSuchBucket(_))) => {}
                 Err(BackupError::Unreadable(error)) => drop(unreadable.insert(bucket, *error)),
                 found => drop(configs.insert(bucket, found?.1)),
@@ -373,7 +373,10 @@ impl<'a> BackupJob<'a> {
 
     /// Returns the definitions of the DynamoDB tables `names`, and reports those that are unreadable.
     async fn read_definitions(&self, source: &Source<'_>, names: Vec<DynamoDbName>) -> Result<Vec<TableDefinition>> {
-        let read = async |name| match source.read_item(async |it| Ok(read_definition(&it.store, &name).await?)).await {
+        let read = async |name| match source
+            .read_item(async |reader| Ok(read_definition(&reader.store, &name).await?))
+            .await
+        {
             Err(BackupError::Unreadable(error)) => {
                 self.damage.borrow_mut().add(&Collection::DynamoDb(name), String::new(), &error, Presence::Possible);
                 Ok(None)
@@ -470,7 +473,7 @@ impl<'a> BackupJob<'a> {
 
     async fn estimate_size(&self) -> Result<()> {
         let usage = self.cluster.client.tables().usage().await;
-        self.cluster.progress.set_total(usage.tables.values().chain([&usage.other]).map(|it| it.bytes).sum());
+        self.cluster.progress.set_total(usage.tables.values().chain([&usage.other]).map(|table| table.bytes).sum());
         Ok(())
     }
 

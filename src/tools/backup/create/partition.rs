@@ -58,8 +58,8 @@ pub(super) async fn back_up(job: &BackupJob<'_>, source: &Source<'_>, partition:
     let mut this = PartitionBackup {
         job,
         source,
-        is_based_on_parent: job.parent.as_ref().is_some_and(|it| {
-            it.source == directory.source && it.partition(it.source, directory.partition) == base_file
+        is_based_on_parent: job.parent.as_ref().is_some_and(|parent| {
+            parent.source == directory.source && parent.partition(parent.source, directory.partition) == base_file
         }),
         order,
         base: BaseCursor::open(&inventory, &job.scrub, order, backup, base.unwrap_or_default().segments).await?,
@@ -194,7 +194,8 @@ impl PartitionBackup<'_> {
                     continue;
                 }
             };
-            let (old, new) = (previous.as_ref().map(|it| &it.entry), fetched.as_ref().map(|(entry, _)| entry));
+            let (old, new) =
+                (previous.as_ref().map(|previous| &previous.entry), fetched.as_ref().map(|(entry, _)| entry));
             let is_unchanged = old.zip(new).is_some_and(|(old, new)| old.hash.is_some() && old.hash == new.hash);
             if new.is_none_or(|entry| entry.values == 0) {
                 job.manifest.borrow_mut().deleted += old.map_or(0, |entry| entry.counts().items);

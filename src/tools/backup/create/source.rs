@@ -126,7 +126,7 @@ impl<'a> Source<'a> {
         let mut first_failure = None;
         self.cluster
             .retry(async || match attempt().await {
-                Err(error) if self.snapshot.is_some_and(|it| it.reader().is_lost()) => {
+                Err(error) if self.snapshot.is_some_and(|snapshot| snapshot.reader().is_lost()) => {
                     Err(BackupError::SnapshotLost(Box::new(error)))
                 }
                 Err(error) if is_transient(&error) && !is_overload(&error) => {
@@ -175,7 +175,7 @@ impl<'a> Source<'a> {
         let _permit = self.batches.acquire().await.expect("the semaphore is never closed");
         let read = async || -> Result<_> {
             if let Some(snapshot) = self.snapshot {
-                let items: Vec<_> = batch.iter().map(|it| (&it.address, it.listed_hash)).collect();
+                let items: Vec<_> = batch.iter().map(|pending| (&pending.address, pending.listed_hash)).collect();
                 return Ok(snapshot.read(&items).await?.into_iter().map(|item| Some(item.reply)).collect());
             }
             let limit = batch.len().try_into().unwrap_or(u16::MAX);
@@ -183,7 +183,7 @@ impl<'a> Source<'a> {
             let range = RangeRequest { limit, consistency, ..RangeRequest::from(first.address.clone()) };
             let mut page = self.store.range(range).await?.items;
             let mut take =
-                |sort| page.binary_search_by_key(&sort, |it| it.0.clone()).ok().and_then(|at| page[at].1.take());
+                |sort| page.binary_search_by_key(&sort, |item| item.0.clone()).ok().and_then(|at| page[at].1.take());
             Ok(batch.iter().map(|pending| take(pending.address.sort().clone())).collect())
         };
         self.cluster

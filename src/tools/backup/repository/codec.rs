@@ -57,7 +57,8 @@ impl BackupKey {
     /// Reads a key file. Fails if other users can access it.
     pub fn load(path: &Path) -> Result<Self> {
         let text = pem::read_secret(path).map_err(|error| BackupError::Refused(error.to_string()))?;
-        let bytes = text.trim_ascii().strip_prefix(KEY_PREFIX.as_bytes()).and_then(|it| STANDARD.decode(it).ok());
+        let bytes =
+            text.trim_ascii().strip_prefix(KEY_PREFIX.as_bytes()).and_then(|encoded| STANDARD.decode(encoded).ok());
         let key = bytes.and_then(|bytes| UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok());
         key.map(|key| Self(LessSafeKey::new(key))).ok_or_else(|| {
             let path = path.display();

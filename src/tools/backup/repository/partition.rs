@@ -67,7 +67,7 @@ impl FileRef {
         let kind = FileKind::ALL.into_iter().find(|kind| kind.extension() == extension)?;
         let size = size.try_into().unwrap_or(u32::MAX);
         Some(Self { backup: backup.parse().ok()?, number: number.parse().ok()?, kind, size })
-            .filter(|it| it.name() == name)
+            .filter(|file| file.name() == name)
     }
 }
 
@@ -124,9 +124,9 @@ impl Inventory<'_> {
     /// Iterates over the files in the order of their backups and numbers.
     pub(crate) fn files(&self) -> impl DoubleEndedIterator<Item = (FileRef, FileState)> {
         self.files.iter().flat_map(|(&backup, files)| {
-            files
-                .iter()
-                .map(move |it| (FileRef { backup, number: it.number, kind: it.kind, size: it.size }, it.state.get()))
+            files.iter().map(move |file| {
+                (FileRef { backup, number: file.number, kind: file.kind, size: file.size }, file.state.get())
+            })
         })
     }
 }

@@ -22,7 +22,9 @@ impl RestorePlan<'_> {
             let saved = target.new_config.take().unwrap_or_default();
             // The backup has the default in place of a configuration that it could not read.
             let label = collection.to_string();
-            if saved.is_default() && self.missing.iter().any(|it| it.collection == label && it.name.is_empty()) {
+            if saved.is_default()
+                && self.missing.iter().any(|missing| missing.collection == label && missing.name.is_empty())
+            {
                 continue;
             }
             let wanted = if self.options.exact_bucket_config {

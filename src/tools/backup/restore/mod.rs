@@ -199,7 +199,7 @@ impl RestorePlan<'_> {
         };
         for (collection, target) in &self.targets {
             if let Collection::Table(table) = collection
-                && tables.entry(table.as_str()).and_then(|it| it.settings) != target.old_settings
+                && tables.entry(table.as_str()).and_then(|entry| entry.settings) != target.old_settings
             {
                 return refuse(collection, "other settings");
             }
@@ -236,7 +236,7 @@ impl RestorePlan<'_> {
                 let current = client.tables().all().await?;
                 let entry = current.entry(table.as_str());
                 let is_changed =
-                    ![target.old_settings, target.new_settings].contains(&entry.and_then(|it| it.settings));
+                    ![target.old_settings, target.new_settings].contains(&entry.and_then(|entry| entry.settings));
                 if is_changed && !self.options.existing.replaces() {
                     self.cluster.progress.warn(format!("{collection} keeps the settings that it got after the plan"));
                     return Ok(());
@@ -374,7 +374,8 @@ impl RestorePlan<'_> {
         };
         let only = selection.and_then(Selection::target_key).map(|key| client.scan_order().partition(&key));
         let is_selected = |address: &Address| {
-            self.targets.contains_key(&Collection::of(address)) && selection.is_none_or(|it| it.matches_key(address))
+            self.targets.contains_key(&Collection::of(address))
+                && selection.is_none_or(|selection| selection.matches_key(address))
         };
         let scan = |partition| {
             let entries = stream::try_unfold(client.scan_partition(partition, table.as_ref()), async |mut scan| {

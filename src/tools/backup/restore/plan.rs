@@ -110,7 +110,8 @@ impl<'a> RestorePlan<'a> {
                 Setting::ImplicitTables => {
                     let usage = client.tables().usage().await;
                     let is_restored = |name: &TableName| self.targets.contains_key(&Collection::Table(name.clone()));
-                    usage.missing.is_empty() && usage.tables.keys().all(|it| it.is_model_table() || is_restored(it))
+                    usage.missing.is_empty()
+                        && usage.tables.keys().all(|table| table.is_model_table() || is_restored(table))
                 }
                 _ => !setting.is_quorum() || *replicas == session.replicas(),
             };
@@ -195,9 +196,10 @@ impl<'a> RestorePlan<'a> {
         })
         .await?;
         for (collection, count) in existing.into_inner() {
-            self.targets.entry(collection).and_modify(|it| (it.existing, it.has_records) = (count, true));
+            self.targets.entry(collection).and_modify(|target| (target.existing, target.has_records) = (count, true));
         }
-        let occupied = list(self.targets.iter().filter(|(_, it)| it.existing > 0).map(|(collection, _)| collection));
+        let occupied =
+            list(self.targets.iter().filter(|(_, target)| target.existing > 0).map(|(collection, _)| collection));
         if occupied.is_empty() || self.options.existing != ExistingPolicy::Refuse {
             return Ok(());
         }
@@ -218,7 +220,7 @@ impl<'a> RestorePlan<'a> {
         for (collection, target) in &mut self.targets {
             let Collection::Table(table) = collection else { continue };
             let (saved, current) =
-                (target.new_settings.take(), tables.entry(table.as_str()).and_then(|it| it.settings));
+                (target.new_settings.take(), tables.entry(table.as_str()).and_then(|entry| entry.settings));
             target.old_settings = current;
             let (wanted, effective) = (saved.unwrap_or_default(), current.unwrap_or_default());
             // A backup from before the table became strict must not end that guarantee.

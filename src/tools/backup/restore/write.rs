@@ -101,8 +101,8 @@ impl EntryWriter<'_> {
         let mut context = Context::none();
         if self.target.has_records || existing != ExistingPolicy::Refuse {
             let found = Box::pin(cluster.read(self.address)).await?;
-            let is_found = |value: &StoredValue| found.values.iter().any(|it| self.matches(value, it));
-            let is_subset = found.values.iter().all(|it| values.iter().any(|value| self.matches(value, it)));
+            let is_found = |value: &StoredValue| found.values.iter().any(|version| self.matches(value, version));
+            let is_subset = found.values.iter().all(|version| values.iter().any(|value| self.matches(value, version)));
             if is_subset && values.iter().all(is_found) {
                 return Ok(EntryOutcome::Unchanged);
             } else if found.is_absent() || existing.replaces() {
@@ -161,7 +161,7 @@ impl EntryWriter<'_> {
         };
         Ok(match cluster.retry(attempt).await? {
             RegisterOutcome::Written => EntryOutcome::Restored,
-            RegisterOutcome::Exists(found) if found.single().is_some_and(|it| self.matches(&value, it)) => {
+            RegisterOutcome::Exists(found) if found.single().is_some_and(|version| self.matches(&value, version)) => {
                 EntryOutcome::Unchanged
             }
             RegisterOutcome::Exists(_) => EntryOutcome::Skipped,

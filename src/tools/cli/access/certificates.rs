@@ -75,7 +75,8 @@ fn revoke(RevokeArgs { identity, keep, member }: RevokeArgs, connector: &Connect
 fn resolve(text: &str, cluster: ClusterId, registry: &MemberRegistry) -> anyhow::Result<Identity> {
     let prefix = format!("spiffe://{cluster}/");
     let path = text.strip_prefix(&prefix).unwrap_or(text);
-    let named: Vec<_> = registry.members().filter(|it| Some(it.name.as_str()) == path.strip_prefix("node/")).collect();
+    let named: Vec<_> =
+        registry.members().filter(|member| Some(member.name.as_str()) == path.strip_prefix("node/")).collect();
     if let [member] = named.as_slice() {
         return Ok(Identity { cluster, role: Role::Node(member.id) });
     }

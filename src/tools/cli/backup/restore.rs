@@ -136,9 +136,11 @@ impl RestoreArgs {
             (None, _) => Ok(source.clone()),
             (Some(name), Collection::Table(_)) => parse_table_name(name).map(Collection::Table),
             (Some(name), Collection::Bucket(_)) => {
-                BucketName::new(name).map(Collection::Bucket).map_err(|it| it.to_string())
+                BucketName::new(name).map(Collection::Bucket).map_err(|error| error.to_string())
             }
-            (Some(name), Collection::DynamoDb(_)) => name.parse().map(Collection::DynamoDb).map_err(|it| it.message),
+            (Some(name), Collection::DynamoDb(_)) => {
+                name.parse().map(Collection::DynamoDb).map_err(|error| error.message)
+            }
         };
         let key = match &self.key {
             Some(text) if self.base64 => Some(from_base64(text).ok_or_else(|| invalid_base64("--key", text))?),
@@ -242,8 +244,10 @@ fn plan_text(plan: &RestorePlan<'_>) -> String {
 fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
     let policy = plan.access_additions();
     let grants = policy.grants().map(|(principal, pattern, level)| format!("grant {principal} {level} {pattern}"));
-    let credentials = policy.credentials().map(|(id, it)| format!("credential {id} of {}", it.principal));
-    let revoked = policy.revoked_certificates().iter().map(|(it, _)| format!("revocation of {}", it.escape_debug()));
+    let credentials =
+        policy.credentials().map(|(id, credential)| format!("credential {id} of {}", credential.principal));
+    let revoked =
+        policy.revoked_certificates().iter().map(|(identity, _)| format!("revocation of {}", identity.escape_debug()));
     let quotas = policy.quotas().limits().map(|(subject, limit)| format!("quota {subject} {}={limit}", subject.unit()));
     let settings = plan.raised_settings().iter().map(|(name, value)| format!("setting {name}={}", name.format(*value)));
     grants.chain(quotas).chain(settings).chain(credentials).chain(revoked).collect()

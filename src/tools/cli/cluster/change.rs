@@ -155,7 +155,7 @@ fn apply_change(
                     &committed,
                     &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
                 )?;
-                let replicas = match [&current, &next].map(|it| it.layout().parameters().replicas) {
+                let replicas = match [&current, &next].map(|metadata| metadata.layout().parameters().replicas) {
                     [before, after] if before != after => format!(", from {before} replicas to {after}"),
                     _ => String::new(),
                 };
@@ -348,7 +348,10 @@ fn plan_id(current: &ClusterMetadata, next: &ClusterMetadata) -> LayoutId {
     let layout = next.layout().id();
     let idle = current.registry().members().filter(|member| !current.layout().nodes().contains(&member.id));
     let planned = |node| next.registry().members().find(|member| member.id == node);
-    let changes: Vec<_> = idle.filter(|it| planned(it.id) != Some(it)).map(|it| (it.id, planned(it.id))).collect();
+    let changes: Vec<_> = idle
+        .filter(|member| planned(member.id) != Some(member))
+        .map(|member| (member.id, planned(member.id)))
+        .collect();
     if changes.is_empty() {
         layout
     } else {

@@ -198,7 +198,8 @@ impl MetadataDraft {
             );
         }
         // Several clusters may share a CA by mistake. Their random hash seeds distinguish them.
-        if let Some(spec) = state.spec.as_ref().filter(|it| !it.parameters.is_same_ring(current.layout().parameters()))
+        if let Some(spec) =
+            state.spec.as_ref().filter(|spec| !spec.parameters.is_same_ring(current.layout().parameters()))
         {
             bail!(
                 "the node at {address} belongs to another cluster with layout {}; nothing was changed; if its data \
@@ -244,8 +245,10 @@ impl MetadataDraft {
             && leaving.iter().all(|node| layout.leaving().contains(node))
             && self.replicas == layout.parameters().replicas;
         // Only a new layout beats an automatic one in which the node returns.
-        let removes_out_node =
-            current_roster.members().iter().any(|it| layout.is_out(it.id) && roster.member(it.id).is_none());
+        let removes_out_node = current_roster
+            .members()
+            .iter()
+            .any(|member| layout.is_out(member.id) && roster.member(member.id).is_none());
         let is_known = |member: &Member| current_roster.member(member.id) == Some(member);
         if layout_unchanged && !removes_out_node && roster.members().iter().all(is_known) {
             // Removals and accepted losses are recorded in the registry. A new layout would only displace the previous

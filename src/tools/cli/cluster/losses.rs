@@ -98,8 +98,10 @@ impl Losses {
             for address in items {
                 losses.items.entry(address).or_default().insert(name.clone());
             }
-            let unnamed = replicas.lost_partitions.into_iter().map(|it| (it, PartitionLoss::UnnamedItems));
-            for loss in unnamed.chain(replicas.majority_losses.into_iter().map(|it| (it, PartitionLoss::MajorityLoss)))
+            let unnamed =
+                replicas.lost_partitions.into_iter().map(|partition| (partition, PartitionLoss::UnnamedItems));
+            for loss in unnamed
+                .chain(replicas.majority_losses.into_iter().map(|partition| (partition, PartitionLoss::MajorityLoss)))
             {
                 losses.partitions.entry(loss).or_default().insert(name.clone());
             }

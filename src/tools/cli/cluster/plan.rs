@@ -170,7 +170,7 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
             label_of(next.registry(), *node)
         ));
     }
-    let [old, new] = [current, next].map(|it| it.layout().parameters().replicas);
+    let [old, new] = [current, next].map(|metadata| metadata.layout().parameters().replicas);
     let majority = old / 2 + 1;
     if new / 2 >= majority {
         add(format!(
@@ -227,7 +227,7 @@ fn capacity(status: &NodeStatus) -> u64 {
 fn chunk_part(bytes: u64, reports: &BTreeMap<NodeId, MemberReport>) -> u64 {
     let statuses = || reports.values().filter_map(|report| report.status.as_ref());
     let stored: u128 = statuses().map(|status| u128::from(status.stored_bytes)).sum();
-    let chunks: u128 = statuses().flat_map(|status| &status.health.chunks).map(|it| u128::from(it.bytes)).sum();
+    let chunks: u128 = statuses().flat_map(|status| &status.health.chunks).map(|chunks| u128::from(chunks.bytes)).sum();
     let part = u128::from(bytes).saturating_mul(chunks).checked_div(stored).unwrap_or(0);
     u64::try_from(part).map_or(bytes, |part| part.min(bytes))
 }

@@ -63,11 +63,12 @@ async fn is_unconfirmable(
     let Ok(control) = AdminClient::connect_member(credentials, member, timeout).await else { return false };
     let sources = control.hello().rejoin_sources.clone();
     control.close().await;
-    let is_covered = |known: &MemberRegistry| known.members().all(|it| it.id == member.id || sources.contains(&it.id));
+    let is_covered =
+        |known: &MemberRegistry| known.members().all(|other| other.id == member.id || sources.contains(&other.id));
     if sources.is_empty() || !is_covered(registry) {
         return false;
     }
     // `registry` may have come from the quarantined node, and thus from a removed one.
     let fetch = |address| async move { AdminClient::connect(credentials, address, timeout).await?.metadata().await };
-    join_all(nodes.iter().map(fetch)).await.iter().flatten().all(|it| is_covered(it.registry()))
+    join_all(nodes.iter().map(fetch)).await.iter().flatten().all(|metadata| is_covered(metadata.registry()))
 }

@@ -53,7 +53,8 @@ pub(super) async fn check_change(
     if desired.dead && desired.add.is_empty() {
         return Ok(());
     }
-    let staying: Vec<_> = next.registry().members().filter(|it| !next.layout().leaving().contains(&it.id)).collect();
+    let staying: Vec<_> =
+        next.registry().members().filter(|member| !next.layout().leaving().contains(&member.id)).collect();
     let controls =
         join_all(staying.iter().map(|member| AdminClient::connect_member(credentials, member, timeout))).await;
     let running =

@@ -77,7 +77,7 @@ impl ConsequenceArgs {
             (self.allow_oversized_values, Consequence::OversizedValues),
             (self.allow_repeated_writes, Consequence::RepeatedWrites),
         ];
-        flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect()
+        flags.into_iter().filter_map(|(is_set, consequence)| is_set.then_some(consequence)).collect()
     }
 }
 
@@ -156,7 +156,8 @@ impl SettingsArgs {
             output::print_json(&Json::Object(entries.collect()))?;
         } else {
             let columns = ["SETTING", "SOURCE", "VALUE"].map(|header| TableColumn::text(header, 0));
-            let row = |it: &ComparedSetting| [it.name.clone(), source(it).to_owned(), it.to_string()];
+            let row =
+                |setting: &ComparedSetting| [setting.name.clone(), source(setting).to_owned(), setting.to_string()];
             let rows = settings.iter().map(|setting| row(setting).map(TableCell::new).to_vec()).collect();
             let (lines, _) = TextTable::new(&columns, rows).render(None, Colors::for_stdout());
             output::print((lines.join("\n") + "\n").as_bytes())?;

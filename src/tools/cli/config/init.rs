@@ -68,7 +68,7 @@ impl InitArgs {
             hosts.iter().filter_map(|host| fs::read_to_string(host.join("quorate.env")).ok()).collect();
         let apis = AWS_APIS.into_iter().zip([self.s3, self.dynamodb]);
         let apis: Vec<_> =
-            apis.filter(|((name, _), is_set)| *is_set || earlier.contains(name)).map(|it| it.0).collect();
+            apis.filter(|((name, _), is_set)| *is_set || earlier.contains(name)).map(|entry| entry.0).collect();
         for NameValue { name, value: address } in &self.nodes {
             let target = base.join("hosts").join(name);
             copy(&certs, name, &target, "node", now)?;
@@ -171,7 +171,7 @@ impl InitArgs {
 
 /// Returns the sorted paths in a directory, which need not exist.
 fn entries(directory: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
-    match fs::read_dir(directory).and_then(|entries| entries.map(|entry| entry.map(|it| it.path())).collect()) {
+    match fs::read_dir(directory).and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
         paths => paths.with_context(|| format!("cannot read {}", directory.display())),
     }
@@ -180,10 +180,11 @@ fn entries(directory: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
 /// Returns the name of the only administrator in `certs`, or `admin` if there is none.
 fn default_admin(certs: &Path) -> anyhow::Result<String> {
     let mut names = Vec::new();
-    for path in entries(certs)?.iter().filter(|path| path.extension().is_some_and(|it| it == "crt")) {
+    for path in entries(certs)?.iter().filter(|path| path.extension().is_some_and(|extension| extension == "crt")) {
         // The certificate of a CA has no identity.
-        let identity = pem::read_certificates(path)?.first().and_then(|it| Identity::from_certificate(it).ok());
-        if identity.is_some_and(|it| matches!(it.role, Role::Admin(_))) {
+        let identity =
+            pem::read_certificates(path)?.first().and_then(|certificate| Identity::from_certificate(certificate).ok());
+        if identity.is_some_and(|identity| matches!(identity.role, Role::Admin(_))) {
             names.extend(path.file_stem().map(|stem| stem.to_string_lossy().into_owned()));
         }
     }

@@ -189,7 +189,9 @@ async fn write_batch(table: &TableClient, batch: Batch, existing: ExistingPolicy
     };
     match write(&batch.lines).await {
         // The error does not say which item a quota or an index has refused. A batch also cannot have a key twice.
-        Err(error) if error.downcast_ref::<ErrorResponse>().is_some_and(|it| it.is(ErrorKind::Validation)) => {
+        Err(error)
+            if error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.is(ErrorKind::Validation)) =>
+        {
             for line in &batch.lines {
                 write(slice::from_ref(line)).await.with_context(|| batch.place(line))?;
             }

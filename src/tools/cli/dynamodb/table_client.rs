@@ -102,13 +102,18 @@ impl TableClient {
         let endpoints = Endpoints::new(args)?;
         let response = endpoints.call::<Json>("DescribeTable", json!({ "TableName": name }).to_string()).await;
         let response = response.map_err(|error| match error.downcast_ref::<ErrorResponse>() {
-            Some(it) if it.is(ErrorKind::ResourceNotFound) => error.context(format!("create table {name} first")),
+            Some(response) if response.is(ErrorKind::ResourceNotFound) => {
+                error.context(format!("create table {name} first"))
+            }
             _ => error.context(format!("cannot open table {name}")),
         })?;
         let table = &response["Table"];
         let key = |position: usize| {
             let name = table["KeySchema"][position]["AttributeName"].as_str()?;
-            let definition = table["AttributeDefinitions"].as_array()?.iter().find(|it| it["AttributeName"] == name)?;
+            let definition = table["AttributeDefinitions"]
+                .as_array()?
+                .iter()
+                .find(|attribute| attribute["AttributeName"] == name)?;
             let kind = serde_json::from_value(definition["AttributeType"].clone()).ok()?;
             Some(KeyAttribute { name: name.to_owned(), kind })
         };

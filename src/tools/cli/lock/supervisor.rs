@@ -155,7 +155,8 @@ fn send_signal(pid: Pid, signal: Signal) {
 fn descendants() -> anyhow::Result<impl Iterator<Item = Pid>> {
     let all = procfs::process::all_processes().context("cannot list the processes of the command")?;
     // A process can exit while the list is read.
-    let mut others: Vec<_> = all.filter_map(|process| process.ok()?.stat().ok()).map(|it| (it.pid, it.ppid)).collect();
+    let mut others: Vec<_> =
+        all.filter_map(|process| process.ok()?.stat().ok()).map(|stat| (stat.pid, stat.ppid)).collect();
     let (mut found, mut visited) = (vec![getpid().as_raw_nonzero().get()], 0);
     while let Some(&parent) = found.get(visited) {
         found.extend(others.extract_if(.., |(_, ppid)| *ppid == parent).map(|(pid, _)| pid));

@@ -46,7 +46,7 @@ pub(super) async fn watch_live(client: &Client, interval: Duration) -> anyhow::R
         };
         tokio::select! {
             next = refresh => {
-                hot = next.unwrap_or_else(|it| Gathered { warnings: vec![it.to_string()], ..Gathered::default() });
+                hot = next.unwrap_or_else(|error| Gathered { warnings: vec![error.to_string()], ..Gathered::default() });
             }
             event = terminal.next_event() => if event == TerminalEvent::Quit {
                 return Ok(CommandOutcome::Success);
@@ -60,7 +60,7 @@ fn render(Gathered { result: hot, warnings }: &Gathered<HotKeys>, width: Option<
     let colors = Colors::for_stdout();
     let title = format!("Busiest keys of the last {} s, estimated from 1 in 16 requests", hot.window.as_secs());
     let mut lines = vec![colors.paint(TextStyle::Bold, &title)];
-    lines.extend(warnings.iter().map(|it| colors.paint(TextStyle::Warn, &output::render(it.as_bytes()))));
+    lines.extend(warnings.iter().map(|warning| colors.paint(TextStyle::Warn, &output::render(warning.as_bytes()))));
     if hot.keys.is_empty() {
         lines.push(NO_HOT_KEY.to_owned());
     } else {

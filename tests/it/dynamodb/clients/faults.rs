@@ -181,7 +181,9 @@ fn is_slot_linearizable(calls: &[&Event]) -> bool {
         let Some(deadline) = calls().filter(|(_, call)| !call.is_unknown()).map(|(_, call)| call.ended).min() else {
             return true;
         };
-        for (index, call) in calls().filter(|(_, it)| it.began <= deadline && (it.is_unknown() || it.val == value)) {
+        for (index, call) in
+            calls().filter(|(_, call)| call.began <= deadline && (call.is_unknown() || call.val == value))
+        {
             let mut next = (left.clone(), if call.kind == Kind::Swap { call.put } else { value });
             next.0.remove(index);
             if visited.insert(next.clone()) {
@@ -199,7 +201,9 @@ fn check(events: &[Event]) {
             event.record(registers.entry(register).or_default());
         }
     }
-    let check = |(index, history): (_, &RegisterHistory)| history.check().unwrap_or_else(|it| panic!("{index}: {it}"));
+    let check = |(index, history): (_, &RegisterHistory)| {
+        history.check().unwrap_or_else(|violation| panic!("{index}: {violation}"))
+    };
     let replies: usize = registers.iter().map(check).sum();
 
     for register in registers.keys() {

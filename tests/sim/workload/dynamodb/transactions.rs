@@ -263,7 +263,7 @@ impl User {
             }
             Reply::Refused(ErrorKind::TransactionInProgress, _) => senders.len() > 1,
             Reply::Refused(ErrorKind::IdempotentParameterMismatch, _) => {
-                senders.iter().any(|it| it.accesses != accesses)
+                senders.iter().any(|sender| sender.accesses != accesses)
             }
             Reply::Refused(..) => true,
             Reply::Unknown(_) => {
@@ -402,7 +402,8 @@ async fn copy_images(store: SimItemStore, records: Rc<RefCell<Records>>, group: 
     if records.borrow().definitions.is_empty() {
         let names: [TableName; 2] = serde_json::from_value(json!(TABLES)).expect("the names are valid");
         let definitions = try_join_all(names.iter().map(|name| read_definition(&store, name))).await?;
-        records.borrow_mut().definitions = definitions.into_iter().map(|it| it.expect("it was created")).collect();
+        records.borrow_mut().definitions =
+            definitions.into_iter().map(|definition| definition.expect("it was created")).collect();
     }
     let copy = async |place: usize| {
         let table = records.borrow().definitions[place / 2].clone();

@@ -161,7 +161,8 @@ impl Watcher {
 
     /// Runs the watch until it waits for a response or a timer.
     pub(super) fn step(&mut self, sim: &mut SimCluster) {
-        if !self.is_audited && sim.options.feed.script.is_some_and(|it| faults::suspends_watchers(it, sim.now)) {
+        if !self.is_audited && sim.options.feed.script.is_some_and(|script| faults::suspends_watchers(script, sim.now))
+        {
             self.run = None;
             return;
         }

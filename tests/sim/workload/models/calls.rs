@@ -224,7 +224,7 @@ impl Application {
             Model::Object => Action::Write([(0, value)].into()),
             _ if value.is_none() && self.rng.chance(300_000) => Action::Delete,
             Model::Record if value.is_none() && self.rng.chance(300_000) => {
-                Action::Write((0..FIELDS).map(|it| (it, (it == field).then_some(unique))).collect())
+                Action::Write((0..FIELDS).map(|other| (other, (other == field).then_some(unique))).collect())
             }
             Model::Record if self.rng.chance(200_000) => {
                 Action::Patch([(field, value), ((field + 1) % FIELDS, Some(unique))].into())
@@ -282,7 +282,8 @@ impl Application {
                 self.row().delete(&CellSelection::Row).await.map(|_| WriteReply::Done)
             }
             (Model::Object, _) => {
-                let invocation = supplied.map(|it| Invocation::new("key", &write_id.as_u128().to_be_bytes(), it));
+                let invocation =
+                    supplied.map(|attempt| Invocation::new("key", &write_id.as_u128().to_be_bytes(), attempt));
                 SimObject::new(&self.store, &address, invocation).write(&action).await
             }
             other => unreachable!("no application chooses {other:?}"),

@@ -161,7 +161,7 @@ impl JobScript {
         let is_first = |address: &Address| owners_of(sim.layout(), order.partition(address))[0] == 0;
         let names = || (0..).map(|number| format!("name{number}"));
         let mut buckets =
-            names().flat_map(|it| BucketName::new(&it)).filter(|it| is_first(&first_manifest_address(it)));
+            names().flat_map(|name| BucketName::new(&name)).filter(|bucket| is_first(&first_manifest_address(bucket)));
         let entry = |name: &String| Address::new(DYNAMODB_CATALOG_TABLE.into(), name.clone().into(), Bytes::new());
         let mut tables = names().filter(|name| entry(name).is_ok_and(|address| is_first(&address)));
         let work = Arc::new(Work {

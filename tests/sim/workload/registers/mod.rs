@@ -236,7 +236,10 @@ impl RegisterWorkload {
                 _ => RegisterRequest::Get(address.clone()),
             };
         }
-        let seen = self.clients[client].revisions.get(&item).map_or(Condition::Absent, |it| Condition::Revision(*it));
+        let seen = self.clients[client]
+            .revisions
+            .get(&item)
+            .map_or(Condition::Absent, |revision| Condition::Revision(*revision));
         let condition =
             rng.pick(&[Condition::None, Condition::None, Condition::Absent, Condition::Present, seen, seen]);
         let expires_at = match rng.chance(options.expiring) {

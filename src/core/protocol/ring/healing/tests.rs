@@ -99,7 +99,8 @@ fn healing_moves_few_copies_beyond_the_missing_ones() {
         input.layout = Layout::initial_with(&roster, input.layout.parameters(), Scatter::Narrow).unwrap();
         let before = input.layout.clone();
         let after = input.with_down(&[1]).committed(WAIT).layout;
-        let gained = |node: &NodeId| after.owned_by(*node).filter(|it| !before.is_owner(*it, *node)).count();
+        let gained =
+            |node: &NodeId| after.owned_by(*node).filter(|partition| !before.is_owner(*partition, *node)).count();
         let moved: usize = after.nodes().iter().map(gained).sum();
         assert!(moved * 10 <= before.owned_by(NodeId::new(1)).count() * 11, "{moved} copies move");
         let largest = after.nodes().iter().map(|node| after.owned_by(*node).count()).max().unwrap();

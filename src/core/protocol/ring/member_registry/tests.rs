@@ -30,9 +30,9 @@ fn any_registry() -> impl Strategy<Value = MemberRegistry> {
     (members, removal, moves).prop_map(|(members, removal, moves)| {
         let listed = members.into_iter().map(|(number, id, port)| registry_of(number, vec![member(id, port)]));
         let registry = listed.fold(MemberRegistry::default(), MemberRegistry::join);
-        let registry = moves
-            .into_iter()
-            .fold(registry, |it, (id, port)| it.with_address(NodeId::new(id), ([127, 0, 0, 1], port).into()));
+        let registry = moves.into_iter().fold(registry, |registry, (id, port)| {
+            registry.with_address(NodeId::new(id), ([127, 0, 0, 1], port).into())
+        });
         removal
             .into_iter()
             .fold(registry, |registry, (id, removal)| registry.with_removal(NodeId::new(u128::from(id)), removal))

@@ -36,7 +36,7 @@ fn merge_in_every_order(view: &View, ours: &ClusterMetadata, changes: &[&Cluster
     for index in 0..changes.len() {
         let mut rest = changes.to_vec();
         let theirs = rest.remove(index);
-        let is_member = [ours, theirs].iter().all(|it| it.registry().removal(REMOVED).is_none());
+        let is_member = [ours, theirs].iter().all(|metadata| metadata.registry().removal(REMOVED).is_none());
         let merged = ClusterMetadata::from_record(&ours.clone().join(theirs.clone()).to_record()).unwrap();
         assert_eq!(merged.digests(), theirs.clone().join(ours.clone()).digests());
 

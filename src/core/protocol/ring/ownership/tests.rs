@@ -301,7 +301,7 @@ fn third_pending_set_replaces_an_absent_node_that_both_others_wait_for() {
     let mut cluster = TestCluster::new(6, &set_of(1, &[1, 2, 3]));
     let first = ReplicaConfig::new(set_of(1, &[1, 2, 3])).with_pending(set_of(2, &[1, 2, 4])).unwrap();
     let stuck = first.with_pending(set_of(3, &[1, 4, 5])).unwrap();
-    cluster.nodes.values_mut().for_each(|it| it.adopt(stuck.clone()));
+    cluster.nodes.values_mut().for_each(|ownership| ownership.adopt(stuck.clone()));
     cluster.offline.insert(node(4));
     cluster.set_desired(&set_of(4, &[1, 5, 6]));
     cluster.run_until_stable();
@@ -323,8 +323,8 @@ fn set_that_is_smaller_than_any_other_waits_for_its_nodes() {
         for is_down in [true, false] {
             let owner = cluster.nodes.get_mut(&node(1)).unwrap();
             owner.adopt(config.clone());
-            owner.set_down(|it| is_down && it == node(3));
-            assert_eq!(cluster.actions(node(1)).iter().any(|it| matches!(it, Action::Adopt(_))), !is_down);
+            owner.set_down(|peer| is_down && peer == node(3));
+            assert_eq!(cluster.actions(node(1)).iter().any(|action| matches!(action, Action::Adopt(_))), !is_down);
         }
     }
 }

@@ -221,7 +221,8 @@ fn each_of_successive_deaths_has_four_senders_and_few_moves() {
             for death in 0..usize::from(count / 4) {
                 let dead = NodeId::new(nodes.remove(death * 7 % nodes.len()).0.into());
                 // A transfer starts at the owner that the partition's number selects (`sources_of` in the shard).
-                let sender = |at| now.owners(at).chain(now.owners(at)).skip(at.as_index() % 3).find(|it| *it != dead);
+                let sender =
+                    |at| now.owners(at).chain(now.owners(at)).skip(at.as_index() % 3).find(|owner| *owner != dead);
                 let senders = now.owned_by(dead).map(sender).collect::<BTreeSet<_>>().len();
                 let next = change(&now, &nodes);
                 let moved = moves(&now, &next);

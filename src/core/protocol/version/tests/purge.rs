@@ -201,7 +201,7 @@ fn latest_duplicate_of_a_cycle_survives_joins_and_purges() {
         let all = (1..=writes).map(copy).reduce(|all, copy| joined(&all, &copy, KeepSiblings)).unwrap();
         let later = purged(&all, 1_000);
         for item in [all, joined(&later, &later, KeepSiblings)] {
-            assert_eq!(item.versions().iter().map(|it| it.dot).collect::<Vec<_>>(), [dot(writes, 2)]);
+            assert_eq!(item.versions().iter().map(|version| version.dot).collect::<Vec<_>>(), [dot(writes, 2)]);
             assert_round_trip(&item);
         }
     }

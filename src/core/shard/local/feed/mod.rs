@@ -63,9 +63,10 @@ impl ShardContext<'_> {
         let is_new = if after.register().is_some() {
             after.versions().first().is_some_and(|new| old.iter().all(|old| old.hlc != new.hlc))
         } else {
-            let is_new = after.versions().iter().any(|new| before.is_none_or(|it| it.version(new.dot).is_none()));
+            let is_new =
+                after.versions().iter().any(|new| before.is_none_or(|before| before.version(new.dot).is_none()));
             // No dot stands for such a change: an expired value keeps its own, and a closed receipt needs none.
-            let is_gone = |old: &Version| !old.tombstone && after.version(old.dot).map_or(!is_new, |it| it.tombstone);
+            let is_gone = |old: &Version| !old.tombstone && after.version(old.dot).map_or(!is_new, |new| new.tombstone);
             if old.iter().any(is_gone) {
                 self.append_entry(key, FeedState::Unknown);
             } else if !has_entry {
@@ -87,7 +88,11 @@ impl ShardContext<'_> {
             return;
         }
         let known_rank = |dot| known?.version(dot).map(Version::touch_rank);
-        if item.versions().iter().any(|it| it.lifetime.touch_count > 0 && known_rank(it.dot) != Some(it.touch_rank())) {
+        if item
+            .versions()
+            .iter()
+            .any(|version| version.lifetime.touch_count > 0 && known_rank(version.dot) != Some(version.touch_rank()))
+        {
             self.append_entry(key, FeedState::Unknown);
         }
     }

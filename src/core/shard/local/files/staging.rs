@@ -287,7 +287,8 @@ impl ShardContext<'_> {
             return self.local.files.discard(staging, STALLED);
         }
         let Staging { partition, key, address, ticket, values, stale_copy, .. } = staging;
-        let staged = values.iter().zip(written).map(|(it, file)| StagedFile { key: key.clone(), value: it.0, file });
+        let staged =
+            values.iter().zip(written).map(|(staged, file)| StagedFile { key: key.clone(), value: staged.0, file });
         let waiter = ReadWaiter { ticket, need: ReadNeed::Record, staged: staged.collect() };
         match stale_copy.or_else(|| self.read_or_latch(ItemRef::new(partition, &key), &address, waiter.need)) {
             Some(copy) => return Some(ResumedRead { partition, key, waiter, copy }),

@@ -63,7 +63,10 @@ impl ShardContext<'_> {
         let key = at.key.as_bytes();
         let mut hashes = Vec::new();
         let (before, mut survivors) = if let Ok(ours) = ours {
-            (ours.as_ref().map(|it| it.summary(at.key)), ours.as_ref().map(|it| it.item.clone()).unwrap_or_default())
+            (
+                ours.as_ref().map(|stored| stored.summary(at.key)),
+                ours.as_ref().map(|stored| stored.item.clone()).unwrap_or_default(),
+            )
         } else {
             let Some(read) = self.irreparable_read(at.key) else { return false };
             let Some(survivors) = read.survivors(at.key) else {

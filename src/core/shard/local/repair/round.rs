@@ -72,7 +72,8 @@ impl ShardContext<'_> {
         let Some((read, (_, address))) = read.zip(at.key.parts()) else { return };
         let hash = read.hash(at.key);
         let header = StoredRow::decode(at.key, &read.stored).and_then(StoredItem::from_row).map(|row| row.item);
-        let survivors = read.survivors(at.key).and_then(|it| decode_verified(&address, &it).ok()).unwrap_or_default();
+        let survivors =
+            read.survivors(at.key).and_then(|record| decode_verified(&address, &record).ok()).unwrap_or_default();
         let request = ReadRequest { address: address.clone(), dots: Vec::new() };
         let sources = Sources::query(self, at.partition, Kind::Read, &request);
         let round = Round { sources, address, hash, header, merged: survivors.clone(), survivors, replacement: None };
@@ -91,7 +92,8 @@ impl ShardContext<'_> {
 
     /// Handles an owner's response to a repair. `frame` is `None` if the request failed.
     pub(crate) fn handle_repair_response(&mut self, rpc_id: u64, frame: Option<&Frame>) {
-        let Some((key, round)) = self.local.repairs.rounds.iter_mut().find(|(_, it)| it.sources.awaits(rpc_id)) else {
+        let Some((key, round)) = self.local.repairs.rounds.iter_mut().find(|(_, round)| round.sources.awaits(rpc_id))
+        else {
             return self.local.repairs.handle_partition_response(rpc_id, frame);
         };
         if round.replacement.is_some() {

@@ -75,7 +75,7 @@ fn position_that_a_rolled_back_disk_has_reused_is_lost() {
     let new = fill(&mut cluster, 0..1)[0];
     assert_eq!(new.sequence, old[0].sequence);
     assert_eq!(
-        [old[0], old[1], new].map(|it| status(&mut cluster, it)),
+        [old[0], old[1], new].map(|position| status(&mut cluster, position)),
         [LogStatus::Lost, LogStatus::Lost, LogStatus::Open]
     );
     assert_eq!(counters(&cluster, 0).feed_polls_lost, 2);

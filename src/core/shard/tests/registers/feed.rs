@@ -44,7 +44,7 @@ fn i33_replayed_write_is_logged_by_its_quorum() {
         let before = logged(s);
         assert!(decision(s.repeat(0, &ALL, &request)).replayed);
         let after = logged(s);
-        [0, 1, 2].map(|at| after[at][before[at].len()..].iter().filter(|it| **it == revision).count())
+        [0, 1, 2].map(|at| after[at][before[at].len()..].iter().filter(|logged| **logged == revision).count())
     });
 }
 
@@ -55,8 +55,13 @@ fn vote_for_a_stored_proposal_waits_for_the_fsync_of_its_row() {
     s.add(0, &ALL);
     s.cluster.deliver_all();
     s.send_add(0, 1);
-    let accept =
-        s.cluster.network.iter().find(|it| it.to == 1 && it.frame.kind() == Some(Kind::Accept)).unwrap().clone();
+    let accept = s
+        .cluster
+        .network
+        .iter()
+        .find(|packet| packet.to == 1 && packet.frame.kind() == Some(Kind::Accept))
+        .unwrap()
+        .clone();
     s.cluster.deliver_all();
     s.cluster.nodes[1].hold_fsync = true;
     s.cluster.deliver(accept);

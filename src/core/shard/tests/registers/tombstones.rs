@@ -20,7 +20,8 @@ fn partition(s: &Scenario) -> PartitionId {
 fn plant(s: &mut Scenario, at: usize, address: &Address, item: &Siblings) {
     let key = s.cluster.item_key(address);
     let value = (!item.is_empty()).then(|| item.to_record());
-    let listed = value.as_ref().map_or_else(|| ListedItem::absent(key.clone()), |it| ListedItem::of(key.clone(), it));
+    let listed =
+        value.as_ref().map_or_else(|| ListedItem::absent(key.clone()), |item| ListedItem::of(key.clone(), item));
     let partition = partition(s);
     let mutations = vec![DigestCodec::default().encode(partition, &listed), Mutation { partition, key, value }];
     s.cluster.nodes[at].disk.commit(&Batch { mutations, ..Batch::default() });
@@ -83,7 +84,9 @@ fn i41_listings_omit_an_item_only_if_the_quorum_proves_it_absent() {
                         plant(s, *at, &s.k.clone(), copy);
                         s.cluster.nodes[*at].shard.as_mut().unwrap().cache_short_runs();
                     }
-                    let is_final = old.proposal_summary().is_none_or(|it| it.kind == ProposalKind::Sealed || peer == 0);
+                    let is_final = old
+                        .proposal_summary()
+                        .is_none_or(|proposal| proposal.kind == ProposalKind::Sealed || peer == 0);
                     let has_value = old.versions().iter().any(|version| !version.tombstone);
                     let is_absent = copy == old && old.is_at_rest() && is_final && !has_value;
                     if [is_listed(s), is_listed(s)] != [[!is_absent; 3]; 2] {

@@ -24,26 +24,26 @@ impl Scenario {
 #[test]
 fn change_answers_the_oldest_wait_first_whichever_node_has_sent_it() {
     for oldest in 0..3 {
-        check(&[], (), |it| {
-            let revision = it.get().revision().unwrap();
-            let ids = [0, 1, 2].map(|at| it.send_wait(at, revision, if at == oldest { 900 } else { 100 }));
-            assert_eq!(it.answered(ids, Duration::ZERO), [false; 3]);
-            assert_eq!(it.answered(ids, ITEM_WAIT_MAX / 4), [false; 3]);
-            it.add(1, &ALL).unwrap();
-            assert_eq!(it.answered(ids, Duration::ZERO), [0, 1, 2].map(|at| at == oldest));
-            assert_eq!(it.answered(ids, ITEM_WAIT_MAX / 4), [true; 3]);
+        check(&[], (), |s| {
+            let revision = s.get().revision().unwrap();
+            let ids = [0, 1, 2].map(|at| s.send_wait(at, revision, if at == oldest { 900 } else { 100 }));
+            assert_eq!(s.answered(ids, Duration::ZERO), [false; 3]);
+            assert_eq!(s.answered(ids, ITEM_WAIT_MAX / 4), [false; 3]);
+            s.add(1, &ALL).unwrap();
+            assert_eq!(s.answered(ids, Duration::ZERO), [0, 1, 2].map(|at| at == oldest));
+            assert_eq!(s.answered(ids, ITEM_WAIT_MAX / 4), [true; 3]);
         });
     }
 }
 
 #[test]
 fn wait_ends_at_once_if_it_is_late_and_after_its_limit_without_a_change() {
-    check(&[], (), |it| {
-        let old = it.get().revision().unwrap();
-        it.add(0, &ALL).unwrap();
-        let current = it.get().revision().unwrap();
-        let ids = [it.send_wait(1, old, 0), it.send_wait(2, current, u32::MAX)];
-        assert_eq!(it.answered(ids, Duration::ZERO), [true, false]);
-        assert_eq!(it.answered(ids, ITEM_WAIT_MAX), [true, true]);
+    check(&[], (), |s| {
+        let old = s.get().revision().unwrap();
+        s.add(0, &ALL).unwrap();
+        let current = s.get().revision().unwrap();
+        let ids = [s.send_wait(1, old, 0), s.send_wait(2, current, u32::MAX)];
+        assert_eq!(s.answered(ids, Duration::ZERO), [true, false]);
+        assert_eq!(s.answered(ids, ITEM_WAIT_MAX), [true, true]);
     });
 }

@@ -68,7 +68,9 @@ impl PublicReadPolicy {
     /// Returns whether anyone may read the object `name`.
     #[must_use]
     pub fn allows(&self, name: &str) -> bool {
-        self.patterns.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |it| name.starts_with(it)))
+        self.patterns
+            .iter()
+            .any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix)))
     }
 }
 
@@ -114,7 +116,8 @@ impl BucketConfig {
     /// Decodes the value of a configuration item.
     pub fn decode(value: &[u8]) -> Result<(BucketGeneration, Self), FormatError> {
         let (generation, config): (_, Self) = record::decode(BUCKET_CONFIG, value, BUCKET_CONFIG_BYTES_MAX)?;
-        let values = config.cors.iter().flat_map(|it| [&it.origins, &it.methods, &it.headers, &it.expose_headers]);
+        let values =
+            config.cors.iter().flat_map(|rule| [&rule.origins, &rule.methods, &rule.headers, &rule.expose_headers]);
         let values = values.flatten().count();
         let is_valid = config.lifecycle.len() <= Self::LIFECYCLE_RULES_MAX
             && config.cors.len() <= Self::CORS_RULES_MAX

@@ -237,6 +237,7 @@ impl<I: RegisterStore> ObjectStore<I> {
 
 /// Returns the first range of sort keys from `position` on that a rule covers.
 fn next_range(rules: &[LifecycleRule], position: &Bytes, now: WallTime) -> Option<Range<Bytes>> {
-    let remaining = rules.iter().flat_map(|rule| rule.ranges(now)).map(|it| it.start.max(position.clone())..it.end);
+    let remaining =
+        rules.iter().flat_map(|rule| rule.ranges(now)).map(|range| range.start.max(position.clone())..range.end);
     remaining.filter(|range| !range.is_empty()).min_by(|one, other| one.start.cmp(&other.start))
 }

@@ -112,7 +112,8 @@ async fn pass_deletes_exactly_what_the_enabled_rules_select() {
     for page_items in [7, 1_000] {
         let (fixture, cursor) = (Fixture::new(), &mut LifecycleCursor::default());
         fixture.memory.limit_pages(page_items);
-        let all = || ["a/", "a/b/", "a0", "c/", "d/"].into_iter().flat_map(|it| (0..150).map(move |size| (it, size)));
+        let all =
+            || ["a/", "a/b/", "a0", "c/", "d/"].into_iter().flat_map(|prefix| (0..150).map(move |size| (prefix, size)));
         for (prefix, size) in all() {
             fixture.put(&format!("{prefix}{size}"), &bytes(size, 1)).unwrap();
         }

@@ -200,7 +200,10 @@ impl MemoryStore {
     /// Returns the number of live items in a table, except for GC tombstone records. Only their TTL removes those.
     pub(super) fn count(&self, table: &str) -> usize {
         let is_tombstone_record = |address: &Address| table == OBJECT_GC_TABLE && address.key().starts_with(&[1]);
-        self.live_addresses().iter().filter(|it| it.table().as_str() == table && !is_tombstone_record(it)).count()
+        self.live_addresses()
+            .iter()
+            .filter(|address| address.table().as_str() == table && !is_tombstone_record(address))
+            .count()
     }
 }
 

@@ -126,7 +126,11 @@ fn lost_chunks_are_traced_to_objects_and_uploads_around_lost_records() {
     let affected = poll_once(fixture.objects.affected_objects(&lost));
     assert_eq!(affected.errors, [""; 0]);
     for (address, object) in expected {
-        assert_eq!(affected.get(&address).as_ref().map(|it| (it.name.as_str(), it.upload)), object, "{address:?}");
+        assert_eq!(
+            affected.get(&address).as_ref().map(|object| (object.name.as_str(), object.upload)),
+            object,
+            "{address:?}"
+        );
     }
 }
 

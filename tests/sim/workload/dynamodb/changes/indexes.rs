@@ -59,7 +59,11 @@ impl User {
             }
             let request = match &names[..] {
                 [oldest, ..] if names.len() >= INDEXES_MAX => {
-                    self.records.borrow_mut().indexes.entry(oldest.clone()).and_modify(|it| it.may_be_deleted = true);
+                    self.records
+                        .borrow_mut()
+                        .indexes
+                        .entry(oldest.clone())
+                        .and_modify(|index| index.may_be_deleted = true);
                     json!({"GlobalSecondaryIndexUpdates": [{"Delete": {"IndexName": oldest}}]})
                 }
                 _ => json!({
