@@ -120,7 +120,8 @@ impl Dialer {
         let endpoint = self.endpoint(address)?;
         let config = self.config(ExpectedNode::AnyNode, ConnectionPurpose::Control)?;
         let options = SessionOptions { purpose: ConnectionPurpose::Control, handshake_timeout: deadline };
-        let (hello, failed) = (self.hello(), |source| ClientError::Session { address: address.clone(), source });
+        let hello = self.hello();
+        let failed = |source| ClientError::Session { address: address.clone(), source };
         let resolved = resolve(address, deadline).await.map_err(failed)?;
         try_each(resolved, |at| connect(&endpoint, config.clone(), at, expected, &hello, options)).await.map_err(failed)
     }

@@ -34,7 +34,8 @@ impl Client {
         let deadline = Instant::now() + self.0.timeouts.request;
         let mut tasks = JoinSet::new();
         for (index, (node, primary)) in queried.into_iter().enumerate() {
-            let (map, changed) = (map.clone(), self.0.changed.clone());
+            let map = map.clone();
+            let changed = self.0.changed.clone();
             let request = InspectRequest { address: address.clone() };
             tasks.spawn(async move {
                 let report = query_replica(&map, &node, &changed, partition, &request, deadline).await;

@@ -25,8 +25,8 @@ impl Liveness {
     /// Returns a recent sample of the received-packet count. `now_ms` can come from any monotonic clock.
     pub(crate) fn packets(&self, now_ms: u64, packet_count: impl FnOnce() -> Option<u32>) -> u32 {
         let sample = self.sample.load(Ordering::Relaxed);
-        let (at, packets) =
-            (sample >> 32, u32::try_from(sample & LOW_32_BITS).expect("the value is masked to 32 bits"));
+        let at = sample >> 32;
+        let packets = u32::try_from(sample & LOW_32_BITS).expect("the value is masked to 32 bits");
         // The truncated clock wraps every 49 days, so an old sample can appear fresh. That affects only one request.
         if sample != 0 && (now_ms & LOW_32_BITS).wrapping_sub(at) < SAMPLE_INTERVAL_MS {
             return packets;

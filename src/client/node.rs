@@ -89,7 +89,9 @@ impl RemoteNode {
                 node.set_shard_ports(&hello.shard_ports);
             }
         });
-        let (id, address, changed) = (self.id, self.address.clone(), self.changed.clone());
+        let id = self.id;
+        let address = self.address.clone();
+        let changed = self.changed.clone();
         let options = ConnectionOptions { node: id, address, purpose: ConnectionPurpose::Control, changed, on_up };
         let opened = NodeConnection::open(&self.dialer, options);
         let mut connections = self.lock();
@@ -144,7 +146,8 @@ impl RemoteNode {
         }
         let NodeConnections { shards, seed_route, error, .. } = &mut *self.lock();
         let mut open = |address| {
-            let (changed, on_up) = (self.changed.clone(), Box::new(|_: &_| {}));
+            let changed = self.changed.clone();
+            let on_up = Box::new(|_: &_| {});
             let options =
                 ConnectionOptions { node: self.id, address, purpose: ConnectionPurpose::Client, changed, on_up };
             NodeConnection::open(&self.dialer, options)

@@ -384,7 +384,8 @@ impl<'a> Put<'a> {
 }
 
 pub(crate) fn check_size(request: &impl Body) -> Result<(), ClientError> {
-    let (found, limit) = (HEADER_BYTES + request.body_bytes(), CLIENT_FRAME_BYTES_MAX);
+    let found = HEADER_BYTES + request.body_bytes();
+    let limit = CLIENT_FRAME_BYTES_MAX;
     if found > limit { Err(ClientError::TooLarge { found, limit }) } else { Ok(()) }
 }
 

@@ -166,7 +166,8 @@ impl<'a> RetryingRequest<'a> {
                 return Err(self.take_error());
             }
             if !self.in_flight.any_responsive() {
-                let (map, partition) = (self.shared.map(), self.partition);
+                let map = self.shared.map();
+                let partition = self.partition;
                 match map.pick(partition, &self.tried, self.scope(&map)) {
                     NodeChoice::Ready(candidate) => {
                         self.start_attempt(&map, candidate, &spec).await?;

@@ -58,8 +58,11 @@ impl Row {
     /// Returns a builder that writes a cell. `family` determines how many versions of the column are kept, and their
     /// TTL.
     pub fn put(&self, family: &ColumnFamily, column: impl Into<Bytes>, value: impl Into<Bytes>) -> CellPut<'_> {
-        let (family, column, value) = (family.clone(), column.into(), value.into());
-        let (options, timeout) = (self.client.0.quorum_options(), self.client.0.timeouts.request);
+        let family = family.clone();
+        let column = column.into();
+        let value = value.into();
+        let options = self.client.0.quorum_options();
+        let timeout = self.client.0.timeouts.request;
         CellPut { row: self, family, column, value, time: None, options, timeout }
     }
 
@@ -70,7 +73,8 @@ impl Row {
 
     /// Returns a builder that reads the selected cells, by default the newest of each column.
     pub fn cells(&self, selection: CellSelection) -> Cells<'_> {
-        let (options, timeout) = (self.client.0.quorum_options(), self.client.0.timeouts.request);
+        let options = self.client.0.quorum_options();
+        let timeout = self.client.0.timeouts.request;
         Cells { row: self, selection, versions: 1, columns: DEFAULT_COLUMNS, after: None, options, timeout }
     }
 

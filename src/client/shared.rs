@@ -162,7 +162,9 @@ impl ClientInner {
 ///
 /// The node may have a new address. Replies do not reveal that, because an address is not part of the layout.
 pub(crate) async fn refresh_periodically(client: Weak<ClientInner>) {
-    let (mut failed_before, mut refreshes, mut due) = (Vec::new(), 0, Instant::now());
+    let mut failed_before = Vec::new();
+    let mut refreshes = 0;
+    let mut due = Instant::now();
     let mut clock_due = Instant::now() + CLOCK_REFRESH_INTERVAL;
     loop {
         tokio::time::sleep(REFRESH_INTERVAL_MIN).await;

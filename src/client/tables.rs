@@ -290,7 +290,9 @@ impl TableAdmin {
         let until = Instant::now() + PROPAGATION_TIMEOUT;
         let view = self.0.view();
         let tasks = view.roster.members().iter().map(|member| {
-            let (client, node, label) = (self.0.clone(), member.id, member.name.clone());
+            let client = self.0.clone();
+            let node = member.id;
+            let label = member.name.clone();
             let name = name.as_str().to_owned();
             let entry = entry.clone();
             tokio::spawn(async move {
@@ -322,7 +324,9 @@ impl TableAdmin {
         done: &mut ItemCounts,
     ) -> Result<(), ClientError> {
         let mut scan = self.0.scan(Some(name));
-        let (mut tasks, mut failed, mut scan_done) = (VecDeque::new(), None, false);
+        let mut tasks = VecDeque::new();
+        let mut failed = None;
+        let mut scan_done = false;
         loop {
             while !scan_done && tasks.len() < KEY_CONCURRENCY {
                 match scan.next().await {

@@ -340,7 +340,9 @@ impl FakeCluster {
     /// Restarts a node on a dedicated thread that can be paused.
     pub async fn run_on_own_thread(self: &Arc<Self>, node: &Arc<FakeNode>) -> PauseHandle {
         node.stop();
-        let (cluster, node, pause) = (self.clone(), node.clone(), PauseHandle::default());
+        let cluster = self.clone();
+        let node = node.clone();
+        let pause = PauseHandle::default();
         let gate = pause.0.clone();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -365,10 +367,14 @@ impl FakeCluster {
         shard: usize,
         hello: &Hello,
     ) {
-        let (cluster, node, hello) = (self.clone(), node.clone(), hello.clone());
+        let cluster = self.clone();
+        let node = node.clone();
+        let hello = hello.clone();
         tokio::spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
-                let (cluster, node, hello) = (cluster.clone(), node.clone(), hello.clone());
+                let cluster = cluster.clone();
+                let node = node.clone();
+                let hello = hello.clone();
                 tokio::spawn(async move {
                     let policy = |_: &Identity| Ok(());
                     let accepted =
@@ -519,7 +525,8 @@ impl FakeCluster {
     /// Writes a linearizable item on all nodes. The lock on the first node's items orders concurrent writes.
     fn update(&self, request: &UpdateRequest, is_repeat: bool) -> Result<UpdateReply, FailureCode> {
         let now = wall_clock_now().as_millis().saturating_add_signed(self.clock_offset.load(Ordering::Relaxed));
-        let (key, mut items) = (item_key(&request.address), self.nodes[0].items.lock().unwrap());
+        let key = item_key(&request.address);
+        let mut items = self.nodes[0].items.lock().unwrap();
         let item = items.entry(key.clone()).or_default();
         let reply = evaluate(item, request, is_repeat, WallTime::from_millis(now));
         for node in &self.nodes[1..] {

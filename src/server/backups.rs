@@ -118,7 +118,8 @@ fn split_off_retired(items: &mut Vec<BackupItem>, now: WallTime) -> Vec<BackupIt
 
 async fn read_table(store: &NodeItemStore) -> Result<Vec<BackupItem>, Failure> {
     let consistency = QuorumOptions::MAJORITY.read();
-    let (mut items, mut cursor) = (Vec::new(), Some(Bytes::new()));
+    let mut items = Vec::new();
+    let mut cursor = Some(Bytes::new());
     while let Some(sort) = cursor {
         let request = RangeRequest { after_first: true, consistency, ..RangeRequest::from(address(sort)?) };
         let page = read_page(store, request).await?;

@@ -169,7 +169,8 @@ fn waits_only_for_down_members(shared: &NodeShared, view: &View, peers: &[PeerSt
 
 fn check_host(shared: &NodeShared) -> Result<(), String> {
     if let Some(offset_ms) = shared.peer_clocks.excessive_offset_ms(shared.clock.now()) {
-        let (offset, limit) = (offset_ms.unsigned_abs() / 1_000, HLC_AHEAD_MAX.as_secs());
+        let offset = offset_ms.unsigned_abs() / 1_000;
+        let limit = HLC_AHEAD_MAX.as_secs();
         return Err(format!(
             "this node's clock differs from most members' by {offset} s (limit {limit} s); correct the system clock"
         ));

@@ -647,7 +647,8 @@ impl NodeShared {
     fn replica_summary(&self) -> ReplicaSummary {
         let now = self.clock.instant();
         let mut summary = ReplicaSummary { in_sync: Some(Duration::ZERO), ..ReplicaSummary::default() };
-        let (mut partitions, mut reports) = (0, 0);
+        let mut partitions = 0;
+        let mut reports = 0;
         for (_, report) in self.cached_reports() {
             reports += 1;
             let (hints, hint_bytes) = report.hints;

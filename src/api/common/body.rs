@@ -95,10 +95,8 @@ mod tests {
 
     #[tokio::test]
     async fn body_holds_its_reservation_until_dropped() {
-        let (body_budget, client) = (
-            BodyBudget::new(HttpMemoryBudget::new(10, Arc::default()), Duration::from_secs(60)),
-            ClientIdentity::UnixUser(1),
-        );
+        let body_budget = BodyBudget::new(HttpMemoryBudget::new(10, Arc::default()), Duration::from_secs(60));
+        let client = ClientIdentity::UnixUser(1);
         let buffered = read(Body::from("sixsix"), 8, &body_budget, &client).await.unwrap();
         assert_eq!((buffered.value.as_ref(), body_budget.free()), (&b"sixsix"[..], 4));
         let error = read(Body::from("fives"), 8, &body_budget, &client).await.unwrap_err();
@@ -114,10 +112,8 @@ mod tests {
 
     #[tokio::test]
     async fn chunked_body_shrinks_its_reservation_to_its_length() {
-        let (body_budget, client) = (
-            BodyBudget::new(HttpMemoryBudget::new(10, Arc::default()), Duration::from_secs(60)),
-            ClientIdentity::UnixUser(1),
-        );
+        let body_budget = BodyBudget::new(HttpMemoryBudget::new(10, Arc::default()), Duration::from_secs(60));
+        let client = ClientIdentity::UnixUser(1);
         let chunked = Body::new(ChunkedBody(Body::from("six")));
         let buffered = read(chunked, 8, &body_budget, &client).await.unwrap();
         assert_eq!((buffered.value.as_ref(), body_budget.free()), (&b"six"[..], 7));

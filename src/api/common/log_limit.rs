@@ -35,7 +35,8 @@ mod tests {
 
     #[test]
     fn suppressed_events_are_counted_in_the_next_line() {
-        let (log, now) = (RateLimitedLog::default(), Instant::now());
+        let log = RateLimitedLog::default();
+        let now = Instant::now();
         assert_eq!(log.record_at(now), Some(1));
         assert!((0..1_000).all(|_| log.record_at(now).is_none()));
         assert_eq!(log.record_at(now + LOG_INTERVAL), Some(1_001));

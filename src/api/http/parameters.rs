@@ -279,7 +279,8 @@ pub(crate) fn wants_json(headers: &HeaderMap) -> bool {
 /// Returns the value of a header, if present. Rejects a header that is repeated or not visible ASCII.
 pub(crate) fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, ApiError> {
     let mut values = headers.get_all(name).iter();
-    let (first, second) = (values.next(), values.next());
+    let first = values.next();
+    let second = values.next();
     if second.is_some() {
         return Err(bad_input(format!("the header {name} appears more than once; send it once")));
     }

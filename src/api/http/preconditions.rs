@@ -38,7 +38,8 @@ impl EntityTags {
         if text == "*" {
             return Some(Self::Any);
         }
-        let (mut rest, mut revisions) = (text.trim_matches(SEPARATORS), Vec::new());
+        let mut rest = text.trim_matches(SEPARATORS);
+        let mut revisions = Vec::new();
         loop {
             let weak = rest.strip_prefix("W/");
             let (tag, after) = weak.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;

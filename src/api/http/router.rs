@@ -46,7 +46,8 @@ impl Router for AppState {
 /// headers and records stats.
 async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
-    let (route, started) = (Route::from_path(parts.uri.path()), Instant::now());
+    let route = Route::from_path(parts.uri.path());
+    let started = Instant::now();
     let is_head = parts.method == Method::HEAD;
     let is_console = route.is_none() && console::matches(parts.uri.path());
     let is_recorded = route.map_or(!is_console && parts.uri.path() != "/", Route::is_data);

@@ -294,7 +294,8 @@ impl BodyHasher {
 
 /// Returns the ETag of a multipart object in the AWS format: the MD5 of the parts' MD5s, a hyphen and the part count.
 pub(super) fn multipart_etag<'a>(etags: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let (mut md5, count) = (Md5::new(), etags.len());
+    let mut md5 = Md5::new();
+    let count = etags.len();
     for etag in etags {
         // The parts of an unfinished restore have no MD5, so hash the text of their ETag instead.
         md5.update(unhex(etag).unwrap_or_else(|| etag.as_bytes().to_vec()));

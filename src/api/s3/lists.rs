@@ -120,7 +120,8 @@ impl PageSize {
 
 pub(super) async fn objects(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
-    let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
+    let encoding = KeyEncoding::parse(query)?;
+    let size = PageSize::parse(query, "max-keys")?;
     let options = list_options(request, size, query.get("marker"))?;
     let page = request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("ListBucketResult");
@@ -145,7 +146,8 @@ pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
     let with_owner: bool = fetch_owner
         .parse()
         .map_err(|_| invalid_argument("fetch-owner", &fetch_owner, "invalid fetch-owner; use true or false"))?;
-    let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
+    let encoding = KeyEncoding::parse(query)?;
+    let size = PageSize::parse(query, "max-keys")?;
     let page = list_page(request, size, query.get("start-after")).await?;
     let next_token = page.next.as_ref().map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat()));
     let format = if with_owner { EntryFormat::WithOwner } else { EntryFormat::WithoutOwner };
@@ -165,13 +167,15 @@ pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
 /// Lists each object as its only version, as AWS does for a bucket that never had versioning.
 pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
-    let (marker, version_marker) = (query.get("key-marker"), query.get("version-id-marker"));
+    let marker = query.get("key-marker");
+    let version_marker = query.get("version-id-marker");
     if let (None, Some(version)) = (marker, version_marker) {
         let text = "A version-id marker cannot be specified without a key marker.";
         return Err(invalid_argument("version-id-marker", version, text));
     }
     check_version_id(version_marker)?;
-    let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
+    let encoding = KeyEncoding::parse(query)?;
+    let size = PageSize::parse(query, "max-keys")?;
     let page = list_page(request, size, marker).await?;
     let mut xml = XmlWriter::new("ListVersionsResult");
     encoding.write_common_prefixes(&mut xml, &page.common_prefixes);

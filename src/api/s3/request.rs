@@ -97,7 +97,8 @@ impl S3Request {
             .as_ref()
             .is_some_and(|config| matches!(config.tls, ListenerTls::Node | ListenerTls::Files { .. }));
         let scheme = if has_tls || self.header("x-forwarded-proto") == Some("https") { "https" } else { "http" };
-        let (host, key) = (self.header(HOST).unwrap_or_default(), url_encode(self.key().as_str()));
+        let host = self.header(HOST).unwrap_or_default();
+        let key = url_encode(self.key().as_str());
         match self.address.style {
             AddressingStyle::VirtualHosted => format!("{scheme}://{host}/{key}"),
             _ => format!("{scheme}://{host}/{}/{key}", self.bucket()),
@@ -124,7 +125,8 @@ impl S3Request {
         };
         check_length(self.header(CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0))?;
         let hasher = BodyHasher::new(expected);
-        let (mut body, mut document) = (hasher.wrap(self.take_body()), Vec::new());
+        let mut body = hasher.wrap(self.take_body());
+        let mut document = Vec::new();
         while let Some(bytes) = body.try_next().await.map_err(body_error)? {
             check_length(document.len() + bytes.len())?;
             document.extend_from_slice(&bytes);

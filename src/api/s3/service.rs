@@ -203,7 +203,9 @@ impl S3Service {
         caller.filter_options(operation, &mut query, &mut signed.headers)?;
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));
-        let (shared, headers, trailers) = (self.shared.clone(), signed.headers, signed.trailers);
+        let shared = self.shared.clone();
+        let headers = signed.headers;
+        let trailers = signed.trailers;
         let invocation = parse_invocation(&caller, operation.name, &headers);
         let request = S3Request {
             shared,

@@ -67,8 +67,9 @@ impl ObjectCounters {
     pub(crate) fn record_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
         self.undecodable.fetch_add(1, Ordering::Relaxed);
         if let Some(count) = self.undecodable_log.record() {
-            let (table, key, sort) =
-                (address.table().as_str(), address.key().escape_ascii(), address.sort().escape_ascii());
+            let table = address.table().as_str();
+            let key = address.key().escape_ascii();
+            let sort = address.sort().escape_ascii();
             tracing::warn!(%table, %key, %sort, %error, count, "skipped an undecodable record of the object store");
         }
     }

@@ -46,7 +46,8 @@ impl XmlElement {
         let mut reader = Reader::from_str(str::from_utf8(document).map_err(malformed)?);
         reader.config_mut().expand_empty_elements = true;
         let mut current = Self { name: "the document".into(), ..Self::default() };
-        let (mut ancestors, mut elements) = (Vec::<Self>::new(), 0);
+        let mut ancestors = Vec::<Self>::new();
+        let mut elements = 0;
         loop {
             match reader.read_event().map_err(malformed)? {
                 Event::Start(start) => {

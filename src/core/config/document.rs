@@ -101,7 +101,8 @@ impl ConfigDocument {
     /// Returns an error for the value at `span`, naming either its line in the file or its environment variable.
     pub(crate) fn reject(&self, span: Range<usize>, reason: impl Into<String>) -> ConfigError {
         if let Some((_, variable)) = self.variables.iter().find(|(range, _)| range.contains(&span.start)) {
-            let (variable, found) = (variable.clone(), self.snippet(&span));
+            let variable = variable.clone();
+            let found = self.snippet(&span);
             return ConfigError::Variable { variable, found, reason: reason.into() };
         }
         let names = DeTable::parse(&self.text).ok().and_then(|table| key_path_at(table.get_ref(), &span));

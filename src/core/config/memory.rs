@@ -13,7 +13,8 @@ use crate::units::ByteSize;
 
 /// Returns the memory that this process may use, in whole mebibytes.
 pub(crate) fn detect() -> ProcResult<ByteSize> {
-    let (process, machine) = (Process::myself()?, Meminfo::current()?.mem_total);
+    let process = Process::myself()?;
+    let machine = Meminfo::current()?.mem_total;
     let limit = match process.cgroups() {
         // The kernel was built without cgroups.
         Err(ProcError::NotFound(_)) => None,

@@ -149,7 +149,8 @@ impl Authority {
     /// # Errors
     /// Returns [`PemError::Exists`] if either file already exists.
     pub fn write(&self, directory: &Path) -> Result<(), PemError> {
-        let (certificate, key) = (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE));
+        let certificate = directory.join(CERTIFICATE_FILE);
+        let key = directory.join(KEY_FILE);
         pem::write_pair((&certificate, &self.certificate_pem), (&key, &self.issuer.key().serialize_pem()))
     }
 
@@ -159,7 +160,8 @@ impl Authority {
     /// # Errors
     /// Returns [`PemError::Unwritable`] if a file cannot be written.
     pub fn replace(&self, directory: &Path) -> Result<(), PemError> {
-        let (certificate, key) = (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE));
+        let certificate = directory.join(CERTIFICATE_FILE);
+        let key = directory.join(KEY_FILE);
         pem::replace_pair((&certificate, &self.certificate_pem), (&key, &self.issuer.key().serialize_pem()))
     }
 
@@ -170,7 +172,8 @@ impl Authority {
     /// # Errors
     /// Fails if a file is unreadable or invalid, or if no certificate matches the key.
     pub fn load(directory: &Path) -> Result<Self, AuthorityError> {
-        let (path, key_path) = (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE));
+        let path = directory.join(CERTIFICATE_FILE);
+        let key_path = directory.join(KEY_FILE);
         let bundle = pem::read_certificates(&path)?;
         let key = pem::read_key(&key_path)?;
         let certificate = find_certificate_for_key(bundle, &key, &path, &key_path)?;

@@ -30,7 +30,8 @@ pub(crate) struct ChainVerifier {
 impl ChainVerifier {
     /// Creates a verifier that accepts chains leading to `roots`.
     pub(crate) fn new(roots: RootCertStore) -> Result<Self, Error> {
-        let (roots, provider) = (Arc::new(roots), provider());
+        let roots = Arc::new(roots);
+        let provider = provider();
         let algorithms = provider.signature_verification_algorithms;
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider);
         let client_verifier = client_verifier.build().map_err(|e| Error::General(e.to_string()))?;

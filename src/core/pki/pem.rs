@@ -172,7 +172,8 @@ pub fn replace_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<()
     if let Some(directory) = key.0.parent() {
         create_directory(directory)?;
     }
-    let (temp_key, temp_certificate) = (temp_path(key.0), temp_path(certificate.0));
+    let temp_key = temp_path(key.0);
+    let temp_certificate = temp_path(certificate.0);
     write_temp(&temp_key, key.1, KEY_MODE)?;
     write_temp(&temp_certificate, certificate.1, CERTIFICATE_MODE).inspect_err(|_| remove_quietly(&temp_key))?;
     rename(&temp_key, key.0)?;

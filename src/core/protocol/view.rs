@@ -132,7 +132,8 @@ impl View {
     /// settings.
     #[must_use]
     pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
-        let (roster, registry) = (metadata.roster(), metadata.registry().clone());
+        let roster = metadata.roster();
+        let registry = metadata.registry().clone();
         let tables = self.tables.clone().join(metadata.tables().clone());
         let reserved_names = tables.reserved_names();
         Self { roster, registry, tables, reserved_names, ..self.clone() }.with_new_layout(metadata.layout().clone())

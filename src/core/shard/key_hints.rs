@@ -309,7 +309,8 @@ impl Target {
 
     /// Writes a row that is known to be absent, if the hint limit and the free disk space allow it.
     fn insert(&mut self, cx: &mut ShardContext<'_>, item: HintedItem) {
-        let (row, partition) = (self.row(&item), item.partition);
+        let row = self.row(&item);
+        let partition = item.partition;
         if !self.has_space(cx, &row) {
             return self.leave_to_anti_entropy(cx, partition);
         }
@@ -322,7 +323,8 @@ impl Target {
 
     /// Deletes a row that the current pass has listed.
     fn remove(&mut self, cx: &mut ShardContext<'_>, item: HintedItem) {
-        let (row, partition) = (self.row(&item), item.partition);
+        let row = self.row(&item);
+        let partition = item.partition;
         cx.delete_key_hint(partition, &row);
         if let Some(count) = self.counts.remove(&partition).filter(|count| *count > 1) {
             self.counts.insert(partition, count - 1);
@@ -412,7 +414,8 @@ impl Target {
         let after = if from == Bound::Included(partition) { after } else { None };
         (self.page, self.cursor) = (Some(id), Some((Bound::Included(partition), after.clone())));
         self.is_full_listing = after.is_none() && self.uncommitted.values().all(|exists| !*exists);
-        let (kind, target) = (HintKind::Key, self.node);
+        let kind = HintKind::Key;
+        let target = self.node;
         cx.list_hints(id, HintRange { kind, target, partition, after, limit: PAGE_ITEMS, bytes: PAGE_BYTES });
     }
 

@@ -374,7 +374,8 @@ impl Shard {
     /// as complete.
     #[must_use]
     pub fn purge_progress(&self) -> ShardProgress {
-        let (blocker, disturbances) = (self.dispatcher.confirmation.blocker, self.env.counters.purge_disturbances);
+        let blocker = self.dispatcher.confirmation.blocker;
+        let disturbances = self.env.counters.purge_disturbances;
         ShardProgress { epoch: self.env.purge.epoch, blocker, disturbances }
     }
 

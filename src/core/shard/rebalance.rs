@@ -118,7 +118,8 @@ impl MoveState {
     fn update_ready(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, role: ReplicaRole) {
         self.was_ready |= cx.local_mut().readiness_mut().take_restored_ready(partition);
         self.was_ready = role == ReplicaRole::Owner || self.was_ready && role == ReplicaRole::Joining;
-        let (env, config_id) = (cx.env(), cx.env().config_id(partition));
+        let env = cx.env();
+        let config_id = cx.env().config_id(partition);
         let is_joining = !env.replica_config(partition).current().owners().contains(&env.view.me);
         // The marker must not replace that of a loss or of an unfinished transfer.
         let is_complete = self.next_config.is_none()
@@ -208,11 +209,13 @@ impl Rebalancer {
     /// Returns the move state of `partition`, creating it if the partition was not moving.
     fn move_state(&mut self, cx: &ShardContext<'_>, partition: PartitionId) -> &mut MoveState {
         self.moves.entry(partition).or_insert_with(|| {
-            let (env, view) = (cx.env(), &cx.env().view);
+            let env = cx.env();
+            let view = &cx.env().view;
             let has_copy = cx.local().has_partition(partition);
             let mut ownership = Ownership::new(view.me, env.replica_config(partition).clone(), has_copy);
             ownership.handle_layout(ReplicaSet::of(&view.layout, partition));
-            let (requesters, responded) = (Vec::new(), BTreeSet::new());
+            let requesters = Vec::new();
+            let responded = BTreeSet::new();
             MoveState {
                 ownership,
                 next_config: None,
@@ -301,8 +304,8 @@ impl Rebalancer {
         if before.is_some_and(|stale| stale.config_id == config_id) {
             return;
         }
-        let (resend_at, rejected_request) =
-            (cx.now().instant.after(RESEND_INTERVAL), before.is_some_and(|stale| stale.rejected_request));
+        let resend_at = cx.now().instant.after(RESEND_INTERVAL);
+        let rejected_request = before.is_some_and(|stale| stale.rejected_request);
         self.stale_peers.insert((partition, peer), StalePeer { config_id, resend_at, attempts: 1, rejected_request });
         self.wake_by(resend_at);
         Self::send_config(cx, partition, peer, None);
@@ -384,7 +387,8 @@ impl Rebalancer {
     /// removed or is out. That owner may have been the only node that would have announced the move, and a fallback
     /// would keep its hints for it.
     fn needs_config(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
-        let (config, view) = (cx.env().replica_config(partition), &cx.env().view);
+        let config = cx.env().replica_config(partition);
+        let view = &cx.env().view;
         let is_gone = |node: &NodeId| view.registry.removal(*node).is_some() || view.layout.is_out(*node);
         let may_have_moved = || {
             config.replica_sets().flat_map(ReplicaSet::owners).any(is_gone)
@@ -486,7 +490,8 @@ impl Rebalancer {
         // A node only becomes a current owner after catching up as a joining owner. If the disk has no record of that,
         // it has lost data, possibly including acknowledged writes (I4). The unverified marker is persisted with the
         // configuration, because the next process would otherwise trust the disk.
-        let (me, current) = (cx.env().view.me, config.current().owners());
+        let me = cx.env().view.me;
+        let current = config.current().owners();
         let is_new_owner = !cx.env().replica_config(partition).owners().contains(&me);
         // The node can also relearn the move in stages from a peer that missed its end. A crash before the ready
         // marker is stored looks the same, so mark the copy unverified only if another owner can verify it.
@@ -512,7 +517,8 @@ impl Rebalancer {
     /// Adopts a replica configuration that has been fsynced, and sends it to the old and new owners.
     pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(PendingConfig { partition, config, is_unverified }) = self.pending_writes.remove(id) else { return };
-        let (me, before) = (cx.env().view.me, cx.env().replica_config(partition).owners());
+        let me = cx.env().view.me;
+        let before = cx.env().replica_config(partition).owners();
         let state = self.move_state(cx, partition);
         if state.next_config.as_ref() == Some(&config) {
             state.next_config = None;
@@ -583,7 +589,8 @@ impl Rebalancer {
         nodes: &[NodeId],
     ) {
         let Some(state) = self.moves.get_mut(&partition) else { return };
-        let (config_id, now) = (cx.env().config_id(partition), cx.now().instant);
+        let config_id = cx.env().config_id(partition);
+        let now = cx.now().instant;
         if state.last_announcement.is_some_and(|(announced_config_id, last_announcement, resend_at)| {
             (announced_config_id, last_announcement) == (config_id, status) && resend_at > now
         }) {

@@ -73,8 +73,8 @@ impl Recheck {
             return self.release_if_rechecked(cx, partition);
         }
         for &peer in partners.incarnations.keys() {
-            let (pair, root) =
-                (ExchangePair { partition, peer }, cx.local().trees().get(partition).map_or(0, MerkleTree::root));
+            let pair = ExchangePair { partition, peer };
+            let root = cx.local().trees().get(partition).map_or(0, MerkleTree::root);
             let rpc_id = cx.send_rpc(pair, Kind::Compare, &CompareRequest { partition, root, inner: Vec::new() });
             let timeout = if cx.env().peers.is_up(PeerIndex::new(peer)) { RECHECK_TIMEOUT } else { Duration::ZERO };
             self.rpcs.insert(rpc_id, (pair, cx.now().instant.after(timeout)));

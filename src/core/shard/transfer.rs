@@ -213,8 +213,8 @@ impl PartitionTransfer {
             self.transfers.remove(&partition);
             return self.wake_by(cx.now().instant);
         };
-        let (pair, request) =
-            (ExchangePair { partition, peer: *peer }, PageRequest { partition, after: transfer.after.clone() });
+        let pair = ExchangePair { partition, peer: *peer };
+        let request = PageRequest { partition, after: transfer.after.clone() };
         let rpc_id = cx.send_rpc(pair, Kind::Page, &request);
         // Ignore late replies to earlier requests. A duplicate page would be mistaken for the end of the transfer.
         self.rpcs.retain(|_, rpc_partition| *rpc_partition != partition);
@@ -290,7 +290,8 @@ impl PartitionTransfer {
         let Ok(item) = decode_verified(&address, &record) else { return };
         cx.env_mut().counters.transfer_received_items += 1;
         cx.env_mut().counters.transfer_received_bytes += record.len() as u64;
-        let (theirs, ticket) = (StoredItem::new(item, record), Ticket::Transfer(self.incoming.next_id()));
+        let theirs = StoredItem::new(item, record);
+        let ticket = Ticket::Transfer(self.incoming.next_id());
         match cx.read_for_merge(ItemRef::new(partition, &key), &address, ticket, &theirs.item) {
             LocalRead::Ready(copy) => {
                 cx.repair(&address, ItemRef::new(partition, &key), theirs, copy, StoreCause::Transfer);

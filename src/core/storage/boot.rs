@@ -103,7 +103,8 @@ pub(crate) fn start(
             return Err(BootError::ForeignNode { path: path.to_owned(), found: found.node, expected: params.node });
         }
         Some(found) if found.cluster != params.cluster => {
-            let (found, expected) = (found.cluster, params.cluster);
+            let found = found.cluster;
+            let expected = params.cluster;
             return Err(BootError::ForeignCluster { path: path.to_owned(), found, expected });
         }
         Some(found) => found,

@@ -272,7 +272,8 @@ impl<F: Fn() -> u64> Compactor<F> {
 
     /// Returns the trigger that applies to all column families if the disk is nearly full.
     fn disk_trigger(&self) -> Option<Trigger> {
-        let (free, reserve) = ((self.free_space)(), self.disk_reserve());
+        let free = (self.free_space)();
+        let reserve = self.disk_reserve();
         // A full node resumes writes only at an eighth above the reserve.
         if free < reserve.saturating_add(reserve / 4) {
             return Some(Trigger::DiskFull);
@@ -369,7 +370,8 @@ impl<F: Fn() -> u64> Compactor<F> {
 
     /// Fails unless `output` bytes fit on the disk, with a margin for concurrent writes.
     fn check_space(&self, output: u64) -> Result<(), CompactError> {
-        let (needed, free) = (output + output / 4, (self.free_space)());
+        let needed = output + output / 4;
+        let free = (self.free_space)();
         if needed <= free { Ok(()) } else { Err(CompactError::NoSpace { needed, free }) }
     }
 
@@ -380,7 +382,8 @@ impl<F: Fn() -> u64> Compactor<F> {
         blob_bytes: u64,
         last_level: BottommostLevelCompaction,
     ) -> Result<(), CompactError> {
-        let (database, name) = (&*self.database, family.name());
+        let database = &*self.database;
+        let name = family.name();
         if database.is_corrupt(name) {
             return Err(CompactError::Corrupt);
         }
@@ -444,7 +447,9 @@ impl<F: Fn() -> u64> Compactor<F> {
         table_bytes: u64,
         trigger: Trigger,
     ) -> Result<(), CompactError> {
-        let (started, mut previous_oldest, mut is_retry) = (Instant::now(), None, false);
+        let started = Instant::now();
+        let mut previous_oldest = None;
+        let mut is_retry = false;
         let has_collected = |file: &BlobUsage| {
             blob_usage(&self.database, family.name()).iter().all(|usage| usage.number != file.number)
         };

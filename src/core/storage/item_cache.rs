@@ -306,7 +306,9 @@ mod tests {
     #[test]
     fn large_value_is_cached_only_if_coordinated_or_read() {
         let mut items = ItemCache::new(1 << 20);
-        let (ours, theirs, small) = (write(1, 1_000), write(2, 1_000), write(3, HEADER_THRESHOLD_BYTES));
+        let ours = write(1, 1_000);
+        let theirs = write(2, 1_000);
+        let small = write(3, HEADER_THRESHOLD_BYTES);
         items.apply(&ours, true);
         items.apply(&theirs, false);
         items.apply(&small, false);
@@ -325,7 +327,8 @@ mod tests {
     #[test]
     fn oversized_record_is_not_cached_and_evicts_the_old_one() {
         let mut items = ItemCache::new(8 << 20);
-        let (long, other) = (write(1, RECORD_BYTES_MAX), write(2, RECORD_BYTES_MAX));
+        let long = write(1, RECORD_BYTES_MAX);
+        let other = write(2, RECORD_BYTES_MAX);
         items.apply(&write(1, 1_000), true);
         items.apply(&long, true);
         items.insert(ZERO, &other.key, other.value.as_ref().unwrap());
@@ -398,7 +401,8 @@ mod tests {
     /// Reads random items like a node that coordinates a third of them. Returns the misses of headers or small items,
     /// and the misses of large values.
     fn read(items: &mut ItemCache, written: &[Mutation], round: u64) -> (usize, usize) {
-        let (mut fronts, mut values) = (0, 0);
+        let mut fronts = 0;
+        let mut values = 0;
         for step in 0..written.len() {
             let index = xxh3_64_with_seed(&step.to_le_bytes(), round) % written.len() as u64;
             let Mutation { key, value, .. } = &written[usize::try_from(index).unwrap()];
@@ -439,7 +443,8 @@ mod tests {
 
     #[test]
     fn stream_of_new_items_does_not_evict_hot_items() {
-        let (mut items, read_often) = (ItemCache::new(1 << 20), writes(0..1_000, 128));
+        let mut items = ItemCache::new(1 << 20);
+        let read_often = writes(0..1_000, 128);
         misses_after(&mut items, &read_often, 20);
         for new in writes(1_000..20_000, 128) {
             assert_eq!(items.get(ZERO, &new.key), None);

@@ -105,7 +105,8 @@ impl OpenError {
     /// Classifies an error from opening RocksDB as corruption or as another failure.
     fn from_rocksdb(path: &Path, error: rocksdb::Error) -> Self {
         let is_corrupt = is_corruption(&error);
-        let (path, message) = (path.to_owned(), error.into_string());
+        let path = path.to_owned();
+        let message = error.into_string();
         match is_corrupt {
             true => Self::Corrupt { path, message },
             false => Self::RocksDb { path, message },
@@ -203,7 +204,8 @@ fn check_shared_files(path: &Path) -> Result<StoredWatermark, OpenError> {
 /// sequence number known to be fsynced. This must precede all other writes and fsyncs, which would destroy the
 /// evidence.
 fn check_watermark(database: &Database, synced: Option<u64>) -> Result<(), OpenError> {
-    let (path, recovered) = (database.db().path(), database.db().latest_sequence_number());
+    let path = database.db().path();
+    let recovered = database.db().latest_sequence_number();
     if synced.is_some_and(|synced| synced <= recovered) {
         return Ok(());
     }
@@ -256,7 +258,8 @@ fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
         // The rebuild writes the record again. The `FORMAT` file has already been checked.
         return Ok(true);
     }
-    let (path, family) = (database.db().path().to_owned(), name.to_string());
+    let path = database.db().path().to_owned();
+    let family = name.to_string();
     let (record, empty) = match format_record(database, name) {
         Ok(found) => found,
         // The error may pass, so it must not come with the advice to replace the directory.

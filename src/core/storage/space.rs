@@ -206,7 +206,8 @@ pub(crate) fn live_table_bytes(database: &Database, name: CfName, limit: u64) ->
     options.fill_cache(false);
     let mut iter = database.iter_total_order(&handle, options);
     let row_bytes = |key: usize, value: usize| (ROW_OVERHEAD_BYTES + key + value) as u64;
-    let (mut codec, mut total) = (DigestCodec::default(), 0);
+    let mut codec = DigestCodec::default();
+    let mut total = 0;
     iter.seek([KeyKind::Item as u8 + 1]);
     while let Some((key, value)) = iter.item().filter(|_| total < limit) {
         total += row_bytes(key.len(), value.len());

@@ -170,7 +170,8 @@ impl Store {
             return Err(OpenError::RocksDb { path: self.options.path, message });
         }
         let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
-        let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
+        let sync = database.sync_fn();
+        let stats = Arc::clone(database.stats());
         drop(self.salvage);
         // This joins the threads and drops the last reference to the database, which closes it.
         drop((pool, self.chunk_threads, syncer, flusher, self.compactor, self.flush_retries, self.chunks, database));
@@ -284,7 +285,8 @@ impl Store {
         assert!(!self.booted, "store is already booted");
         let path = self.directory.path();
         let identity = dir_identity(&self.directory).map_err(|error| self.directory_error(&error))?;
-        let (clean, durability) = (self.found_clean, self.options.durability);
+        let clean = self.found_clean;
+        let durability = self.options.durability;
         let unsynced = self.directory.is_unsynced();
         let params = BootParams { node, cluster, fresh_disk, clean, unsynced, durability, dir_identity: identity };
         let (boot, boot_state) = boot::start(&self.database, path, params)?;

@@ -105,7 +105,8 @@ impl Session {
         bulk.limit_frames(sent_bytes_max);
         let streams = [(self.send, self.receive, normal_queue), (send, receive, bulk_queue)];
         let lifetime = SessionLifetime::start(&self.peer, SessionSide::Client, self.reloads);
-        let (peer, purpose) = (self.peer, self.options.purpose);
+        let peer = self.peer;
+        let purpose = self.options.purpose;
         let client_session =
             ClientSession { peer, purpose, frame_bytes_max, streams, normal: normal.downgrade(), lifetime };
         Ok((SessionSenders { normal, bulk }, client_session))

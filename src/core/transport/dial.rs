@@ -54,7 +54,8 @@ fn start_lookup(host: String) -> Result<Lookup, String> {
     if lookups.len() >= NODES_MAX {
         return Err(format!("{NODES_MAX} other lookups are in progress"));
     }
-    let ((result_tx, lookup), name) = (watch::channel(None), host.clone());
+    let (result_tx, lookup) = watch::channel(None);
+    let name = host.clone();
     let thread = std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
         let result = (name.as_str(), 0).to_socket_addrs().map_err(|error| error.to_string());
         lock().remove(&name);

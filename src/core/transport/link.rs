@@ -471,8 +471,10 @@ impl<O: LinkOwner> LinkDriver<O> {
         let run = |client_session: ClientSession| {
             client_session.run(self.options.gate.clone(), self.options.stats.clone(), self)
         };
-        let (mut reloads, mut inbound_chain) = (self.owner.reloads(), self.link.0.inbound_chain.subscribe());
-        let (mut peer, mut renew_at) = (client_session.peer().clone(), client_session.renew_at(jitter));
+        let mut reloads = self.owner.reloads();
+        let mut inbound_chain = self.link.0.inbound_chain.subscribe();
+        let mut peer = client_session.peer().clone();
+        let mut renew_at = client_session.renew_at(jitter);
         let mut current = Box::pin(run(client_session));
         let mut successor = no_attempt(|| self.open_session(peer.address()));
         let mut draining = None;

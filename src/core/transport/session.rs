@@ -72,7 +72,8 @@ impl PeerCertificate {
     pub(crate) fn from_connection(connection: &quinn::Connection) -> Result<Self, PeerError> {
         let chain = peer_chain(connection)?;
         let leaf = chain.first().ok_or(PeerError::NoCertificate)?;
-        let (identity, not_after) = (Identity::from_certificate(leaf)?, Validity::from_certificate(leaf)?.not_after);
+        let identity = Identity::from_certificate(leaf)?;
+        let not_after = Validity::from_certificate(leaf)?.not_after;
         Ok(Self { chain, identity, not_after })
     }
 }

@@ -130,7 +130,8 @@ mod tests {
 
     /// Performs one read and returns the first byte of each packet.
     async fn receive(socket: &QuicSocket) -> Vec<u8> {
-        let (mut storage, mut meta) = ([[0; 8]; BATCH_SIZE], [RecvMeta::default(); BATCH_SIZE]);
+        let mut storage = [[0; 8]; BATCH_SIZE];
+        let mut meta = [RecvMeta::default(); BATCH_SIZE];
         let mut buffers = storage.each_mut().map(|buffer| IoSliceMut::new(buffer));
         let read = poll_fn(|cx| socket.poll_recv(cx, &mut buffers, &mut meta));
         let count =
@@ -141,7 +142,8 @@ mod tests {
     /// Readiness is edge-triggered, so packets left unread would be stuck until another one arrives.
     #[tokio::test]
     async fn burst_is_fully_read_whether_or_not_it_fills_the_buffers() {
-        let (socket, sender) = (socket(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let socket = socket();
+        let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
         for count in [1, BATCH_SIZE - 1, BATCH_SIZE, 1, BATCH_SIZE + 1, 2 * BATCH_SIZE, 1] {
             let sent: Vec<u8> = (0..).take(count).collect();
             for number in &sent {

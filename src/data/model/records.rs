@@ -431,7 +431,8 @@ impl Attributes {
         }
         let count = usize::try_from(buf.try_get_u32().ok()?).ok().filter(|count| *count <= VECTOR_ENTRIES_MAX)?;
         let entries = (0..count).map(|_| {
-            let (hlc, dot) = (take_hlc(buf)?, take_dot(buf)?);
+            let hlc = take_hlc(buf)?;
+            let dot = take_dot(buf)?;
             Some(VectorEntry { dot, stamp: if hlc == VectorEntry::UNREPLACED { write_stamp.hlc } else { hlc } })
         });
         let history = VersionVector::from_sorted(entries.collect::<Option<_>>()?)?;

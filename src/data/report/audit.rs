@@ -136,7 +136,9 @@ impl AuditLine {
     #[must_use]
     pub fn to_text(&self) -> String {
         let AuditEvent { principal, source, action, target, outcome, reason, .. } = &self.event;
-        let (time, nodes, outcome) = (format_time(self.time), self.nodes.join(","), outcome.as_str());
+        let time = format_time(self.time);
+        let nodes = self.nodes.join(",");
+        let outcome = outcome.as_str();
         let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
         let line = format!("{time}  {principal}  {source}  {nodes}  {action}  {target}  {outcome}{reason}");
         escape_bytes(line.as_bytes()) + "\n"
@@ -194,7 +196,8 @@ mod tests {
 
     fn entry(seconds: u64, node: &str, action: &str) -> AuditEntry {
         let [node, principal, source, action, target] = [node, "ops", "::1", action, ""].map(str::to_owned);
-        let (role, outcome) = (AuditRole::Admin, AuditOutcome::Ok);
+        let role = AuditRole::Admin;
+        let outcome = AuditOutcome::Ok;
         let event = AuditEvent { principal, role, source, action, target, outcome, reason: None };
         AuditEntry { time: WallTime::from_millis(seconds * 1_000), node, event }
     }

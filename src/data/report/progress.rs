@@ -92,7 +92,8 @@ impl ChangeProgress {
     /// Computes the progress toward the newest layout in `metadata`.
     #[must_use]
     pub fn new(metadata: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> Self {
-        let (layout, settled) = (metadata.layout(), settled_partitions(metadata.layout(), reports));
+        let layout = metadata.layout();
+        let settled = settled_partitions(metadata.layout(), reports);
         let mut progress = Self::default();
         // The layout may still list a removed member. That needs a new layout, not a response from the member.
         for (node, reports) in reports.iter().filter(|(node, _)| metadata.registry().removal(**node).is_none()) {
@@ -123,7 +124,8 @@ impl ChangeProgress {
         for partition in layout.partitions() {
             let replicas = copies.range((partition, NodeId::new(0))..=(partition, NodeId::new(u128::MAX)));
             let replicas: BTreeMap<NodeId, &PartitionCopy> = replicas.map(|((_, node), copy)| (*node, *copy)).collect();
-            let (pending, is_settled) = (progress.pending.len(), settled.contains(&partition));
+            let pending = progress.pending.len();
+            let is_settled = settled.contains(&partition);
             progress.add_partition(metadata, partition, &replicas, is_settled);
             if !is_settled {
                 progress.unsettled += usize::from(progress.pending.len() == pending);

@@ -134,7 +134,8 @@ pub fn format_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
 pub fn last_backups(members: &[MemberStatus]) -> Option<Vec<LastBackup>> {
     let mut reports = members.iter().filter_map(|member| member.status.as_ref().ok()?.backups.as_ref()).peekable();
     reports.peek()?;
-    let (mut backups, mut seen) = (reports.flatten().collect::<Vec<_>>(), BTreeSet::new());
+    let mut backups = reports.flatten().collect::<Vec<_>>();
+    let mut seen = BTreeSet::new();
     backups.sort_by_key(|backup| Reverse(backup.started));
     Some(backups.into_iter().filter(|backup| seen.insert(&backup.repository)).cloned().map(LastBackup::from).collect())
 }

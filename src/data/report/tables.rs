@@ -34,7 +34,8 @@ pub fn table_row(all: &Tables, defaults: TableDefaults, name: &str, usage: Usage
     let ttl =
         settings.ttl().map_or_else(TableCell::none, |ttl| TableCell::new(humantime::format_duration(ttl).to_string()));
     let versions = settings.versions.map_or_else(TableCell::none, |versions| TableCell::new(versions.to_string()));
-    let (items, size) = (TableCell::new(usage.live_items.to_string()), TableCell::new(units::bytes(usage.bytes)));
+    let items = TableCell::new(usage.live_items.to_string());
+    let size = TableCell::new(units::bytes(usage.bytes));
     let order = TableCell::new(order_label(name));
     vec![
         TableCell::new(name),

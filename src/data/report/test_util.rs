@@ -37,7 +37,8 @@ pub fn peer(node: u128, liveness: &str) -> PeerStatus {
 /// Returns a member that is named after its ID.
 #[must_use]
 pub fn member(node: u128, status: Result<NodeStatus, String>) -> MemberStatus {
-    let (name, address) = (Some(format!("n{node}")), ([127, 0, 0, 1], 1).into());
+    let name = Some(format!("n{node}"));
+    let address = ([127, 0, 0, 1], 1).into();
     MemberStatus { name, node: Some(NodeId::new(node)), address, zone: String::new(), status }
 }
 

@@ -134,7 +134,8 @@ impl NodeMonitor {
     fn node_stats(&self) -> NodeStats {
         let now = self.shared.clock.instant();
         let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
-        let (view, gossip) = (self.shared.view(), self.shared.gossip());
+        let view = self.shared.view();
+        let gossip = self.shared.gossip();
         let credentials = self.credentials.current();
         let findings = self.shared.findings.get().unwrap_or_default();
         let names = view.iter().flat_map(|view| view.nodes().iter().map(|node| view.roster.name_of(*node)));

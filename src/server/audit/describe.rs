@@ -130,9 +130,11 @@ fn grouped(mut entries: Vec<Action>) -> Option<Vec<Action>> {
 /// Returns what merging `theirs` would change. The result is empty on a member that already has the change.
 fn metadata_changes(ours: &ClusterMetadata, theirs: &ClusterMetadata) -> Vec<Action> {
     let merged = ours.clone().join(theirs.clone());
-    let (mut actions, mut changes) = (Vec::new(), Vec::new());
+    let mut actions = Vec::new();
+    let mut changes = Vec::new();
     for new in merged.registry().all_members() {
-        let (old_removal, removal) = (ours.registry().removal(new.id), merged.registry().removal(new.id));
+        let old_removal = ours.registry().removal(new.id);
+        let removal = merged.registry().removal(new.id);
         if removal.is_some_and(|removal| removal.accept_loss) && !old_removal.is_some_and(|removal| removal.accept_loss)
         {
             actions.push(Action::new("cluster.accept_loss", &new.name));

@@ -217,7 +217,8 @@ impl AuthPolicy for RosterAuthorizer {
         if process.open_connections().next().is_none() {
             return Ok(());
         }
-        let (boot, previous_boot) = (hello.generation.as_u64(), process.generation.as_u64());
+        let boot = hello.generation.as_u64();
+        let previous_boot = process.generation.as_u64();
         tracing::warn!(
             member = %node,
             boot,

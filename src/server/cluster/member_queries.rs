@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn only_inspections_are_limited_per_member_until_one_is_abandoned() {
-        let (queries, node) = (MemberQueries::default(), NodeId::new(1));
+        let queries = MemberQueries::default();
+        let node = NodeId::new(1);
         let mut pending: Vec<_> = (0..PENDING_MAX).map(|_| queries.register(node, Kind::Inspect).unwrap()).collect();
         assert!(
             queries.register(node, Kind::Inspect).is_err() && queries.register(NodeId::new(2), Kind::Inspect).is_ok()

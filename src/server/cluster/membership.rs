@@ -21,7 +21,9 @@ pub(crate) struct Gossip(Arc<GossipInner>);
 
 impl Gossip {
     pub(crate) fn new((me, metadata): (NodeId, &ClusterMetadata), generation: BootGeneration, clock: Clock) -> Self {
-        let (config, seed, now) = (MembershipConfig::default(), crate::entropy::random(), clock.now().instant);
+        let config = MembershipConfig::default();
+        let seed = crate::entropy::random();
+        let now = clock.now().instant;
         let mut membership = Membership::new(config, me, generation, member_ids(metadata), seed, now);
         let (roster, layout) = metadata.digests();
         membership.set_digests(roster, layout);
@@ -31,7 +33,8 @@ impl Gossip {
 
     /// Updates the failure detector's member list and metadata digests after a cluster change.
     pub(crate) fn update_metadata(&self, metadata: &ClusterMetadata) {
-        let (now, (roster, layout)) = (self.0.clock.now().instant, metadata.digests());
+        let now = self.0.clock.now().instant;
+        let (roster, layout) = metadata.digests();
         let mut membership = self.lock();
         let members = member_ids(metadata);
         if membership.members().map(|(node, _)| node).ne(members.ids().iter().copied()) {

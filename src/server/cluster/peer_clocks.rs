@@ -107,7 +107,9 @@ mod tests {
 
     #[test]
     fn removed_members_no_longer_outvote_the_local_clock() {
-        let (clocks, right, wrong) = (PeerClocks::default(), at_hour(10), at_hour(12));
+        let clocks = PeerClocks::default();
+        let right = at_hour(10);
+        let wrong = at_hour(12);
         for (node, clock) in (1..).map(NodeId::new).zip([right, wrong, wrong, wrong]) {
             clocks.record_ping(node, clock.instant);
             clocks.record_pong(node, clock.wall_time, clock.instant);
@@ -143,7 +145,9 @@ mod tests {
 
     #[test]
     fn wrong_clock_is_never_confirmed_and_is_corrected_once_outvoted() {
-        let (clocks, right, wrong) = (PeerClocks::default(), at_hour(10), at_hour(12));
+        let clocks = PeerClocks::default();
+        let right = at_hour(10);
+        let wrong = at_hour(12);
         assert!(!clocks.confirm(right));
         for (node, corrected) in [(NodeId::new(1), wrong), (NodeId::new(2), right)] {
             clocks.record_ping(node, right.instant);

@@ -53,7 +53,8 @@ pub(crate) fn check_advertised(shared: &NodeShared, address: &HostPort) -> Resul
 }
 
 async fn check_target(cx: &ControlContext, target: &ReachTarget, timeout: Duration) -> Result<(), String> {
-    let (shared, node) = (&cx.shared, target.node);
+    let shared = &cx.shared;
+    let node = target.node;
     if node == shared.node {
         return check_advertised(shared, &target.address);
     }

@@ -134,7 +134,8 @@ impl SessionHandler for ControlContext {
         }
         self.accept_policy.authorizer.register_session(session.peer());
         self.shared.on_peer_connected(session.peer());
-        let (stats, renewals) = (self.accept_policy.stats.clone(), self.credentials.subscribe());
+        let stats = self.accept_policy.stats.clone();
+        let renewals = self.credentials.subscribe();
         let gate = ReadGate::new();
         let handler =
             self.rate_limiter.clone().wrap(ControlHandler(self), gate.clone(), &session.peer().identity().role);
@@ -427,7 +428,9 @@ impl ControlHandler {
     fn handle_inspect(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let text = "only nodes can inspect items on the control port; send the request to a shard port";
         let node = peer.node().ok_or_else(|| Failure::new(FailureCode::Unsupported, text))?;
-        let (shared, responder, body) = (self.0.shared.clone(), responder.defer(), frame.body.clone());
+        let shared = self.0.shared.clone();
+        let responder = responder.defer();
+        let body = frame.body.clone();
         spawn(async move {
             let reply = super::member_queries::inspect(&shared, node, body).await;
             responder.send(&shared, reply.map(|frame| (frame.kind().unwrap_or(Kind::Error), frame.body)));
@@ -438,7 +441,8 @@ impl ControlHandler {
     fn handle_reach(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let request = decode_control(&frame.body, "reachability check").map_err(bad_input)?;
         super::reach::validate(&request).map_err(bad_input)?;
-        let (cx, responder) = (self.0.clone(), responder.defer());
+        let cx = self.0.clone();
+        let responder = responder.defer();
         spawn(async move {
             let unreachable = super::reach::check(&cx, &request).await;
             responder.send(&cx.shared, Ok((Kind::ReachReply, encode_control(&unreachable))));
@@ -448,7 +452,8 @@ impl ControlHandler {
 
     fn handle_record_backup(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let request = decode_control(&frame.body, "backup").map_err(bad_input)?;
-        let (shared, responder) = (self.0.shared.clone(), responder.defer());
+        let shared = self.0.shared.clone();
+        let responder = responder.defer();
         spawn(async move {
             let result = crate::backups::record(&shared, request).await;
             responder.send(&shared, result.map(|()| (Kind::Pong, Bytes::new())));
@@ -514,7 +519,8 @@ impl ControlHandler {
             true => self.0.commands.try_send(command(reply_tx)),
             false => Err(mpsc::error::TrySendError::Full(command(reply_tx))),
         };
-        let (shared, responder) = (self.0.shared.clone(), responder.defer());
+        let shared = self.0.shared.clone();
+        let responder = responder.defer();
         spawn(async move {
             let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
             let reply = match sent {
@@ -628,7 +634,8 @@ impl LinkOwner for ControlLink {
     }
 
     fn on_up(&self, remote: &Peer) {
-        let (hello, ip) = (remote.hello(), remote.address().ip());
+        let hello = remote.hello();
+        let ip = remote.address().ip();
         if let Some(gossip) = self.cx.shared.gossip() {
             gossip.handle_link(self.node, true);
         }

@@ -64,7 +64,8 @@ pub(crate) async fn dial_seed(
     seed: &HostPort,
     timeout: Duration,
 ) -> Result<RpcClient, SessionError> {
-    let (config, hello) = (cx.client_config(ExpectedNode::AnyNode), cx.shared.hello());
+    let config = cx.client_config(ExpectedNode::AnyNode);
+    let hello = cx.shared.hello();
     let options = SessionOptions { purpose: ConnectionPurpose::Control, handshake_timeout: timeout };
     let addresses = resolve(seed, LOOKUP_TIMEOUT).await?;
     let session = try_each(addresses, |at| connect(&cx.endpoint, config.clone(), at, None, &hello, options)).await?;
@@ -76,7 +77,8 @@ pub(crate) async fn dial_seed(
 
 /// Looks up the configured names periodically, and contacts the seeds whenever a control link is down.
 async fn search(cx: ControlContext, former: Vec<HostPort>) {
-    let (config, mut all_resolved) = (&cx.shared.config, false);
+    let config = &cx.shared.config;
+    let mut all_resolved = false;
     let mut resolved_at = Instant::now();
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -70,7 +70,8 @@ impl Acceptor {
         let handshakes = PendingHandshakes::new(self.accept_policy.handshakes_max);
         let acceptor = Arc::new(self);
         while let Some(incoming) = acceptor.endpoint.accept().await {
-            let (from, validated) = (incoming.remote_address().ip(), incoming.remote_address_validated());
+            let from = incoming.remote_address().ip();
+            let validated = incoming.remote_address_validated();
             match handshakes.admit(from, validated, Instant::now()) {
                 HandshakeDecision::Accept => {
                     spawn(acceptor.clone().serve_connection(incoming, handshakes.start(), handler.clone()));
@@ -98,7 +99,8 @@ impl Acceptor {
     ) {
         let remote = incoming.remote_address().to_string();
         let policy = ConnectionPolicy { acceptor: &self, permit: OnceLock::new() };
-        let (hello, options) = (handler.hello(), SessionOptions::new(self.purpose));
+        let hello = handler.hello();
+        let options = SessionOptions::new(self.purpose);
         let accepted = tokio::select! {
             accepted = accept(incoming, &hello, &policy, options, &self.accept_policy.stats) => accepted,
             () = handshake.evicted() => {

@@ -262,7 +262,8 @@ impl RequesterAdmission {
     ///
     /// Returns an `Overloaded` failure with the usage, the limits and a retry delay.
     pub(crate) fn admit(&self, bytes: usize) -> Result<AdmissionPermit, Failure> {
-        let (own, total) = (self.own.load(), self.admission.node.load());
+        let own = self.own.load();
+        let total = self.admission.node.load();
         let is_admitted = match self.requester {
             Requester::Client(_) | Requester::HttpClient(_) => {
                 within_fair_share(own.0, total.0, NODE_REQUESTS_MAX)
@@ -303,7 +304,8 @@ impl RequesterAdmission {
     /// Returns whether admitting a large write would leave capacity for another request. The requester's bytes count
     /// twice, because the shard holds both the value and its encoded record.
     fn has_capacity_for(&self, bytes: usize) -> bool {
-        let (own, total) = (self.own.load(), self.admission.node.load());
+        let own = self.own.load();
+        let total = self.admission.node.load();
         within_fair_share(own.0 + 1, total.0 + 1, NODE_REQUESTS_MAX)
             && within_fair_share(2 * (own.1 + bytes), total.1 + bytes, self.admission.bytes_max)
     }
@@ -314,8 +316,8 @@ impl RequesterAdmission {
             Requester::Client(client) => client.to_string(),
             Requester::HttpClient(client) => client.to_string(),
             Requester::Member => {
-                let (requests, bytes) =
-                    (MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX, MEMBER_LIMIT_FACTOR * self.admission.bytes_max);
+                let requests = MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX;
+                let bytes = MEMBER_LIMIT_FACTOR * self.admission.bytes_max;
                 return format!(
                     "node overloaded: {} ({} bytes) in flight; the limits for members are {requests} requests and \
                      {bytes} bytes; retry with backoff",
@@ -487,7 +489,8 @@ mod tests {
     #[tokio::test]
     async fn large_requests_queue_in_order_without_blocking_small_ones() {
         let admission = Admission::new(NODE_REQUEST_BYTES_MAX);
-        let (requester, admitted) = (admission.for_http_client(&ClientIdentity::UnixUser(1)), Mutex::new(Vec::new()));
+        let requester = admission.for_http_client(&ClientIdentity::UnixUser(1));
+        let admitted = Mutex::new(Vec::new());
         let count = 3 * NODE_REQUEST_BYTES_MAX / MIB;
         join_all((0..count).map(async |number| {
             let permit = requester.admit_queued(MIB).await.unwrap();

@@ -144,7 +144,8 @@ mod tests {
             let handler = limiter.wrap(|_: &Peer, _: &FrameSender, _: Frame| {}, ReadGate::new(), role);
             (0..times).filter(|_| handler.try_acquire(role).is_ok()).count()
         };
-        let (app, other) = (Role::client("app").unwrap(), Role::client("other").unwrap());
+        let app = Role::client("app").unwrap();
+        let other = Role::client("other").unwrap();
         // A name's token bucket exists only while it has a connection, so keep one reference alive.
         let _first = limiter.0.by_role.get_or_create(&app);
         let greedy: usize = (0..100).map(|_| count_admitted(&app, 100)).sum();

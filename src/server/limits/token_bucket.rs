@@ -46,7 +46,9 @@ mod tests {
 
     #[test]
     fn bucket_allows_a_burst_and_refills_at_its_rate() {
-        let (bucket, rate, now) = (TokenBucket::default(), Rate { per_second: 10, burst: 3 }, Instant::now());
+        let bucket = TokenBucket::default();
+        let rate = Rate { per_second: 10, burst: 3 };
+        let now = Instant::now();
         assert!(
             (0..3).all(|_| bucket.try_acquire(now, rate)) && !bucket.try_acquire(now, rate) && !bucket.is_full(now)
         );

@@ -861,7 +861,8 @@ const METRICS: &[Metric] = &[
         &["version", "commit", "durability", "shards"],
         "Always 1. The labels give the version, commit, durability mode and number of shards.",
         |n, out| {
-            let (status, commit) = (&n.status, n.commit);
+            let status = &n.status;
+            let commit = n.commit;
             out.push(&[&status.version, commit, &status.durability, &status.shards.to_string()], 1.0);
         },
     ),

@@ -165,14 +165,17 @@ mod tests {
 
     /// Loads the stored replica configurations, as a shard does at startup.
     fn replica_configs(store: &Store) -> Vec<ReplicaConfig> {
-        let (completed, durable, failed) = (|_| (), |_| (), |_: &str| ());
+        let completed = |_| ();
+        let durable = |_| ();
+        let failed = |_: &str| ();
         let callbacks = ShardCallbacks {
             try_complete: std::sync::Arc::new(|_| false),
             completed: std::sync::Arc::new(completed),
             durable: std::sync::Arc::new(durable),
             failed: std::sync::Arc::new(failed),
         };
-        let (handle, mut found) = (store.shard_handle(callbacks), Vec::new());
+        let handle = store.shard_handle(callbacks);
+        let mut found = Vec::new();
         handle
             .storage()
             .load_replica_configs(&mut |_, record| found.push(ReplicaConfig::from_record(record).unwrap()))
@@ -182,7 +185,8 @@ mod tests {
 
     #[test]
     fn joining_node_starts_with_unknown_replica_configs() {
-        let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
+        let dir = tempfile::tempdir().unwrap();
+        let spec = spec();
         let store = store(dir.path());
         let first = create(FormatLevel::LATEST);
         // Simulate the leftovers of an abandoned attempt to create a cluster.
@@ -212,7 +216,8 @@ mod tests {
 
     #[test]
     fn store_with_missing_or_malformed_metadata_is_rejected() {
-        let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
+        let dir = tempfile::tempdir().unwrap();
+        let spec = spec();
         let store = store(dir.path());
         assert!(Bootstrap::load(&store, &spec, FormatLevel::LATEST).unwrap_err().to_string().contains("missing"));
         store.meta().put_record(METADATA_RECORD, b"\x04bad").unwrap();

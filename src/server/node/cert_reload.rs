@@ -104,7 +104,8 @@ impl CertReloader {
             };
             let Ok((reloader, result)) = polled else { return };
             self = reloader;
-            let (reloads, was_failing) = (handle.reloads(), handle.is_failing());
+            let reloads = handle.reloads();
+            let was_failing = handle.is_failing();
             self.apply(result, forced, &current, handle);
             if handle.reloads() > reloads || handle.is_failing() && !was_failing {
                 let outcome = if handle.is_failing() { AuditOutcome::Failed } else { AuditOutcome::Ok };

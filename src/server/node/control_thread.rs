@@ -134,7 +134,8 @@ impl ControlPlane {
         let (reloader, credentials) = CertReloader::load(files.clone(), CertTime::now())?;
         let current = ReloadableCredentials::new(credentials.clone());
         let Role::Node(node) = credentials.identity().role.clone() else {
-            let (path, role) = (files.certificate.display().to_string(), credentials.identity().role.clone());
+            let path = files.certificate.display().to_string();
+            let role = credentials.identity().role.clone();
             return Err(NodeError::NotANode { path, role });
         };
         // Build both TLS configurations once here, so that rebuilding them for each connection cannot fail.
@@ -146,7 +147,8 @@ impl ControlPlane {
         let mut store = open_store(&mut config, fd_limits, derived_shards, accept_loss, build)?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
-        let (clock, disk_epoch) = (Clock::start(), entropy::seed_u64());
+        let clock = Clock::start();
+        let disk_epoch = entropy::seed_u64();
         let epochs = epoch::open((&store, boot), (clock.instant(), disk_epoch), accept_loss)?;
         let secret = reset_secret(&store)?;
         let spec = load_spec(&store)?;

@@ -495,7 +495,8 @@ fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
 
 fn issue_nodes(ca: &Authority, certs: &Path, numbers: std::ops::Range<u16>) -> Result<(), DevError> {
     for number in numbers {
-        let (name, next) = (node_name(number), certs.join(NEXT_NODE_FILE));
+        let name = node_name(number);
+        let next = certs.join(NEXT_NODE_FILE);
         fs::write(&next, format!("{}\n", number + 1)).map_err(|source| DevError::file(&next, source))?;
         ca.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, CertTime::now())?.replace(certs, &name)?;
     }

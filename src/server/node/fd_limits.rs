@@ -96,7 +96,8 @@ fn min_limit(nodes: u16, shards: u16) -> u64 {
 /// exists for select(2), which this program does not use.
 fn raise_limit() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let (soft, hard) = (current.unwrap_or(u64::MAX), maximum.unwrap_or(u64::MAX));
+    let soft = current.unwrap_or(u64::MAX);
+    let hard = maximum.unwrap_or(u64::MAX);
     if soft >= hard {
         return soft;
     }

@@ -44,7 +44,8 @@ impl ControlPlane {
         };
         self.check_supported(next.formats())?;
         check_level(&ours, &next)?;
-        let (current, wanted) = (ours.layout(), next.layout());
+        let current = ours.layout();
+        let wanted = next.layout();
         if current.id() != wanted.id() {
             if current.id() != expected || !wanted.is_child_of(expected) {
                 let last_author = if current.author().is_empty() { "cluster creation" } else { current.author() };
@@ -252,7 +253,8 @@ impl ControlPlane {
     /// While watches are reading its feed logs, the node first closes the logs and delays its removal. The other
     /// members would disconnect it, and the watches would count the logs as lost.
     pub(super) async fn poll_leave(&mut self) -> Result<bool, NodeError> {
-        let (me, now) = (self.shared.node, self.shared.clock.instant());
+        let me = self.shared.node;
+        let now = self.shared.clock.instant();
         let Some(metadata) = self.shared.metadata() else { return Ok(false) };
         let is_leaving = metadata.layout().leaving().contains(&me) || self.feed_closed_at.is_some();
         if !is_leaving || now.since(self.leave_checked_at) < LEAVE_CHECK_INTERVAL {

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn refill_is_advised_only_if_other_copies_are_verified() {
-        let (n2, n3) = (NodeId::new(2), NodeId::new(3));
+        let n2 = NodeId::new(2);
+        let n3 = NodeId::new(3);
         let others = [(n2, "n2"), (n3, "n3")];
         assert_eq!(choose_remedy(3, &others, &[n2, n3].into()), StaleRemedy::Refill);
         assert_eq!(choose_remedy(3, &others, &[n2].into()), StaleRemedy::UnverifiedMembers("n3".to_owned()));

@@ -228,10 +228,12 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
 async fn query_all(cx: &ControlContext, addresses: impl Iterator<Item = &HostPort>) -> (Vec<SeedState>, Vec<String>) {
     let mut tasks = JoinSet::new();
     for address in addresses {
-        let (cx, address) = (cx.clone(), address.clone());
+        let cx = cx.clone();
+        let address = address.clone();
         tasks.spawn(async move { query(&cx, &address).await.map_err(|error| format!("{address}: {error}")) });
     }
-    let (mut states, mut errors) = (Vec::new(), Vec::new());
+    let mut states = Vec::new();
+    let mut errors = Vec::new();
     for result in tasks.join_all().await {
         match result {
             Ok(state) => states.push(state),

@@ -93,7 +93,8 @@ fn run_supervised(
         cert_reload.trigger();
         Ok(None)
     });
-    let (mut threshold, set_threshold) = (slow_requests, node.slow_log_setter());
+    let mut threshold = slow_requests;
+    let set_threshold = node.slow_log_setter();
     reloader.subscribe("slow requests", &["log.slow_requests"], move |config| {
         let wanted = config.log.slow_requests;
         if wanted == threshold {

@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn member_is_connected_only_if_every_shard_is() {
-        let (reachability, member) = (Reachability::default(), NodeId::new(1));
+        let reachability = Reachability::default();
+        let member = NodeId::new(1);
         reachability.set(member, 0, true);
         assert!(reachability.is_fully_connected(member, 1));
         assert!(!reachability.is_fully_connected(member, 2));

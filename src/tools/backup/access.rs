@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn restore_adds_unknown_entries_and_keeps_revocations() {
-        let (shop, now): (Principal, _) = ("shop".parse().unwrap(), WallTime::from_millis(5));
+        let shop: Principal = "shop".parse().unwrap();
+        let now = WallTime::from_millis(5);
         let key = AccessPolicy::new_access_key(shop.clone(), "Q1".into(), AccessSecret::new("secret".into()), now);
         let policy = AccessPolicy::full_access(&shop).join(key);
         let snapshot = AccessSnapshot::of(&policy);

@@ -86,7 +86,8 @@ impl<'a> Cluster<'a> {
 
     /// Runs `attempt` until it succeeds, fails permanently, or has been failing for the retry period.
     pub(crate) async fn retry<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-        let (mut failures, mut first_failure) = (0, None);
+        let mut failures = 0;
+        let mut first_failure = None;
         loop {
             let error = match attempt().await {
                 Err(error) if is_transient(&error) => error,

@@ -336,7 +336,8 @@ impl<'a> PrunePlan<'a> {
         progress.set_total(self.kept.iter().map(BackupManifest::total).sum::<ItemCounts>().bytes);
         let directories = self.repository.partitions().await?;
         let sweeps = stream::iter(&directories).map(|directory| self.sweep_partition(directory, mode, progress));
-        let (mut sweeps, mut total) = (sweeps.buffer_unordered(PARTITION_CONCURRENCY), SweepStats::default());
+        let mut sweeps = sweeps.buffer_unordered(PARTITION_CONCURRENCY);
+        let mut total = SweepStats::default();
         total.defects.merge(&self.unusable);
         let mut failure = None;
         while let Some(result) = sweeps.next().await {

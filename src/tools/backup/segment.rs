@@ -75,7 +75,8 @@ impl Segment {
     }
 
     async fn read<'a, T>(&self, directory: &'a PartitionDirectory<'a>, file: FileRef) -> Result<Entries<'a, T>> {
-        let (rest, ordinals) = (directory.read(&file).await?, 0..self.entries as usize);
+        let rest = directory.read(&file).await?;
+        let ordinals = 0..self.entries as usize;
         Ok(Entries { directory, file, segment: self.clone(), rest, ordinals, entry: std::marker::PhantomData })
     }
 }

@@ -79,7 +79,8 @@ pub(crate) async fn verify_manifests(
         PartitionCheck { inventory: &directory.list().await?, depth, reads, memory, progress }.backups(manifests).await
     });
     let mut checks = checks.buffer_unordered(PARTITION_CONCURRENCY);
-    let (mut defects, mut totals) = (Defects::default(), vec![ItemCounts::default(); manifests.len()]);
+    let mut defects = Defects::default();
+    let mut totals = vec![ItemCounts::default(); manifests.len()];
     while let Some((found, counts)) = checks.try_next().await? {
         defects.merge(&found);
         totals.iter_mut().zip(counts).for_each(|(total, counts)| *total += counts);
@@ -112,7 +113,8 @@ impl PartitionCheck<'_> {
     /// Returns the unusable files and, for each backup, the counts of the entries that were read.
     pub(crate) async fn backups(&self, manifests: &[BackupManifest]) -> Result<(Defects, Vec<ItemCounts>)> {
         let directory = self.inventory.directory;
-        let (mut defects, mut counts) = (Defects::default(), vec![ItemCounts::default(); manifests.len()]);
+        let mut defects = Defects::default();
+        let mut counts = vec![ItemCounts::default(); manifests.len()];
         for (manifest, counts) in manifests.iter().zip(&mut counts) {
             if (manifest.source, manifest.definitions_directory()) == (directory.source, directory.partition) {
                 for (file, tables) in manifest.dynamodb_tables.files() {
@@ -154,7 +156,8 @@ impl PartitionCheck<'_> {
     }
 
     async fn blobs(&self, backup: BackupId, entry: &IndexEntry, defects: &mut Defects) -> Result<()> {
-        let (directory, mut remaining) = (self.inventory.directory, entry.size);
+        let directory = self.inventory.directory;
+        let mut remaining = entry.size;
         for file in entry.blob_files() {
             let expected = remaining.min(BLOB_BYTES as u64);
             let decode = async || {

@@ -289,12 +289,14 @@ impl LocalCluster {
         let dir = ScratchDir::create(options.dir.as_deref())?;
         let now = CertTime::now();
         let ca = Authority::create(&dir.0, random_cluster()?, AUTHORITY_LIFETIME, now)?;
-        let (mut servers, mut addresses) = (Vec::new(), Vec::new());
+        let mut servers = Vec::new();
+        let mut addresses = Vec::new();
         for number in 0..options.nodes + options.spare_nodes {
             let name = format!("n{}", number + 1);
             let role = Role::Node(random_node()?);
             ca.issue(&name, role, LEAF_LIFETIME, now)?.write(&dir.0, &name)?;
-            let (control, http) = (ports.control(number.into()), ports.http(number.into()));
+            let control = ports.control(number.into());
+            let http = ports.http(number.into());
             dir.write(&format!("{name}.toml"), &render_config(options, &name, control, http))?;
             servers.push(ServerProcess::new(&name, &program, &dir.0));
             addresses.push(options.advertised(control));
@@ -319,7 +321,8 @@ impl LocalCluster {
             let id = control.node().ok_or_else(|| {
                 LocalClusterError::Options(format!("server {} did not report a node ID", server.name))
             })?;
-            let (name, address) = (server.name.clone(), control.address().clone());
+            let name = server.name.clone();
+            let address = control.address().clone();
             members.push(Member { id, name, zone: String::new(), weight: DEFAULT_WEIGHT, address });
         }
         let roster = Roster::new(members)?;

@@ -121,7 +121,8 @@ impl Comparison {
     #[must_use]
     pub fn from_reports(a: &Report, b: &Report) -> Self {
         let mut warnings = environment_differences(a, b);
-        let (a, b) = (valid_runs_by_name(a, "first", &mut warnings), valid_runs_by_name(b, "second", &mut warnings));
+        let a = valid_runs_by_name(a, "first", &mut warnings);
+        let b = valid_runs_by_name(b, "second", &mut warnings);
         for (runs, other_runs, which) in [(&a, &b, "first"), (&b, &a, "second")] {
             let unmatched = runs.iter().filter(|(name, _)| !other_runs.iter().any(|(other, _)| other == name));
             warnings.extend(unmatched.map(|(name, _)| format!("only the {which} report has {name:?}")));
@@ -139,7 +140,8 @@ impl Comparison {
     /// changes in the machine's speed.
     #[must_use]
     pub fn from_pairs(pairs: &[[RunReport; 2]]) -> Self {
-        let (mut named, mut warnings) = (Vec::<(&str, Vec<&[RunReport; 2]>)>::new(), Vec::new());
+        let mut named = Vec::<(&str, Vec<&[RunReport; 2]>)>::new();
+        let mut warnings = Vec::new();
         for pair in pairs {
             let name = &pair[0].name;
             if let Some(reason) = pair.iter().find_map(|run| run.invalid.first()) {
@@ -197,7 +199,8 @@ impl RunComparison {
         let mut case = Self::new(name, &a, &b);
         for line in case.metrics.iter_mut().filter(|line| line.p_value.is_some()) {
             let ratio = |[before, after]: &&[RunReport; 2]| {
-                let (before, after) = (line.metric.value(before)?, line.metric.value(after)?);
+                let before = line.metric.value(before)?;
+                let after = line.metric.value(after)?;
                 (before > 0.0).then(|| after / before)
             };
             let ratios: Option<Vec<f64>> = pairs.iter().map(ratio).collect();
@@ -223,13 +226,15 @@ impl RunComparison {
 impl MetricComparison {
     fn new(metric: Metric, a: &[&RunReport], b: &[&RunReport], busy: bool) -> Option<Self> {
         let values = |runs: &[&RunReport]| runs.iter().map(|run| metric.value(run)).collect::<Option<Vec<f64>>>();
-        let (ours, theirs) = (values(a)?, values(b)?);
+        let ours = values(a)?;
+        let theirs = values(b)?;
         let estimates = (estimate(metric, a, &ours), estimate(metric, b, &theirs));
         let side = |values: &[f64], estimate: Option<Estimate>| Measurement {
             mean: mean(values),
             std_error: estimate.map(|estimate| estimate.std_error),
         };
-        let (first, second) = (side(&ours, estimates.0), side(&theirs, estimates.1));
+        let first = side(&ours, estimates.0);
+        let second = side(&theirs, estimates.1);
         let change = match (first.mean, second.mean) {
             (before, after) if before > 0.0 => after / before - 1.0,
             (_, after) if after > 0.0 => f64::INFINITY,
@@ -388,7 +393,8 @@ fn environment_differences(a: &Report, b: &Report) -> Vec<String> {
     let shape = |report: &Report| {
         let cluster = &report.cluster;
         let ClusterInfo { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions: _ } = cluster;
-        let (nodes, partitions) = (plural(nodes, "node"), plural(partitions, "partition"));
+        let nodes = plural(nodes, "node");
+        let partitions = plural(partitions, "partition");
         format!(
             "{nodes}, {partitions}, N={replicas} R={read_quorum} W={write_quorum}, durability {}",
             durability.join(" and ")

@@ -176,7 +176,8 @@ impl ClusterInfo {
     /// An unreachable node is reported as `unknown`, so that a cluster can be benchmarked while a node is down.
     pub async fn query(client: &Client) -> Self {
         let view = client.view();
-        let (mut durability, mut versions) = (Vec::new(), Vec::new());
+        let mut durability = Vec::new();
+        let mut versions = Vec::new();
         for member in view.roster.members() {
             let request = async { client.admin(member.id).await?.status().await };
             let unknown = |error: ClientError| {

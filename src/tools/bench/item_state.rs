@@ -144,7 +144,8 @@ impl ItemState {
     /// Returns the keys that this load generator process writes: first those loaded before the benchmark, then those
     /// that it inserted.
     pub(crate) fn owned_keys(&self) -> impl Iterator<Item = u64> + Clone + use<> {
-        let (first, step) = (self.first_insert(), self.share.count());
+        let first = self.first_insert();
+        let step = self.share.count();
         self.share.keys(self.loaded).chain((0..self.inserts_started).map(move |number| first + number * step))
     }
 
@@ -231,7 +232,8 @@ impl ItemState {
     /// Returns the table, key and sort key of the item with the number `key`.
     pub(crate) fn address(&mut self, key: u64) -> Address {
         let prefix = if key < self.loaded { b"key-" } else { b"new-" };
-        let (number, index) = (key / self.per_key, key % self.per_key);
+        let number = key / self.per_key;
+        let index = key % self.per_key;
         let name = self.arena.alloc(24, |out| {
             out.put_slice(prefix);
             out.put_slice(&digits(number));

@@ -42,24 +42,28 @@ pub(crate) struct KeyScan {
 impl KeyScan {
     /// Writes an initial value to every benchmark key assigned to this load generator process.
     pub(crate) async fn load(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
-        let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
+        let keys = self.items.borrow().owned_keys();
+        let scan = self.clone();
         for_each_key(RunPhase::Loading, keys, async move |key| scan.load_key(key).await, observer).await
     }
 
     /// Reads the existing benchmark keys assigned to this load generator process, and caches their causal contexts for
     /// later writes.
     pub(crate) async fn adopt(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
-        let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
+        let keys = self.items.borrow().owned_keys();
+        let scan = self.clone();
         for_each_key(RunPhase::Reading, keys, async move |key| scan.adopt_key(key).await.map(drop), observer).await
     }
 
     /// Finds the keys that earlier runs inserted, because inserting them again would create siblings.
     pub(crate) async fn find_inserted(self: &Rc<Self>) -> Result<(), LoadError> {
-        let (mut first, mut found) = (0, 0);
+        let mut first = 0;
+        let mut found = 0;
         loop {
             let mut page = JoinSet::new();
             for number in first..first + PROBE_BATCH {
-                let (scan, key) = (self.clone(), self.items.borrow().insert_key(number));
+                let scan = self.clone();
+                let key = self.items.borrow().insert_key(number);
                 page.spawn_local(async move { scan.adopt_key(key).await.map(|exists| (number, exists)) });
             }
             while let Some(joined) = page.join_next().await {
@@ -81,7 +85,9 @@ impl KeyScan {
     /// Reads every key and verifies it against the acknowledged writes. Returns the number of unreadable keys.
     pub(crate) async fn verify(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<u64, LoadError> {
         let unreadable = Rc::new(Cell::new(0));
-        let (keys, scan, missed) = (self.items.borrow().owned_keys(), self.clone(), unreadable.clone());
+        let keys = self.items.borrow().owned_keys();
+        let scan = self.clone();
+        let missed = unreadable.clone();
         let check = async move |key| {
             match scan.read(key).await {
                 Ok(read) => scan.items.borrow_mut().end_final_read(key, &read, &scan.values),
@@ -109,7 +115,8 @@ impl KeyScan {
 
     async fn write(&self, key: u64, context: Option<Context>) -> Result<WrittenItem, StoreError> {
         let (address, value, number) = {
-            let (items, rng) = (&mut *self.items.borrow_mut(), &mut *self.rng.borrow_mut());
+            let items = &mut *self.items.borrow_mut();
+            let rng = &mut *self.rng.borrow_mut();
             let size = self.values.sample_size(rng);
             let number = items.begin_write(key, WriteKind::Put);
             let value = match number {
@@ -168,10 +175,14 @@ where
     F: AsyncFn(u64) -> Result<(), LoadError> + 'static,
 {
     let total = u64::try_from(keys.clone().count()).unwrap_or(u64::MAX);
-    let (keys, task, done) = (Rc::new(RefCell::new(keys)), Rc::new(task), Rc::new(Cell::new(0)));
+    let keys = Rc::new(RefCell::new(keys));
+    let task = Rc::new(task);
+    let done = Rc::new(Cell::new(0));
     let mut workers = JoinSet::new();
     for _ in 0..IN_FLIGHT {
-        let (keys, task, done) = (keys.clone(), task.clone(), done.clone());
+        let keys = keys.clone();
+        let task = task.clone();
+        let done = done.clone();
         workers.spawn_local(async move {
             loop {
                 let next = keys.borrow_mut().next();

@@ -51,13 +51,15 @@ impl Slo {
         }
         let Some(schedule) = run.schedule else { return SloOutcome::Failed("the run was not open-loop".to_owned()) };
         let intended = (all.count + schedule.unsent) as f64;
-        let (late, unsent) = (schedule.late as f64 / intended, schedule.unsent as f64 / intended);
+        let late = schedule.late as f64 / intended;
+        let unsent = schedule.unsent as f64 / intended;
         if unsent > self.errors_max {
             return SloOutcome::Failed(format!("{:.1} % of the requests were never sent", unsent * 100.0));
         }
         let latest = Duration::from_micros(schedule.late_max_us);
         if late > self.late_max && latest > self.p99_max / 2 {
-            let (late, latest) = (late * 100.0, latest.as_secs_f64() * 1000.0);
+            let late = late * 100.0;
+            let latest = latest.as_secs_f64() * 1000.0;
             return SloOutcome::Failed(format!("{late:.1} % of the requests were sent late, by up to {latest:.1} ms"));
         }
         let p99 = Duration::from_micros(all.latency.quantile(0.99));

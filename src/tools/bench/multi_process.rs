@@ -327,7 +327,8 @@ impl WorkerProcess {
             messages.send((index, None)).unwrap_or_default();
         });
         let stderr = std::thread::spawn(move || {
-            let (mut captured, mut stderr) = (Vec::new(), stderr);
+            let mut captured = Vec::new();
+            let mut stderr = stderr;
             // Drain the excess too, so that the worker never blocks on a full pipe.
             let read = stderr.by_ref().take(STDERR_BYTES_MAX).read_to_end(&mut captured);
             read.and_then(|_| io::copy(&mut stderr, &mut io::sink())).map(drop).unwrap_or_default();

@@ -173,7 +173,8 @@ struct TimelineRecorder {
 
 impl TimelineRecorder {
     fn new(started_at: Instant, limit: u64, detail: LatencyDetail) -> Self {
-        let (latency, limit) = (histogram(), limit.max(1));
+        let latency = histogram();
+        let limit = limit.max(1);
         Self { started_at, limit, current: 0, latency, errors: 0, done: Vec::new(), detail, distributions: Vec::new() }
     }
 

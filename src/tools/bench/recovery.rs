@@ -46,7 +46,8 @@ pub fn recoveries(run: &RunReport) -> Vec<Recovery> {
     let recovery = |(event, until): (&crate::report::FaultEvent, f64)| {
         // Include the second in which this fault occurred, but not the second of the next fault.
         let is_in_window = |second: &&SecondStats| {
-            let (from, to) = (second.at as f64, (second.at + 1) as f64);
+            let from = second.at as f64;
+            let to = (second.at + 1) as f64;
             to > event.at && (to <= until || from <= event.at)
         };
         let after: Vec<&SecondStats> = run.timeline.iter().filter(is_in_window).collect();

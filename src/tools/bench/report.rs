@@ -240,7 +240,8 @@ impl LatencyDistribution {
     /// Returns the latency at `quantile` (0 to 1) in microseconds, or 0 if the histogram is empty.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> u64 {
-        let (mut seen, rank) = (0, (self.count() as f64 * quantile).ceil().max(1.0));
+        let mut seen = 0;
+        let rank = (self.count() as f64 * quantile).ceil().max(1.0);
         for (value, count) in &self.0 {
             seen += count;
             if seen as f64 >= rank {

@@ -130,7 +130,8 @@ impl UsageSample {
     /// Reads the CPU and memory usage of a process without per-thread times, which takes only two small file reads.
     fn read_summary(pid: u32) -> ProcResult<Self> {
         let process = process(pid)?;
-        let (stat, status) = (process.stat()?, process.status()?);
+        let stat = process.stat()?;
+        let status = process.status()?;
         Ok(Self {
             ticks_us: (stat.utime + stat.stime) * TICK_US,
             threads: BTreeMap::new(),

@@ -232,7 +232,8 @@ fn new_worker_context(
     detail: LatencyDetail,
     times: RunTimes,
 ) -> WorkerContext {
-    let (share, readable) = (items.0.borrow().share, items.0.borrow().readable_count());
+    let share = items.0.borrow().share;
+    let readable = items.0.borrow().readable_count();
     let pace = settings.pace.split(share.count);
     let phase = f64::from(share.index) / f64::from(share.count.max(1));
     let arrivals = Arrivals::new(pace, phase, stream_rng(settings, share, RngStream::Arrivals));

@@ -122,7 +122,8 @@ impl Scheduler {
         until: Instant,
     ) -> Self {
         let stats = ScheduleStats { offered, ..ScheduleStats::default() };
-        let (idle, wakers) = (Vec::new(), Vec::new());
+        let idle = Vec::new();
+        let wakers = Vec::new();
         Self(RefCell::new(SchedulerState { arrivals, started_at, measured_from, until, idle, wakers, stats }))
     }
 

@@ -207,7 +207,8 @@ impl RunSettings {
     }
 
     fn check_value(&self) -> Result<(), SettingsError> {
-        let (min, max) = (self.value.min(), self.value.max());
+        let min = self.value.min();
+        let max = self.value.max();
         let limit = match self.api {
             Api::Native | Api::Http | Api::S3 => VALUE_BYTES_MAX,
             Api::DynamoDb => DYNAMODB_VALUE_BYTES_MAX,
@@ -244,7 +245,8 @@ impl RunSettings {
     }
 
     fn check_in_flight(&self) -> Result<(), SettingsError> {
-        let (in_flight, processes) = (self.in_flight, usize::from(self.processes));
+        let in_flight = self.in_flight;
+        let processes = usize::from(self.processes);
         if !(1..=PROCESSES_MAX).contains(&self.processes) {
             let reason = format!("{processes} is out of range; use 1 to {PROCESSES_MAX} processes");
             return Err(SettingsError::field("processes", reason));

@@ -48,7 +48,8 @@ impl Estimate {
 
     /// Estimates the mean of independent repetitions. Returns `None` for fewer than two values.
     pub(crate) fn from_repetitions(values: &[f64]) -> Option<Self> {
-        let (count, mean) = (values.len() as f64, mean(values));
+        let count = values.len() as f64;
+        let mean = mean(values);
         let variance = variance(values).max((RELATIVE_STD_DEV_MIN * mean).powi(2));
         (values.len() >= 2).then(|| Self { mean, std_error: (variance / count).sqrt(), degrees: count - 1.0 })
     }
@@ -68,7 +69,8 @@ impl Estimate {
 
     /// Returns the two-sided p-value of Welch's t-test for the hypothesis that both means are equal.
     pub(crate) fn p_value(&self, other: &Self) -> f64 {
-        let (ours, theirs) = (self.std_error.powi(2), other.std_error.powi(2));
+        let ours = self.std_error.powi(2);
+        let theirs = other.std_error.powi(2);
         let difference = (self.mean - other.mean).abs();
         if ours + theirs <= 0.0 {
             return if difference > 0.0 { 0.0 } else { 1.0 };

@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn tagged_value_decodes_only_if_unmodified() {
-        let (values, mut arena) = (ValueGenerator::new(ValueSize::Uniform { min: 32, max: 5000 }), Arena::default());
+        let values = ValueGenerator::new(ValueSize::Uniform { min: 32, max: 5000 });
+        let mut arena = Arena::default();
         for (size, sequence) in [(32, 0), (33, 1), (1024, 77), (5000, u64::MAX)] {
             let tag = ValueTag { key: 9, sequence };
             let value = values.tagged(tag, size, &mut arena);
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn tags_decode_across_generators_with_different_sizes() {
-        let (long, short) = (ValueGenerator::new(ValueSize::Fixed(2 << 20)), ValueGenerator::new(ValueSize::Fixed(32)));
+        let long = ValueGenerator::new(ValueSize::Fixed(2 << 20));
+        let short = ValueGenerator::new(ValueSize::Fixed(32));
         let tag = ValueTag { key: 1, sequence: 2 };
         let value = short.tagged(tag, 32, &mut Arena::default());
         assert_eq!(long.decode_tag(&value), Some(tag));

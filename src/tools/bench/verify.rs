@@ -84,7 +84,8 @@ enum ReadVerdict {
 
 impl Verifier {
     pub(crate) fn new(share: WorkerShare) -> Self {
-        let (counts, violations) = (VerificationStats::default(), Vec::new());
+        let counts = VerificationStats::default();
+        let violations = Vec::new();
         Self { share, entries: Vec::new(), indeterminate: BTreeMap::new(), counts, violations }
     }
 

@@ -94,7 +94,8 @@ impl WorkerContext {
 
     async fn get(&self, slot: SendSlot) -> OpResult {
         let (key, address) = {
-            let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
+            let generator = &mut *self.generator.borrow_mut();
+            let items = &mut *self.items.borrow_mut();
             let key = items.sample(&generator.sampler, &mut generator.rng);
             (key, items.address(key))
         };
@@ -180,7 +181,8 @@ impl WorkerContext {
     /// Reads consecutive items of one key and, with `--verify`, checks the result.
     async fn range(&self, slot: SendSlot) -> OpResult {
         let (min_acked_by_key, first, limit) = {
-            let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
+            let generator = &mut *self.generator.borrow_mut();
+            let items = &mut *self.items.borrow_mut();
             let key = items.sample(&generator.sampler, &mut generator.rng);
             (items.begin_range(key), items.address(key), sample_scan_length(&mut generator.rng))
         };
@@ -204,7 +206,8 @@ impl WorkerContext {
 
     /// Picks a random key to write and marks it as having a write in flight.
     fn claim_key(&self, slot: SendSlot) -> (u64, Address) {
-        let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
+        let generator = &mut *self.generator.borrow_mut();
+        let items = &mut *self.items.borrow_mut();
         let SampledKey { key, is_resampled } = items.sample_free(&generator.sampler, &mut generator.rng, self.is_blind);
         self.update_counters(slot, |counters| {
             counters.writes += 1;

@@ -16,7 +16,8 @@ impl WorkerShare {
     /// Divides `total` concurrent requests evenly among the load generator processes, and returns the number for this
     /// process.
     pub(crate) fn portion_of(self, total: usize) -> usize {
-        let (index, count) = (usize::from(self.index), usize::from(self.count.max(1)));
+        let index = usize::from(self.index);
+        let count = usize::from(self.count.max(1));
         total / count + usize::from(index < total % count)
     }
 

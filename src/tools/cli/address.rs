@@ -38,7 +38,8 @@ impl AddressArgs {
                 Ok(text.to_owned().into())
             }
         };
-        let (key, sort) = (bytes("KEY", &self.key)?, bytes("--sort", &self.sort)?);
+        let key = bytes("KEY", &self.key)?;
+        let sort = bytes("--sort", &self.sort)?;
         let table = Bytes::copy_from_slice(self.table.as_bytes());
         Address::new(table, key, sort).map_err(|error| UsageError(error.to_string()))
     }

@@ -355,7 +355,9 @@ impl BackupArgs {
 
     async fn list(&self) -> anyhow::Result<()> {
         let repository = self.open().await?;
-        let (mut defects, mut all, mut rows) = (Defects::default(), Vec::new(), Vec::new());
+        let mut defects = Defects::default();
+        let mut all = Vec::new();
+        let mut rows = Vec::new();
         for backup in repository.backups(&mut defects).await? {
             all.push(backup_json(&backup));
             let age = quorate_client::wall_clock_now().as_millis().saturating_sub(backup.recovery_point().as_millis());
@@ -384,7 +386,8 @@ impl BackupArgs {
     }
 
     async fn verify(&self, name: Option<BackupName>, depth: VerifyDepth) -> anyhow::Result<()> {
-        let (repository, progress) = (self.open().await?, Progress::default());
+        let repository = self.open().await?;
+        let progress = Progress::default();
         let only = match name {
             Some(name) => Some(name.resolve(&repository).await?),
             None => None,
@@ -420,7 +423,8 @@ impl BackupArgs {
     }
 
     async fn prune(&self, args: &PruneArgs) -> anyhow::Result<()> {
-        let (repository, progress) = (self.open().await?, Progress::default());
+        let repository = self.open().await?;
+        let progress = Progress::default();
         let plan = PrunePlan::new(&repository, args.retention.get(), &args.remove, &progress);
         let plan = show_progress("checking", &progress, plan).await?;
         let progress = Progress::default();
@@ -429,7 +433,8 @@ impl BackupArgs {
         let [remove, keep, delete] =
             if args.dry_run { ["would remove", "would keep", "delete"] } else { ["removed", "kept", "deleted"] };
         let mut lines: Vec<_> = plan.removed().iter().map(|id| format!("{remove} backup {id}")).collect();
-        let (kept, files) = (plural(plan.kept().len(), "backup"), plural(stats.files, "file"));
+        let kept = plural(plan.kept().len(), "backup");
+        let files = plural(stats.files, "file");
         lines.push(format!("{keep} {kept} and {delete} {files} ({})", units::bytes(stats.bytes)));
         let json = json!({
             "dry_run": args.dry_run,
@@ -509,7 +514,8 @@ fn require_intact(defects: &Defects, summary: &str, remedy: &str) -> anyhow::Res
 
 /// Runs `work`, and shows its progress and its warnings on standard error.
 async fn show_progress<T>(verb: &'static str, progress: &Progress, work: impl Future<Output = T>) -> T {
-    let (mut work, mut reporter) = (Box::pin(work), ProgressReporter::for_bytes(verb));
+    let mut work = Box::pin(work);
+    let mut reporter = ProgressReporter::for_bytes(verb);
     loop {
         let result = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await;
         for warning in progress.take_warnings() {

@@ -310,7 +310,8 @@ impl CreatePlan {
 
     fn differences(&self, existing: &ClusterSpec, cluster: ClusterId, roster: &Roster) -> Vec<String> {
         let mut out = Vec::new();
-        let (actual, wanted) = (existing.parameters, self.parameters(0));
+        let actual = existing.parameters;
+        let wanted = self.parameters(0);
         if existing.cluster != cluster {
             out.push("the cluster ID".to_owned());
         }
@@ -334,14 +335,16 @@ impl CreatePlan {
             out.push(format!("members, zones or weights (currently {})", formatted.join(" ")));
         }
         if !self.tables.is_empty() && existing.tables != self.tables {
-            let (given, original) = (table_arguments(&self.tables), table_arguments(&existing.tables));
+            let given = table_arguments(&self.tables);
+            let original = table_arguments(&existing.tables);
             out.push(format!("tables (given {given}, created with {original})"));
         }
         out
     }
 
     fn new_spec(&self, cluster: ClusterId, roster: Roster) -> anyhow::Result<ClusterSpec> {
-        let (mut seed, mut secret) = ([0; 8], [0; 16]);
+        let mut seed = [0; 8];
+        let mut secret = [0; 16];
         getrandom::fill(&mut seed).context("failed to generate a random hash seed")?;
         getrandom::fill(&mut secret).context("failed to generate a random token key")?;
         let parameters = self.parameters(u64::from_be_bytes(seed));
@@ -664,7 +667,9 @@ async fn connect_all(
         deadline.wait_for(|| format!("{} to answer at {}", planned.name, planned.address), request).await?
     });
     let responses = join_all(requests).await;
-    let (mut controls, mut states, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    let mut controls = Vec::new();
+    let mut states = Vec::new();
+    let mut failures = Vec::new();
     for (response, planned) in responses.into_iter().zip(&plan.members) {
         match response {
             Ok((control, state)) => {
@@ -681,7 +686,8 @@ async fn connect_all(
 /// Returns the instructions that are printed after `cluster create`, including a sample client profile.
 fn next_steps(plan: &CreatePlan) -> String {
     let nodes: Vec<String> = plan.members.iter().map(|planned| format!("\"{}\"", planned.address)).collect();
-    let (member, admin_flags) = (&plan.members.first().expect("a cluster has a member").address, &plan.admin_flags);
+    let member = &plan.members.first().expect("a cluster has a member").address;
+    let admin_flags = &plan.admin_flags;
     format!(
         "clients have no access until you grant it; to let `app` use all tables and buckets:\n\
          \x20 quorate access grant app write 'table:*' 'bucket:*' --member {member}{admin_flags}\n\

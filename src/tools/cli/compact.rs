@@ -152,7 +152,8 @@ fn print_results(nodes: &[NodeCompaction<'_>], json: bool) -> anyhow::Result<()>
         return output::print_json(&json!({ "reclaimed_bytes": reclaimed_bytes(nodes), "nodes": results }));
     }
     for node in nodes {
-        let (name, reclaimed) = (&node.member.name, units::bytes(node.progress.reclaimed_bytes));
+        let name = &node.member.name;
+        let reclaimed = units::bytes(node.progress.reclaimed_bytes);
         if node.progress.finished {
             output::print(format!("{name}: reclaimed {reclaimed}\n").as_bytes())?;
         }

@@ -27,13 +27,15 @@ const GROUPS: [(&str, &[&str]); 3] = [
 
 /// Replaces the flat command list in the help of `root` with one list per group.
 pub(super) fn group_commands(root: Command) -> Command {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
     let mut list = String::new();
     for (heading, names) in GROUPS {
         writeln!(list, "\n{header}{heading}:{header:#}").expect("writing to a String cannot fail");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let (name, summary) = (command.get_name(), command.get_about().unwrap_or_default());
+            let name = command.get_name();
+            let summary = command.get_about().unwrap_or_default();
             writeln!(list, "  {literal}{name:width$}{literal:#}  {summary}").expect("writing to a String cannot fail");
         }
     }

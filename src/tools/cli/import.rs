@@ -286,7 +286,9 @@ impl<'a> Importer<'a> {
     fn spawn(&mut self, item: ImportItem) {
         let client = self.client.clone();
         let options = self.options;
-        let (address, lines, bytes) = (item.address().clone(), item.lines(), item.bytes());
+        let address = item.address().clone();
+        let lines = item.lines();
+        let bytes = item.bytes();
         self.in_flight.insert(address.clone());
         self.bytes_in_flight += bytes;
         self.tasks.spawn(async move {

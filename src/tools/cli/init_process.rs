@@ -16,7 +16,8 @@ use super::signals::{SignalListener, is_from_terminal, outcome_of};
 
 /// Runs this process's command line in a child process, and returns the child's outcome.
 pub(super) async fn run() -> anyhow::Result<CommandOutcome> {
-    let (mut signals, mut exits) = (SignalListener::new()?, signal(SignalKind::child())?);
+    let mut signals = SignalListener::new()?;
+    let mut exits = signal(SignalKind::child())?;
     let mut arguments = std::env::args_os();
     let child =
         Command::new(std::env::current_exe()?).arg0(arguments.next().unwrap_or_default()).args(arguments).spawn();

@@ -68,7 +68,8 @@ fn inspect(args: &InspectArgs, connector: &Connector) -> anyhow::Result<CommandO
     if args.json {
         output::print_json(&quorate_report::inspection::to_json(&address, &inspection, now))?;
     } else {
-        let (width, colors) = (output::terminal_width(), Colors::for_stdout());
+        let width = output::terminal_width();
+        let colors = Colors::for_stdout();
         let text = report::to_text(&address, &inspection, partitions, now, width, colors);
         output::print(text.as_bytes())?;
     }

@@ -64,7 +64,8 @@ pub(crate) struct LockArgs {
 
 /// Runs `quorate lock`.
 pub(crate) fn run(args: &LockArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (address, lease) = (args.address.validate()?, *args.lease);
+    let address = args.address.validate()?;
+    let lease = *args.lease;
     address.table().require_linearizable().map_err(|error| UsageError::for_argument("--table", &error))?;
     if !LEASE_RANGE.contains(&lease) {
         return Err(UsageError::for_argument("--lease", &LockError::<ClientError>::InvalidLease(lease)).into());
@@ -77,7 +78,8 @@ pub(crate) fn run(args: &LockArgs, connector: &Connector) -> anyhow::Result<Comm
         let wait = if args.nonblock { Duration::ZERO } else { args.wait.unwrap_or(Duration::MAX) };
         let lock = client.lock(address.clone()).lease(lease).wait(wait);
         let lock = if args.shared { lock.shared() } else { lock };
-        let (mut signals, mut received) = (SignalListener::new()?, 0);
+        let mut signals = SignalListener::new()?;
+        let mut received = 0;
         let guard = match lock.acquire_unless(async { received = signals.next().await.as_raw() }).await {
             Ok(guard) => guard,
             Err(LockError::Canceled) => return Ok(signals::outcome_of(received)),

@@ -110,7 +110,8 @@ impl RangeArgs {
                 .ok_or_else(|| UsageError(format!("{text:?} is not valid base64; encode it or omit --base64"))),
             false => Ok(text.to_owned().into()),
         };
-        let (key, sort) = (bytes(&self.key)?, bytes(sort.map_or("", String::as_str))?);
+        let key = bytes(&self.key)?;
+        let sort = bytes(sort.map_or("", String::as_str))?;
         Address::new(self.table.as_bytes().clone(), key, sort).map_err(|error| UsageError(error.to_string()))
     }
 

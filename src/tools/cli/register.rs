@@ -105,7 +105,8 @@ pub(crate) struct ResolveArgs {
 /// Fails unless the addition is known to have been applied.
 pub(crate) fn add(args: &AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
-    let (min, max) = (args.min.unwrap_or(i64::MIN), args.max.unwrap_or(i64::MAX));
+    let min = args.min.unwrap_or(i64::MIN);
+    let max = args.max.unwrap_or(i64::MAX);
     if min > max {
         return Err(UsageError(format!("--min {min} is greater than --max {max}")).into());
     }
@@ -117,7 +118,8 @@ pub(crate) fn add(args: &AddArgs, connector: &Connector) -> anyhow::Result<Comma
     });
     let added = added.map_err(|error| keep_unknown(error, &address, args.write_id))?;
     warn_if_unprinted(if args.json {
-        let (revision, write_id) = (added.revision.to_string(), added.write_id.to_string());
+        let revision = added.revision.to_string();
+        let write_id = added.write_id.to_string();
         output::print_json(&json!({ "sum": added.sum, "revision": revision, "write_id": write_id }))
     } else {
         output::print(format!("{}\n", added.sum).as_bytes())
@@ -134,7 +136,8 @@ pub(crate) fn resolve(args: &ResolveArgs, connector: &Connector) -> anyhow::Resu
     let Decision { outcome, revision, write_id, .. } = connector.with_client(args.timeout, async |client| {
         client.resolve(address, args.write_id).await.map_err(|error| report_failure(error, args.json))
     })?;
-    let (revision, write_id) = (revision.to_string(), write_id.to_string());
+    let revision = revision.to_string();
+    let write_id = write_id.to_string();
     let mut json = json!({ "outcome": outcome_name(outcome), "revision": revision, "write_id": write_id });
     let text = match outcome {
         Outcome::Applied => format!("applied at revision {revision}\n"),

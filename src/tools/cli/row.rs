@@ -206,7 +206,8 @@ fn put(args: &RowPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
         cells.push((family.to_owned(), column.to_owned(), value.to_owned()));
     }
     let written = connector.with_client(args.request.timeout, async |client| {
-        let (row, mut written) = (args.row.to_row(client)?, Vec::new());
+        let row = args.row.to_row(client)?;
+        let mut written = Vec::new();
         let versions = match args.versions {
             Some(versions) => versions,
             None => row.default_versions().await?,
@@ -303,7 +304,8 @@ fn print_cells<'a>(
 ) -> anyhow::Result<()> {
     let line = |(key, cell): (Option<&Bytes>, &Cell)| {
         let key = key.map_or(Vec::new(), |key| [key.as_ref(), b"\t"].concat());
-        let (column, mut time) = (&cell.column, cell.time.to_string());
+        let column = &cell.column;
+        let mut time = cell.time.to_string();
         if with_expiry {
             time.push('\t');
             time.push_str(&cell.expires_at.map_or_else(|| "never".to_owned(), output::format_time));

@@ -79,10 +79,13 @@ fn run_node(args: &ServerArgs, mut signals: Signals) -> anyhow::Result<()> {
     {
         tracing::warn!("{warning}");
     }
-    let (name, listen, http) = (config.name.clone(), config.listen, config.http.listen);
+    let name = config.name.clone();
+    let listen = config.listen;
+    let http = config.http.listen;
     quorate_storage::set_private_umask();
     let reloads = config_reloader(args.config.clone(), config.clone(), log);
-    let (accept_loss, phases) = (args.accept_loss, PhaseReporter::default());
+    let accept_loss = args.accept_loss;
+    let phases = PhaseReporter::default();
     let build = BuildInfo { format_level: build_info::format_level(), ..BUILD };
     let options = NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, build };
     let ready = |node: &Node| {

@@ -289,8 +289,10 @@ fn to_text(
 
 /// Returns the cluster summary above the status table, wrapped to `width`.
 fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>, colors: Colors) -> Vec<String> {
-    let (partitions, replicas) = (view.parameters.partitions, view.parameters.replicas);
-    let (r, w) = (view.read_quorum, view.write_quorum);
+    let partitions = view.parameters.partitions;
+    let replicas = view.parameters.replicas;
+    let r = view.read_quorum;
+    let w = view.write_quorum;
     let parts = [
         format!("cluster {}", view.cluster),
         format!("layout {}", view.layout),

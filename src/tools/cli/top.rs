@@ -83,7 +83,9 @@ async fn watch_once(client: &Client, args: &TopArgs) -> anyhow::Result<CommandOu
     if args.json {
         output::print_json(&frame::to_json(&monitor.cluster, args.interval))?;
     } else {
-        let (width, colors, interval) = (output::terminal_width(), Colors::for_stdout(), args.interval);
+        let width = output::terminal_width();
+        let colors = Colors::for_stdout();
+        let interval = args.interval;
         let frame = TopFrame { width, colors, glyphs: Glyphs::None, interval };
         output::print((frame.render(&monitor.cluster).join("\n") + "\n").as_bytes())?;
     }
@@ -96,7 +98,8 @@ async fn watch_live(client: &Client, interval: Duration) -> anyhow::Result<Comma
     let mut signals = ShutdownSignals::listen()?;
     // Dropping `terminal` restores the screen on every exit path.
     let mut terminal = Terminal::enter()?;
-    let (timeout, glyphs) = ((interval * 4 / 5).min(NODE_TIMEOUT_MAX), Glyphs::from_locale());
+    let timeout = (interval * 4 / 5).min(NODE_TIMEOUT_MAX);
+    let glyphs = Glyphs::from_locale();
     let outcome = |monitor: &ClusterMonitor| {
         if monitor.cluster.responding() > 0 { CommandOutcome::Success } else { CommandOutcome::Failed }
     };

@@ -167,7 +167,8 @@ impl BodyBudget {
     }
 
     fn enqueue(&self, client: &ClientIdentity, bytes: usize) -> Reservation {
-        let (mut queue, signals) = (self.lock(), Arc::<UploadSignals>::default());
+        let mut queue = self.lock();
+        let signals = Arc::<UploadSignals>::default();
         let id = queue.next_id;
         queue.next_id += 1;
         queue.waiting.entry(client.clone()).or_default().insert((bytes, id), signals.clone());
@@ -218,7 +219,8 @@ impl Upload {
     /// upload counts as stalled. The extension is the time needed to send that many bytes at the minimum upload rate,
     /// but the deadline is never more than `STALL_GRACE` away.
     pub(crate) fn on_received(&self, bytes: usize) {
-        let (credit, latest) = (transfer_time(bytes), Instant::now() + STALL_GRACE);
+        let credit = transfer_time(bytes);
+        let latest = Instant::now() + STALL_GRACE;
         if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {
             active.due = active.due.map(|due| (due + credit).min(latest));
         }
@@ -322,7 +324,8 @@ mod tests {
             let body_budget = body_budget.clone();
             tokio::spawn(async move { body_budget.admit(&CLIENT_A, bytes).await })
         };
-        let (large, small) = (admit(70), admit(60));
+        let large = admit(70);
+        let small = admit(60);
         tokio::time::sleep(POLL_INTERVAL).await;
         drop(reservation);
         let small = small.await.unwrap().unwrap().finish(60);

@@ -517,7 +517,8 @@ where
     if !matches!(timeout_at(deadline, closing).await, Ok(Ok(()))) || !linger {
         return;
     }
-    let (mut input, mut discarded) = (stream.take(LINGER_BYTES_MAX), [0; 8192]);
+    let mut input = stream.take(LINGER_BYTES_MAX);
+    let mut discarded = [0; 8192];
     while let Ok(Ok(bytes @ 1..)) = timeout_at(deadline, input.read(&mut discarded)).await {
         deadline = (deadline + transfer_time(bytes)).min(Instant::now() + LINGER);
     }

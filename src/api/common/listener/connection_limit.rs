@@ -206,7 +206,9 @@ mod tests {
 
     #[tokio::test]
     async fn anonymous_requests_evict_neither_authenticated_transfers_nor_a_new_connection() {
-        let (limit, mut kept, mut flood) = (ConnectionLimit::new(16), Vec::new(), Vec::new());
+        let limit = ConnectionLimit::new(16);
+        let mut kept = Vec::new();
+        let mut flood = Vec::new();
         for number in 0..12 {
             let permit = limit.acquire().await;
             match number % 2 {
@@ -242,7 +244,8 @@ mod tests {
 
     #[tokio::test]
     async fn idle_flood_spares_an_anonymous_download_until_it_ends() {
-        let (limit, mut flood) = (ConnectionLimit::new(16), Vec::new());
+        let limit = ConnectionLimit::new(16);
+        let mut flood = Vec::new();
         let download = anonymous_request(&limit).await;
         let response =
             download.activity.on_response(Response::new(vec![0; 1 << 20].into()), RequestRecorder::default(), false);

@@ -47,7 +47,8 @@ pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
 }
 
 pub(super) async fn objects(request: &DataRequest) -> Result<Page, ApiError> {
-    let (name, prefix) = (request.query.text("bucket")?, request.query.text("prefix")?);
+    let name = request.query.text("bucket")?;
+    let prefix = request.query.text("prefix")?;
     let bucket = BucketName::new(&name).map_err(bad_input)?;
     request.state.backend.authorize(&request.principal, Resource::Bucket(&name), AccessLevel::Read)?;
     let after = request.query.text("after")?;

@@ -49,7 +49,9 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
         Panel::new(if metadata.layout().is_automatic() { "Healing" } else { "Rebalancing" }, moves)
             .with_class("primary moves"),
     ];
-    let (replicas, r, w) = (view.layout.parameters().replicas, view.read_quorum, view.write_quorum);
+    let replicas = view.layout.parameters().replicas;
+    let r = view.read_quorum;
+    let w = view.write_quorum;
     let subtitle = format!("{}, r={r} w={w}, layout {}", plural(replicas, "replica"), view.layout.id());
     Page::new("Cluster", "Cluster", &subtitle, &panels).with_verdict(verdict(snapshot))
 }

@@ -79,7 +79,8 @@ pub(super) async fn page(request: &DataRequest) -> Result<Page, ApiError> {
 }
 
 async fn inspect(request: &DataRequest, address: &Address) -> Inspection {
-    let (layout, roster) = (&request.view.layout, &request.view.roster);
+    let layout = &request.view.layout;
+    let roster = &request.view.roster;
     let hash = KeyHash::of(address, layout.parameters().hash_seed);
     let partition = partition_of(hash, layout.partition_bits());
     let PreferenceList { primaries, mut fallbacks } = PreferenceList::of(layout, partition);
@@ -126,7 +127,8 @@ fn value_elements(reply: &GetReply, inspection: &Inspection, now: WallTime) -> V
         });
         let holders: Vec<_> = holders.map(|replica| replica.name.as_str()).collect();
         let holders = if holders.is_empty() { String::new() } else { format!(", on {}", holders.join(", ")) };
-        let (size, age) = (units::bytes(version.value.len() as u64), ago(version.write_time().wall_time(), now));
+        let size = units::bytes(version.value.len() as u64);
+        let age = ago(version.write_time().wall_time(), now);
         ValueCard {
             title: reply.revision().map_or_else(|| version.dot.to_string(), |revision| format!("revision {revision}")),
             detail: format!("{size} {}, written {age}{holders}", kind(version, now)),
@@ -142,7 +144,8 @@ fn value_elements(reply: &GetReply, inspection: &Inspection, now: WallTime) -> V
     if versions.len() > 1 {
         elements
             .push(Element::note("These versions were written concurrently. A write that has read them replaces them."));
-        let (title, detail) = ("merged".to_owned(), "the record that clients read".to_owned());
+        let title = "merged".to_owned();
+        let detail = "the record that clients read".to_owned();
         cards.extend(record_preview(versions, limit).map(|preview| ValueCard { title, detail, preview }));
     }
     elements.push(Element::Values(cards));

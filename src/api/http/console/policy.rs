@@ -66,7 +66,8 @@ pub(super) async fn audit(request: &DataRequest) -> Result<Page, ApiError> {
 }
 
 fn audit_elements(page: ItemsPage) -> Vec<Element> {
-    let (mut open, mut elements) = (OpenLines::default(), Vec::new());
+    let mut open = OpenLines::default();
+    let mut elements = Vec::new();
     for version in page.items.iter().rev().filter_map(|(_, item)| item.versions.first()) {
         match serde_json::from_slice(&version.value) {
             Ok(entry) => assert!(open.add(entry).is_none(), "a page has fewer entries than can stay open"),

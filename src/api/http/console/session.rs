@@ -118,7 +118,8 @@ pub(super) async fn login(state: &AppState, parts: &Parts, body: Body) -> Result
     require_origin(parts)?;
     let body = state.read_body(body, FORM_BYTES_MAX, &ClientIdentity::Anonymous).await?;
     let form = Query::parse(str::from_utf8(&body.value).map_err(bad_input)?, &["token", "next"])?;
-    let (token, next) = (form.text("token")?.trim().to_owned(), form.text("next")?);
+    let token = form.text("token")?.trim().to_owned();
+    let next = form.text("next")?;
     let path = next.split('?').next().unwrap_or_default();
     let is_page = super::matches(path) && path.bytes().all(|byte| byte == b'/' || byte.is_ascii_lowercase());
     if !is_page || !next.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -175,9 +176,11 @@ mod tests {
 
     #[test]
     fn sessions_expire_and_are_limited_per_principal() {
-        let (sessions, now) = (Sessions::default(), Instant::now());
+        let sessions = Sessions::default();
+        let now = Instant::now();
         let start = |name, at| sessions.start(Role::client(name).unwrap(), String::new(), at);
-        let (ann, bob) = (start("ann", now), start("bob", now));
+        let ann = start("ann", now);
+        let bob = start("bob", now);
         for _ in 0..PRINCIPAL_SESSIONS_MAX {
             start("bob", now + Duration::from_secs(1));
         }

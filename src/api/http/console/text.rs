@@ -60,14 +60,18 @@ fn indent_json(text: &str, limit: usize) -> Option<String> {
     if text.len() > limit || !text.starts_with(['{', '[']) || serde_json::from_str::<IgnoredAny>(text).is_err() {
         return None;
     }
-    let (mut out, mut depth, mut in_string, mut is_escaped) = (String::new(), 0, false, false);
+    let mut out = String::new();
+    let mut depth = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for c in text.chars() {
         if in_string {
             (in_string, is_escaped) = (is_escaped || c != '"', !is_escaped && c == '\\');
         } else if c.is_ascii_whitespace() {
             continue;
         } else {
-            let (follows_opening, is_closing) = (out.ends_with(['{', '[']), matches!(c, '}' | ']'));
+            let follows_opening = out.ends_with(['{', '[']);
+            let is_closing = matches!(c, '}' | ']');
             depth = depth + usize::from(follows_opening) - usize::from(is_closing);
             if follows_opening != is_closing || out.ends_with(',') {
                 out.extend(["\n", &"  ".repeat(depth)]);

@@ -359,7 +359,8 @@ impl Operation<'_> {
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
         let fields = self.fields();
-        let (address, condition) = (fields.address()?, fields.condition()?);
+        let address = fields.address()?;
+        let condition = fields.condition()?;
         let level = if matches!(self, Self::Get(_)) { AccessLevel::Read } else { AccessLevel::Write };
         admit_operation(state, client, address.table(), level)?;
         self.check_options(&address)?;

@@ -92,7 +92,9 @@ pub(super) fn item_json((sort, reply): (Bytes, GetReply)) -> ItemJson {
 fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Result<(RangeRequest, Duration), ApiError> {
     parameters::check_table_options(key.table(), &parameter_names::RANGE, query)?;
     let mut request = RangeRequest::from(key.clone());
-    let (mut timeout, mut after, mut bounds) = (timeout, None, (None, None, None));
+    let mut timeout = timeout;
+    let mut after = None;
+    let mut bounds = (None, None, None);
     for (name, value) in parameter_names::RANGE.parse(query)? {
         match name {
             "prefix" => bounds.0 = Some(path::decode(value, "prefix")?),

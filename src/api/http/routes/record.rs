@@ -101,7 +101,8 @@ async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: Wr
     let changes = if parts.method == Method::PUT { parse_put(&buffered.value) } else { parse_patch(&buffered.value) }?;
     let Consistency { required: w, strictness } = parameters.consistency;
     let options = QuorumOptions { r: 0, w, strictness };
-    let (ttl, timeout) = (parameters.ttl, parameters.timeout);
+    let ttl = parameters.ttl;
+    let timeout = parameters.timeout;
     let store = state.store(client, timeout).with_shared_timeout();
     let supplied = supplied_id(&parts.headers)?.map(|(_, attempt)| attempt);
     let reply = changes.write(&store, (address, write_id), supplied, options, ttl, timeout).await?;

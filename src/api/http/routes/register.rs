@@ -106,7 +106,11 @@ pub(super) async fn write(state: &AppState, parts: &Parts, address: Address, bod
 /// Handles POST, which adds to a counter or resolves a write.
 pub(super) async fn post(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let address = path::parse_address(parts.uri.path())?;
-    let (mut delta, mut min, mut max, mut ttl, mut resolved) = (None, None, None, None, None);
+    let mut delta = None;
+    let mut min = None;
+    let mut max = None;
+    let mut ttl = None;
+    let mut resolved = None;
     let mut timeout = state.request_timeout;
     for (name, value) in ITEM_POST.parse(parts.uri.query())? {
         let value = decode(value)?;
@@ -147,7 +151,8 @@ async fn apply(
     change: Change,
     timeout: Duration,
 ) -> Result<Response, ApiError> {
-    let (preconditions, token) = (Preconditions::parse(&parts.headers)?, context_header(&parts.headers)?);
+    let preconditions = Preconditions::parse(&parts.headers)?;
+    let token = context_header(&parts.headers)?;
     let supplied = supplied_id(&parts.headers)?;
     let store = state.store(client_identity(parts)?, timeout).with_shared_timeout();
     if let Some(condition) = preconditions.to_condition() {

@@ -118,8 +118,8 @@ async fn write_with_id(
     body: Body,
     write_id: &mut WriteId,
 ) -> Result<Response, ApiError> {
-    let (client, params) =
-        (client_identity(parts)?, RowParams::parse(parts, &parameter_names::CELL_WRITE, state.request_timeout)?);
+    let client = client_identity(parts)?;
+    let params = RowParams::parse(parts, &parameter_names::CELL_WRITE, state.request_timeout)?;
     let CellSelection::Column(Column { family, name }) = &params.selection else {
         return Err(bad_input("writing a cell requires a column; use /v1/cell/{table}/{key}/{family}/{column}"));
     };

@@ -82,8 +82,8 @@ async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
 }
 
 async fn write(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, ApiError> {
-    let (client, params) =
-        (client_identity(parts)?, SetParams::parse(parts, &parameter_names::VALUE_WRITE, state.request_timeout)?);
+    let client = client_identity(parts)?;
+    let params = SetParams::parse(parts, &parameter_names::VALUE_WRITE, state.request_timeout)?;
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let write = if params.remove { SetWrite::remove } else { SetWrite::add };
     let request = write(&params.key, buffered.value.clone()).into_request(params.options, write_id);

@@ -107,7 +107,8 @@ async fn read_form(request: Request) -> S3Result<(Query, Field<'static>)> {
     }
     let content_type = header_text(request.headers(), CONTENT_TYPE).unwrap_or_default();
     let boundary = multer::parse_boundary(content_type).map_err(malformed)?;
-    let (mut body, mut start) = (request.into_body().into_data_stream().fuse(), bytes::BytesMut::new());
+    let mut body = request.into_body().into_data_stream().fuse();
+    let mut start = bytes::BytesMut::new();
     let read_start = async {
         while start.len() <= FIELD_BYTES_MAX
             && let Some(bytes) = body.try_next().await.map_err(malformed)?

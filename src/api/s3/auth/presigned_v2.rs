@@ -71,7 +71,8 @@ pub(super) fn verify_hmac(secret: &AccessSecret, message: &[u8], signature: &str
 
 fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Query) -> Vec<u8> {
     let header = |name| request.headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default().trim_ascii();
-    let (method, expires) = (request.method.as_str().as_bytes(), query.get("Expires").unwrap_or_default().as_bytes());
+    let method = request.method.as_str().as_bytes();
+    let expires = query.get("Expires").unwrap_or_default().as_bytes();
     let mut signed = vec![method, b"\n", header("content-md5"), b"\n", header("content-type"), b"\n", expires, b"\n"];
     let mut names: Vec<_> = request.headers.keys().map(HeaderName::as_str).collect();
     names.sort_unstable();

@@ -93,7 +93,8 @@ fn parse_policy(policy: &mut XmlFields) -> S3Result<BucketAcl> {
     {
         return Err(unsupported("a change of the Owner"));
     }
-    let (mut acl, mut has_owner) = (BucketAcl::Private, false);
+    let mut acl = BucketAcl::Private;
+    let mut has_owner = false;
     for grant in policy.required("AccessControlList")?.fields(|list| Ok(list.all("Grant")))? {
         let (grantee, permission) =
             grant.fields(|grant| Ok((grant.required("Grantee")?, grant.required("Permission")?.text()?)))?;

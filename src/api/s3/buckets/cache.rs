@@ -52,7 +52,8 @@ impl BucketConfigCache {
 pub(crate) async fn cached_config(shared: &Arc<S3Shared>, bucket: &BucketName) -> S3Result<CachedConfig> {
     let unavailable =
         |LoadFailed| s3_error!(ServiceUnavailable, "cannot read the bucket configurations; retry or use another node");
-    let (cache, now) = (&shared.bucket_configs, Instant::now());
+    let cache = &shared.bucket_configs;
+    let now = Instant::now();
     // Signed requests share these loads, so the loads must not wait in the queue of anonymous requests.
     let store = || shared.node_store();
     let names = cache.names.get_or_start(&(), now, || load_names(store())).expect("a single entry always fits");
@@ -133,7 +134,8 @@ mod tests {
 
     #[tokio::test]
     async fn requests_share_a_load_until_it_expires_and_entries_are_bounded() {
-        let (loads, start) = (RecentLoads::default(), Instant::now());
+        let loads = RecentLoads::default();
+        let start = Instant::now();
         let get = |key, age, result| loads.get_or_start(&key, start + MAX_AGE * age, || std::future::ready(result));
         drop(get(0, 0, Ok(1)));
         assert_eq!(get(0, 0, Ok(2)).unwrap().await, Ok(1));

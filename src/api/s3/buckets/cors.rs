@@ -63,8 +63,10 @@ fn parse_rules(document: XmlElement) -> S3Result<Vec<CorsRule>> {
 
 fn parse_rule(fields: &mut XmlFields) -> S3Result<CorsRule> {
     let mut list = |name| fields.all(name).into_iter().map(XmlElement::value).collect::<S3Result<Vec<String>>>();
-    let (origins, methods) = (list("AllowedOrigin")?, list("AllowedMethod")?);
-    let (headers, expose_headers) = (list("AllowedHeader")?, list("ExposeHeader")?);
+    let origins = list("AllowedOrigin")?;
+    let methods = list("AllowedMethod")?;
+    let headers = list("AllowedHeader")?;
+    let expose_headers = list("ExposeHeader")?;
     if origins.is_empty() || methods.is_empty() {
         return Err(malformed("a CORSRule needs an AllowedOrigin and an AllowedMethod"));
     }

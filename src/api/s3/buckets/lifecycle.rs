@@ -136,7 +136,8 @@ fn parse_conditions(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
         let size = fields.value::<i64>(name)?.map(u64::try_from).transpose();
         size.map_err(|_| s3_error!(InvalidRequest, "{name} cannot be negative"))
     };
-    let (larger_than, smaller_than) = (size("ObjectSizeGreaterThan")?, size("ObjectSizeLessThan")?);
+    let larger_than = size("ObjectSizeGreaterThan")?;
+    let smaller_than = size("ObjectSizeLessThan")?;
     let prefix = fields.text("Prefix")?.unwrap_or_default();
     Ok(LifecycleRule { prefix, has_filter: true, larger_than, smaller_than, ..LifecycleRule::default() })
 }

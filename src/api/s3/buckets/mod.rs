@@ -98,7 +98,8 @@ pub(super) async fn list(request: &S3Request) -> S3Result<Response> {
     // As at AWS, only a request with a parameter gets the regions.
     let has_parameter = LIST_PARAMETERS.iter().any(|name| request.query.contains(name));
     // The continuation token is the last bucket name of the previous page.
-    let (prefix, start_after) = (request.query.get("prefix"), request.query.get("continuation-token"));
+    let prefix = request.query.get("prefix");
+    let start_after = request.query.get("continuation-token");
     let mut rest = request.objects().buckets().await.map_err(to_s3_error)?.into_iter().filter(|bucket| {
         let name = bucket.name.as_str();
         name.starts_with(prefix.unwrap_or_default())

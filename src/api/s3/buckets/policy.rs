@@ -20,7 +20,8 @@ use crate::xml_writer::XmlWriter;
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
-    let (bucket, document) = (request.bucket(), request.read_document(&request.checksums()).await?);
+    let bucket = request.bucket();
+    let document = request.read_document(&request.checksums()).await?;
     let policy = parse(bucket, document).map_err(|reason| {
         s3_error!(
             MalformedPolicy,
@@ -62,7 +63,8 @@ fn parse(bucket: &BucketName, document: Vec<u8>) -> Result<PublicReadPolicy, Str
     let policy: Value = serde_json::from_str(&document).map_err(invalid)?;
     check_keys(&policy, &["Version", "Id", "Statement"])?;
     require(&policy, "Version", |version| version.is_null() || version == "2012-10-17" || version == "2008-10-17")?;
-    let (mut patterns, arn) = (Vec::new(), format!("arn:aws:s3:::{bucket}/"));
+    let mut patterns = Vec::new();
+    let arn = format!("arn:aws:s3:::{bucket}/");
     for statement in elements(require(&policy, "Statement", |all| elements(all).iter().all(Value::is_object))?) {
         check_keys(statement, &["Sid", "Effect", "Principal", "Action", "Resource"])?;
         require(statement, "Effect", |effect| effect == "Allow")?;

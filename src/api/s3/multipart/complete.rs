@@ -58,7 +58,8 @@ pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
     };
     let id = requested_id(request);
     let upload = (request.bucket(), request.key(), parse_id(id).ok_or_else(|| no_such_upload(id))?);
-    let (objects, condition) = (request.objects(), write_condition(&request.headers)?);
+    let objects = request.objects();
+    let condition = write_condition(&request.headers)?;
     let completion = objects.complete(upload, &condition, &selected, |parts| digest(parts).map_err(io::Error::other));
     let stored = completion.await.map_err(to_upload_error(id))?;
     let checksum = Checksum::of(&stored.labels);

@@ -61,7 +61,8 @@ pub(super) fn part_number(text: &str) -> S3Result<u16> {
 }
 
 pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
-    let (mut labels, mode) = (parse_labels(&request.headers)?, parse_mode(request)?);
+    let mut labels = parse_labels(&request.headers)?;
+    let mode = parse_mode(request)?;
     labels.tags = parse_tags(request)?;
     let target = (request.bucket(), request.key());
     UploadSpace::reserve(request, 0).await?;
@@ -93,7 +94,8 @@ fn parse_mode(request: &S3Request) -> S3Result<Option<ChecksumMode>> {
 pub(super) async fn put_part(request: &S3Request) -> S3Result<Response> {
     require_length(request)?;
     let number = part_number(request.query.get("partNumber").unwrap_or_default())?;
-    let (upload, expected) = (require_upload(request).await?, request.checksums());
+    let upload = require_upload(request).await?;
+    let expected = request.checksums();
     let declared = expected.algorithm();
     if let Some(ChecksumMode { algorithm, checksum_type }) = &upload.checksum
         && declared.map_or(*checksum_type == ChecksumType::Composite, |declared| declared != algorithm)
@@ -113,7 +115,8 @@ pub(super) async fn put_part(request: &S3Request) -> S3Result<Response> {
 
 pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let number = part_number(request.query.get("partNumber").unwrap_or_default())?;
-    let (upload, source) = (require_upload(request).await?, open_copy_source(request).await?);
+    let upload = require_upload(request).await?;
+    let source = open_copy_source(request).await?;
     let size = source.info().size;
     let range = request.header(COPY_RANGE).map_or(Ok(0..size), |header| parse_copy_range(header, size))?;
     let _space = UploadSpace::reserve(request, range.end - range.start).await?;

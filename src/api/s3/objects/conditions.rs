@@ -136,9 +136,12 @@ mod tests {
     #[test]
     fn read_conditions_follow_rfc_9110() {
         use ReadCondition::{Failed, NotModified, Satisfied};
-        let (name, etag, labels) = ("a".to_owned(), "e".to_owned(), quorate_model::objects::ObjectLabels::default());
+        let name = "a".to_owned();
+        let etag = "e".to_owned();
+        let labels = quorate_model::objects::ObjectLabels::default();
         let info = ObjectInfo { name, size: 1, etag, modified: WallTime::from_millis(5_500), labels };
-        let (before, same) = ("Thu, 01 Jan 1970 00:00:04 GMT", "Thu Jan  1 00:00:05 1970");
+        let before = "Thu, 01 Jan 1970 00:00:04 GMT";
+        let same = "Thu Jan  1 00:00:05 1970";
         let cases: [(&[_], _); _] = [
             (&[("if-match", "\"d\", \"e\""), ("if-unmodified-since", before)], Satisfied),
             (&[("if-match", "W/\"e\"")], Failed("If-Match")),

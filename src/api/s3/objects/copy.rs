@@ -52,7 +52,8 @@ pub(crate) async fn open_copy_source(request: &S3Request) -> S3Result<Object<Nod
 
 /// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
 pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
-    let (target, names) = ((request.bucket(), request.key()), CopySource::parse(&request.headers)?);
+    let target = (request.bucket(), request.key());
+    let names = CopySource::parse(&request.headers)?;
     let is_same_object = target == (&names.bucket, &names.key);
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
     let source = open_copy_source(request).await;
@@ -76,8 +77,10 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     // Recompute the checksums, because the bytes could be corrupted during the copy.
     labels.headers.retain(|name, _| checksum_name(name).is_none());
     let inherited = Checksum::of(&source.info().labels).map(|checksum| checksum.algorithm);
-    let (algorithm, expected) = (parse_algorithm(&request.headers)?.or(inherited), ExpectedChecksums::default());
-    let (hasher, size) = (BodyHasher::with_algorithms(&expected, algorithm.as_slice()), source.info().size);
+    let algorithm = parse_algorithm(&request.headers)?.or(inherited);
+    let expected = ExpectedChecksums::default();
+    let hasher = BodyHasher::with_algorithms(&expected, algorithm.as_slice());
+    let size = source.info().size;
     let condition = write_condition(&request.headers)?;
     // A copy onto itself must not undo a concurrent put or change of tags.
     let ObjectInfo { etag, labels: old_labels, .. } = source.info();

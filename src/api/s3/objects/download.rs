@@ -114,7 +114,8 @@ impl AsRef<[u8]> for Piece {
 impl Download {
     async fn run(mut self, pieces: &mpsc::Sender<S3Result<Option<Bytes>>>) -> S3Result<()> {
         let slots = Arc::new(Semaphore::new(1));
-        let (mut slot, mut check) = (None, std::pin::pin!(sleep_until(Instant::now() + CHECK_INTERVAL)));
+        let mut slot = None;
+        let mut check = std::pin::pin!(sleep_until(Instant::now() + CHECK_INTERVAL));
         while self.position < self.unread.end {
             tokio::select! {
                 biased;
@@ -161,7 +162,9 @@ impl Download {
                 break;
             }
             self.unread.start += slice.size();
-            let (object, quota, pace) = (self.object.clone(), self.quota.clone(), self.pace);
+            let object = self.object.clone();
+            let quota = self.quota.clone();
+            let pace = self.pace;
             self.reads.push_back(Box::pin(async move {
                 let permit = quota.read_permit(pace).await;
                 let charge = match ahead {

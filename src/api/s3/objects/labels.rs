@@ -25,7 +25,8 @@ const AWS_CHUNKED: &str = "aws-chunked";
 pub(crate) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
     let mut labels = ObjectLabels::default();
     for (name, value) in headers {
-        let (name, metadata) = (name.as_str(), name.as_str().strip_prefix(METADATA_PREFIX));
+        let name = name.as_str();
+        let metadata = name.strip_prefix(METADATA_PREFIX);
         if metadata.is_none() && !STORED_HEADERS.contains(&name) {
             continue;
         }

@@ -38,8 +38,10 @@ pub(crate) async fn post(request: &S3Request) -> S3Result<Response> {
         return Err(invalid_argument("success_action_redirect", url, "the redirect must be an HTTP or HTTPS URL"));
     }
     let headers = store(request).await?;
-    let (bucket, key) = (request.bucket().as_str(), request.key().as_str());
-    let (mut location, etag) = (request.object_url(), header_text(&headers, "etag").unwrap_or_default());
+    let bucket = request.bucket().as_str();
+    let key = request.key().as_str();
+    let mut location = request.object_url();
+    let etag = header_text(&headers, "etag").unwrap_or_default();
     let mut response = match (redirect, request.query.get("success_action_status")) {
         (Some(url), _) => {
             let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
@@ -66,7 +68,8 @@ pub(crate) async fn post(request: &S3Request) -> S3Result<Response> {
 
 /// Stores the body as an object, and returns the response headers that describe it.
 async fn store(request: &S3Request) -> S3Result<HeaderMap> {
-    let (mut labels, condition) = (parse_labels(&request.headers)?, write_condition(&request.headers)?);
+    let mut labels = parse_labels(&request.headers)?;
+    let condition = write_condition(&request.headers)?;
     labels.tags = parse_tags(request)?;
     request.header_choice(TYPE_HEADER, &["FULL_OBJECT"])?;
     let expected = request.checksums();

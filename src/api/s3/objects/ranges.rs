@@ -91,7 +91,8 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
         }
         (first, "") => Some(number(first)?..size),
         (first, last) => {
-            let (first, last) = (number(first)?, number(last)?);
+            let first = number(first)?;
+            let last = number(last)?;
             (first <= last).then(|| first..last.saturating_add(1).min(size))
         }
     }
@@ -117,7 +118,8 @@ mod tests {
     use super::*;
 
     fn info(size: u64) -> ObjectInfo {
-        let (name, etag) = ("a".to_owned(), "e".to_owned());
+        let name = "a".to_owned();
+        let etag = "e".to_owned();
         ObjectInfo { name, size, etag, modified: WallTime::from_millis(0), labels: ObjectLabels::default() }
     }
 

@@ -107,7 +107,8 @@ fn override_headers(request: &S3Request, headers: &mut HeaderMap) -> S3Result<()
 /// Returns a byte range of an object as a stream for a response or upload body. The stream fails when `caller` loses
 /// its access.
 pub(crate) fn body_stream(caller: S3Caller, object: Object<NodeItemStore>, range: Range<u64>) -> BodyStream {
-    let (pieces, caller) = (super::download::stream(&caller, object, range), Arc::new(caller));
+    let pieces = super::download::stream(&caller, object, range);
+    let caller = Arc::new(caller);
     Box::pin(pieces.then(move |piece| {
         let caller = caller.clone();
         async move { caller.authorize().await.and(piece).map_err(std::io::Error::other) }

@@ -94,7 +94,8 @@ impl ServerConfig {
     /// Returns the names of the fields that differ between two configurations.
     #[must_use]
     pub fn changed_fields(&self, other: &Self) -> Vec<&'static str> {
-        let (ours, theirs) = (self.effective(), other.effective());
+        let ours = self.effective();
+        let theirs = other.effective();
         let only = |some: &[EffectiveField], others: &[EffectiveField]| -> Vec<&'static str> {
             some.iter().filter(|field| !others.contains(field)).map(|(field, _)| *field).collect()
         };

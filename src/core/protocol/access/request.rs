@@ -93,7 +93,8 @@ fn update_has_restore_field(mut rest: &[u8]) -> Option<bool> {
     rest.split_off(..operands * size_of::<u64>())?;
     let has_preserved_time = match rest.try_get_u8().ok()? {
         CHANGE_PUT | CHANGE_FREEING_PUT => {
-            let (_expiry, time) = (rest.try_get_u64().ok()?, rest.try_get_u64().ok()?);
+            let _expiry = rest.try_get_u64().ok()?;
+            let time = rest.try_get_u64().ok()?;
             let _value = field::<4>(&mut rest)?;
             time != 0
         }

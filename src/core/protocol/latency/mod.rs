@@ -295,7 +295,8 @@ impl<P: Ord + Copy> LatencyTracker<P> {
     }
 
     fn record_sample(&mut self, peer: P, kind: usize, timed: &TimedRequest, now: Instant) {
-        let (state, baseline) = (self.peers.entry(peer).or_default(), &mut self.baselines[kind]);
+        let state = self.peers.entry(peer).or_default();
+        let baseline = &mut self.baselines[kind];
         state.update_penalty(baseline.lateness(timed, now), now);
         let sample = now.since(timed.sent_at).saturating_sub(state.link.min_rtt).min(SAMPLE_MAX);
         let estimate = state.estimates[kind].get_or_insert(LatencyEstimate { mean: sample, deviation: sample / 2 });

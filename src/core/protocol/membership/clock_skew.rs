@@ -62,7 +62,8 @@ impl ClockSkew {
         let mut others: Vec<i64> = self.origins.values().copied().collect();
         others.sort_unstable();
         // With an odd number of peers, the total is even and has two medians. This node's clock may be either one.
-        let (below, above) = (others.len() / 2, others.len().div_ceil(2));
+        let below = others.len() / 2;
+        let above = others.len().div_ceil(2);
         ClockBounds {
             earliest: below.checked_sub(1).and_then(|at| others.get(at)).copied().unwrap_or(i64::MIN),
             latest: others.get(above).copied().unwrap_or(i64::MAX),

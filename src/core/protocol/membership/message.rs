@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn golden_bytes_pin_the_datagram() {
-        let (node, version) = (NodeId::new(9), MemberVersion::new(BootGeneration::new(4), 5));
+        let node = NodeId::new(9);
+        let version = MemberVersion::new(BootGeneration::new(4), 5);
         let digests = GossipDigests { roster: 6, layout: 7, table: 8 };
         let mut datagram = DatagramBuilder::new(MessageKind::PingReq(node), 2, version, digests);
         datagram.add(&MemberUpdate { node, version, state: MemberState::Suspect, accuser: NodeId::new(10) });

@@ -211,7 +211,8 @@ impl Membership {
         config.validate();
         let mut rng = Xoshiro256PlusPlus::from_seed(seed);
         let mut first = |interval: Duration| now.after(jittered(interval, &mut rng).saturating_sub(interval / 2));
-        let (probe_at, compare_at) = (first(config.probe_interval * 2), first(config.compare_interval * 2));
+        let probe_at = first(config.probe_interval * 2);
+        let compare_at = first(config.compare_interval * 2);
         let mut membership = Self {
             me,
             local_index: None,

@@ -90,7 +90,8 @@ impl Membership {
 
     /// Marks a suspect that did not refute in time as unreachable, and broadcasts the update.
     fn expire_suspicion(&mut self, now: Instant, member: MemberIndex) {
-        let (version, accuser) = (self.table.version(member), self.local_index.unwrap_or(member));
+        let version = self.table.version(member);
+        let accuser = self.local_index.unwrap_or(member);
         self.mark_unreachable(now, member, version);
         self.broadcast(now, member, accuser);
     }

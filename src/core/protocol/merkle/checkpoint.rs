@@ -71,7 +71,8 @@ impl MerkleTree {
         let mut sums = vec![0; LEAVES];
         let mut next = 0;
         for _ in 0..count {
-            let (leaf, sum) = (usize::from(body.try_get_u16().ok()?), body.try_get_u64().ok()?);
+            let leaf = usize::from(body.try_get_u16().ok()?);
+            let sum = body.try_get_u64().ok()?;
             if leaf < next || sum == 0 {
                 return None;
             }

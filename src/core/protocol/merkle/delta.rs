@@ -45,7 +45,8 @@ impl<'a> TreeDelta<'a> {
     #[must_use]
     pub fn new(key: &'a [u8], partition_bits: u32, before: Option<ItemSummary>, after: Option<ItemSummary>) -> Self {
         let items = i8::from(after.is_some()) - i8::from(before.is_some());
-        let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
+        let before = before.unwrap_or_default();
+        let after = after.unwrap_or_default();
         let live_items = i8::from(after.live) - i8::from(before.live);
         let key_bytes = i32::from(live_items) * i32::from(u16::try_from(key.len()).unwrap_or(u16::MAX));
         let bytes = after.bytes.wrapping_sub(before.bytes).cast_signed().wrapping_add(key_bytes);
@@ -73,10 +74,12 @@ impl<'a> TreeDelta<'a> {
 
     /// Removes one delta from the front of `input`. Returns `None` if it is malformed.
     pub(super) fn decode(input: &mut &'a [u8]) -> Option<Self> {
-        let (leaf, hash) = (input.try_get_u16().ok()?, input.try_get_u64().ok()?);
+        let leaf = input.try_get_u16().ok()?;
+        let hash = input.try_get_u64().ok()?;
         let mut delta = Self { leaf: usize::from(leaf & !HAS_USAGE), hash, usage: None };
         if leaf & HAS_USAGE != 0 {
-            let (items, live_items) = (input.try_get_i8().ok()?, input.try_get_i8().ok()?);
+            let items = input.try_get_i8().ok()?;
+            let live_items = input.try_get_i8().ok()?;
             let usage = UsageDelta { items, live_items, bytes: input.try_get_i32().ok()? };
             let length = usize::from(input.try_get_u8().ok()?);
             delta.usage = Some((input.split_off(..length)?, usage));

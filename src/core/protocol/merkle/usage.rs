@@ -148,7 +148,8 @@ impl PartitionUsage {
     /// Decodes the result of [`Self::to_record`], or returns `None` if it is malformed.
     #[must_use]
     pub fn from_record(mut record: &[u8]) -> Option<Self> {
-        let (other, count) = (Usage::decode(&mut record)?, usize::from(record.try_get_u16().ok()?));
+        let other = Usage::decode(&mut record)?;
+        let count = usize::from(record.try_get_u16().ok()?);
         if count > USAGE_TABLES_MAX {
             return None;
         }

@@ -365,7 +365,8 @@ impl PurgeTracker {
     /// Adopts the purge state of a member whose epoch number is authoritative, unless this node's data directory is too
     /// old for that epoch.
     fn follow(&mut self, now: Instant, theirs: &PurgeGossip) {
-        let (ours, was_admitted) = (self.record.state, self.record.admitted);
+        let ours = self.record.state;
+        let was_admitted = self.record.admitted;
         if self.is_too_stale_for(theirs.state.epoch) {
             self.stale = Some((theirs.state.epoch, now));
             self.outputs.push_back(PurgeOutput::Apply(None));
@@ -414,7 +415,8 @@ impl PurgeTracker {
         let Some(reports) = reports else { return };
         // Members can have different cuts for one epoch. Only the lowest is a bound for all of its writes.
         let cuts = || reports.iter().map(|(_, cut, _)| *cut);
-        let (lowest_cut, highest_cut) = (cuts().fold(ours.cut, Hlc::min), cuts().fold(ours.cut, Hlc::max));
+        let lowest_cut = cuts().fold(ours.cut, Hlc::min);
+        let highest_cut = cuts().fold(ours.cut, Hlc::max);
         let is_disturbed = reports.iter().any(|(_, _, report)| report.disturbed);
         let mut quiet_cuts = Vec::new();
         if !is_disturbed {
@@ -471,7 +473,8 @@ impl PurgeTracker {
     }
 
     fn gossip(&self) -> PurgeGossip {
-        let (state, quiet_cuts) = (self.record.state, self.record.quiet_cuts.clone());
+        let state = self.record.state;
+        let quiet_cuts = self.record.quiet_cuts.clone();
         let report = if self.is_admitted() { self.report } else { Err(PurgeBlocker::NotAdmitted) };
         PurgeGossip { state, quiet_cuts, admitted: self.is_admitted(), verified: self.verified, report }
     }

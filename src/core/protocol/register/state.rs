@@ -132,7 +132,8 @@ impl RegisterState {
     /// A repeat leaves a receipt even if it is not applied. Otherwise a delayed attempt could apply after the client
     /// has been told that the condition failed.
     pub fn apply(&mut self, request: &UpdateRequest, is_repeat: bool, clock: &RegisterClock) -> Evaluation {
-        let (write_id, fingerprint) = (request.write_id, request.fingerprint());
+        let write_id = request.write_id;
+        let fingerprint = request.fingerprint();
         let is_resolve = request.change == Change::Resolve;
         let latest = self.receipts.latest_of(write_id.caller());
         let shared = if request.receipt_key == ReceiptKey::Caller { latest } else { None };
@@ -145,7 +146,8 @@ impl RegisterState {
             let is_same = is_resolve || receipt.outcome == Outcome::Canceled || receipt.fingerprint == fingerprint;
             return if is_same { Evaluation::Replayed(receipt) } else { Evaluation::Conflict };
         }
-        let (sequence, needs_receipt) = (write_id.sequence(), is_repeat || is_resolve);
+        let sequence = write_id.sequence();
+        let needs_receipt = is_repeat || is_resolve;
         // A write that is recognized by its caller cannot take another one, so it must exceed that caller's receipt.
         let floor = shared.map_or(Hlc::ZERO, |receipt| receipt.write_id.sequence()).max(self.receipts.horizon());
         let now = clock.receipt_time();

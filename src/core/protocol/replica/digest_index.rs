@@ -222,7 +222,9 @@ impl DigestRange {
 
     /// Reads the page. Seeks over the other leaves, at most once per table and selected leaf.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ItemPage {
-        let (mut page, mut codec, mut bytes) = (ItemPage::default(), DigestCodec::default(), 0);
+        let mut page = ItemPage::default();
+        let mut codec = DigestCodec::default();
+        let mut bytes = 0;
         let until = (!self.until.is_empty()).then(|| index_order(&self.until));
         cursor.seek(&row_key_after(&self.after));
         while let Some((key, value)) = index_row(cursor) {
@@ -266,7 +268,9 @@ impl ScanRange {
     /// Reads the page from the digest index. A scan of all tables skips those that belong to the nodes, which a client
     /// can neither read nor restore.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScanPage {
-        let (mut page, mut codec, prefix) = (ScanPage::default(), DigestCodec::default(), self.prefix());
+        let mut page = ScanPage::default();
+        let mut codec = DigestCodec::default();
+        let prefix = self.prefix();
         let after = self.after.as_ref().map_or_else(Vec::new, |key| row_key_after(key.as_bytes()));
         let limit = self.limit.max(1);
         let mut live_items = 0;
@@ -354,7 +358,9 @@ impl ScrubRange {
     /// Reads a page of records, and then each table's index rows for the same range of item keys. Both come from one
     /// snapshot, so a concurrent write cannot cause a mismatch.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScrubPage {
-        let (mut page, mut records, mut key_bytes) = (ScrubPage::default(), BTreeMap::new(), 0);
+        let mut page = ScrubPage::default();
+        let mut records = BTreeMap::new();
+        let mut key_bytes = 0;
         let mut cost = 0;
         cursor.seek(&[&self.after[..], &[0]].concat().max(vec![KeyKind::Item as u8]));
         while let Some((key, record)) = cursor.row().filter(|(key, _)| key.first() == Some(&(KeyKind::Item as u8))) {

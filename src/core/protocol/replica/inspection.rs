@@ -117,7 +117,8 @@ impl InspectedReplica {
             ReplicaContents::Unreadable(_) => return None,
         };
         let dots = |item: &Siblings| item.versions().iter().map(|version| version.dot).collect::<BTreeSet<_>>();
-        let (ours, all) = (dots(item), dots(join));
+        let ours = dots(item);
+        let all = dots(join);
         let missing: Vec<Dot> = all.difference(&ours).copied().collect();
         let replaced: Vec<Dot> = ours.difference(&all).copied().collect();
         let stale_vector = missing.is_empty() && replaced.is_empty() && item.context() != join.context();
@@ -162,7 +163,8 @@ mod tests {
     }
 
     fn put(item: &mut Siblings, counter: u64, seen: &CausalContext) {
-        let (dot, write_id) = (dot(counter), WriteId::new(counter.into()));
+        let dot = dot(counter);
+        let write_id = WriteId::new(counter.into());
         let version = Version::sample(dot, write_id);
         item.put(seen, version, ConflictPolicy::Siblings);
     }

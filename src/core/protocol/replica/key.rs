@@ -235,7 +235,8 @@ impl ItemKey {
     #[must_use]
     pub fn key_hint_parts(&self) -> Option<(NodeId, PartitionId, Self)> {
         let mut rest = self.0.strip_prefix(&[KeyKind::KeyHint as u8])?;
-        let (target, partition) = (NodeId::new(rest.try_get_u128().ok()?), PartitionId::new(rest.try_get_u16().ok()?));
+        let target = NodeId::new(rest.try_get_u128().ok()?);
+        let partition = PartitionId::new(rest.try_get_u16().ok()?);
         Some((target, partition, Self(self.0.slice_ref(rest))))
     }
 
@@ -267,7 +268,8 @@ impl ItemKey {
             return None;
         }
         let mut prefix = self.0.get(1..HINT_PREFIX_BYTES)?;
-        let (target, partition) = (NodeId::new(prefix.get_u128()), PartitionId::new(prefix.get_u16()));
+        let target = NodeId::new(prefix.get_u128());
+        let partition = PartitionId::new(prefix.get_u16());
         Some(HintId { target, partition, epoch: PurgeEpoch::new(prefix.get_u32()) })
     }
 
@@ -321,7 +323,8 @@ impl ItemKey {
         }
         let (hash, rest) = rest.split_first_chunk::<8>()?;
         let end = rest.iter().position(|byte| *byte == 0)?;
-        let (table, rest) = (rest.get(..end)?, rest.get(end + 1..)?);
+        let table = rest.get(..end)?;
+        let rest = rest.get(end + 1..)?;
         let (key, rest) = unescape(rest)?;
         let (sort, rest) = unescape(rest)?;
         if !rest.is_empty() {

@@ -507,7 +507,8 @@ mod tests {
     fn scans_overlap_writes_and_the_reads_that_follow_them() {
         for n in 1..=7 {
             for (r, w) in (1..=n).flat_map(|r| (1..=n).map(move |w| (r, w))) {
-                let (scan, read) = (scan_quorum(n, r, w), overlapping_read_quorum(n, r, w));
+                let scan = scan_quorum(n, r, w);
+                let read = overlapping_read_quorum(n, r, w);
                 assert!(scan + w > n && scan + read > n && (scan..=n).contains(&read), "N={n} R={r} W={w}");
             }
         }
@@ -516,7 +517,8 @@ mod tests {
 
     #[test]
     fn empty_page_that_announces_more_items_is_rejected() {
-        let (table, after) = (Bytes::new(), Bytes::new());
+        let table = Bytes::new();
+        let after = Bytes::new();
         let request = ScanRequest { partition: PartitionId::new(0), limit: 1, table, after, use_quorum: true };
         for more in [false, true] {
             assert_eq!(ScanReply::decode_for(&request, ScanReply { more, items: Vec::new() }.to_body()).is_err(), more);

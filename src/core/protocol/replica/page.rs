@@ -121,7 +121,8 @@ impl<'a> PageBuilder<'a> {
     /// Appends a row. If the page is full, records that more rows follow and returns `false`. The byte limit never
     /// excludes the first row, and only the row limit applies to tombstones and to a page of hashes.
     pub fn try_push(&mut self, key: &[u8], record: &[u8]) -> bool {
-        let (range, rows) = (self.range, self.page.len());
+        let range = self.range;
+        let rows = self.page.len();
         if self.live_items >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && self.record_bytes >= range.bytes {
             self.page.more = true;
             return false;
@@ -163,7 +164,8 @@ impl KeyRange {
 
     /// Reads a page from an in-memory disk. `rows` has all keys and records within the bounds, in ascending order.
     pub fn page_of<'a>(&self, mut rows: impl DoubleEndedIterator<Item = (&'a Bytes, &'a Bytes)>) -> RangePage {
-        let (mut builder, mut target) = (PageBuilder::new(self), Bytes::new());
+        let mut builder = PageBuilder::new(self);
+        let mut target = Bytes::new();
         while let Some((key, record)) = if self.reverse { rows.next_back() } else { rows.find(|row| *row.0 >= target) }
             && builder.try_push(key, record)
         {

@@ -114,7 +114,9 @@ impl RecentWrites {
     ///
     /// Fails if an entry is malformed.
     pub fn load(stored: &[(u64, Bytes)], bytes_max: usize) -> Result<Self, ReadError> {
-        let (entries, uses, use_index) = (VecDeque::new(), VecDeque::new(), UseIndex::new());
+        let entries = VecDeque::new();
+        let uses = VecDeque::new();
+        let use_index = UseIndex::new();
         let mut log = Self {
             entries,
             bytes: 0,
@@ -130,7 +132,8 @@ impl RecentWrites {
             let EncodedEntry { wall_time, uses, .. } = EncodedEntry::parse(record)
                 .ok_or_else(|| ReadError(format!("entry {sequence} of the recent-writes log is corrupt")))?;
             for mut bytes in uses.chunks_exact(USE_BYTES) {
-                let (dot, write_id) = (Dot::from_bits(bytes.get_u128()), WriteId::new(bytes.get_u128()));
+                let dot = Dot::from_bits(bytes.get_u128());
+                let write_id = WriteId::new(bytes.get_u128());
                 let fingerprint = RequestFingerprint::from_bits(bytes.get_u64());
                 log.push(WriteIdUse { write_id, dot, fingerprint, key_hash: bytes.get_u64() });
             }
@@ -309,11 +312,14 @@ mod tests {
             turns in prop::collection::vec(prop::collection::vec((0..9_u128, 0..3_u8), 1..5), 1..60)
         ) {
             let mut log = RecentWrites { first_use: u32::MAX - 20, ..RecentWrites::load(&[], 3_000).unwrap() };
-            let (mut listed, mut counter, wall_time) = (VecDeque::new(), 0, WallTime::from_millis(0));
+            let mut listed = VecDeque::new();
+            let mut counter = 0;
+            let wall_time = WallTime::from_millis(0);
             for turn in turns {
                 let change = |(id, at)| {
                     counter += 1;
-                    let (dot, fingerprint) = (Dot::new(ActorId::new(1), counter), RequestFingerprint::new(0, 0));
+                    let dot = Dot::new(ActorId::new(1), counter);
+                    let fingerprint = RequestFingerprint::new(0, 0);
                     WriteIdUse { dot, write_id: WriteId::new(id), fingerprint, key_hash: key_hash(&key(at)) }
                 };
                 let uses: Vec<_> = turn.into_iter().map(change).collect();

@@ -115,7 +115,8 @@ impl LayoutRecord {
         let (_, hash, layout_record): (u8, u128, Self) =
             decode_control(record, "layout").map_err(|_| LayoutError::Malformed)?;
         layout_record.validate()?;
-        let (claimed, computed) = (LayoutId::new(layout_record.number, hash), layout_record.id());
+        let claimed = LayoutId::new(layout_record.number, hash);
+        let computed = layout_record.id();
         if claimed == computed { Ok(layout_record) } else { Err(LayoutError::Corrupt { claimed, computed }) }
     }
 
@@ -147,7 +148,8 @@ impl LayoutRecord {
     }
 
     fn validate_owners(&self) -> Result<(), LayoutError> {
-        let (size, partitions) = (self.replica_set_size(), self.parameters.partitions as usize);
+        let size = self.replica_set_size();
+        let partitions = self.parameters.partitions as usize;
         if self.owners.len() != size * partitions {
             return Err(LayoutError::Owners { found: self.owners.len(), partitions, size });
         }

@@ -240,7 +240,8 @@ mod tests {
 
     #[test]
     fn concurrent_layout_changes_converge() {
-        let (a, b) = (grown(&initial(), 4), grown(&initial(), 5));
+        let a = grown(&initial(), 4);
+        let b = grown(&initial(), 5);
         let joined = a.clone().join(b.clone());
         assert_eq!(joined, b.clone().join(a.clone()));
         assert_eq!(joined.clone().join(a.clone()), joined);
@@ -266,7 +267,8 @@ mod tests {
     #[test]
     fn announced_address_survives_a_layout_planned_with_the_old_one() {
         // The new address is also the last known address of n2.
-        let (moved, planned) = (announced(&initial(), "127.0.0.1:7002"), grown(&initial(), 4));
+        let moved = announced(&initial(), "127.0.0.1:7002");
+        let planned = grown(&initial(), 4);
         let joined = moved.clone().join(planned.clone());
         assert_eq!(joined, planned.join(moved));
         assert_eq!(first_address(&joined), "127.0.0.1:7002");
@@ -277,7 +279,8 @@ mod tests {
     #[test]
     fn member_with_a_restored_disk_supersedes_its_forgotten_addresses() {
         let cluster = announced(&announced(&initial(), "z:1"), "y:1");
-        let (mut restored, start) = (announcer("a:1"), Instant::default());
+        let mut restored = announcer("a:1");
+        let start = Instant::default();
         let merged = restored.poll(start, &initial()).unwrap().join(cluster.clone());
         assert_eq!(first_address(&merged), "y:1");
         assert_eq!(restored.poll(start, &merged), None, "announcements are spaced out");

@@ -118,7 +118,8 @@ fn split(total: Fraction, bounds: &[WeightedBounds]) -> Vec<Fraction> {
         let above = |at: usize| numerator(at).saturating_sub(bounds[at].high * denominator);
         let below = |at: usize| (bounds[at].low * denominator).saturating_sub(numerator(at));
         let sum = |off: &dyn Fn(usize) -> u128| unassigned.iter().map(|at| off(*at)).sum::<u128>();
-        let (all_above, all_below) = (sum(&above), sum(&below));
+        let all_above = sum(&above);
+        let all_below = sum(&below);
         if (all_above, all_below) == (0, 0) {
             for at in unassigned {
                 fractions[at] = Some(Fraction { numerator: numerator(at), denominator });

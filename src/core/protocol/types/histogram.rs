@@ -216,8 +216,9 @@ mod tests {
             at in 0_usize..200,
         ) {
             let at = at.min(values.len());
-            let (mut combined, mut first, mut second) =
-                (Histogram::<BatchSizes>::default(), Histogram::default(), Histogram::default());
+            let mut combined = Histogram::<BatchSizes>::default();
+            let mut first = Histogram::default();
+            let mut second = Histogram::default();
             for value in &values {
                 combined.record(*value);
             }

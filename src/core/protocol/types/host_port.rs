@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn malformed_addresses_are_rejected_in_text_and_on_the_wire() {
-        let (label, name) = (format!("{}:1", "a".repeat(64)), format!("{}b:1", "a.".repeat(127)));
+        let label = format!("{}:1", "a".repeat(64));
+        let name = format!("{}b:1", "a.".repeat(127));
         let malformed = ["kv1", "kv1:", ":1", "kv1:65536", "a..b:1", "10.0.1:1", "::1:1", "udp://a:1", "[fe80::1%2]:1"];
         for text in malformed.into_iter().chain([&*label, &*name]) {
             assert_eq!(text.parse::<HostPort>(), Err(HostPortError::Syntax), "{text}");

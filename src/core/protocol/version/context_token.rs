@@ -191,7 +191,8 @@ impl CausalContext {
         let own = Dot::from_bits(body.get_u128());
         let own = (own.counter() > 0).then_some(own);
         let count = body.get_u16();
-        let (has_open_receipt, count) = (count & OPEN_RECEIPT != 0, usize::from(count & !OPEN_RECEIPT));
+        let has_open_receipt = count & OPEN_RECEIPT != 0;
+        let count = usize::from(count & !OPEN_RECEIPT);
         if count > VECTOR_ENTRIES_MAX || body.remaining() != count * ENTRY_BYTES {
             return None;
         }

@@ -170,7 +170,8 @@ impl Siblings {
 
     /// Merges another copy of a linearizable item into this one, and returns whether this one changed.
     pub fn join_register(&mut self, other: &Self) -> bool {
-        let (promised, is_newer) = (self.promised(), other.proposal_id() > self.proposal_id());
+        let promised = self.promised();
+        let is_newer = other.proposal_id() > self.proposal_id();
         if is_newer {
             self.clone_from(other);
         }

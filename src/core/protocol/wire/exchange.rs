@@ -227,11 +227,13 @@ impl DiffRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (partition, mut leaves) = (PartitionId::new(reader.u16("partition")?), LeafSet::default());
+        let partition = PartitionId::new(reader.u16("partition")?);
+        let mut leaves = LeafSet::default();
         for word in leaves.0.iter_mut() {
             *word = reader.u64("leaves")?;
         }
-        let (after, until) = (reader.bytes_u16("cursor")?, reader.bytes_u16("end")?);
+        let after = reader.bytes_u16("cursor")?;
+        let until = reader.bytes_u16("end")?;
         let count = reader.count(8, "groups")?;
         if !(1..=Self::GROUPS_MAX).contains(&count) {
             return Err(WireError::Field { what: "group count", found: count as u64 });
@@ -254,7 +256,8 @@ impl DiffReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (more, groups) = (reader.u8("more")? != 0, reader.bytes_u16("groups")?.to_vec());
+        let more = reader.u8("more")? != 0;
+        let groups = reader.bytes_u16("groups")?.to_vec();
         let items = read_items(&mut reader)?;
         reader.finish()?;
         Ok(Self { more, groups, items })

@@ -100,7 +100,8 @@ impl InspectReply {
         let mut reader = Reader::new(body);
         let result = reader.u8("result")?;
         let flags = reader.u8("flags")?;
-        let (unverified, hinted) = (flags & FLAG_UNVERIFIED != 0, flags & FLAG_HINTED != 0);
+        let unverified = flags & FLAG_UNVERIFIED != 0;
+        let hinted = flags & FLAG_HINTED != 0;
         let found = match result {
             0 => InspectResult::Header(reader.rest()),
             1 => {

@@ -264,7 +264,8 @@ impl RangeRequest {
             self.until = last_sort_key.clone();
             return Ok(self);
         }
-        let (table, key) = (self.first.table().as_bytes().clone(), self.first.key().clone());
+        let table = self.first.table().as_bytes().clone();
+        let key = self.first.key().clone();
         self.first = Address::new(table, key, last_sort_key.clone()).map_err(|_| CursorError::Outside)?;
         self.after_first = true;
         Ok(self)
@@ -273,7 +274,9 @@ impl RangeRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (first, until, flags) = (reader.address()?, reader.bytes_u16("upper bound")?, reader.u8("flags")?);
+        let first = reader.address()?;
+        let until = reader.bytes_u16("upper bound")?;
+        let flags = reader.u8("flags")?;
         if flags & !(FLAG_AFTER | FLAG_REVERSE | FLAG_NO_VALUES | FLAG_STRIPE) != 0 {
             return Err(WireError::Field { what: "set of range flags", found: u64::from(flags) });
         }
@@ -302,7 +305,8 @@ fn encode_grouping(out: &mut impl Sink, grouping: Option<&Grouping>) {
 }
 
 fn decode_grouping(reader: &mut Reader) -> Result<Option<Grouping>, WireError> {
-    let (offset, delimiter) = (reader.u16("delimiter offset")?, reader.bytes_u16("delimiter")?);
+    let offset = reader.u16("delimiter offset")?;
+    let delimiter = reader.bytes_u16("delimiter")?;
     match u64::from(offset) + delimiter.len() as u64 {
         0 => Ok(None),
         _ if (offset, delimiter.as_ref()) == Grouping::BY_KEY.parts() => Ok(Some(Grouping::BY_KEY)),
@@ -316,7 +320,8 @@ impl RangeReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (end, last_sort_key) = (reader.u8("end")? != 0, reader.bytes_u16("last sort key")?);
+        let end = reader.u8("end")? != 0;
+        let last_sort_key = reader.bytes_u16("last sort key")?;
         let count = reader.count(3, "items")?;
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
@@ -486,7 +491,8 @@ mod tests {
         {
             for value in [Bytes::new(), vec![7; 3_000].into()] {
                 let item = single(vector, &|version| version.value = value.clone());
-                let (mut encoded, mut shown) = (EncodedItems::default(), EncodedItems::default());
+                let mut encoded = EncodedItems::default();
+                let mut shown = EncodedItems::default();
                 encoded.push_single(b"sort", b"sort", &SingleValue::parse(&item.to_record()).unwrap(), &signer);
                 let seen = item.visible(WallTime::from_millis(5));
                 let reply =

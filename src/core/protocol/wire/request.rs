@@ -473,7 +473,8 @@ impl PutReply {
         for _ in 0..count {
             let node = NodeId::new(reader.u128("node")?);
             let flags = reader.u8("copy flags")?;
-            let (primary, fsynced) = (flags & COPY_PRIMARY != 0, flags & COPY_FSYNCED != 0);
+            let primary = flags & COPY_PRIMARY != 0;
+            let fsynced = flags & COPY_FSYNCED != 0;
             stored.copies.push(StoredCopy { node, primary, fsynced });
         }
         reader.finish()?;

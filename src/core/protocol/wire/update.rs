@@ -333,15 +333,19 @@ impl UpdateReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (tag, operand) = (reader.u8("outcome")?, reader.u64("outcome")?);
+        let tag = reader.u8("outcome")?;
+        let operand = reader.u64("outcome")?;
         if tag == TAG_RENUMBER {
             return reader.finish().map(|()| Self::Renumber(Hlc::from_bits(operand)));
         }
         let outcome = Outcome::from_parts(tag, operand.cast_signed());
         let outcome = outcome.ok_or(WireError::Field { what: "outcome", found: tag.into() })?;
-        let (revision, write_id) = (Revision::new(reader.u64("revision")?), WriteId::new(reader.u128("write ID")?));
-        let (dot, flags) = (reader.dot()?, reader.u8("flags")?);
-        let (replayed, contended) = (flags & FLAG_REPLAYED != 0, flags & FLAG_CONTENDED != 0);
+        let revision = Revision::new(reader.u64("revision")?);
+        let write_id = WriteId::new(reader.u128("write ID")?);
+        let dot = reader.dot()?;
+        let flags = reader.u8("flags")?;
+        let replayed = flags & FLAG_REPLAYED != 0;
+        let contended = flags & FLAG_CONTENDED != 0;
         let voters = (0..reader.count(size_of::<u128>(), "voters")?).map(|_| reader.u128("voter").map(NodeId::new));
         let voters = voters.collect::<Result<_, _>>()?;
         let current = match outcome.is_applied() {

@@ -62,7 +62,9 @@ impl DiffCursor {
     /// Returns the request for the rest of the local page, or `None` if the next page has to be listed first.
     pub(super) fn request(&self, partition: PartitionId) -> Option<DiffRequest> {
         let items = self.items.as_ref()?;
-        let (leaves, after, until) = (self.leaves.clone(), self.after.clone(), self.until.clone());
+        let leaves = self.leaves.clone();
+        let after = self.after.clone();
+        let until = self.until.clone();
         Some(DiffRequest { partition, leaves, after, until, sums: group_sums(items, group_count(items)) })
     }
 
@@ -113,11 +115,13 @@ pub(crate) fn diff_range(request: &DiffRequest, partition_bits: u32) -> DigestRa
 /// Builds the reply from the receiver's `page` of [`diff_range`].
 #[must_use]
 pub(crate) fn diff_reply(request: &DiffRequest, page: ItemPage) -> DiffReply {
-    let (sums, more) = (group_sums(&page.items, request.sums.len()), page.more);
+    let sums = group_sums(&page.items, request.sums.len());
+    let more = page.more;
     // The sums of a part of the range cannot be compared with the sender's.
     let differs = |group: usize| more || sums.get(group) != request.sums.get(group);
     let groups = (0..=u8::MAX).take(sums.len()).filter(|group| differs(usize::from(*group))).collect();
-    let (mut reply, mut bytes) = (DiffReply { more, groups, items: Vec::new() }, 0);
+    let mut reply = DiffReply { more, groups, items: Vec::new() };
+    let mut bytes = 0;
     for item in page.items.into_iter().filter(|item| differs(group_of(item, sums.len()))) {
         if bytes >= REPLY_BYTES {
             reply.more = true;

@@ -140,7 +140,8 @@ impl RunningExchange {
 
     /// Counts a differing item, and announces the exchange as a bulk repair to both replicas once there are many.
     fn count_difference(&mut self, cx: &mut ShardContext<'_>) {
-        let (now, partition) = (cx.now().instant, self.pair.partition);
+        let now = cx.now().instant;
+        let partition = self.pair.partition;
         self.differences += 1;
         if self.differences >= BULK_ITEMS && self.announce_at <= now {
             self.announce_at = now.after(ANNOUNCE_INTERVAL);
@@ -415,7 +416,9 @@ impl AntiEntropy {
         let exchange_id = cx.env().last_rpc_id;
         let deadline = cx.now().instant.after(EXCHANGE_TIMEOUT);
         let exchange = Exchange::new(pair.partition, cx.env().view.layout.partition_bits());
-        let (pause_until, throttled_until, is_driving) = (None, None, false);
+        let pause_until = None;
+        let throttled_until = None;
+        let is_driving = false;
         let delay = RECONNECT_DELAY + RECONNECT_DELAY * (cx.env_mut().rng.next_u32() % 1_024) / 1_024;
         let running = RunningExchange {
             pair,
@@ -621,7 +624,8 @@ impl AntiEntropy {
     /// the node must hand over its data.
     fn continue_one_way(&mut self, cx: &ShardContext<'_>, exchange_id: u64, on_success: SyncResult) -> SyncResult {
         let Some(running) = self.running.get_mut(&exchange_id) else { return SyncResult::Failed };
-        let (pair, readiness) = (running.pair, cx.local().readiness());
+        let pair = running.pair;
+        let readiness = cx.local().readiness();
         // Continue only if a verification or move can use the exchange, because every further push is wasted.
         let counts = readiness.verification_awaits(pair) || readiness.move_awaits(pair) && !running.peer_unverified;
         running.is_one_way = true;

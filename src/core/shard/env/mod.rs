@@ -255,7 +255,8 @@ impl ShardEnv {
             return Ok(());
         }
         self.counters.frames_fenced += 1;
-        let (theirs, ours) = (header.purge_epoch, self.purge.epoch);
+        let theirs = header.purge_epoch;
+        let ours = self.purge.epoch;
         let message = format!(
             "request is from outdated purge epoch {theirs} (current: {ours}), an epoch so far in the past that it \
              could undo deletes; nothing was applied"
@@ -306,7 +307,8 @@ impl ShardEnv {
         }
         let kind = Kind::from_u8(header.kind).map_or("other", kind_label);
         *self.counters.expired.entry(kind).or_default() += 1;
-        let (waited, budget) = (now.instant.since(source.arrived).as_millis(), budget_of(header).as_millis());
+        let waited = now.instant.since(source.arrived).as_millis();
+        let budget = budget_of(header).as_millis();
         let message = format!(
             "request timed out after {waited} ms in this node's queue (timeout: {budget} ms); nothing was applied; \
              retry at a lower rate or with a longer timeout"
@@ -536,7 +538,8 @@ impl ShardEnv {
         let correlation = Correlation::rpc(rpc_id);
         let budget = u32::try_from(RPC_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
         let bytes = Frame::encode(self.request_header(kind, correlation, budget, pair.partition), body);
-        let (peer, partition) = (PeerIndex::new(pair.peer), pair.partition);
+        let peer = PeerIndex::new(pair.peer);
+        let partition = pair.partition;
         self.counters.exchange_bytes += bytes.len() as u64;
         self.peers.record_request(peer, now.instant);
         self.outbox.push(Output::Send { peer, partition, correlation, bytes });
@@ -616,7 +619,8 @@ impl ShardEnv {
     /// Returns the other nodes that can coordinate requests for `partition`: its current owners, which have all its
     /// data.
     pub(crate) fn coordinators(&self, partition: PartitionId) -> impl Iterator<Item = PeerIndex> + use<> {
-        let (owners, me) = (*self.owners(partition), self.view.my_index());
+        let owners = *self.owners(partition);
+        let me = self.view.my_index();
         owners.current().iter().map(move |slot| owners.peer(slot)).filter(move |peer| *peer != me)
     }
 

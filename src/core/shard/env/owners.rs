@@ -148,7 +148,8 @@ struct PartitionEntry {
 
 impl PartitionEntry {
     fn new(config: ReplicaConfig, view: &View) -> Self {
-        let (config_id, owners) = (config.id(), Owners::new(&config, view));
+        let config_id = config.id();
+        let owners = Owners::new(&config, view);
         let owns = owners.slot_of(view.my_index()).is_some();
         let role = if owns { ReplicaRole::Owner } else { ReplicaRole::NotOwner };
         Self { config, config_id, owners, role, fallbacks: None, is_owned_alone: owns && owners.count() == 1 }
@@ -193,7 +194,9 @@ impl PartitionTable {
 
     /// Returns the partitions that map to this shard.
     pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        let (shard, shards, count) = (self.shard, self.shards, self.entries.len());
+        let shard = self.shard;
+        let shards = self.shards;
+        let count = self.entries.len();
         (0..count)
             .filter_map(move |index| u16::try_from(index).ok())
             .map(move |index| PartitionId::new(index * shards + shard))

@@ -157,7 +157,9 @@ mod tests {
 
     #[test]
     fn stalled_peer_keeps_its_rank_until_its_reachability_changes() {
-        let (mut peers, peer, start) = (Peers::new(1), PeerIndex::new(0), Instant::default());
+        let mut peers = Peers::new(1);
+        let peer = PeerIndex::new(0);
+        let start = Instant::default();
         let later = start.after(Duration::from_secs(1));
         peers.set_up(peer, true);
         assert!(peers.latency.try_ping(peer, start));

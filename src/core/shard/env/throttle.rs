@@ -133,7 +133,8 @@ impl Throttle {
     /// Returns how many background tasks may run concurrently. The limit is `max` at full speed and shrinks as the work
     /// is throttled, but never below 1.
     pub(crate) fn concurrency(&self, max: usize) -> usize {
-        let (share, share_max) = (usize::try_from(self.share).unwrap_or(1), usize::try_from(SHARE_MAX).unwrap_or(1));
+        let share = usize::try_from(self.share).unwrap_or(1);
+        let share_max = usize::try_from(SHARE_MAX).unwrap_or(1);
         (max * share / share_max).max(1)
     }
 
@@ -268,7 +269,8 @@ mod tests {
     fn buckets_cover_all_latencies_within_25_percent() {
         assert!(upper_bound(BUCKETS - 1) > Duration::from_mins(1));
         for bucket in 1..BUCKETS {
-            let (below, edge) = (upper_bound(bucket - 1), upper_bound(bucket));
+            let below = upper_bound(bucket - 1);
+            let edge = upper_bound(bucket);
             assert!(below < edge && edge <= below * 5 / 4, "{below:?} {edge:?}");
             assert_eq!(bucket_of(edge), bucket);
             assert_eq!(bucket_of(below + Duration::from_nanos(1)), bucket);

@@ -119,7 +119,8 @@ impl ShardContext<'_> {
         if !self.is_due(stored.item.due_times()) {
             return false;
         }
-        let (item, cutoff) = (&mut stored.item, self.expiry_cutoff());
+        let item = &mut stored.item;
+        let cutoff = self.expiry_cutoff();
         let versions = item.versions().len();
         self.env.counters.values_expired += cutoff.map_or(0, |cutoff| item.expire(cutoff)) as u64;
         item.purge(self.env.purge.horizon);
@@ -134,7 +135,8 @@ impl ShardContext<'_> {
     /// Updates an item's rows in the expiry and purge indexes, in the same atomic write batch as the item.
     pub(super) fn update_indexes(&mut self, partition: PartitionId, key: &ItemKey, before: DueTimes, after: DueTimes) {
         for index in DueIndex::ALL {
-            let (before, after) = (index.position(before), index.position(after));
+            let before = index.position(before);
+            let after = index.position(after);
             if before == after {
                 continue;
             }

@@ -115,7 +115,8 @@ impl DurabilityQueue {
     /// Records that the writes to the keys in `written` were committed with the number `sequence`. Returns the waiting
     /// operations and replies that can now proceed, as two lists to process in order.
     pub(super) fn commit(&mut self, sequence: u64, written: Vec<ItemKey>) -> [Vec<Waiter>; 2] {
-        let (mut waiters, mut committed) = (std::mem::take(&mut self.turn_waiters), Vec::new());
+        let mut waiters = std::mem::take(&mut self.turn_waiters);
+        let mut committed = Vec::new();
         if !self.is_sync() {
             committed = std::mem::replace(&mut waiters, std::mem::take(&mut self.fsync_waiters));
         }

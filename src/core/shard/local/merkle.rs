@@ -297,7 +297,8 @@ mod tests {
 
     #[test]
     fn failing_build_does_not_block_the_scrub_of_another_partition() {
-        let (mut trees, [intact, failing]) = (MerkleTrees::default(), [1, 2].map(PartitionId::new));
+        let mut trees = MerkleTrees::default();
+        let [intact, failing] = [1, 2].map(PartitionId::new);
         let mut now = Now { instant: Instant::from_nanos(0), wall_time: WallTime::from_millis(0) };
         trees.schedule_build(failing);
         trees.schedule_build(intact);
@@ -312,7 +313,8 @@ mod tests {
 
     #[test]
     fn dropped_partition_is_not_scrubbed() {
-        let (mut trees, partition) = (MerkleTrees::default(), PartitionId::new(7));
+        let mut trees = MerkleTrees::default();
+        let partition = PartitionId::new(7);
         let now = Now { instant: Instant::from_nanos(0), wall_time: WallTime::from_millis(0) };
         trees.schedule_build(partition);
         assert!(trees.start_page(now, |_| []).is_some());

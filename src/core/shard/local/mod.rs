@@ -144,7 +144,8 @@ impl ShardContext<'_> {
             log.record(key, version);
         }
         let stored = Some(stored).filter(|stored| !stored.item.is_empty());
-        let (old, new) = (before.map(|before| before.summary(key)), stored.as_ref().map(|stored| stored.summary(key)));
+        let old = before.map(|before| before.summary(key));
+        let new = stored.as_ref().map(|stored| stored.summary(key));
         self.update_tree(ItemRef::new(partition, key), old, new);
         let value = stored.as_ref().map(|stored| stored.stored_value().clone());
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
@@ -181,7 +182,8 @@ impl ShardContext<'_> {
         let Some(id @ HintId { target, partition, .. }) = key.hint_id() else { return };
         self.local.hints.full_listings.retain(|_, listed| *listed != (target, partition));
         self.local.batch.replaced_hint_bytes += before.unwrap_or(0);
-        let (before, after) = (before.map(HintUsage::of_record), HintUsage::of_record(stored.record.len()));
+        let before = before.map(HintUsage::of_record);
+        let after = HintUsage::of_record(stored.record.len());
         if before.is_none() {
             self.env.counters.hints_stored += 1;
             self.local.hints.count_created(id);
@@ -196,7 +198,8 @@ impl ShardContext<'_> {
             self.local.hints.orphans.add(target, partition, after);
             self.local.hints.orphans.mark_changed(key);
         }
-        let (key_bytes, value) = (key.as_bytes().clone(), Some(stored.record.clone()));
+        let key_bytes = key.as_bytes().clone();
+        let value = Some(stored.record.clone());
         self.local.batch.mutations.push(Mutation { partition, key: key_bytes, value });
         self.local.items.record_write(key, stored);
     }

@@ -178,7 +178,9 @@ impl Scrubs {
             .filter(|(_, progress)| !progress.awaits_tree && progress.retry_at <= now.instant)
             .collect();
         queue.sort_by_key(|(_, progress)| (!progress.is_requested, progress.finished_at));
-        let (mut interval, mut pages_left, mut pages_total) = (SCRUB_TARGET, 0_u32, 0_u32);
+        let mut interval = SCRUB_TARGET;
+        let mut pages_left = 0_u32;
+        let mut pages_total = 0_u32;
         for (partition, progress) in &queue {
             let bytes = bytes_of(**partition);
             pages_total = pages_total.saturating_add(pages(bytes));
@@ -205,7 +207,8 @@ impl ShardContext<'_> {
     /// Records the scrubs that have finished, and starts reading the next page if it is due.
     pub(crate) fn poll_scrubs(&mut self) {
         let passes = u8::from(self.has_chunk_files());
-        let (now, local) = (self.now, &mut *self.local);
+        let now = self.now;
+        let local = &mut *self.local;
         if local.scrubs.next_wake().is_none_or(|at| at > now.instant) {
             return;
         }
@@ -283,7 +286,8 @@ impl ShardContext<'_> {
 
     /// Advances a scrub by one page, and corrects the index rows that do not match their records.
     fn finish_scrub_page(&mut self, id: ReadId, page: Result<ScrubPage, ReadError>) {
-        let (now, scrubs) = (self.now.instant, &mut self.local.scrubs);
+        let now = self.now.instant;
+        let scrubs = &mut self.local.scrubs;
         let Some(PendingPage { partition, written, .. }) = scrubs.reading.take_if(|page| page.id == id) else { return };
         let progress = scrubs.partitions.get_mut(&partition).expect("dropping a partition cancels its page");
         let Ok(page) = page else {
@@ -336,13 +340,17 @@ mod tests {
     /// Runs scrubs for three days, of which the node is down for `downtime` after the first. Returns the greatest age
     /// that a partition reached, and the number of bytes read.
     fn run(sizes: &[u64], catch_up: Duration, downtime: Duration) -> (Duration, u64) {
-        let (mut scrubs, start, mut downtime) = (Scrubs::default(), Instant::default(), Some(downtime));
+        let mut scrubs = Scrubs::default();
+        let start = Instant::default();
+        let mut downtime = Some(downtime);
         let clocks = |instant: Instant| Now {
             instant,
             wall_time: WallTime::from_millis(instant.since(start).as_millis().try_into().unwrap()),
         };
         let finished = |now: Now| Progress { finished_at: Some(now.wall_time), ..Progress::default() };
-        let (mut now, mut oldest, mut bytes) = (clocks(start), Duration::ZERO, 0);
+        let mut now = clocks(start);
+        let mut oldest = Duration::ZERO;
+        let mut bytes = 0;
         scrubs.partitions = (0..).zip(sizes).map(|(at, _)| (PartitionId::new(at), finished(now))).collect();
         while now.instant.since(start) < 3 * DAY {
             let (partition, at) = scrubs.next_page(now, catch_up, |partition| sizes[partition.as_index()]).unwrap();

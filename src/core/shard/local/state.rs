@@ -84,8 +84,10 @@ impl LocalState {
     /// # Errors
     /// Fails if the stored state of a partition cannot be read.
     pub(crate) fn load(env: &mut ShardEnv, boot: u64, storage: &mut dyn Storage) -> Result<Self, ReadError> {
-        let (mut partitions, mut trees) = (BTreeMap::new(), MerkleTrees::default());
-        let (mut readiness, mut lost) = (PartitionReadiness::default(), BTreeSet::new());
+        let mut partitions = BTreeMap::new();
+        let mut trees = MerkleTrees::default();
+        let mut readiness = PartitionReadiness::default();
+        let mut lost = BTreeSet::new();
         let mut scrubs = Scrubs::default();
         let mut due_rows = DueRows::default();
         let mut repairs = Repairs::default();
@@ -96,8 +98,8 @@ impl LocalState {
                 let image = storage.load(partition)?;
                 let is_recovered = trees.recover(partition, &image, env.view.layout.partition_bits());
                 env.counters.merkle_trees_loaded += u64::from(is_recovered);
-                let (log, cursor) =
-                    (RecentWrites::load(&image.log, env.config.log_bytes_max)?, image.transfer_progress);
+                let log = RecentWrites::load(&image.log, env.config.log_bytes_max)?;
+                let cursor = image.transfer_progress;
                 scrubs.add_partition(partition, image.scrub_progress);
                 repairs.load(partition, &image.lost_items);
                 votes.load(partition, image.vote_state.as_deref());

@@ -61,7 +61,8 @@ impl EpochConfirmation {
 }
 
 fn find_blocker(cx: &ShardContext<'_>, requests: &RequestCoordinator, rebalancer: &Rebalancer) -> Option<PurgeBlocker> {
-    let (env, local) = (cx.env(), cx.local());
+    let env = cx.env();
+    let local = cx.local();
     if let Some(partition) = rebalancer.first_move() {
         return Some(PurgeBlocker::Rebalancing(partition));
     }

@@ -92,7 +92,8 @@ impl Purger {
             && let Some((partition, index)) = self.queue.pop_front()
             && let Some(from) = cx.local_mut().due_rows_mut().take_bound(partition, index)
         {
-            let (after, rows) = (Some(Bytes::new()), VecDeque::new());
+            let after = Some(Bytes::new());
+            let rows = VecDeque::new();
             self.scan = Some(IndexScan { partition, index, from, after, page: None, rows });
         }
         self.continue_scan(cx);
@@ -102,7 +103,8 @@ impl Purger {
     /// scan.
     fn continue_scan(&mut self, cx: &mut ShardContext<'_>) {
         let Some(scan) = &mut self.scan else { return };
-        let (partition, index) = (scan.partition, scan.index);
+        let partition = scan.partition;
+        let index = scan.index;
         if !cx.local().has_partition(partition) {
             self.scan = None;
             return;
@@ -123,7 +125,8 @@ impl Purger {
             self.scan = None;
             return cx.finish_purge_scan(partition, index);
         };
-        let (from, until) = (index.row_key(scan.from, &[]), Some(index.row_key(u64::MAX, &[u8::MAX])));
+        let from = index.row_key(scan.from, &[]);
+        let until = Some(index.row_key(u64::MAX, &[u8::MAX]));
         let id = *scan.page.insert(cx.next_read_id());
         cx.list_items(id, ItemRange { partition, from, after, until, limit: PAGE_ITEMS, record_bytes: 0 });
     }

@@ -299,7 +299,8 @@ impl ReadQuorum {
 
     /// Splits the replicas that have replied into those that count toward R and those that do not.
     fn classify_slots(&self) -> (SlotSet, SlotSet) {
-        let (mut counting, mut uncounted) = (SlotSet::default(), SlotSet::default());
+        let mut counting = SlotSet::default();
+        let mut uncounted = SlotSet::default();
         for (slot, recorded) in &self.replies {
             if recorded.counts { counting.insert(*slot) } else { uncounted.insert(*slot) }
         }

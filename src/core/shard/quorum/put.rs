@@ -82,7 +82,10 @@ impl WriteQuorum {
     pub(crate) fn new(quorums: JointQuorum, strictness: Strictness) -> Self {
         let none = SlotSet::default();
         let copies = Vec::with_capacity(quorums.slots().count());
-        let (stored, unknown, on_fallback, exhausted) = (none, none, none, none);
+        let stored = none;
+        let unknown = none;
+        let on_fallback = none;
+        let exhausted = none;
         Self { quorums, strictness, stored, unknown, on_fallback, exhausted, pending_fallbacks: Vec::new(), copies }
     }
 

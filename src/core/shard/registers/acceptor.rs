@@ -74,7 +74,8 @@ impl Acceptor {
 
 impl VoteRequest {
     fn decode(frame: &Frame) -> Result<(Address, Self), Failure> {
-        let (body, malformed) = (frame.body.clone(), |error| decode_failure(&error));
+        let body = frame.body.clone();
+        let malformed = |error| decode_failure(&error);
         match frame.kind() {
             Some(Kind::Peek) => {
                 let PeekRequest { address, known } = PeekRequest::decode(body).map_err(malformed)?;

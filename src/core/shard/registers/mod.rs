@@ -116,7 +116,8 @@ impl RegisterCoordinator {
         if cx.env().peers.latency.lacks_comparison()
             && let Destination::Local(partition, ..) | Destination::Remote(partition, _) = destination
         {
-            let (now, env) = (cx.now().instant, cx.env_mut());
+            let now = cx.now().instant;
+            let env = cx.env_mut();
             let owners = *env.owners(partition);
             owners.peers().for_each(|peer| env.ping(peer, partition, now));
         }
@@ -165,8 +166,8 @@ impl RegisterCoordinator {
             return;
         }
         let Some((_, address)) = key.parts() else { return };
-        let (proposer, deadline) =
-            (self.take_or_create(partition, key, address), cx.now().instant.after(EXPIRY_TIMEOUT));
+        let proposer = self.take_or_create(partition, key, address);
+        let deadline = cx.now().instant.after(EXPIRY_TIMEOUT);
         self.run(cx, proposer, |proposer, _| proposer.schedule_expiry(deadline));
     }
 
@@ -273,7 +274,8 @@ impl RegisterCoordinator {
 /// and S3 APIs, which would otherwise make every owner in this site a coordinator. A request leaves the site only if
 /// other sites compete for its key.
 fn prefers_other_owner(cx: &ShardContext<'_>, partition: PartitionId, key: KeyHash, header: &Header) -> bool {
-    let (env, now) = (cx.env(), cx.now());
+    let env = cx.env();
+    let now = cx.now();
     if header.forwarded() {
         false
     } else if env.clock_skew_ms(now).is_some() {

@@ -428,11 +428,13 @@ impl Proposer {
 
     /// Applies expiry and the batch to `base`, and returns the resulting state.
     fn evaluate(&mut self, cx: &ShardContext<'_>, base: &Siblings) -> Result<RegisterState, Failure> {
-        let (env, clock) = (cx.env(), self.clock(cx));
+        let env = cx.env();
+        let clock = self.clock(cx);
         let mut state = RegisterState::of(base, env.purge.horizon);
         inject_state_bug(cx, base, &clock, &mut state);
         expire(cx, &mut state, &clock)?;
-        let (mut count, mut reply_bytes) = (0, 0);
+        let mut count = 0;
+        let mut reply_bytes = 0;
         while reply_bytes < REPLY_BYTES_MAX
             && let Some(request) = self.batch.get_mut(count)
         {
@@ -446,7 +448,8 @@ impl Proposer {
     }
 
     fn clock(&self, cx: &ShardContext<'_>) -> RegisterClock {
-        let (env, now) = (cx.env(), cx.env().corrected_wall_time(cx.now()));
+        let env = cx.env();
+        let now = cx.env().corrected_wall_time(cx.now());
         let default_expiry = env.view.default_expiry(self.address.table(), now);
         let receipt_window = TableClass::of(self.address.table().as_bytes()).receipt_window(env.config.receipt_window);
         let lead = env.clock_lead(Now { wall_time: now, ..cx.now() });
@@ -628,7 +631,8 @@ impl Proposer {
 
 /// Fails unless this node is a verified member of the current replica set of `partition`.
 fn check_may_coordinate(cx: &ShardContext<'_>, partition: PartitionId) -> Result<(), Failure> {
-    let (env, owners) = (cx.env(), cx.env().owners(partition));
+    let env = cx.env();
+    let owners = cx.env().owners(partition);
     if !owners.slot_of(env.view.my_index()).is_some_and(|slot| owners.current().contains(slot)) {
         return Err(env.not_an_owner(partition));
     }

@@ -41,8 +41,10 @@ pub(super) struct VoteCollector {
 impl VoteCollector {
     /// Creates a collector for which only this node has been asked. `id` is the ID of the round's step.
     pub(super) fn new(cx: &ShardContext<'_>, partition: PartitionId, id: u64) -> Self {
-        let (env, now) = (cx.env(), cx.now().instant);
-        let (owners, me) = (*env.owners(partition), env.view.my_index());
+        let env = cx.env();
+        let now = cx.now().instant;
+        let owners = *env.owners(partition);
+        let me = env.view.my_index();
         let is_down = |slot: &Slot| owners.peer(*slot) != me && !env.peers.is_up(owners.peer(*slot));
         let mut quorum = owners.quorums(QuorumSize::MAJORITY);
         if env.has_bug(InjectedBug::VoteCurrentSetOnly) {
@@ -84,7 +86,8 @@ impl VoteCollector {
 
     /// Sends the request to as many more owners as a quorum needs, most responsive and nearest first.
     pub(super) fn ask_enough(&mut self, cx: &mut ShardContext<'_>) {
-        let (now, failed) = (cx.now().instant, self.refused.union(self.unavailable));
+        let now = cx.now().instant;
+        let failed = self.refused.union(self.unavailable);
         let candidates = self.missing_proposer.map_or(SlotSet::default(), |(_, candidates)| candidates);
         for slot in candidates.difference(self.contacted.union(failed)).iter() {
             self.ask(cx, slot);
@@ -113,7 +116,9 @@ impl VoteCollector {
     fn ask(&mut self, cx: &mut ShardContext<'_>, slot: Slot) {
         self.contacted.insert(slot);
         self.unavailable.remove(slot);
-        let (now, env, peer) = (cx.now().instant, cx.env_mut(), self.owners.peer(slot));
+        let now = cx.now().instant;
+        let env = cx.env_mut();
+        let peer = self.owners.peer(slot);
         env.peers.latency.record_transfer(peer, self.frame.len(), now);
         let Self { partition, correlation, .. } = *self;
         env.sent.insert(correlation, peer, now);

@@ -124,8 +124,11 @@ impl AntiEntropyServer {
         request: PageRequest,
     ) -> Result<(), Failure> {
         self.admit()?;
-        let (partition, from) = (request.partition, Bytes::from_static(&[KeyKind::Item as u8]));
-        let (until, limit, record_bytes) = (None, PAGE_ITEMS, PAGE_RECORD_BYTES);
+        let partition = request.partition;
+        let from = Bytes::from_static(&[KeyKind::Item as u8]);
+        let until = None;
+        let limit = PAGE_ITEMS;
+        let record_bytes = PAGE_RECORD_BYTES;
         let id = cx.next_read_id();
         self.listings.insert(
             id,
@@ -218,7 +221,8 @@ impl AntiEntropyServer {
     pub(crate) fn accept_bulk_repair(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
         let BulkRepair { partition } =
             BulkRepair::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let (now, env) = (cx.now().instant, cx.env_mut());
+        let now = cx.now().instant;
+        let env = cx.env_mut();
         if let Some(header) = env.route_partition(source, partition, frame)? {
             env.bulk_repairs.mark_active(now, partition);
             let pong = env.response_header(Kind::Pong, header.correlation);

@@ -150,7 +150,8 @@ impl Scans {
 
     pub(crate) fn accept(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
         let request = ScanRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let (partition, range) = (request.partition, range_of(&request)?);
+        let partition = request.partition;
+        let range = range_of(&request)?;
         let Some(frame) = cx.env_mut().route_to_shard(source, partition, frame)? else { return Ok(()) };
         if self.len() >= SCANS_MAX {
             let message =
@@ -226,7 +227,8 @@ impl Scans {
         range: ScanRange,
     ) {
         self.last_id += 1;
-        let (scan_id, partition) = (self.last_id, request.partition);
+        let scan_id = self.last_id;
+        let partition = request.partition;
         let owners = *cx.env().owners(partition);
         let is_verified = !cx.is_table_unverified(partition, &range.table);
         let with_tombstones = frame.header.omits_tombstones();

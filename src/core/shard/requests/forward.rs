@@ -296,7 +296,9 @@ impl Forwarder {
             cx.notify(ShardEvent::OtherOwnersFull { source: Source { arrived: now.instant, ..forward.source }, frame });
             return;
         }
-        let (verb, source, correlation) = (forward.verb(), forward.source, forward.correlation);
+        let verb = forward.verb();
+        let source = forward.source;
+        let correlation = forward.correlation;
         let failure =
             forward.final_failure(forward.last_failure.clone().unwrap_or_else(|| owners_unavailable(&forward)));
         Replicator::send_failure(cx, verb, source, correlation, &failure);

@@ -113,7 +113,8 @@ pub(super) fn try_handle_retry(
     // Store anything that was read from peers, which may include the first attempt itself. The local copy is about to
     // count toward W.
     let changed = existing.map_or(!item.is_empty(), |existing| existing.item != *item);
-    let (partition, key) = (operation.partition, operation.key.clone());
+    let partition = operation.partition;
+    let key = operation.key.clone();
     let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
     if changed && let Err(failure) = cx.check_hint_capacity(&key, old_bytes, item.record_bytes()) {
         cx.env_mut().counters.hints_rejected += 1;
@@ -201,7 +202,9 @@ mod tests {
     fn reused_write_id_is_a_retry_only_if_the_request_matches() {
         let dot = |counter| Dot::new(ActorId::new(1), counter);
         let seen = |own| CausalContext { own: Some(dot(own)), ..CausalContext::default() };
-        let (none, value, other) = (CausalContext::default(), 0x1234_0000, 0x5678_0000);
+        let none = CausalContext::default();
+        let value = 0x1234_0000;
+        let other = 0x5678_0000;
         let prior_write = |counter, value, client_context: &CausalContext| {
             (dot(counter), RequestFingerprint::new(value, client_context.fingerprint()))
         };

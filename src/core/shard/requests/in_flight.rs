@@ -59,7 +59,9 @@ pub(crate) struct InFlightRequests {
 impl InFlightRequests {
     /// Creates an empty table that admits new requests while fewer than `bytes_max` bytes are charged.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        let (operations, forwards, timers) = (Slab::new(), Slab::new(), RequestTimers::default());
+        let operations = Slab::new();
+        let forwards = Slab::new();
+        let timers = RequestTimers::default();
         Self { operations, forwards, timers, next_tag: 0, acked: 0, bytes: 0, bytes_max }
     }
 
@@ -145,7 +147,9 @@ impl InFlightRequests {
             ClientRequest::Put(put) => put.request.body_bytes(),
         };
         self.bytes += operation.charged_bytes;
-        let (tag, deadline, entry) = (self.allocate_tag(), operation.deadline, self.operations.vacant_entry());
+        let tag = self.allocate_tag();
+        let deadline = operation.deadline;
+        let entry = self.operations.vacant_entry();
         let id = make_id(entry.key(), tag);
         operation.id = id;
         entry.insert(operation);
@@ -157,7 +161,9 @@ impl InFlightRequests {
     /// first.
     pub(super) fn insert_forward(&mut self, mut forward: ForwardedRequest) -> u64 {
         self.bytes += forward.body.len();
-        let (tag, deadline, entry) = (self.allocate_tag(), forward.deadline, self.forwards.vacant_entry());
+        let tag = self.allocate_tag();
+        let deadline = forward.deadline;
+        let entry = self.forwards.vacant_entry();
         let id = make_id(entry.key(), tag) | FORWARD_BIT;
         forward.id = id;
         entry.insert(forward);

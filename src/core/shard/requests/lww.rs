@@ -44,7 +44,8 @@ pub(super) fn needs_clock(cx: &ShardContext<'_>, request: &PutRequest) -> bool {
 pub(crate) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
     let skew_ms = cx.env().clock_skew_ms(cx.now())?;
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
-    let (name, seconds) = (cx.env().view.roster.name_of(cx.env().view.me), skew_ms.unsigned_abs() / 1_000);
+    let name = cx.env().view.roster.name_of(cx.env().view.me);
+    let seconds = skew_ms.unsigned_abs() / 1_000;
     let limit = cx.env().config.skew_max.as_secs();
     Some(format!(
         "the clock of {name} is {seconds} s {direction} those of most members; TTLs and last-writer-wins tables \

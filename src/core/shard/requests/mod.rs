@@ -186,7 +186,8 @@ pub(crate) struct RequestCoordinator {
 impl RequestCoordinator {
     /// Creates the coordinator of a shard whose requests in flight may hold `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        let (reads, forwarder) = (ReadCoordinator::default(), Forwarder::default());
+        let reads = ReadCoordinator::default();
+        let forwarder = Forwarder::default();
         Self { replicator: Replicator::new(bytes_max), reads, forwarder }
     }
 
@@ -481,7 +482,9 @@ impl RequestCoordinator {
     /// Coordinates a sloppy request that no owner answered, as permitted by I2 (fallbacks coordinate last).
     fn coordinate_as_fallback(&mut self, cx: &mut ShardContext<'_>, forward: &ForwardedRequest) {
         let header = forward.header(forward.correlation, cx.now(), cx.env());
-        let (source, partition, body) = (forward.source, forward.partition, forward.body.clone());
+        let source = forward.source;
+        let partition = forward.partition;
+        let body = forward.body.clone();
         // `header` carries the remaining time budget, so the budget must be measured from now.
         let source = Source { arrived: cx.now().instant, ..source };
         // This node may have become an owner since it forwarded the request.

@@ -634,7 +634,8 @@ impl ForwardedRequest {
     ) -> Self {
         let peer = PeerIndex::new(u16::MAX);
         let strictness = Strictness::Strict;
-        let (started_at, sent_at) = (source.arrived, Instant::default());
+        let started_at = source.arrived;
+        let sent_at = Instant::default();
         Self {
             id: 0,
             source,

@@ -70,7 +70,8 @@ pub(super) fn needs_pre_read(cx: &ShardContext<'_>, put: &PutState, policy: Conf
 /// current value, because both require a read quorum.
 pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) {
     let Some(operation) = replicator.operation(id).filter(|operation| can_skip_read_quorum(operation)) else { return };
-    let (owners, remote_slots) = (operation.owners, operation.remote_slots());
+    let owners = operation.owners;
+    let remote_slots = operation.remote_slots();
     let remaining = Duration::from_millis(u64::from(remaining_ms(cx.now(), operation.deadline)));
     let Some(read) = &mut operation.read else { return };
     let contacted = remote_slots.filter(|slot| read.contacted.contains(*slot));

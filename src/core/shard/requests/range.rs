@@ -470,7 +470,9 @@ impl RangeCoordinator {
         self.check_capacity()?;
         let correlation = header.correlation;
         let was_unverified = cx.is_key_unverified(partition, &from);
-        let (limit, bytes, now) = (usize::MAX, usize::MAX, cx.now().wall_time);
+        let limit = usize::MAX;
+        let bytes = usize::MAX;
+        let now = cx.now().wall_time;
         let range = KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, grouping, now };
         let scope = scope_of(&range);
         if cx.find_run(&scope).is_some_and(|run| run.covers(&scope) && run.digest == hash) {
@@ -745,7 +747,9 @@ impl RangeQuery {
     /// Marks an outstanding digest request as timed out if an owner with a better rank can take it, or if it seems to
     /// wait for an fsync. Schedules the next check.
     fn hedge(&mut self, cx: &mut ShardContext<'_>) {
-        let (now, env, owners) = (cx.now().instant, cx.env_mut(), self.owners);
+        let now = cx.now().instant;
+        let env = cx.env_mut();
+        let owners = self.owners;
         self.hedge_at = now.after(env.peers.latency.hedge_check_delay(now.since(self.started_at)));
         let waited = now.since(self.started_at);
         let pending = self.contacted.difference(self.replied).difference(self.timed_out);
@@ -941,7 +945,8 @@ fn storage_bounds(request: &RangeRequest, hash: KeyHash) -> Result<(Bytes, Bytes
 /// If `page` ends before the range does, the request covers only the keys up to the last local row, so that both nodes
 /// hash the same interval.
 fn digest_request(range: &KeyRange, page: &RangePage, run: Option<&TombstoneRun>) -> RangeDigestRequest {
-    let (mut from, mut until) = (range.from.clone(), range.until.clone());
+    let mut from = range.from.clone();
+    let mut until = range.until.clone();
     if let Some(run) = run {
         from = run.from.clone();
         until = run.until.clone();

@@ -629,7 +629,8 @@ impl ReadCoordinator {
         // from the other owners.
         operation.owners.slots().for_each(|slot| write.mark_fallbacks_exhausted(slot));
         operation.write = Some(write);
-        let (local_slot, merged) = (operation.local_slot, read.quorum.merged().clone());
+        let local_slot = operation.local_slot;
+        let merged = read.quorum.merged().clone();
         replicator.replicate(cx, id, &merged, &up_to_date);
         if !up_to_date.contains(&local_slot) {
             self.start_local_merge(replicator, cx, id);
@@ -656,7 +657,9 @@ impl ReadCoordinator {
     /// Read repair is best effort, and the client's reply does not wait for it.
     fn read_repair(&mut self, cx: &mut ShardContext<'_>, operation: &Operation, read: &ReadState) {
         let GetFinalAction::Repair(stale) = read.quorum.final_action() else { return };
-        let (partition, key, address) = (operation.partition, &operation.key, &operation.address);
+        let partition = operation.partition;
+        let key = &operation.key;
+        let address = &operation.address;
         let item = read.quorum.merged();
         // Read repair needs no reply, so use handoff correlation ID 0, whose replies are discarded.
         let correlation = Correlation::handoff(0);
@@ -677,7 +680,8 @@ impl ReadCoordinator {
                     cx.repair(address, ItemRef::new(partition, key), merged, local, StoreCause::Maintenance);
                 }
                 LocalRead::Pending => {
-                    let (address, purge_epoch) = (address.clone(), operation.purge_epoch);
+                    let address = address.clone();
+                    let purge_epoch = operation.purge_epoch;
                     self.local_reads.insert(LocalReadPurpose::ReadRepair {
                         address,
                         merged: Box::new(merged),

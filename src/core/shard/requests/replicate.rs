@@ -171,8 +171,10 @@ impl Replicator {
             // A restarted put has no read state, but it has kept the record that it sent.
             None => decode_verified(&operation.address, &operation.record).unwrap_or_default(),
         };
-        let (partition, key) = (operation.partition, operation.key.clone());
-        let (local_slot, initial_policy) = (operation.local_slot, cx.env().initial_policy(operation.address.table()));
+        let partition = operation.partition;
+        let key = operation.key.clone();
+        let local_slot = operation.local_slot;
+        let initial_policy = cx.env().initial_policy(operation.address.table());
         let Ok(stored) = local else { return self.on_replica_write_failed(cx, id, local_slot) };
         let mut item = stored.as_ref().map(|stored| stored.item.clone()).unwrap_or_default();
         let logged = cx.log_acknowledged(&key, stored.as_ref(), &merged);
@@ -197,7 +199,8 @@ impl Replicator {
         let fsynced = cx.local().durability().is_sync();
         let Some(operation) = self.operation(id) else { return };
         operation.end_wait(cx, (Step::DiskWrite, None));
-        let (local_slot, role) = (operation.local_slot, operation.role);
+        let local_slot = operation.local_slot;
+        let role = operation.role;
         let local_peer = cx.env().view.my_index().as_u16();
         match (&mut operation.write, role) {
             (Some(write), CoordinatorRole::Owner) => write.add_result(local_slot, ReplicaAck::Stored { fsynced }),

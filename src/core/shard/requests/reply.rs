@@ -90,7 +90,8 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         };
         let missing = operation.owners.slots().filter(|slot| !write.is_stored(*slot));
         let missing = node_names(cx, operation, missing);
-        let (ack_count, stored) = (write.counted(), stored_copies(operation, &cx.env().view, &acks));
+        let ack_count = write.counted();
+        let stored = stored_copies(operation, &cx.env().view, &acks);
         let stored_on: Vec<String> = stored.iter().map(|copy| cx.env().view.roster.name_of(copy.node)).collect();
         let stored_on = stored_on.join(", ");
         return match &operation.request {

@@ -48,7 +48,8 @@ impl RequestRestarter<'_> {
         if operation.stage != OperationStage::Pending {
             return replicator.retire(cx, id);
         }
-        let (partition, is_owner) = (operation.partition, cx.env().owns(operation.partition));
+        let partition = operation.partition;
+        let is_owner = cx.env().owns(operation.partition);
         if !is_owner && operation.role == CoordinatorRole::Owner || cx.env().should_forward(partition) {
             return forwarder.forward_operation(replicator, cx, id, "the partition has moved to other nodes");
         }

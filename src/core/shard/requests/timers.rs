@@ -89,7 +89,8 @@ mod tests {
             let mut timers = RequestTimers::default();
             let mut expected = Vec::new();
             for (at, id, kind) in armed {
-                let (at, timer) = (Instant::from_nanos(at), TimerKind::ALL[kind]);
+                let at = Instant::from_nanos(at);
+                let timer = TimerKind::ALL[kind];
                 timers.set(at, id, timer);
                 expected.extend(is_in_flight(id).then_some((at, id, timer)));
             }

@@ -78,7 +78,8 @@ pub(crate) fn validate_times(
     if let Some(ahead) = preserved_time.map(|time| time.ahead_of(above_cut(cx, now)))
         && ahead > HLC_AHEAD_MAX
     {
-        let (ahead, limit) = (ahead.as_secs(), HLC_AHEAD_MAX.as_secs());
+        let ahead = ahead.as_secs();
+        let limit = HLC_AHEAD_MAX.as_secs();
         let message = format!(
             "the write time is {ahead} s in the future, and clocks may differ by at most {limit} s; correct the time \
              or omit it"

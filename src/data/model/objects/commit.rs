@@ -273,7 +273,9 @@ impl<I: RegisterStore> ObjectStore<I> {
                 (upload, 0)
             }
         };
-        let (cause, multipart, created) = (GcCause::Replaced, manifest.is_multipart(), self.items.now().as_millis());
+        let cause = GcCause::Replaced;
+        let multipart = manifest.is_multipart();
+        let created = self.items.now().as_millis();
         let record = GcRecord { name: name.to_string(), upload, cause, chunks, multipart, created };
         self.schedule_gc(bucket, &record, record.first_due(&self.grace)).await
     }

@@ -69,7 +69,8 @@ impl Extent {
 
     /// Maps a byte range of this sequence of chunks to the individual chunks and the bytes to read from each.
     fn slices(self, range: Range<u64>) -> impl Iterator<Item = ChunkSlice> {
-        let (first, end) = (range.start / CHUNK_BYTES_U64, range.end.div_ceil(CHUNK_BYTES_U64));
+        let first = range.start / CHUNK_BYTES_U64;
+        let end = range.end.div_ceil(CHUNK_BYTES_U64);
         let within = move |offset: u64, chunk: u64| {
             usize::try_from(
                 offset.clamp(chunk * CHUNK_BYTES_U64, (chunk + 1) * CHUNK_BYTES_U64) - chunk * CHUNK_BYTES_U64,
@@ -131,7 +132,8 @@ mod tests {
         ) {
             let total: u64 = sizes.iter().sum();
             let offset = |index: prop::sample::Index| index.index(usize::try_from(total).unwrap() + 1) as u64;
-            let (one, other) = (offset(bounds.0), offset(bounds.1));
+            let one = offset(bounds.0);
+            let other = offset(bounds.1);
             let range = one.min(other)..one.max(other);
             let extents: Vec<Extent> = (0..).zip(&sizes).map(|(id, size)| Extent { id, size: *size }).collect();
             let mut next = range.start;

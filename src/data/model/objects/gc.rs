@@ -86,7 +86,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             Some(_) => (Vec::new(), gc_record_address(bucket, cursor.position.min(now), 0).sort().clone()),
             None => (self.read_all_skipping(upload_range(bucket)?, Some(&mut skipped)).await?, Bytes::new()),
         };
-        let (mut stats, mut error) = (GcStats::default(), None);
+        let mut stats = GcStats::default();
+        let mut error = None;
         for (address, found) in uploads {
             match self.abandon_if_idle(bucket, address, &found).await {
                 Ok(abandoned) => stats.abandoned += u64::from(abandoned),

@@ -121,7 +121,9 @@ type Gets<'a, I> = BoxStream<'a, Result<GetReply, StoreError<I>>>;
 impl<'a, I: RegisterStore> ListingReader<'a, I> {
     /// Adds entries to the page, and returns the marker of the next page.
     async fn fill_page(&mut self, options: &ListOptions) -> Result<Option<String>, StoreError<I>> {
-        let (mut from, mut wanted, mut label_bytes) = (self.start_of(&options.after), options.limit, 0);
+        let mut from = self.start_of(&options.after);
+        let mut wanted = options.limit;
+        let mut label_bytes = 0;
         while let Some(range) = self.range(options.prefix.as_bytes(), from.as_deref())? {
             // One more entry than fits shows that there is a next page.
             let limit = u16::try_from(wanted).unwrap_or(u16::MAX).saturating_add(1);

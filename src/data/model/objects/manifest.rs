@@ -136,7 +136,8 @@ impl ObjectLabels {
     /// Returns a [`LabelError`] for the first limit that is exceeded.
     pub fn validate(&self) -> Result<(), LabelError> {
         let bytes = |map: &BTreeMap<String, String>| map.iter().map(|(name, value)| name.len() + value.len()).sum();
-        let (headers, metadata): (usize, usize) = (bytes(&self.headers), bytes(&self.metadata));
+        let headers: usize = bytes(&self.headers);
+        let metadata: usize = bytes(&self.metadata);
         match self.headers.len() + self.metadata.len() {
             _ if metadata > METADATA_BYTES_MAX => Err(LabelError::Metadata(metadata)),
             _ if headers > HEADER_BYTES_MAX => Err(LabelError::Headers(headers)),

@@ -77,7 +77,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         checksum: Option<ChecksumMode>,
     ) -> Result<u128, StoreError<I>> {
         self.find_bucket(bucket).await?;
-        let (id, now) = (self.items.random_id(), self.items.now().as_millis());
+        let id = self.items.random_id();
+        let now = self.items.now().as_millis();
         let upload = Upload {
             name: name.to_string(),
             id,
@@ -123,7 +124,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
-        let (extent, now) = (self.items.random_id(), self.items.now().as_millis());
+        let extent = self.items.random_id();
+        let now = self.items.now().as_millis();
         let record =
             |reserved, touched| PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode();
         let address = part_address(upload.id, number, extent);

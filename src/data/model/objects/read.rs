@@ -77,7 +77,8 @@ pub fn object_at(address: &Address) -> Option<(BucketName, ObjectName)> {
         return None;
     }
     // The sort key of an upload record contains a zero byte, so it is not a valid name.
-    let (bucket, name) = (str::from_utf8(address.key()).ok()?, str::from_utf8(address.sort()).ok()?);
+    let bucket = str::from_utf8(address.key()).ok()?;
+    let name = str::from_utf8(address.sort()).ok()?;
     BucketName::new(bucket).ok().zip(ObjectName::new(name).ok())
 }
 

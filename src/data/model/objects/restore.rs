@@ -72,7 +72,8 @@ impl ObjectSnapshot {
         }
         // `ObjectLabels::validate` is too strict here, because a put adds the checksums after that check.
         let content = ManifestContent::Multipart { upload: u128::MAX, list_hash: u128::MAX };
-        let (etag, mut labels) = (self.etag.clone(), self.labels.clone());
+        let etag = self.etag.clone();
+        let mut labels = self.labels.clone();
         validate_tags(&std::mem::take(&mut labels.tags)).map_err(|_| "its tags are invalid")?;
         let largest = Manifest { size: self.size, etag, labels, content, is_unconditional: true }.encode();
         if largest.len() + TAG_BYTES_MAX > MANIFEST_BYTES_MAX || Manifest::decode(&largest).is_err() {
@@ -108,7 +109,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut source = SizedSource::new(source, snapshot.size);
         let labels = snapshot.labels.clone();
         if snapshot.part_sizes.is_empty() {
-            let (source, etag) = (source.take(snapshot.size), || Ok(snapshot.etag.clone()));
+            let source = source.take(snapshot.size);
+            let etag = || Ok(snapshot.etag.clone());
             let time = Some(snapshot.write_time);
             return self.put_with_time((bucket, name), condition, labels, source, etag, time).await.map(drop);
         }
@@ -206,7 +208,8 @@ impl<S: ByteSource> SizedSource<S> {
 
     /// Streams the next `count` bytes. If they are the last, the stream ends only when the source has ended.
     fn take(&mut self, count: u64) -> impl ByteSource {
-        let (end, size) = (self.position + count, self.size);
+        let end = self.position + count;
+        let size = self.size;
         let wrong_length = move |relation: &str| {
             let message = format!("the data is {relation} than the object's size of {size} bytes");
             Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::InvalidData, message))))

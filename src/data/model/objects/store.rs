@@ -103,7 +103,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             return Err(ObjectError::Contended);
         };
-        let (value, preserved_time) = (version.value.clone(), Some(version.write_time()));
+        let value = version.value.clone();
+        let preserved_time = Some(version.write_time());
         let change = Change::Put { value, expires_at: Expiry::NEVER, preserved_time };
         self.with_purpose(WritePurpose::FreeSpace).write_if(address, if_unchanged(found)?, change).await
     }
@@ -181,7 +182,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         range: RangeRequest,
         mut skipped: Option<&mut SkippedItems<I>>,
     ) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
-        let (mut all, mut range) = (Vec::new(), RangeRequest { limit: RANGE_ITEMS_MAX, ..range });
+        let mut all = Vec::new();
+        let mut range = RangeRequest { limit: RANGE_ITEMS_MAX, ..range };
         loop {
             let (items, rest) = self.read_page_skipping(range.clone(), skipped.as_deref_mut()).await?;
             for (sort, found) in items {

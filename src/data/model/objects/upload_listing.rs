@@ -64,7 +64,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         // UTF-8 never contains 0xFF, and a zero byte follows the name.
         let key_after = |name: &str, byte: u8| [upload_key_prefix(name), vec![byte]].concat();
-        let (mut next, mut until) = (Some(upload_key_prefix(prefix.max(after_name)).into()), key_after(prefix, 0xFF));
+        let mut next = Some(upload_key_prefix(prefix.max(after_name)).into());
+        let mut until = key_after(prefix, 0xFF);
         let mut smallest = BTreeMap::new();
         while let Some(from) = next.filter(|from: &Bytes| *from < until) {
             let range = RangeRequest::from(with_sort_key(&first_manifest_address(bucket), from)?);

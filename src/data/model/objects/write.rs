@@ -130,7 +130,8 @@ impl<I: RegisterStore> ObjectStore<I> {
                 return self.committed_info((bucket, name), manifest, outcome).await;
             }
         }
-        let (id, now) = (self.items.random_id(), self.items.now().as_millis());
+        let id = self.items.random_id();
+        let now = self.items.now().as_millis();
         let reserved = if first.len() < CHUNK_BYTES { 1 } else { RESERVED_INITIAL };
         let upload = Upload {
             name: name.to_string(),

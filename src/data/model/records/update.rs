@@ -65,7 +65,8 @@ impl RecordUpdate {
             I::failure_code(error) == Some(FailureCode::QuorumNotMet)
                 && items.instant().after(delay + timeout / 2) < deadline
         };
-        let (mut rounds, mut unconfirmed) = (0, None);
+        let mut rounds = 0;
+        let mut unconfirmed = None;
         // The error of an attempt that may have been stored. A later rejection must not claim that nothing was written.
         let mut indeterminate = None;
         loop {

@@ -153,7 +153,9 @@ impl<S: SpawningStore> Contender<S> {
 
     async fn wait(&mut self) -> Result<Revision, LockError<S::Error>> {
         let started = self.now();
-        let (mut blockers, mut advanced_at, mut setbacks) = (0, started, 0);
+        let mut blockers = 0;
+        let mut advanced_at = started;
+        let mut setbacks = 0;
         let feed = self.lock.feed.take();
         let mut wakeups = feed.map(|feed| Wakeups::new(self.lock.store.clone(), self.lock.address.clone(), feed));
         let mut last_request = self.read().await;

@@ -55,7 +55,8 @@ pub fn evaluate(
     let current = (!outcome.is_applied()).then(|| register.read());
     let id = ProposalId { ballot: Ballot::from_bits(1), counter: item.proposal_id().counter + 1 };
     *item = register.into_proposal(&request.address, id, &clock);
-    let (dot, replayed, voters) =
-        (id.dot(), matches!(evaluation, Evaluation::Replayed(_)), vec![NodeId::new(1), NodeId::new(2)]);
+    let dot = id.dot();
+    let replayed = matches!(evaluation, Evaluation::Replayed(_));
+    let voters = vec![NodeId::new(1), NodeId::new(2)];
     Ok(UpdateReply::Decided(Decision { outcome, revision, write_id, dot, replayed, contended: false, voters, current }))
 }

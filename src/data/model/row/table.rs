@@ -179,7 +179,8 @@ where
 
     /// Deletes all versions of the selected cells and returns their number. Concurrently written cells survive.
     pub async fn delete(&self, selection: &CellSelection) -> Result<usize, I::Error> {
-        let (mut next, mut deleted) = (Some(self.key_range(selection)?), 0);
+        let mut next = Some(self.key_range(selection)?);
+        let mut deleted = 0;
         while let Some(range) = next.take() {
             let (found, rest) = self.read_key_page(range).await?;
             deleted += found.len();

@@ -73,7 +73,8 @@ impl ChangeProgress {
 
     /// Returns lines that describe the unfinished partition transfers of a rebalance and what blocks them.
     fn transfer_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
-        let (registry, layout) = (metadata.registry(), metadata.layout());
+        let registry = metadata.registry();
+        let layout = metadata.layout();
         let removed = layout.nodes().iter().filter(|node| registry.removal(**node).is_some());
         let mut lines: Vec<String> = removed
             .map(|node| {
@@ -183,7 +184,8 @@ impl ChangeProgress {
 /// Returns advice for the operator about a node that is on the member list and responds, but has not joined this
 /// cluster.
 fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberReason) -> String {
-    let (name, layout) = (label_of(metadata.registry(), node), metadata.layout().id());
+    let name = label_of(metadata.registry(), node);
+    let layout = metadata.layout().id();
     let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();
     let reason = match reason {
         NonMemberReason::NotJoined => "has an empty data directory; unless it rejoins through its seeds, add it",

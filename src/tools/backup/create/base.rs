@@ -85,7 +85,8 @@ impl<'a> BaseCursor<'a> {
             runs.sort_by_cached_key(|run| bytes(&segments[run.unread.clone()]));
             runs.iter_mut().rev().skip(RUNS_MAX / 2).for_each(|run| run.is_compacted = true);
         }
-        let (heads, defects) = (BTreeMap::new(), Defects::default());
+        let heads = BTreeMap::new();
+        let defects = Defects::default();
         let mut this = Self { inventory, scrub, order, backup, segments, runs, heads, defects, is_changed: false };
         for run in 0..this.runs.len() {
             this.advance(run).await?;
@@ -119,7 +120,9 @@ impl<'a> BaseCursor<'a> {
             if let Some(open) = &mut self.runs[run].open
                 && let Some((ordinal, mut entry)) = open.entries.next().transpose()?
             {
-                let (segment, inline_bytes, mut has_all_blobs) = (open.segment, entry.inline_bytes(), true);
+                let segment = open.segment;
+                let inline_bytes = entry.inline_bytes();
+                let mut has_all_blobs = true;
                 let is_reusable = open.is_reusable;
                 for file in entry.blob_files() {
                     has_all_blobs &= Box::pin(self.is_usable(file, BLOB_BYTES as u64)).await?;
@@ -181,8 +184,11 @@ mod tests {
     async fn long_history_keeps_every_item_once_in_a_bounded_number_of_runs() {
         let root = tempfile::tempdir().unwrap();
         let repository = Repository::init(Location::Directory(root.path().into()), || Ok(None)).await.unwrap();
-        let (directory, order) = (repository.partition(0, 0), ScanOrder { hash_seed: 7, partitions: 1 });
-        let (mut segments, mut expected, mut written) = (Vec::new(), BTreeMap::new(), 0);
+        let directory = repository.partition(0, 0);
+        let order = ScanOrder { hash_seed: 7, partitions: 1 };
+        let mut segments = Vec::new();
+        let mut expected = BTreeMap::new();
+        let mut written = 0;
         for round in 0..70_u64 {
             let id = BackupId::generate(WallTime::from_millis(round * 1000), None);
             let keys = if round == 0 { (0..100).collect() } else { vec![round, 100 + round, 200 + round, 300 + round] };
@@ -205,7 +211,8 @@ mod tests {
                 }
             }
             assert!(base.next(None).await.unwrap().is_none());
-            let (uploader, mut run) = (Uploader::new(&directory, id), RunWriter::default());
+            let uploader = Uploader::new(&directory, id);
+            let mut run = RunWriter::default();
             for entry in new.values() {
                 run.push(&uploader, entry, EntryData::Siblings(Vec::new())).await.unwrap();
             }

@@ -62,7 +62,8 @@ impl PendingEntry {
     }
 
     fn shares_range_with(&self, next: &Self) -> bool {
-        let (ours, theirs) = (&self.address, &next.address);
+        let ours = &self.address;
+        let theirs = &next.address;
         next.is_adjacent && ours.key() == theirs.key() && ours.table() == theirs.table() && !self.is_object()
     }
 
@@ -74,7 +75,8 @@ impl PendingEntry {
         if self.address.table().dynamodb_id().is_some() {
             versions.values.retain_mut(|value| transactions.keep_image(&mut value.bytes));
         }
-        let (revision, count) = (versions.revision(), versions.values.len() as u64);
+        let revision = versions.revision();
+        let count = versions.values.len() as u64;
         let size = versions.values.iter().map(|value| value.bytes.len() as u64).sum();
         versions.values.sort_by_key(|value| (value.hlc, value.dot));
         // A sibling that was added after the scan can be deleted and purged, which brings back the listed hash.
@@ -171,7 +173,8 @@ impl Fetcher<'_> {
     }
 
     async fn copy_object(&self, pending: &PendingEntry, object: Object<ClientItemStore>) -> Result<FetchedEntry> {
-        let (size, properties) = (object.info().size, object.snapshot().into());
+        let size = object.info().size;
+        let properties = object.snapshot().into();
         let previous = pending.previous.as_ref().and_then(|old| old.entry.blobs.as_ref());
         let (inline, blobs) = match object.content_id().filter(|_| size > INLINE_OBJECT_BYTES_MAX) {
             Some(id) if previous.is_some_and(|blobs| blobs.content_id == id) => {

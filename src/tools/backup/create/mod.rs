@@ -176,7 +176,8 @@ impl<'a> BackupJob<'a> {
         parent: Option<BackupManifest>,
         depth: VerifyDepth,
     ) -> Self {
-        let (cluster_id, order) = (cluster.client.view().cluster, cluster.client.scan_order());
+        let cluster_id = cluster.client.view().cluster;
+        let order = cluster.client.scan_order();
         let source = format!("{:x} {:x} {}", cluster_id.as_u128(), order.hash_seed, order.partitions);
         let manifest = RefCell::new(BackupManifest {
             format: Some(MANIFEST_FORMAT),

@@ -52,7 +52,8 @@ struct PartitionBackup<'a> {
 /// Backs up a partition and adds it to the manifest of `job`.
 pub(super) async fn back_up(job: &BackupJob<'_>, source: &Source<'_>, partition: PartitionId) -> Result<()> {
     let directory = job.repository.partition(job.manifest.borrow().source, partition.as_index());
-    let (inventory, order) = (directory.list().await?, job.cluster.client.scan_order());
+    let inventory = directory.list().await?;
+    let order = job.cluster.client.scan_order();
     let (base_file, base) = find_base(job, &inventory).await?.unzip();
     let backup = base_file.map(|file| file.backup).max(job.parent_id()).unwrap_or(job.id);
     let mut this = PartitionBackup {
@@ -183,7 +184,8 @@ impl PartitionBackup<'_> {
 
     /// Reads the pending entries from the cluster and appends them to the new run.
     async fn fetch_pending(&mut self) -> Result<()> {
-        let (job, pending) = (self.job, std::mem::take(&mut self.pending));
+        let job = self.job;
+        let pending = std::mem::take(&mut self.pending);
         let _memory = job.cluster.copied_items.reserve(std::mem::take(&mut self.pending_bytes)).await;
         let fetched = Fetcher { source: self.source, uploader: &self.uploader }.fetch(&pending).await?;
         for (PendingEntry { address, previous, .. }, fetched) in pending.into_iter().zip(fetched) {
@@ -194,8 +196,8 @@ impl PartitionBackup<'_> {
                     continue;
                 }
             };
-            let (old, new) =
-                (previous.as_ref().map(|previous| &previous.entry), fetched.as_ref().map(|(entry, _)| entry));
+            let old = previous.as_ref().map(|previous| &previous.entry);
+            let new = fetched.as_ref().map(|(entry, _)| entry);
             let is_unchanged = old.zip(new).is_some_and(|(old, new)| old.hash.is_some() && old.hash == new.hash);
             if new.is_none_or(|entry| entry.values == 0) {
                 job.manifest.borrow_mut().deleted += old.map_or(0, |entry| entry.counts().items);

@@ -59,7 +59,8 @@ struct OpenSegment {
 
 impl RunWriter {
     pub(super) async fn push(&mut self, uploader: &Uploader<'_>, entry: &IndexEntry, data: EntryData) -> Result<()> {
-        let (open, table) = (&mut self.open, entry.address.table().as_bytes());
+        let open = &mut self.open;
+        let table = entry.address.table().as_bytes();
         if open.tables[1] != table {
             open.tables[usize::from(open.entries > 0)..].fill(table.clone());
         }
@@ -79,9 +80,11 @@ impl RunWriter {
     pub(super) async fn flush(&mut self, uploader: &Uploader<'_>) -> Result<()> {
         let OpenSegment { index, data, tables, has_blobs, entries, bytes } = take(&mut self.open);
         if entries > 0 {
-            let (index, data) = (uploader.upload(FileKind::Index, index), uploader.upload(FileKind::Data, data));
+            let index = uploader.upload(FileKind::Index, index);
+            let data = uploader.upload(FileKind::Data, data);
             let (index, data) = tokio::try_join!(index, data)?;
-            let (current_bytes, obsolete) = (bytes, Vec::new());
+            let current_bytes = bytes;
+            let obsolete = Vec::new();
             self.segments.push(Segment { index, data, tables, has_blobs, entries, bytes, current_bytes, obsolete });
         }
         Ok(())

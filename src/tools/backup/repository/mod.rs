@@ -326,7 +326,8 @@ impl Repository {
 
     /// Calls `visit` for each file below `directory`, with its relative path.
     async fn list(&self, directory: &str, mut visit: impl FnMut(&str, &object_store::ObjectMeta)) -> Result<()> {
-        let (mut files, prefix) = (self.store.list(Some(&directory.into())), format!("{directory}/"));
+        let mut files = self.store.list(Some(&directory.into()));
+        let prefix = format!("{directory}/");
         while let Some(file) = files.try_next().await.map_err(self.failure("list", directory))? {
             if let Some(name) = file.location.as_ref().strip_prefix(&prefix) {
                 visit(name, &file);
@@ -343,13 +344,15 @@ impl Repository {
 
     /// Downloads, authenticates and decompresses a file.
     async fn decode(&self, path: String) -> Result<DecodedFile> {
-        let (mut file, key) = (Vec::from(self.download(&path).await?), self.key.clone());
+        let mut file = Vec::from(self.download(&path).await?);
+        let key = self.key.clone();
         blocking(move || codec::decode(key.as_ref(), &path, &mut file).ok_or_else(|| corrupt(path))).await
     }
 
     /// Compresses, encrypts and uploads a file. Returns its size in the repository.
     async fn write(&self, path: String, binding: Option<RepositoryId>, content: Vec<u8>) -> Result<u32> {
-        let (key, length) = (self.key.clone(), content.len());
+        let key = self.key.clone();
+        let length = content.len();
         let (file, path) = blocking(move || (codec::encode(key.as_ref(), binding, &path, &content), path)).await;
         let size = u32::try_from(file.len()).ok().filter(|_| length.max(file.len()) <= FILE_BYTES_MAX);
         let size = size.ok_or_else(|| {

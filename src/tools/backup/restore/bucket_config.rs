@@ -11,7 +11,8 @@ use crate::error::{BackupError, Result};
 impl RestorePlan<'_> {
     /// Decides which configuration each bucket gets, and warns about the consequences.
     pub(super) async fn check_bucket_configs(&mut self) -> Result<()> {
-        let (cluster, objects) = (self.cluster, self.cluster.client.objects());
+        let cluster = self.cluster;
+        let objects = self.cluster.client.objects();
         let is_whole = self.options.selection.as_ref().is_none_or(|only| only.key.is_none());
         for (collection, target) in &mut self.targets {
             let Collection::Bucket(bucket) = collection else { continue };

@@ -366,7 +366,8 @@ impl RestorePlan<'_> {
 
     /// Scans the cluster, and visits the selected records of the targets concurrently.
     async fn for_each_existing(&self, visit: impl AsyncFn(ScanEntry) -> Result<()>) -> Result<()> {
-        let (client, selection) = (self.cluster.client, self.options.selection.as_ref());
+        let client = self.cluster.client;
+        let selection = self.options.selection.as_ref();
         let table = match selection.map(|only| only.target.table()) {
             // A DynamoDB table is always new.
             Some(None) => return Ok(()),

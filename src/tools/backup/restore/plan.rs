@@ -143,12 +143,14 @@ impl<'a> RestorePlan<'a> {
             Ok(())
         })
         .await?;
-        let (id, counts) = (self.manifest.id, counts.into_inner());
+        let id = self.manifest.id;
+        let counts = counts.into_inner();
         if let Some(only) = &self.options.selection
             && let Some(key) = &only.key
         {
             if counts.items == 0 && self.is_intact() {
-                let (key, source) = (key.escape_ascii(), &only.source);
+                let key = key.escape_ascii();
+                let source = &only.source;
                 return Err(BackupError::Refused(format!("backup {id} has no key \"{key}\" in {source}")));
             }
             self.targets.values_mut().for_each(|target| target.counts = counts);
@@ -219,10 +221,11 @@ impl<'a> RestorePlan<'a> {
         let configured: BTreeSet<_> = configured.filter_map(|(collection, _)| collection.table()).collect();
         for (collection, target) in &mut self.targets {
             let Collection::Table(table) = collection else { continue };
-            let (saved, current) =
-                (target.new_settings.take(), tables.entry(table.as_str()).and_then(|entry| entry.settings));
+            let saved = target.new_settings.take();
+            let current = tables.entry(table.as_str()).and_then(|entry| entry.settings);
             target.old_settings = current;
-            let (wanted, effective) = (saved.unwrap_or_default(), current.unwrap_or_default());
+            let wanted = saved.unwrap_or_default();
+            let effective = current.unwrap_or_default();
             // A backup from before the table became strict must not end that guarantee.
             let wanted = TableSettings { quorum: wanted.quorum.or(effective.quorum), ..wanted };
             if is_whole && (target.existing == 0 || self.options.existing.replaces()) {
@@ -301,7 +304,9 @@ fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result
     let mut all: BTreeMap<_, _> =
         tables.chain(buckets).chain(dynamodb).collect::<Option<_>>().ok_or_else(|| invalid_manifest(manifest.id))?;
     let Some(only) = &options.selection else { return Ok(all) };
-    let (id, source, target) = (manifest.id, &only.source, &only.target);
+    let id = manifest.id;
+    let source = &only.source;
+    let target = &only.target;
     let Some(selected) = all.remove(source) else {
         let others = if all.is_empty() { "no tables or buckets".to_owned() } else { list(all.keys()) };
         return Err(BackupError::Refused(format!("backup {id} has no {source}; it has {others}")));

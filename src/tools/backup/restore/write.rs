@@ -93,7 +93,8 @@ impl EntryWriter<'_> {
     }
 
     async fn write_siblings(&self, mut values: Vec<StoredValue>) -> Result<EntryOutcome> {
-        let (cluster, existing) = (self.plan.cluster, self.plan.options.existing);
+        let cluster = self.plan.cluster;
+        let existing = self.plan.options.existing;
         values.retain(|value| self.is_live(value));
         if values.is_empty() {
             return Ok(EntryOutcome::Expired);
@@ -171,7 +172,8 @@ impl EntryWriter<'_> {
     }
 
     async fn write_object(&self, saved: ObjectSnapshot, inline: Bytes) -> Result<EntryOutcome> {
-        let (cluster, existing) = (self.plan.cluster, self.plan.options.existing);
+        let cluster = self.plan.cluster;
+        let existing = self.plan.options.existing;
         let (bucket, name) = object_at(self.address).ok_or_else(|| invalid_manifest(self.plan.manifest.id))?;
         let snapshot = ObjectSnapshot { write_time: self.write_time(saved.write_time, Hlc::ZERO), ..saved };
         let objects = cluster.client.objects();

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn blocks_do_not_overlap_and_are_released_on_drop() {
-        let (a, b) = (PortBlock::reserve().expect("a free block"), PortBlock::reserve().expect("another"));
+        let a = PortBlock::reserve().expect("a free block");
+        let b = PortBlock::reserve().expect("another");
         assert_ne!(a.first, b.first);
         assert!(UdpSocket::bind(a.control(0)).is_ok(), "the ports of a reserved block can be bound");
         assert_eq!(b.http(1).port() - b.control(0).port(), HTTP_OFFSET + 1);

@@ -81,9 +81,11 @@ fn figure(page: &mut HtmlPage, bars: &[CpuBar<'_>], names: &[&str]) {
 
 fn row(page: &mut HtmlPage, panel: Panel, scale: Scale, bar: &CpuBar<'_>, names: &[&str], top: f64) {
     write_text(page, "value", panel.left, top + 13.0, &truncate_label(bar.name, panel.right - panel.left));
-    let (upper, mut so_far) = (top + 18.0, 0.0);
+    let upper = top + 18.0;
+    let mut so_far = 0.0;
     for (index, us) in &bar.parts {
-        let (from, to) = (panel.x(scale.normalize(so_far)), panel.x(scale.normalize(so_far + us)));
+        let from = panel.x(scale.normalize(so_far));
+        let to = panel.x(scale.normalize(so_far + us));
         so_far += us;
         page.line(&format!(
             "<rect class=\"{}\" x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\"><title>{}: {} us</title></rect>",

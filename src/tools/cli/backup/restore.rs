@@ -178,8 +178,10 @@ impl RestoreArgs {
         let Some(backup) = repository.manifest(id, &mut defects).await? else {
             bail!("nothing was restored:\n{defects}choose a backup that `quorate backup list` shows");
         };
-        let (from, into) = (backup.cluster.clone(), client.view().cluster.to_string());
-        let (cluster, effect) = (self.limits.apply(client, &progress), describe_effect(&options));
+        let from = backup.cluster.clone();
+        let into = client.view().cluster.to_string();
+        let cluster = self.limits.apply(client, &progress);
+        let effect = describe_effect(&options);
         let plan =
             show_progress("planning", &progress, RestorePlan::new(&cluster, &repository, backup, options)).await?;
         let text = format!("restoring backup {id} of cluster {from:.8} into cluster {into:.8}\n{}", plan_text(&plan));
@@ -226,7 +228,8 @@ fn plan_text(plan: &RestorePlan<'_>) -> String {
     let [name, settings] = ["TARGET", "NEW SETTINGS"].map(|name| TableColumn::text(name, 0));
     let [items, size, existing] = ["IN BACKUP", "SIZE", "IN CLUSTER"].map(|name| TableColumn::number(name, 0));
     let rows = plan.targets().iter().map(|(name, target)| {
-        let (counts, settings) = (target.counts, new_settings(name, target).unwrap_or_else(|| "-".to_owned()));
+        let counts = target.counts;
+        let settings = new_settings(name, target).unwrap_or_else(|| "-".to_owned());
         [name.to_string(), counts.items.to_string(), units::bytes(counts.bytes), target.existing.to_string(), settings]
     });
     let table = render(&[name, items, size, existing, settings], rows.collect());

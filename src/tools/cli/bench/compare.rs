@@ -123,7 +123,8 @@ impl CompareArgs {
             durability: self.durability.clone().unwrap_or_else(|| "sync".to_owned()),
             ..LocalClusterOptions::default()
         };
-        let (mut before, mut after) = (start(&options(&self.before)).await?, start(&options(&self.after)).await?);
+        let mut before = start(&options(&self.before)).await?;
+        let mut after = start(&options(&self.after)).await?;
         let clients = [connect(&before, REQUEST_TIMEOUT).await?, connect(&after, REQUEST_TIMEOUT).await?];
         for client in &clients {
             query_cluster(client).await;
@@ -148,7 +149,8 @@ impl CompareArgs {
     }
 
     fn comparison_config(&self, value_bytes: usize) -> ComparisonConfig {
-        let (rounds, keys) = (self.rounds.unwrap_or(10), self.keys.unwrap_or(100_000));
+        let rounds = self.rounds.unwrap_or(10);
+        let keys = self.keys.unwrap_or(100_000);
         let in_flight = self.in_flight.unwrap_or(64).into();
         ComparisonConfig { value_bytes, in_flight, keys, rounds, duration: SLICE_DURATION, seed: 1 }
     }
@@ -165,7 +167,9 @@ fn render(comparison: &Comparison) -> String {
         line(format!("note: {warning}"));
     }
     let count = |verdict| comparison.count(verdict);
-    let (better, worse, same) = (count(Verdict::Better), count(Verdict::Worse), count(Verdict::Same));
+    let better = count(Verdict::Better);
+    let worse = count(Verdict::Worse);
+    let same = count(Verdict::Same);
     let inconclusive = comparison.cases.iter().map(|case| case.metrics.len()).sum::<usize>() - better - worse - same;
     line(format!("{better} better, {worse} worse, {same} unchanged, {inconclusive} inconclusive"));
     out

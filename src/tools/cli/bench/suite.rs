@@ -50,7 +50,8 @@ pub(super) struct SuiteArgs {
 pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<CommandOutcome> {
     let suite = if args.quick { Suite::quick() } else { Suite::full() };
     let mut counter = RunCounter { done: 0, total: suite.count() * usize::try_from(args.repeat).unwrap_or(1) };
-    let (mut cluster, mut runs) = (None::<ClusterInfo>, Vec::new());
+    let mut cluster = None::<ClusterInfo>;
+    let mut runs = Vec::new();
     for repetition in 0..args.repeat {
         for durability in ["os", "sync"] {
             let (info, new_runs) = args.run_on_cluster(&suite, durability, repetition, &mut counter)?;
@@ -63,7 +64,8 @@ pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<CommandOutcome> {
     cluster.durability.sort();
     cluster.durability.dedup();
     let report = Report::new(cluster, runs, BUILD.commit);
-    let (json, html) = (args.out_dir.join("report.json"), args.out_dir.join("report.html"));
+    let json = args.out_dir.join("report.json");
+    let html = args.out_dir.join("report.html");
     report_output::write(&report, Some(&json), Some(&html))?;
     output::print(table::render_suite(&report).as_bytes())?;
     output::print_stderr(&format!("wrote {} and {}", json.display(), html.display()));

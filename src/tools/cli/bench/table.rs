@@ -54,7 +54,8 @@ pub(super) fn render_timeline(report: &Report) -> String {
                 || "not recovered before the next event or the end of the run".to_owned(),
                 |seconds| format!("recovered within {:.0} s", (seconds + 1.0).floor()),
             );
-            let (errors, longest) = (plural(errors, "error"), format_micros(max_us));
+            let errors = plural(errors, "error");
+            let longest = format_micros(max_us);
             line(&format!("  {event} at {at:.1} s: {recovered}; {errors}, max latency {longest}"));
         }
         line("");
@@ -165,7 +166,8 @@ fn summary(run: &RunReport) -> String {
         1 => "1 error".to_owned(),
         count => format!("{count} errors"),
     };
-    let (servers, client) = (run.cpu_us(true), run.cpu_us(false));
+    let servers = run.cpu_us(true);
+    let client = run.cpu_us(false);
     let cost = match run.processes.iter().any(|process| process.is_server) {
         true => format!("{:.1} us: servers {servers:.1} us, client {client:.1} us", servers + client),
         false => format!("client {client:.1} us"),

@@ -29,7 +29,8 @@ pub(super) fn renew(
     let hosts = hosts_of(certificate).with_context(error_context)?;
     let authority = load_ca(dir)?;
     if identity.cluster != authority.cluster() {
-        let (theirs, ours) = (identity.cluster, authority.cluster());
+        let theirs = identity.cluster;
+        let ours = authority.cluster();
         bail!(
             "{} belongs to cluster {theirs}, but the CA in {} belongs to cluster {ours}; pass the directory of the \
              matching CA with --dir",

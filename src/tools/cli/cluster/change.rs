@@ -309,7 +309,8 @@ async fn preview(
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<String> {
-    let (before, after) = (current.roster(), next.roster());
+    let before = current.roster();
+    let after = next.roster();
     // Members that are declared dead may still be running, so query them too.
     let dead = before.members().iter().filter(|member| after.member(member.id).is_none());
     let reports = query_all(control, after.members().iter().chain(dead), credentials, timeout).await;

@@ -237,10 +237,11 @@ impl MetadataDraft {
     }
 
     fn build(self, current: &ClusterMetadata, author: &str) -> anyhow::Result<Option<ClusterMetadata>> {
-        let (layout, current_roster) = (current.layout(), current.roster());
+        let layout = current.layout();
+        let current_roster = current.roster();
         let roster = Roster::new(self.members.into_values().collect())?;
-        let (layout_nodes, leaving): (Vec<LayoutNode>, Vec<NodeId>) =
-            (self.nodes.into_values().collect(), self.leaving.into_iter().collect());
+        let layout_nodes: Vec<LayoutNode> = self.nodes.into_values().collect();
+        let leaving: Vec<NodeId> = self.leaving.into_iter().collect();
         let layout_unchanged = layout_nodes == layout.layout_nodes()
             && leaving.iter().all(|node| layout.leaving().contains(node))
             && self.replicas == layout.parameters().replicas;

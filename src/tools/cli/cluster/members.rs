@@ -53,7 +53,9 @@ pub(super) async fn broadcast_metadata(
 ) -> BTreeMap<NodeId, Option<ClusterMetadata>> {
     let mut tasks = JoinSet::new();
     for member in desired.registry().members() {
-        let (member, credentials, desired) = (member.clone(), credentials.clone(), desired.clone());
+        let member = member.clone();
+        let credentials = credentials.clone();
+        let desired = desired.clone();
         tasks.spawn(async move {
             let request = async {
                 let control = AdminClient::connect_member(&credentials, &member, timeout).await.ok()?;
@@ -159,7 +161,8 @@ mod tests {
     #[test]
     fn superseded_layout_error_names_the_winner_and_its_author() {
         let current = cluster();
-        let (a, b) = (with_weight(&current, 2, "ann"), with_weight(&current, 3, "bob"));
+        let a = with_weight(&current, 2, "ann");
+        let b = with_weight(&current, 3, "bob");
         let (lost, won) = if a.layout().id() < b.layout().id() { (a, b) } else { (b, a) };
         let both = responses_from([Some(&lost), Some(&won), None]);
         let error = propagation_summary(&lost, &both).unwrap_err().to_string();

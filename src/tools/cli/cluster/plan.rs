@@ -71,8 +71,12 @@ pub(super) fn render_plan(
         let size = sizes.entry(copy.partition).or_default();
         *size = copy.bytes.max(*size);
     }
-    let (before, after) = (current.layout(), next.layout());
-    let (mut rows, mut moved, mut moved_bytes, mut max_bytes) = (Vec::new(), 0, 0, 0);
+    let before = current.layout();
+    let after = next.layout();
+    let mut rows = Vec::new();
+    let mut moved = 0;
+    let mut moved_bytes = 0;
+    let mut max_bytes = 0;
     for member in &members {
         let impact = NodeImpact::new(member.id, before, after, &sizes);
         let status = reports.get(&member.id).and_then(|reports| reports.status.as_ref());

@@ -73,7 +73,8 @@ async fn watch(
     (nodes, mut credentials, timeout): (Vec<HostPort>, Credentials, Duration),
     first: ChangeProgress,
 ) -> anyhow::Result<CommandOutcome> {
-    let (started, initial_bytes) = (Instant::now(), first.bytes_transferred);
+    let started = Instant::now();
+    let initial_bytes = first.bytes_transferred;
     loop {
         let mut fetched = fetch_progress(&nodes, &credentials, timeout).await;
         // Retry once, because the contacted member may have just left the cluster, or the files may have been renewed.

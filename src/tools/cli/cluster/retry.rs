@@ -18,7 +18,8 @@ pub(super) async fn retry_for(
     wait: Duration,
     mut attempt: impl AsyncFnMut() -> anyhow::Result<CommandOutcome>,
 ) -> anyhow::Result<CommandOutcome> {
-    let (started, mut reported) = (Instant::now(), String::new());
+    let started = Instant::now();
+    let mut reported = String::new();
     loop {
         match attempt().await {
             result if started.elapsed() >= wait => return result,

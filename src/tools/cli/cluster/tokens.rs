@@ -95,7 +95,8 @@ async fn connect_all(
     let roster = spec.with_context(|| format!("the node at {member} has not joined a cluster"))?.roster;
     let metadata = first.metadata().await?;
     first.close().await;
-    let (mut members, mut failures) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut failures = Vec::new();
     for member in roster.members().iter().filter(|member| metadata.registry().removal(member.id).is_none()) {
         let request = async {
             let control = AdminClient::connect_member(credentials, member, timeout).await?;

@@ -31,7 +31,8 @@ pub(super) async fn restore(client: &Client, export: &InputSummary) -> anyhow::R
     }
     let mut missing = Vec::new();
     for (table, settings) in &exported {
-        let (name, description) = (table.as_str(), describe_settings(table, settings));
+        let name = table.as_str();
+        let description = describe_settings(table, settings);
         match current.entry(name).and_then(|entry| entry.settings) {
             Some(existing)
                 if existing == TableSettings { quorum: settings.quorum.or(existing.quorum), ..*settings } =>

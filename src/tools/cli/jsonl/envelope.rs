@@ -116,8 +116,12 @@ fn exported_table(line: &[u8]) -> Option<TableName> {
 /// Reads all of `input` to validate it before an import. Fails if it is empty, or if it is an export that was truncated
 /// or changed.
 pub(crate) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
-    let (mut hash, mut chunk) = (Xxh3Default::new(), Vec::new());
-    let (mut header, mut has_trailer, mut lines, mut is_line_start) = (None, false, 0, true);
+    let mut hash = Xxh3Default::new();
+    let mut chunk = Vec::new();
+    let mut header = None;
+    let mut has_trailer = false;
+    let mut lines = 0;
+    let mut is_line_start = true;
     let mut used_tables = BTreeSet::new();
     while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk)? > 0 {
         ensure!(!has_trailer, "unexpected data after the end of the export; import each export separately");

@@ -132,7 +132,8 @@ pub(super) fn adopt_orphans() -> anyhow::Result<()> {
 
 /// Sends SIGTERM to all descendants, and SIGKILL after `grace_period`. Blocks until none is left.
 pub(super) fn stop_descendants(grace_period: Duration) -> anyhow::Result<()> {
-    let (kill_at, mut first_signal) = (monotonic_time() + grace_period, Some(Signal::TERM));
+    let kill_at = monotonic_time() + grace_period;
+    let mut first_signal = Some(Signal::TERM);
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some(_)) => continue,
@@ -157,7 +158,8 @@ fn descendants() -> anyhow::Result<impl Iterator<Item = Pid>> {
     // A process can exit while the list is read.
     let mut others: Vec<_> =
         all.filter_map(|process| process.ok()?.stat().ok()).map(|stat| (stat.pid, stat.ppid)).collect();
-    let (mut found, mut visited) = (vec![getpid().as_raw_nonzero().get()], 0);
+    let mut found = vec![getpid().as_raw_nonzero().get()];
+    let mut visited = 0;
     while let Some(&parent) = found.get(visited) {
         found.extend(others.extract_if(.., |(_, ppid)| *ppid == parent).map(|(pid, _)| pid));
         visited += 1;

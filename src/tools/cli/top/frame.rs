@@ -110,7 +110,8 @@ impl TopFrame {
     }
 
     fn header(&self, samples: &ClusterSamples) -> String {
-        let (responding, all) = (samples.responding(), samples.nodes.len());
+        let responding = samples.responding();
+        let all = samples.nodes.len();
         let sum = |select: fn(&NodeRates) -> f64| {
             samples.nodes.iter().filter_map(|node| node.rates.as_ref()).map(select).sum::<f64>()
         };
@@ -262,7 +263,8 @@ pub(super) fn to_json(cluster: &ClusterSamples, interval: Duration) -> Json {
         })
     };
     let node = |node: &NodeSamples| {
-        let (rates, status) = (node.rates.as_ref(), node.member.status.as_ref());
+        let rates = node.rates.as_ref();
+        let status = node.member.status.as_ref();
         json!({
             "name": node.member.name,
             "node": node.member.node.map(|node| node.to_string()),

@@ -52,8 +52,9 @@ impl NodeRates {
     /// clock went backward has restarted and is skipped.
     pub(super) fn between(before: &NodeStatsReply, after: &NodeStatsReply, interval: Duration) -> Self {
         let mut rates = Self::default();
-        let (mut gets, mut puts, mut queued) =
-            (LatencyHistogram::default(), LatencyHistogram::default(), LatencyHistogram::default());
+        let mut gets = LatencyHistogram::default();
+        let mut puts = LatencyHistogram::default();
+        let mut queued = LatencyHistogram::default();
         for now in &after.shards {
             rates.in_flight += now.in_flight;
             let earlier = before.shards.iter().find(|earlier| earlier.shard == now.shard);
@@ -117,7 +118,8 @@ impl LatencyHistogram {
             return None;
         }
         let rank = (u128::from(total) * u128::from(percent)).div_ceil(100).max(1);
-        let (mut below, mut bound) = (0_u128, 0);
+        let mut below = 0_u128;
+        let mut bound = 0;
         for bucket in &self.0 {
             let count = u128::from(bucket.count);
             if below + count >= rank {

@@ -66,20 +66,23 @@ impl ClusterMonitor {
 
     /// Polls all nodes concurrently. A node that exceeds `timeout` is recorded as unresponsive.
     pub(super) async fn poll(&mut self, timeout: Duration) {
-        let (roster, mut tasks) = (self.client.view().roster, JoinSet::new());
+        let roster = self.client.view().roster;
+        let mut tasks = JoinSet::new();
         for (index, node) in self.cluster.nodes.iter_mut().enumerate() {
             let Some(id) = node.member.node else { continue };
             if let Some(member) = roster.member(id) {
                 node.member.address.clone_from(&member.address);
             }
-            let (client, session) = (self.client.clone(), node.session.take());
+            let client = self.client.clone();
+            let session = node.session.take();
             tasks.spawn(async move {
                 let request = tokio::time::timeout(timeout, async move {
                     let session = match session {
                         Some(session) => session,
                         None => client.admin(id).await?,
                     };
-                    let (status, counts) = (session.status().await?, session.stats().await?);
+                    let status = session.status().await?;
+                    let counts = session.stats().await?;
                     Ok::<_, ClientError>((session, status, counts))
                 });
                 let result = match request.await {
@@ -144,7 +147,8 @@ pub(super) mod tests {
     use quorate_report::test_util::{member, status};
 
     pub(in crate::top) fn rates(requests: u32, p99_ms: u64) -> NodeRates {
-        let (started, p99) = (f64::from(requests), Some(Duration::from_millis(p99_ms)));
+        let started = f64::from(requests);
+        let p99 = Some(Duration::from_millis(p99_ms));
         let gets = OperationRates { started, failed: 0.0, p50: Some(Duration::from_micros(310)), p99 };
         NodeRates { gets, puts: OperationRates::default(), in_flight: 2, queued: Some(4) }
     }

@@ -135,7 +135,8 @@ impl BucketConfig {
 /// A summary for the audit log and the plan of a restore.
 impl fmt::Display for BucketConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (acl, cors) = (self.acl, self.cors.len());
+        let acl = self.acl;
+        let cors = self.cors.len();
         let enabled = self.lifecycle.iter().filter(|rule| rule.is_enabled).count();
         write!(f, "acl={acl} cors-rules={cors} enabled-lifecycle-rules={enabled}")?;
         self.policy.as_ref().map_or(Ok(()), |policy| write!(f, " {policy}"))

@@ -149,8 +149,10 @@ impl DueItem {
             let upload = Upload::of(found).ok()??;
             return rules.iter().any(|rule| rule.aborts(&upload, now)).then_some(Self::Upload(upload));
         }
-        let (name, version) = (ObjectName::new(str::from_utf8(sort).ok()?).ok()?, found.versions.first()?);
-        let (manifest, written) = (Manifest::decode(&version.value).ok()?, version.write_time().wall_time());
+        let name = ObjectName::new(str::from_utf8(sort).ok()?).ok()?;
+        let version = found.versions.first()?;
+        let manifest = Manifest::decode(&version.value).ok()?;
+        let written = version.write_time().wall_time();
         let is_due = rules.iter().any(|rule| rule.expires(&name, manifest.size, written, now));
         is_due.then_some(Self::Object(name, manifest))
     }
@@ -165,7 +167,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         bucket: &BucketName,
         cursor: &mut LifecycleCursor,
     ) -> Result<LifecycleStats, StoreError<I>> {
-        let (now, mut stats) = (self.items.now(), LifecycleStats::default());
+        let now = self.items.now();
+        let mut stats = LifecycleStats::default();
         let enabled = self.enabled_rules(bucket).await?;
         let rules = enabled.as_ref().map_or(&[][..], |(_, rules)| rules);
         let rules_hash = xxh3_128(&record::encode(&enabled));

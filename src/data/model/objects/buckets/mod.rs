@@ -108,7 +108,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Fails if the bucket has an object. Otherwise deletes its malformed manifests, which no listing shows.
     async fn ensure_empty(&self, bucket: &BucketName) -> Result<(), StoreError<I>> {
         let first = first_manifest_address(bucket);
-        let (mut malformed, mut next) = (Vec::new(), Some(first.sort().clone()));
+        let mut malformed = Vec::new();
+        let mut next = Some(first.sort().clone());
         while let Some(from) = next {
             let range = RangeRequest { limit: 1, ..RangeRequest::from(with_sort_key(&first, from)?) };
             let (items, rest) = self.read_page(range).await?;
