@@ -182,6 +182,65 @@ fn core_rules_have_no_hidden_conditions_or_embedded_bugs() {
     assert_none(&violations);
 }
 
+/// Returns the text after the parenthesized group at the start of `text`.
+fn after_parentheses(text: &str) -> Option<&str> {
+    let rest = text.strip_prefix('(')?;
+    let mut depth = 1;
+    for (at, c) in rest.char_indices() {
+        depth += i32::from(c == '(') - i32::from(c == ')');
+        if depth == 0 {
+            return Some(&rest[at + 1..]);
+        }
+    }
+    None
+}
+
+/// Returns whether `statement`, the text after a `let`, takes apart a tuple that it has just built.
+fn is_tuple_binding(statement: &str) -> bool {
+    let Some(rest) = after_parentheses(statement) else { return false };
+    let rest = rest.strip_prefix(": ").and_then(after_parentheses).unwrap_or(rest);
+    let value = rest.strip_prefix(" =").map(str::trim_start);
+    value.and_then(after_parentheses).is_some_and(|rest| rest.starts_with(';'))
+}
+
+/// Returns whether a closure in this line has a parameter called `it`.
+fn has_parameter_called_it(line: &str) -> bool {
+    let opens_closure = |before: &str| {
+        let before = before.trim_end();
+        before.is_empty()
+            || before.ends_with(['(', '[', '{', ',', '=', ':'])
+            || before.ends_with("move")
+            || before.ends_with("async")
+    };
+    let code = line.split("//").next().unwrap_or_default().replace("||", "or");
+    let pieces: Vec<_> = code.split('|').collect();
+    pieces.windows(3).any(|window| opens_closure(window[0]) && identifiers(window[1]).any(|name| name == "it"))
+}
+
+/// See "Code" in `src/docs/internals/contributing.md`.
+#[test]
+fn lets_bind_one_value_and_closure_parameters_have_names() {
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs").into_iter().filter(|(path, _)| path != "tests/tidy.rs") {
+        for (at, keyword) in text.match_indices("let ") {
+            if !path.contains("tests") && is_tuple_binding(&text[at + keyword.len()..]) {
+                violations.push(format!("{path}:{}: give each value its own `let`", text[..at].lines().count()));
+            }
+        }
+        let lines = (1..).zip(text.lines()).filter(|(_, line)| line.contains('|') && has_parameter_called_it(line));
+        violations.extend(lines.map(|(number, _)| format!("{path}:{number}: name `it` after what it holds")));
+    }
+    assert_none(&violations);
+}
+
+#[test]
+fn tuple_bindings_and_parameters_called_it_are_recognized() {
+    assert!(is_tuple_binding("(a, mut b) =\n    (f(x), y);") && is_tuple_binding("(a, b): (u8, u8) = (0, 1);"));
+    assert!(!is_tuple_binding("(a, b) = pair();") && !is_tuple_binding("(Some(a), 0) = (x, y) else { return };"));
+    assert!(has_parameter_called_it("a.map(|(_, it)| it.b)") && has_parameter_called_it("let f = move |it: u8| it;"));
+    assert!(!has_parameter_called_it("a.map(|item| item.b) // |it|"));
+}
+
 /// The data models get clocks, timers and tasks from their store. Tokio's channels need no runtime, and a biased
 /// `select!` draws no random number.
 #[test]
@@ -458,12 +517,54 @@ fn book_lists_every_page_and_is_self_contained() {
     assert_none(&violations);
 }
 
-/// Counts as `wc -w` does.
+/// Counts as `wc -w` does. The runbook and the invariants are lists in which a reader looks up one entry.
 #[test]
-fn handwritten_pages_have_at_most_100_000_words() {
-    let pages = texts(".md").into_iter().filter(|(_, text)| !text.starts_with("<!-- Generated"));
-    let words: usize = pages.map(|(_, text)| text.split_whitespace().count()).sum();
-    assert!(words <= 100_000, "the pages have {words} words; shorten one for what you have added");
+fn handwritten_pages_have_at_most_3_500_words() {
+    let lists = ["CHANGELOG.md", "src/docs/internals/invariants.md", "src/docs/operate/runbook.md"];
+    let mut violations = Vec::new();
+    for (path, text) in texts(".md") {
+        let words = text.split_whitespace().count();
+        if words > 3_500 && !text.starts_with("<!-- Generated") && !lists.contains(&path.as_str()) {
+            violations.push(format!("{path}: {words} words; split the page or drop a topic, but keep whole sentences"));
+        }
+    }
+    assert_none(&violations);
+}
+
+/// Returns the number of lines of the file `path` that start with one of `prefixes`.
+fn count_lines(path: &str, prefixes: &[&str]) -> usize {
+    read(path).lines().filter(|line| prefixes.iter().any(|prefix| line.starts_with(prefix))).count()
+}
+
+/// Returns the number of variants or fields in the block that `opening` opens in the file `path`.
+fn count_members(path: &str, opening: &str) -> usize {
+    let text = read(path);
+    let Some((_, rest)) = text.split_once(&format!("\n{opening} {{\n")) else { panic!("{path} lacks `{opening}`") };
+    let block = rest.lines().take_while(|line| *line != "}");
+    block.filter_map(|line| line.strip_prefix("    ")).filter(|line| line.starts_with(char::is_alphabetic)).count()
+}
+
+/// Users must learn each of these, and every later release must keep it. Raise a number only for a feature that needs
+/// it, and give the reason in the commit. `tests/it/reference.rs` keeps the generated pages equal to the binary.
+#[test]
+fn numbers_of_commands_settings_and_other_concepts_are_pinned() {
+    let page = |name: &str, headings: &[&str]| count_lines(&format!("src/docs/reference/{name}.md"), headings);
+    let protocol = |file: &str, opening: &str| count_members(&format!("src/core/protocol/{file}"), opening);
+    let counts = [
+        ("commands and their groups", 114, page("commands", &["## quorate ", "### quorate "])),
+        ("node settings", 50, page("configuration", &["## `", "### `"]) - page("configuration", &["## `["])),
+        ("cluster settings", 8, protocol("settings.rs", "pub enum Setting")),
+        ("findings", 55, page("findings", &["## `"])),
+        ("alerts", 42, read("grafana/alerts.yml").matches("- alert: ").count()),
+        ("metrics", 199, page("metrics", &["## `"])),
+        ("message kinds", 106, protocol("wire/kind.rs", "kinds!")),
+        ("write modes", 6, protocol("wire/request.rs", "pub enum WriteMode")),
+        ("fields of `Version`", 7, protocol("version/siblings.rs", "pub struct Version")),
+    ];
+    let changed = counts.iter().filter(|(_, pinned, found)| found != pinned);
+    assert_none(
+        &changed.map(|(name, pinned, found)| format!("{found} {name} instead of {pinned}")).collect::<Vec<_>>(),
+    );
 }
 
 /// Covers file names, identifiers, comments, messages, documents and dashboards.
