@@ -18,7 +18,6 @@ use super::name_value::NameValue;
 
 /// A requested membership change: nodes to add or remove, and new weights, zones or addresses.
 #[derive(Debug, Clone, Default, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub(crate) struct DesiredChange {
     /// Add an uninitialized node, by name and control address. Its default weight is the median weight of the members.
     /// A node that is out takes its share back. May be repeated.
@@ -50,9 +49,6 @@ pub(crate) struct DesiredChange {
     /// if half or more of a partition's owners are dead or unverified. Can also be given later, with the same names.
     #[arg(long, requires = "dead")]
     pub(super) accept_loss: bool,
-    /// Deprecated, and has no effect: a new node always takes the quorums of the cluster.
-    #[arg(long, requires = "add")]
-    pub(super) allow_stale_reads: bool,
 }
 
 /// A working copy of the cluster's members and their placement settings, which a membership change edits to build new
