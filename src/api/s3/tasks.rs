@@ -58,8 +58,8 @@ impl ObjectJobHost for S3Shared {
 
     fn record(&self, bucket: &str, event: ObjectJobEvent<'_>) {
         match event {
-            ObjectJobEvent::Collected(GcStats { chunks: 0, abandoned: 0, .. }) => {}
-            ObjectJobEvent::Collected(stats @ GcStats { chunks, abandoned, .. }) => {
+            ObjectJobEvent::Collected(GcStats { chunks: 0, abandoned: 0 }) => {}
+            ObjectJobEvent::Collected(stats @ GcStats { chunks, abandoned }) => {
                 self.counters.record_gc(&stats);
                 tracing::info!(%bucket, chunks, abandoned, "object GC cleaned up a bucket");
             }

@@ -17,18 +17,12 @@ pub struct GossipCounters {
     pub probes_relayed: u64,
     /// Suspicions started, after a failed local probe or an update from another member.
     pub suspicions: u64,
-    /// Times that a member was marked unreachable, after a local timeout or an update from another member.
-    pub unreachable: u64,
     /// Gossiped claims that this node is suspect or unreachable, which it refuted.
     pub refutations: u64,
     /// Gossiped claims that an earlier incarnation of this node is suspect or unreachable, which need no refutation.
     pub stale_accusations: u64,
     /// Times that the failure detector's timer ran so late that all suspicion timeouts were extended by the delay.
     pub stalls: u64,
-    /// Pings to unreachable members.
-    pub retries: u64,
-    /// Requests to fetch a peer's member list, partition layout or table of member states.
-    pub fetches: u64,
     /// Members that are currently suspect.
     pub suspected_now: u64,
     /// Members that are currently unreachable.

@@ -158,7 +158,6 @@ impl Membership {
     }
 
     pub(super) fn mark_unreachable(&mut self, now: Instant, member: MemberIndex, version: MemberVersion) {
-        self.counters.unreachable += 1;
         self.suspicions.cancel(member);
         self.retries.start(member, &self.config, &mut self.rng, now);
         self.set_state(member, version, MemberState::Unreachable);
@@ -257,7 +256,6 @@ impl Membership {
 
     fn fetch(&mut self, now: Instant, from: MemberIndex, topic: SyncTopic) {
         self.fetched_at.insert(topic, now);
-        self.counters.fetches += 1;
         self.outputs.push(GossipOutput::Fetch { from: self.table.id(from), topic });
     }
 }

@@ -69,7 +69,6 @@ impl Membership {
         for _ in 0..RETRIES_MAX {
             let Some(member) = self.retries.next_due(&self.config, &mut self.rng, now) else { break };
             self.retry_at = now.after(self.config.gossip_interval);
-            self.counters.retries += 1;
             let sequence = self.next_sequence();
             self.send(member, MessageKind::Ping, sequence);
         }

@@ -140,8 +140,6 @@ counters! {
     retries_recognized: u64 => "quorate_retries_recognized_total",
     /// Number of receipts evicted from an item with too many retried writes. Their late attempts are not recognized.
     receipts_evicted: u64 => "quorate_receipts_evicted_total",
-    /// Number of replies that sent a partition's replica configuration to a peer.
-    replica_configs_sent: u64,
     /// Number of client requests forwarded to a node that owns the item.
     forwarded_to_owner: u64 => "quorate_forwarded_to_owner_total",
     /// Number of local reads served from memory, such as uncommitted writes, memtables or the block cache.

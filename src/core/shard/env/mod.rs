@@ -343,7 +343,6 @@ impl ShardEnv {
 
     /// Replies to a request with this node's replica configuration for `partition`.
     pub(crate) fn reply_with_config(&mut self, source: Source, correlation: u64, partition: PartitionId) {
-        self.counters.replica_configs_sent += 1;
         let reply = ReplicaConfigReply { partition, config: self.partition_table.replica_config(partition).clone() };
         let bytes = Frame::encode(self.response_header(Kind::ReplicaConfigReply, correlation), &reply);
         self.reply(source, bytes);

@@ -31,8 +31,6 @@ pub struct GcStats {
     pub chunks: u64,
     /// The number of idle uploads that were marked as abandoned.
     pub abandoned: u64,
-    /// The number of uploads whose check for unreferenced chunks was postponed to a later garbage collection pass.
-    pub deferred: u64,
 }
 
 /// The position at which the object garbage collector resumes scanning a bucket's queue of scheduled checks.
@@ -111,8 +109,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 }
                 for (result, address) in join_all(checks).await {
                     match result {
-                        Ok(Some(chunks)) => stats.chunks += chunks,
-                        Ok(None) => stats.deferred += 1,
+                        Ok(chunks) => stats.chunks += chunks,
                         Err(failed @ (ObjectError::Record(_) | ObjectError::Name(_))) => {
                             self.items.report_undecodable(&address, &failed);
                         }
@@ -161,15 +158,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(true)
     }
 
-    /// Runs a scheduled garbage collection check of an upload's chunks. Returns the number of deleted chunks, or `None`
-    /// if the check was postponed.
+    /// Runs a scheduled garbage collection check of an upload's chunks. Returns the number of deleted chunks.
     async fn process_gc_record(
         &self,
         bucket: &BucketName,
         address: Address,
         token: Bytes,
         version: &Version,
-    ) -> Result<Option<u64>, StoreError<I>> {
+    ) -> Result<u64, StoreError<I>> {
         let gc_record = &GcRecord::decode(&version.value)?;
         // A client with a slow clock schedules the first check too early, so also apply the coordinator's time.
         let is_first = address.sort().starts_with(&gc_record.first_due(&self.grace).as_millis().to_be_bytes());
@@ -181,13 +177,13 @@ impl<I: RegisterStore> ObjectStore<I> {
             (_, GcCause::Abandoned) => self.decide_abandoned(bucket, gc_record).await?,
         };
         let collected = match action {
-            GcAction::Collect => Some(self.delete_upload_data(bucket, gc_record).await?),
-            GcAction::Keep => Some(0),
-            GcAction::Trim => Some(self.delete_omitted_parts(bucket, gc_record).await?),
+            GcAction::Collect => self.delete_upload_data(bucket, gc_record).await?,
+            GcAction::Keep => 0,
+            GcAction::Trim => self.delete_omitted_parts(bucket, gc_record).await?,
             GcAction::Wait(until) => {
                 // Write the postponed record before deleting this one, so that one of them always exists.
                 self.schedule_gc(bucket, gc_record, until).await?;
-                None
+                0
             }
         };
         self.remove(address, token).await?;
