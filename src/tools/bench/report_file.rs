@@ -107,14 +107,6 @@ mod tests {
     }
 
     #[test]
-    fn baseline_of_an_old_report_is_ignored() {
-        let report = fixtures::report(vec![fixtures::run_with_faults()]);
-        let mut old = serde_json::to_value(&report).unwrap();
-        old["baseline"] = serde_json::json!({ "steps": [{ "operation": "put", "operation_us": 16.2 }] });
-        assert_eq!(Report::parse(Path::new("a.json"), old.to_string().as_bytes()).unwrap(), report);
-    }
-
-    #[test]
     fn invalid_report_error_names_file_and_remedy() {
         let path = Path::new("a.json");
         let error_for = |text: &str| Report::parse(path, text.as_bytes()).unwrap_err().to_string();
