@@ -1,7 +1,7 @@
 //! The [`Detector`] adapter for Quorate's SWIM implementation.
 
 use bytes::Bytes;
-use quorate_protocol::membership::{GossipCounters, GossipOutput, MemberIds, Membership, MembershipConfig, SyncTopic};
+use quorate_protocol::membership::{GossipOutput, MemberIds, Membership, MembershipConfig, SyncTopic};
 use quorate_protocol::types::{BootGeneration, Instant, NodeId};
 
 use super::{Detector, DetectorOutput};
@@ -9,14 +9,6 @@ use super::{Detector, DetectorOutput};
 /// Quorate's SWIM failure detector, [`Membership`], adapted to the simulator's member numbers.
 #[derive(Debug)]
 pub struct SwimDetector(Membership);
-
-impl SwimDetector {
-    /// Returns the gossip counters accumulated since this detector started.
-    #[must_use]
-    pub fn counters(&self) -> GossipCounters {
-        self.0.counters()
-    }
-}
 
 fn node_id(number: u32) -> NodeId {
     NodeId::new(u128::from(number) << 96)
