@@ -24,17 +24,6 @@ use super::families::{
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
 
-/// The unit of a metric, as indicated by the suffix of its name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MetricUnit {
-    /// Time, in seconds.
-    Seconds,
-    /// Memory, disk or traffic, in bytes.
-    Bytes,
-    /// A count or another dimensionless value.
-    Count,
-}
-
 /// The function that extracts a metric's value from a stats snapshot.
 #[derive(Debug, Clone, Copy)]
 pub enum MetricSource {
@@ -63,21 +52,6 @@ pub struct Metric {
     pub help: &'static str,
     /// The function that reads the metric's value.
     pub source: MetricSource,
-}
-
-impl Metric {
-    /// Returns the metric's unit, based on the suffix of its name.
-    #[must_use]
-    pub fn unit(&self) -> MetricUnit {
-        let name = self.name.trim_end_matches("_total");
-        if name.ends_with("_seconds") {
-            MetricUnit::Seconds
-        } else if name.ends_with("_bytes") {
-            MetricUnit::Bytes
-        } else {
-            MetricUnit::Count
-        }
-    }
 }
 
 const fn counter(name: &'static str, help: &'static str, read: fn(&NodeStats) -> u64) -> Metric {

@@ -43,7 +43,7 @@ mod samples;
 mod snapshot;
 
 pub use crate::requests::{OperationTotals, TABLES_MAX, TableTotals};
-pub use catalog::{Metric, MetricSource, MetricUnit, catalog};
+pub use catalog::{Metric, MetricSource, catalog};
 pub use exposition::render;
 pub use samples::{MetricKind, Samples};
 pub use snapshot::{MemberCounts, NodeStats, PeerLinkStats, ProcessStats, ShardStats, TurnStats, WatchStats};

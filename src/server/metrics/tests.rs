@@ -178,15 +178,6 @@ fn every_label_has_a_known_bound() {
 }
 
 #[test]
-fn unit_is_derived_from_the_name_suffix() {
-    let unit = |name: &str| catalog().find(|metric| metric.name == name).unwrap().unit();
-    assert_eq!(unit("quorate_fsync_seconds"), MetricUnit::Seconds);
-    assert_eq!(unit("process_cpu_seconds_total"), MetricUnit::Seconds);
-    assert_eq!(unit("quorate_exchange_bytes_total"), MetricUnit::Bytes);
-    assert_eq!(unit("quorate_requests_total"), MetricUnit::Count);
-}
-
-#[test]
 fn rendered_metrics_sum_all_shards() {
     let text = render(&node_stats());
     for line in [
