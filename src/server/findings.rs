@@ -20,7 +20,7 @@ use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::HealingInput;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode, NodeMoves, NodeStatus, decode_control, encode_control};
+use quorate_protocol::wire::{Failure, FailureCode, NodeMoves, NodeStatus, WireError, decode_control, encode_control};
 use quorate_report::findings::{
     CONNECT_GRACE, Finding, FindingKind, Observation, Placement, Severity, findings, healing_input,
 };
@@ -61,11 +61,18 @@ impl FindingsCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the body of a `FindingsReply`.
+    /// Returns the body of a `FindingsReply`, in which each [`FindingCount`] is encoded separately.
     pub(crate) fn reply(&self) -> Result<Bytes, Failure> {
         let missing = || Failure::new(FailureCode::Unreadable, "this node has no recent findings; ask another member");
-        Ok(encode_control(&self.get().ok_or_else(missing)?))
+        let counts = self.get().ok_or_else(missing)?;
+        Ok(encode_control(&counts.iter().map(|count| encode_control(count).to_vec()).collect::<Vec<_>>()))
     }
+}
+
+/// Decodes a `FindingsReply`. Skips the kinds that only a later release knows, whose own nodes report them.
+fn decode_reply(body: &[u8]) -> Result<Vec<FindingCount>, WireError> {
+    let counts: Vec<Vec<u8>> = decode_control(body, "findings")?;
+    Ok(counts.iter().filter_map(|count| decode_control(count, "finding").ok()).collect())
 }
 
 /// Refreshes and logs the findings until the node stops.
@@ -115,7 +122,7 @@ async fn fetch_or_poll(shared: &Arc<NodeShared>, view: &Arc<View>, healer: &mut 
     let sources = sources(shared);
     for node in &sources {
         let reply = member_queries::send(shared, *node, MemberQuery::Findings).await;
-        match reply.and_then(|reply| decode_control(&reply.body, "findings").map_err(|error| error.to_string())) {
+        match reply.and_then(|reply| decode_reply(&reply.body).map_err(|error| error.to_string())) {
             Ok(counts) => {
                 healer.interrupt();
                 return Some(counts);
@@ -230,20 +237,32 @@ impl FindingLog {
 mod tests {
     use super::*;
 
+    fn found(kind: FindingKind, severity: Severity, count: u32) -> FindingCount {
+        let first = Finding {
+            kind,
+            severity,
+            node: None,
+            summary: String::new(),
+            effect: String::new(),
+            remedies: vec![],
+            stop: None,
+        };
+        FindingCount { first, count }
+    }
+
+    #[test]
+    fn finding_of_an_unknown_kind_hides_no_other() {
+        let counts = [FindingKind::NodeDown, FindingKind::DataLoss].map(|kind| found(kind, Severity::Critical, 1));
+        let cache = FindingsCache(Mutex::new(Some(counts.into())));
+        let mut body = cache.reply().unwrap().to_vec();
+        let at = body.windows(9).position(|name| name == b"node_down").unwrap();
+        body[at] = b'x';
+        let kinds: Vec<_> = decode_reply(&body).unwrap().iter().map(|count| count.first.kind).collect();
+        assert_eq!(kinds, [FindingKind::DataLoss]);
+    }
+
     #[test]
     fn finding_is_logged_in_its_second_round_when_it_grows_and_daily() {
-        let found = |kind, severity, count| FindingCount {
-            first: Finding {
-                kind,
-                severity,
-                node: None,
-                summary: String::new(),
-                effect: String::new(),
-                remedies: vec![],
-                stop: None,
-            },
-            count,
-        };
         let mut log = FindingLog::default();
         let start = Instant::now();
         let logged = [(0, 1), (0, 1), (1, 1), (1, 2), (24, 2), (25, 2)].map(|(hours, count)| {

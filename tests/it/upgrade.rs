@@ -362,6 +362,7 @@ fn interrupted_command_is_reported_completed_and_audited() {
     assert_prints(admin(&cluster, "status"), "format level: 4; once no rollback is needed, run");
     send_phase(&cluster, 1, PREPARE);
     assert_prints(admin(&cluster, "status"), "format level: 4; level 5 is only prepared");
+    admin(&cluster, "cluster enable-formats").run().expect_code(1).expect_stderr(&["upgrade this command"]);
     for changed in [true, false] {
         let summary = enable_formats(&cluster).args(["--json"]).run().expect_code(0).json();
         let members = ["n1", "n2", "n3"];

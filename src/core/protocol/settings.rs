@@ -357,10 +357,31 @@ impl TableDefaults {
 
 /// The value of every cluster setting on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "ReportedSettings", into = "ReportedSettings")]
 pub struct EffectiveSettings {
     replicas: u8,
     /// The values in the order of [`Setting::ALL`].
     values: [u64; Setting::ALL.len()],
+}
+
+/// The encoding of [`EffectiveSettings`]. The node that reports them may know more settings than the reader, or fewer.
+#[derive(Serialize, Deserialize)]
+struct ReportedSettings {
+    replicas: u8,
+    values: Vec<u64>,
+}
+
+impl From<EffectiveSettings> for ReportedSettings {
+    fn from(settings: EffectiveSettings) -> Self {
+        Self { replicas: settings.replicas, values: settings.values.into() }
+    }
+}
+
+impl From<ReportedSettings> for EffectiveSettings {
+    fn from(ReportedSettings { replicas, values }: ReportedSettings) -> Self {
+        let value = |setting: Setting| values.get(setting as usize).copied().unwrap_or(setting.default_value(replicas));
+        Self { replicas, values: Setting::ALL.map(value) }
+    }
 }
 
 impl EffectiveSettings {
@@ -506,7 +527,7 @@ pub struct NodeSettings {
 mod tests {
     use super::Setting::{PurgeAfter, ReadQuorum, ValueBytesMax, WriteQuorum};
     use super::*;
-    use crate::wire::decode_control;
+    use crate::wire::{decode_control, encode_control};
 
     fn stored(values: &[(Setting, u64)], millis: u64) -> ClusterSettings {
         ClusterSettings::default().change(&values.iter().copied().collect(), WallTime::from_millis(millis)).unwrap()
@@ -514,6 +535,16 @@ mod tests {
 
     fn defaults(replicas: u8) -> EffectiveSettings {
         ClusterSettings::default().effective(replicas)
+    }
+
+    #[test]
+    fn report_of_a_release_with_more_or_fewer_settings_is_decoded() {
+        let settings = stored(&[(ReadQuorum, 3)], 1).effective(3);
+        for count in [1, Setting::ALL.len(), Setting::ALL.len() + 1] {
+            let mut reported = ReportedSettings::from(settings);
+            reported.values.resize(count, 7);
+            assert_eq!(decode_control(&encode_control(&reported), "settings"), Ok(settings));
+        }
     }
 
     #[test]

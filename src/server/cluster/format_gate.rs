@@ -35,7 +35,10 @@ impl FormatGate {
         };
         let mut state = self.lock();
         state.formats.check_new_session(session).inspect_err(|mismatch| close(peer, *mismatch))?;
-        state.sessions.retain(|(peer, _)| peer.upgrade().is_some());
+        // Closed sessions go only when the list is full, so that thousands of handshakes do not each scan it.
+        if state.sessions.len() == state.sessions.capacity() {
+            state.sessions.retain(|(peer, _)| peer.upgrade().is_some());
+        }
         state.sessions.push((peer.downgrade(), session));
         Ok(())
     }

@@ -86,6 +86,10 @@ async fn enable(
     });
     let refusal = || format!("cannot enable format level {level}; nothing was changed");
     let checked = require_all(&members, join_all(checks).await).with_context(refusal)?;
+    ensure!(
+        checked.iter().any(|(session, _)| session.hello().supported_level() == level),
+        "all members support a later format level than {level}; nothing was changed; upgrade this command"
+    );
     let changed = checked.iter().any(|(_, enabled)| *enabled < level);
     let sessions: Vec<_> = checked.into_iter().map(|(session, _)| session).collect();
     if changed {
