@@ -884,6 +884,9 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
+    gauge("quorate_audit_entries_queued", "Audit entries waiting to be written to the audit table.", |n| {
+        n.audit.queued as f64
+    }),
     counter("quorate_audit_entries_dropped_total", "Audit entries that were logged but could not be stored.", |n| {
         n.audit.dropped
     }),

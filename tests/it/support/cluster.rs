@@ -94,7 +94,8 @@ impl TestCluster {
     fn wait_audit_stored(&self, node: usize) {
         let http = self.http(node);
         wait_for("the audit entries are stored", || {
-            let is_empty = http.get("/metrics").to_string().contains("\nquorate_audit_entries_queued 0\n");
+            let is_empty =
+                http.get("/metrics").to_string().lines().any(|line| line == "quorate_audit_entries_queued 0");
             is_empty.then_some(()).ok_or_else(|| "some are queued".to_owned())
         });
     }

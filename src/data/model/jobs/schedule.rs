@@ -277,7 +277,8 @@ impl<T> Schedule<T> {
             let key = firsts.min_by_key(|first| (self.kind(first.1.kind).turn, *first))?.1.clone();
             let job = self.jobs.get(&key)?;
             self.queues.remove(&key, job);
-            let is_taken_over = matches!(job.owners, JobOwners::Partition(it) if self.has_taken_over(it, now));
+            let is_taken_over =
+                matches!(job.owners, JobOwners::Partition(partition) if self.has_taken_over(partition, now));
             let rank = if is_taken_over { Some(0) } else { rank(job.owners) };
             let period = rank.map(|rank| STANDBY_FACTOR.saturating_pow(rank.try_into().unwrap_or(u32::MAX)));
             let job = self.jobs.get_mut(&key)?;
