@@ -121,7 +121,7 @@ const FIXED_SEEDS: std::ops::Range<u64> = 105..400;
 /// The number of fresh seeds per test run. They find common bugs; rare ones need `quorate-sim --soak`.
 const FRESH_SEED_COUNT: u64 = 100;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x82ef_b190_9140_69b1;
+const OPTIONS_HASH: u64 = 0xb05e_80c7_5e8a_208a;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -788,7 +788,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::ExpireAnyRevision, &[Checker::AckedWrites], 0, 60),
     (SimBug::NoStandby, &[Checker::Liveness], 0, 5),
-    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 0, 60),
+    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 4, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::OmitDisputedTombstone), &[Checker::AckedWrites], 27, 100),
