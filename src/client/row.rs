@@ -23,7 +23,8 @@ const DEFAULT_COLUMNS: usize = 1_000;
 /// use quorate_client::{CellSelection, ColumnFamily};
 ///
 /// let sensor = client.row("sensors".into(), "roof".into())?;
-/// let (about, heat) = (ColumnFamily::new("about", 1)?, ColumnFamily::new("heat", 3)?);
+/// let about = ColumnFamily::new("about", 1)?;
+/// let heat = ColumnFamily::new("heat", 3)?;
 /// sensor.put(&about, "place", "north side").send().await?;
 /// sensor.put(&heat, "celsius", "21.5").send().await?;
 ///

@@ -344,9 +344,9 @@ fn blocked_shard_ports_are_an_outage() {
     cluster.wait_connected(&[0, 1, 2]);
 }
 
+#[cfg(debug_assertions)]
 #[test]
 #[ignore = "system"]
-#[cfg(debug_assertions)]
 fn single_node_with_an_interrupted_upgrade_is_reported() {
     let cluster = crate::upgrade::start_upgraded(1);
     crate::upgrade::send_phase(&cluster, 0, crate::upgrade::PREPARE);

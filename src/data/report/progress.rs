@@ -257,11 +257,12 @@ impl ChangeProgress {
                 "waits_for": names(&mut pending.waits_for.iter().copied()),
             })
         });
+        let members = metadata.registry().members().map(|member| member.id);
         json!({
             "layout": metadata.layout().id().to_string(),
             "author": metadata.layout().author(),
             "paused": metadata.layout().is_paused(),
-            "out": names(&mut metadata.registry().members().map(|member| member.id).filter(|node| metadata.layout().is_out(*node))),
+            "out": names(&mut members.filter(|node| metadata.layout().is_out(*node))),
             "done": self.is_done(),
             "copies": self.copies,
             "moved": self.moved(),

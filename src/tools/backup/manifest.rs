@@ -129,7 +129,7 @@ pub(crate) struct TableSummary {
     pub(crate) counts: ItemCounts,
 }
 
-/// The settings of a table except its quorum, which a manifest has beside them.
+/// The settings of a table except its quorum, which is a separate field of the manifest.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct SavedSettings {
     conflicts: ConflictPolicy,

@@ -410,11 +410,13 @@ impl BackupArgs {
         };
         let text = ids.iter().map(line).collect::<Vec<_>>().join("\n");
         ids.retain(|id| !incomplete.contains(id));
+        let not_snapshots = backups.iter().filter(|backup| backup.snapshot.is_none());
+        let lacking_items = backups.iter().filter(|backup| !backup.missing.is_empty());
         let json = json!({
             "intact": ids_json(&ids),
             "incomplete": ids_json(&incomplete),
-            "not_snapshots": ids_json(backups.iter().filter(|backup| backup.snapshot.is_none()).map(|backup| &backup.id)),
-            "lacking_items": ids_json(backups.iter().filter(|backup| !backup.missing.is_empty()).map(|backup| &backup.id)),
+            "not_snapshots": ids_json(not_snapshots.map(|backup| &backup.id)),
+            "lacking_items": ids_json(lacking_items.map(|backup| &backup.id)),
             "defects": defects_json(&defects),
         });
         let printed = self.print(&json, &text);

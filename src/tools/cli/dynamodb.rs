@@ -114,9 +114,10 @@ fn verify(args: VerifyArgs, connector: &Connector) -> anyhow::Result<CommandOutc
 
 fn to_json(name: &TableName, verification: &Verification) -> serde_json::Value {
     let Verification { table, indexes, findings, .. } = verification;
-    let indexes = indexes.iter().map(
-        |(name, counts)| json!({"name": name, "items": counts.map(|counts| counts.items), "bytes": counts.map(|counts| counts.bytes)}),
-    );
+    let indexes = indexes.iter().map(|(name, counts)| {
+        let items = counts.map(|counts| counts.items);
+        json!({"name": name, "items": items, "bytes": counts.map(|counts| counts.bytes)})
+    });
     json!({
         "table": name,
         "items": table.items,

@@ -332,7 +332,7 @@ mod tests {
                 listed.drain(..batch.mutations.len() - 1);
                 for (id, key) in (0..27).map(|both: u8| (WriteId::new(u128::from(both / 3)), key(both % 3))) {
                     let wanted =
-                        listed.iter().flatten().filter(|write| (write.write_id, write.key_hash) == (id, key_hash(&key)));
+                        listed.iter().flatten().filter(|row| row.write_id == id && row.key_hash == key_hash(&key));
                     let found = log.uses_of(id, &key).map(|(dot, _)| dot);
                     prop_assert!(found.eq(wanted.map(|change| change.dot)));
                 }

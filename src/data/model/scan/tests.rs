@@ -259,7 +259,8 @@ proptest! {
         let store = FakeStore::new(&scan.table, items, rows_max);
         let expected = expected_items(&store, &scan);
         let found = read_all(scan.clone(), |scan| run(scan.items(&store)));
-        let found: Vec<_> = found.into_iter().map(|found| (found.address, found.item.versions[0].value.clone())).collect();
+        let found: Vec<_> =
+            found.into_iter().map(|entry| (entry.address, entry.item.versions[0].value.clone())).collect();
         prop_assert_eq!(&found, &expected);
         let mut keys: Vec<_> = expected.iter().map(|(address, _)| address.key().clone()).collect();
         keys.dedup();

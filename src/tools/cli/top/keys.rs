@@ -46,7 +46,9 @@ pub(super) async fn watch_live(client: &Client, interval: Duration) -> anyhow::R
         };
         tokio::select! {
             next = refresh => {
-                hot = next.unwrap_or_else(|error| Gathered { warnings: vec![error.to_string()], ..Gathered::default() });
+                hot = next.unwrap_or_else(|error| {
+                    Gathered { warnings: vec![error.to_string()], ..Gathered::default() }
+                });
             }
             event = terminal.next_event() => if event == TerminalEvent::Quit {
                 return Ok(CommandOutcome::Success);

@@ -527,7 +527,9 @@ proptest! {
             let options = UploadListOptions { prefix: &prefix, delimiter, after_name, after_upload, limit };
             let page = poll_once(fixture.objects.list_uploads(&fixture.bucket, options)).unwrap();
             prop_assert_eq!(page.entries.len(), limit.min(expected.len() - found.len()));
-            found.extend(page.entries.into_iter().map(|(name, upload)| (name, upload.map(|upload| (upload.created, upload.id)))));
+            for (name, upload) in page.entries {
+                found.push((name, upload.map(|upload| (upload.created, upload.id))));
+            }
             if !page.is_truncated {
                 break;
             }
