@@ -11,7 +11,7 @@ use quorate_protocol::types::limits::{
 };
 use quorate_protocol::types::{Address, ClusterId, Consistency};
 use quorate_protocol::wire::{
-    Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, encode_control,
+    Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, PROTOCOL_VERSION, encode_control,
 };
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, make_certificates, runtime};
@@ -193,7 +193,7 @@ async fn send_malformed_frames(credentials: &Credentials, address: std::net::Soc
     unknown.header.kind = 250;
     let failure = conn.expect_failure(&unknown).await;
     assert_eq!(failure.code, FailureCode::Unsupported, "{failure}");
-    assert_contains(&failure.message, &["kind 250", "version 9"]);
+    assert_contains(&failure.message, &["kind 250", &format!("version {PROTOCOL_VERSION}")]);
     let mut critical = frame(Kind::Ping, 2, Bytes::new());
     critical.header.flags = 0x8000;
     let failure = conn.expect_failure(&critical).await;

@@ -9,7 +9,7 @@ use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::CliCommand;
 use crate::wait_for;
 
-/// The first file that n1 opens when it joins.
+/// The first file that n1 opens when it joins, if it has to rewrite its `FORMAT` file or the copy.
 const STAGED_FORMAT: &str = "n1/rocksdb/FORMAT.new";
 
 fn start_nodes(shards: u16) -> TestCluster {
@@ -20,6 +20,7 @@ fn start_nodes(shards: u16) -> TestCluster {
 
 /// Makes n1 hang when it joins, and returns the command that creates the cluster.
 fn create_with_hanging_node(cluster: &TestCluster, timeout: &str) -> CliCommand {
+    fs::write(cluster.path("n1/rocksdb/FORMAT.copy"), "").expect("failed to empty the file");
     assert!(Command::new("mkfifo").arg(cluster.path(STAGED_FORMAT)).status().expect("mkfifo is installed").success());
     let nodes = (0..3).map(|node| format!("{}={}", NAMES[node], cluster.address(node)));
     admin(cluster, "cluster create --admin ops --partitions 4 --timeout").arg(timeout).args(nodes)
