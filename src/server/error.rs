@@ -48,6 +48,9 @@ pub enum NodeError {
          and the cluster in {cluster_epoch}, so it could bring deleted values back; {remedy}", path.display()
     )]
     StaleDirectory { path: PathBuf, epoch: PurgeEpoch, cluster_epoch: PurgeEpoch, remedy: StaleRemedy },
+    /// The cluster has written this node off. Its next start discards its data, and rejoins without a command.
+    #[error("this node was written off while it was out; start it again, and it rejoins without its outdated data")]
+    WrittenOff,
     /// The cluster metadata in the data directory shows that this node was removed from the cluster. Nothing changed,
     /// and a restart fails again.
     #[error(

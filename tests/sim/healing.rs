@@ -200,6 +200,11 @@ fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
                 reserve: 0,
                 share_percent: 100,
             }],
+            purge: node
+                .purge_tracker
+                .as_ref()
+                .map(|tracker| tracker.status(Instant::from_nanos(sim.now)))
+                .unwrap_or_default(),
         }
     };
     let answering = (0..sim.options.nodes).filter(|other| answers(sim, decider, *other));
@@ -209,6 +214,7 @@ fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
         members: node.view.registry.members().cloned().collect(),
         reports: answering.map(|other| (node_id(other), report(&sim.nodes[usize::from(other)]))).collect(),
         heal_after: Some(HEAL_AFTER),
+        write_quorum: 1,
         now: node.clocks(sim.now).wall_time,
     }
 }

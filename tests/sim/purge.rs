@@ -128,6 +128,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
                 sim.send_control_request(node_idx, to, Kind::PurgeGossip, encode_control(&gossip));
             }
             PurgeOutput::Stop(stale) => return empty_stale_disk(sim, node_idx, &stale),
+            PurgeOutput::Discard => unreachable!("no member is excusable"),
         }
     }
 }

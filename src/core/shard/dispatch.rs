@@ -178,7 +178,9 @@ impl Dispatcher {
         if state.epoch > previous.epoch {
             cx.env_mut().purge_epoch_entered_at = now;
             let cuts = &mut cx.env_mut().recent_cuts;
-            cuts.push_back(state.cut);
+            // A node that was excused skips epochs, whose cuts were at most this one.
+            let passed = usize::try_from(state.epoch.as_u32() - previous.epoch.as_u32()).unwrap_or(RECENT_CUTS);
+            cuts.extend(std::iter::repeat_n(state.cut, passed.min(RECENT_CUTS)));
             cuts.drain(..cuts.len().saturating_sub(RECENT_CUTS));
             // A repair in progress holds copies from the previous epoch.
             cx.local_mut().repairs_mut().abandon_rounds(|_| true);

@@ -11,7 +11,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_protocol::replica::replica_config_key;
+use quorate_protocol::replica::{HintKind, replica_config_key};
 use quorate_protocol::types::{ClusterId, DiskId, NodeId, PartitionId, plural};
 use rocksdb::{WriteBatch, WriteOptions};
 
@@ -229,6 +229,29 @@ impl Store {
         for writer in writers {
             writer.family.mark_dirty(self.database.tick());
         }
+        self.database.sync().map(|_| ()).map_err(failed)
+    }
+
+    /// Durably deletes all partitions with their chunk files, and all hints. After a crash, any part of them may remain.
+    ///
+    /// # Panics
+    /// Panics if a [`ShardHandle`] exists.
+    pub fn drop_items(&self) -> Result<(), MetaError> {
+        assert!(self.running_shards().is_none(), "the shards must have stopped");
+        let failed = |DiskFailure(message)| MetaError::Failed { record: "partitions and hints", message };
+        for partition in self.database.partitions() {
+            self.database.drop_family(CfName::Partition(partition)).map_err(failed)?;
+            self.chunks.drop_partition(partition);
+        }
+        let _gate = self.database.swap_gate().begin_backed_up_write();
+        let hints = CfWriter::resolve(&self.database, CfName::Hints);
+        let hints = hints.ok_or_else(|| failed(DiskFailure("the hints column family is missing".to_owned())))?;
+        let mut batch = WriteBatch::default();
+        for kind in [HintKind::Record, HintKind::Key] {
+            batch.delete_range_cf(&hints.handle, [kind as u8], [kind as u8 + 1]);
+        }
+        self.database.write(batch, &WriteOptions::default()).map_err(failed)?;
+        hints.family.mark_dirty(self.database.tick());
         self.database.sync().map(|_| ()).map_err(failed)
     }
 

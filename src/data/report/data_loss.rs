@@ -112,15 +112,19 @@ pub fn check_data_loss(
 }
 
 /// Fails if a member is declared dead while another is absent, and one of them is out. An out node owns nothing, but
-/// the two can hold both copies of a sloppy write.
+/// the two can hold both copies of a sloppy write, unless one of them is written off.
 fn check_out_nodes(
     current: &ClusterMetadata,
     registry: &MemberRegistry,
     reports: &BTreeMap<NodeId, MemberReport>,
 ) -> Result<(), DataLossError> {
     let responds = |node: &NodeId| reports.get(node).is_some_and(|report| report.is_same_cluster(current.layout()));
+    // An excused node hands nothing over, even if it responds.
+    let is_excused = |node: &NodeId| current.layout().excused().any(|excused| excused == *node);
     let members = current.registry().members().map(|member| member.id);
-    let absent: Vec<_> = members.filter(|node| !responds(node) || registry.removal(*node).is_some()).collect();
+    let members = members.filter(|node| !current.layout().is_written_off(*node));
+    let absent: Vec<_> =
+        members.filter(|node| !responds(node) || is_excused(node) || registry.removal(*node).is_some()).collect();
     let has_out_node = absent.iter().any(|node| current.layout().is_out(*node));
     if absent.len() < 2 || !has_out_node || !awaiting_loss_approval(registry).any(|node| absent.contains(&node)) {
         return Ok(());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::ring::{HealingInput, MemberRegistry, PollHistory};
+use quorate_protocol::ring::{HealingInput, Layout, Member, MemberRegistry, OutStage, PollHistory};
 use tokio::sync::{mpsc, oneshot};
 
 use super::gossip::send_metadata;
@@ -47,7 +47,7 @@ impl Healer {
             match [metadata.layout(), &layout].map(|layout| layout.nodes().contains(&member.id)) {
                 [true, false] => changes.push(format!("{} out", member.name)),
                 [false, true] => changes.push(format!("{} back", member.name)),
-                _ => {}
+                _ => changes.extend(stage_change(metadata.layout(), &layout, member)),
             }
         }
         let change = changes.join(", ");
@@ -65,4 +65,15 @@ impl Healer {
             Err(_) => {}
         }
     }
+}
+
+/// Describes the change of an out member's stage between two layouts, if there is one.
+fn stage_change(before: &Layout, after: &Layout, member: &Member) -> Option<String> {
+    let stage = after.healing().out.get(&member.id)?.stage;
+    let change = match stage {
+        OutStage::Awaited => "awaited by purging again",
+        OutStage::Excused => "excused from purging",
+        OutStage::WrittenOff => "written off",
+    };
+    (before.healing().out.get(&member.id)?.stage != stage).then(|| format!("{} {change}", member.name))
 }

@@ -52,8 +52,11 @@ impl ControlPlane {
     pub(super) fn poll_policy_sync(&mut self) {
         let shared = &*self.shared;
         let links = shared.links();
-        shared.access.set_cut_off(links.values().filter(|link| link.is_up()).count() < links.len().div_ceil(2));
-        if shared.access.is_synchronized() || shared.view().is_none() {
+        let view = shared.view();
+        let is_written_off = |member| view.as_ref().is_some_and(|view| view.layout.is_written_off(member));
+        let others = links.keys().filter(|member| !is_written_off(**member)).count();
+        shared.access.set_cut_off(links.values().filter(|link| link.is_up()).count() < others.div_ceil(2));
+        if shared.access.is_synchronized() || view.is_none() {
             return;
         }
         let now = shared.clock.instant();
@@ -71,7 +74,7 @@ impl ControlPlane {
         }
         // Half of the other members and this node are a majority. Nodes join with an empty policy, so a majority
         // without any entry may consist only of new nodes.
-        let needed = if shared.access.policy().is_empty() { links.len() } else { links.len().div_ceil(2) };
+        let needed = if shared.access.policy().is_empty() { others } else { others.div_ceil(2) };
         if merged >= needed {
             shared.access.set_synchronized();
         }

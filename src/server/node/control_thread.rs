@@ -51,7 +51,7 @@ use crate::state::NodeShared;
 use crate::{backups, entropy};
 
 /// Options for starting a node.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct NodeOptions {
     /// The node's configuration.
     pub config: ServerConfig,

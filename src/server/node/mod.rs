@@ -234,7 +234,8 @@ fn control_thread(
         }
         let result = control.run(command_rx, stopped.clone()).await;
         // The health check has ended, so systemd's stop timeout must also limit a shutdown that the node began itself.
-        if !*stopped.borrow() {
+        // A node that is about to start again must not start that timeout.
+        if !*stopped.borrow() && !matches!(result, Err(NodeError::WrittenOff)) {
             control.phase_reporter.enter(NodePhase::Stopping);
         }
         let closed = control.shutdown().await;
@@ -277,13 +278,14 @@ impl ControlPlane {
                     }
                     self.persist_serials().await?;
                     self.announce_address().await?;
+                    // A node without partitions is verified at once, and purging must learn of its loss first.
+                    self.tick_purge().await?;
                     self.poll_verification().await?;
                     if self.poll_leave().await? {
                         return Ok(());
                     }
                     self.poll_links();
                     self.tick_disk_epoch().await?;
-                    self.tick_purge().await?;
                 }
             }
         }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeTracker, StaleDisk};
-use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::{Instant, NodeId};
+use quorate_protocol::ring::{ClusterMetadata, ReplicaConfig};
+use quorate_protocol::types::{Instant, NodeId, plural};
 use quorate_protocol::wire::{Kind, PurgeSummary, encode_control};
 
 use super::control_thread::ControlPlane;
+use crate::audit::{self, Action, AuditOutcome};
 use crate::cluster::epoch::persist_records;
 use crate::cluster::gossip::send_request;
 use crate::error::{NodeError, StaleRemedy};
@@ -26,8 +27,24 @@ impl ControlPlane {
         metadata: &ClusterMetadata,
     ) -> Result<(), NodeError> {
         let store = self.store.as_ref().expect("the store is open before the shards start");
-        let stored = store.meta().record(PURGE_RECORD)?;
         let me = self.shared.node;
+        let mut stored = store.meta().record(PURGE_RECORD)?;
+        if let Some(record) = stored.as_deref().and_then(PurgeTracker::record_after_discard) {
+            let partitions = store.partitions().len();
+            store.drop_items()?;
+            // The feed logs stay. They only name keys, and their loss could expire the cursors of watches.
+            let layout = metadata.layout();
+            let unknown = |partition| (partition, ReplicaConfig::unknown(layout, partition, me).to_record());
+            store.put_replica_configs(layout.partitions().map(unknown))?;
+            store.meta().put_record(PURGE_RECORD, &record)?;
+            stored = Some(record);
+            tracing::warn!(
+                partitions,
+                "discarded the outdated partitions and hints, because this node was written off"
+            );
+            let change = format!("{} discarded {}", self.shared.config.name, plural(partitions, "outdated partition"));
+            audit::record_local(&self.shared, Action::new("cluster.heal", change), AuditOutcome::Ok);
+        }
         let purge_after = metadata.effective_settings().purge_after();
         let config = PurgeConfig { me, purge_after, accept_loss: self.accept_loss };
         if self.accept_loss {
@@ -47,8 +64,16 @@ impl ControlPlane {
         let shards = self.shared.inboxes.iter().map(|inbox| inbox.status_cache().purge_progress());
         let Some(shards) = shards.collect::<Option<Vec<_>>>() else { return Ok(()) };
         let wall_time = self.shared.clock.now().wall_time;
-        let verified = self.shared.verification() == Verification::Verified;
-        self.update_purge(|tracker, now| tracker.handle_tick(now, wall_time, &shards, verified)).await
+        let verification = self.shared.verification();
+        // After a majority loss, an outdated directory can hold the last copy of items.
+        let is_complete = self.shared.cached_reports().all(|(_, report)| report.replicas.majority_losses.is_empty());
+        self.update_purge(|tracker, now| {
+            if verification == Verification::Lost {
+                tracker.handle_lost_disk();
+            }
+            tracker.handle_tick(now, wall_time, &shards, verification == Verification::Verified && is_complete);
+        })
+        .await
     }
 
     /// Applies `input` to the `PurgeTracker` and executes the actions that it requests, in order. Does nothing before
@@ -59,6 +84,9 @@ impl ControlPlane {
     ) -> Result<(), NodeError> {
         let (Some(tracker), Some(store)) = (&mut self.purge, &self.store) else { return Ok(()) };
         let shared = &*self.shared;
+        if let Some(view) = shared.view() {
+            tracker.set_excusable(view.layout.excused());
+        }
         input(tracker, shared.clock.instant());
         for output in tracker.drain() {
             match output {
@@ -71,6 +99,7 @@ impl ControlPlane {
                     send_request(shared, member, (Kind::PurgeGossip, 0), encode_control(&gossip));
                 }
                 PurgeOutput::Stop(stale) => return Err(stale_directory_error(shared, &stale)),
+                PurgeOutput::Discard => return Err(NodeError::WrittenOff),
             }
         }
         shared.set_purge_summary(summarize(tracker, shared));

@@ -49,13 +49,20 @@ impl Signals {
 /// SIGHUP reloads the configuration. If `NOTIFY_SOCKET` is set, state changes are reported to systemd.
 pub fn run(
     options: NodeOptions,
-    signals: Signals,
+    mut signals: Signals,
     mut reloader: ConfigReloader,
-    ready: impl FnOnce(&Node),
+    ready: impl Fn(&Node),
 ) -> Result<(), NodeError> {
     let supervisor = Supervisor::from_env()?;
     let options = NodeOptions { phase_reporter: supervisor.phase_reporter(), ..options };
-    let result = run_supervised(options, signals, &mut reloader, ready, &supervisor);
+    let mut result = run_supervised(options.clone(), &mut signals, &mut reloader, &ready, &supervisor);
+    // No supervisor is needed for this restart, which ends all requests from before the write-off.
+    while matches!(result, Err(NodeError::WrittenOff)) && !signals.stop.has_arrived {
+        tracing::warn!("this node was written off while it was out; restarting to discard its outdated data");
+        result = run_supervised(options.clone(), &mut signals, &mut reloader, &ready, &supervisor);
+    }
+    // The supervisor's thread ends with the last phase reporter.
+    drop(options);
     if let Err(error) = &result {
         supervisor.failed(error);
     }
@@ -73,7 +80,7 @@ pub fn cancel_start() -> Result<(), NodeError> {
 
 fn run_supervised(
     options: NodeOptions,
-    mut signals: Signals,
+    signals: &mut Signals,
     reloader: &mut ConfigReloader,
     ready: impl FnOnce(&Node),
     supervisor: &Supervisor,
@@ -86,7 +93,7 @@ fn run_supervised(
         node.stop();
         return node.join();
     }
-    let Signals { runtime, mut stop, mut hangup } = signals;
+    let Signals { runtime, stop, hangup } = signals;
     let cert_reload = node.cert_reload();
     // The certificate reloader runs asynchronously and logs its own result.
     reloader.subscribe("certificates", &[], move |_| {
@@ -121,6 +128,9 @@ fn run_supervised(
         let audit = |change: &str, outcome| record_local(&node.shared, Action::new("config.reload", change), outcome);
         supervisor.reloaded(reloader.reload(audit));
     }
+    if !stop.has_arrived {
+        return node.join();
+    }
     supervisor.stopping();
     node.start_drain();
     // A second signal ends the drain early.
@@ -145,20 +155,22 @@ pub(crate) fn wait_for_stop(ready: impl FnOnce(), should_stop: impl FnMut() -> b
 struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
+    /// Whether a wait has ended because of a signal.
+    has_arrived: bool,
 }
 
 impl StopSignals {
     fn listen(runtime: &Runtime) -> std::io::Result<Self> {
         let terminate = listen(runtime, SignalKind::terminate())?;
-        Ok(Self { terminate, interrupt: listen(runtime, SignalKind::interrupt())? })
+        Ok(Self { terminate, interrupt: listen(runtime, SignalKind::interrupt())?, has_arrived: false })
     }
 
     async fn wait(&mut self, mut should_stop: impl FnMut() -> bool) {
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
-                _ = self.terminate.recv() => return,
-                _ = self.interrupt.recv() => return,
+                _ = self.terminate.recv() => break,
+                _ = self.interrupt.recv() => break,
                 _ = ticker.tick() => {
                     if should_stop() {
                         return;
@@ -166,6 +178,7 @@ impl StopSignals {
                 }
             }
         }
+        self.has_arrived = true;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::PurgeState;
+use super::{ExcusedMembers, PurgeEpoch, PurgeState};
 use crate::types::{Hlc, NodeId, PartitionId, WallTime};
 
 /// A gossip message with one member's purge progress. It is sent to all other members whenever it changes, and
@@ -14,9 +14,13 @@ pub struct PurgeGossip {
     /// The cut of each recent purge epoch, oldest first. The list covers only the consecutive epochs that passed
     /// without a disturbance. It ends just before the sender's current epoch.
     pub quiet_cuts: Vec<Hlc>,
-    /// Whether the sender's purge epoch is authoritative. It is not while the sender has an empty or restored data
+    /// The members that the sender's epoch excuses.
+    pub excused: ExcusedMembers,
+    /// Whether the sender takes part in replication. It does not while it is excused, or has an empty or restored data
     /// directory and waits to learn the cluster's epoch.
     pub admitted: bool,
+    /// The highest epoch that the sender's data directory may enter.
+    pub joinable: PurgeEpoch,
     /// Whether the sender's copies are known to include every write that it acknowledged.
     pub verified: bool,
     /// The sender's report that it has finished its current purge epoch, or the reason why it has not.
@@ -34,6 +38,8 @@ pub struct PurgeReport {
     pub wall_time: WallTime,
     /// Whether the member has recently lost data, moved a partition, restarted or seen the member list change.
     pub disturbed: bool,
+    /// Whether the member has recently lost its disk, and with it the second copy of writes.
+    pub has_lost_disk: bool,
 }
 
 /// The reason why a member is holding up the current purge epoch, such as undelivered hints.
@@ -44,7 +50,7 @@ pub enum PurgeBlocker {
     Pending,
     /// There is no recent gossip from the member.
     Unreachable,
-    /// The member has an empty or restored data directory and has yet to learn the current purge epoch.
+    /// The member is excused, or has an empty or restored data directory and has yet to learn the current purge epoch.
     NotAdmitted,
     /// The member's list of members differs from this node's.
     MemberList,

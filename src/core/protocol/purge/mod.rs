@@ -20,9 +20,19 @@
 //! 8. **Quiet period.** The horizon becomes the cut of the first of [`QUIET_EPOCHS`] consecutive epochs in which no
 //!    member lost data, moved a partition or restarted.
 //!
+//! An epoch can end without the report of a node that is out and cannot serve. That node is then *excused*:
+//!
+//! 9. **One at a time.** All excused members but one are *written off*: they have missed [`WRITE_OFF_EPOCHS`].
+//!    A member that has just lost its disk counts as that one.
+//! 10. **Suspension.** A member enters no epoch that excuses it, and counts no report that does.
+//! 11. **Disturbance.** The first epochs without a member are disturbed.
+//! 12. **Reinstatement.** A member returns with its data only until it is written off, and then with an empty disk.
+//! 13. **Witnesses.** Admission needs several members that do not excuse the node, and their knowledge spreads.
+//!
 //! Safety depends on the number of epochs and not on their duration, so a wrong clock can delay a purge but cannot
 //! cause one. The design combines Scylla's `tombstone_gc = repair` with Cassandra's `check_data_resurrection`.
 
+mod excused;
 mod gossip;
 mod tracker;
 
@@ -30,6 +40,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::excused::ExcusedMembers;
 pub use self::gossip::{PurgeBlocker, PurgeGossip, PurgeReport};
 #[cfg(feature = "fault-injection")]
 pub use self::tracker::PurgeBug;
@@ -42,6 +53,12 @@ use crate::types::Hlc;
 /// and 12 with both. With one less, it finds a deleted value that returns. To purge sooner, shorten the epochs.
 pub const QUIET_EPOCHS: u32 = 12;
 
+/// The number of consecutive purge epochs without a member's report after which its data is given up.
+///
+/// By then, the other copy of each write that it has acknowledged has reached all owners. Until the write-off, the
+/// member may return with its data, so the horizon must not advance in this time or during that return.
+pub const WRITE_OFF_EPOCHS: u32 = QUIET_EPOCHS - 4;
+
 /// The number of a purge epoch: a cluster-wide period that ends when every member has repaired its partitions. A new
 /// cluster starts in epoch 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -52,6 +69,8 @@ impl PurgeEpoch {
     pub const NONE: Self = Self(0);
     /// The purge epoch in which a new cluster starts.
     pub const FIRST: Self = Self(1);
+    /// An epoch that no cluster reaches.
+    pub const MAX: Self = Self(u32::MAX);
 
     /// Wraps the raw number of a purge epoch.
     #[must_use]

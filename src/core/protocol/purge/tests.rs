@@ -1,5 +1,9 @@
 //! Tests of the purge tracker. `quorate-shard` tests each rule together with the data that it protects.
 
+mod excused;
+#[cfg(feature = "fault-injection")]
+mod model;
+
 use core::time::Duration;
 use std::collections::VecDeque;
 
@@ -29,6 +33,7 @@ struct Cluster {
     network: VecDeque<(usize, usize, PurgeGossip)>,
     now: Instant,
     accept_loss: bool,
+    discards: u32,
 }
 
 fn id(at: usize) -> NodeId {
@@ -64,6 +69,12 @@ impl Cluster {
         self.start(at, DiskOrigin::Replaced);
     }
 
+    fn discard(&mut self, at: usize) {
+        self.discards += 1;
+        self.nodes[at].stored = PurgeTracker::record_after_discard(self.nodes[at].stored.as_ref().unwrap());
+        self.start(at, DiskOrigin::Resumed);
+    }
+
     /// Gives an input to a running node and executes the outputs.
     fn input(&mut self, at: usize, input: impl FnOnce(&mut PurgeTracker, Instant)) {
         let node = &mut self.nodes[at];
@@ -80,6 +91,7 @@ impl Cluster {
                 }
                 PurgeOutput::Send(to, gossip) => self.network.push_back((at, to.as_u128().try_into().unwrap(), gossip)),
                 PurgeOutput::Stop(stale) => (node.stopped, node.tracker) = (Some(stale), None),
+                PurgeOutput::Discard => return self.discard(at),
             }
         }
     }

@@ -1,5 +1,7 @@
 //! The state machine that advances one node's purge epoch.
 
+mod admission;
+
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,7 +9,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{PurgeBlocker, PurgeEpoch, PurgeGossip, PurgeReport, PurgeState, QUIET_EPOCHS, ShardProgress};
+use super::{
+    ExcusedMembers, PurgeBlocker, PurgeEpoch, PurgeGossip, PurgeReport, PurgeState, QUIET_EPOCHS, ShardProgress,
+};
 use crate::types::{Hlc, Instant, NodeId, WallTime};
 use crate::wire::{WireError, decode_control, encode_control};
 
@@ -17,14 +21,17 @@ const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Age at which a member's last purge gossip is too old for status output, which then shows the member as unreachable.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which a node whose data is too old to rejoin the cluster listens to gossip before it stops, so that it can
-/// tell its operator what is safe to do.
-const STALE_LISTEN_TIME: Duration = Duration::from_secs(3);
 /// The number of further purge epochs in which a node keeps reporting a disturbance.
 ///
 /// A node that lost its disk does not know which epoch it last reported as finished. If it rejoins in epoch `r`, it may
 /// already have reported epoch `r + 1` before the loss.
 const DISTURBED_EPOCHS: u32 = 2;
+/// The number of purge epochs in which a node reports that it has lost its disk. It may be admitted one epoch late, and
+/// the other copy of a write is delivered in the epoch after that of the write.
+const LOSS_EPOCHS: u8 = 3;
+/// The least number of reports with which an epoch excuses a member that is not written off. Even after one of those
+/// members has lost its disk, two such sets then have a member in common.
+const REPORTS_MIN: usize = 3;
 /// The least amount by which the cut rises per purge epoch: one millisecond.
 const CUT_STEP: u64 = 1 << 16;
 
@@ -36,7 +43,7 @@ pub struct PurgeConfig {
     /// The least time for which a tombstone is kept. A purge epoch lasts at least `purge_after / QUIET_EPOCHS`.
     pub purge_after: Duration,
     /// Whether the operator has accepted that this data directory may bring back deleted values. It then takes part in
-    /// replication immediately, regardless of its age.
+    /// replication immediately, regardless of its age. This lasts until an epoch has ended with its report.
     pub accept_loss: bool,
 }
 
@@ -76,6 +83,9 @@ pub enum PurgeOutput {
     Send(NodeId, PurgeGossip),
     /// Stop the node, because its data directory is so old that it could bring deleted values back.
     Stop(StaleDisk),
+    /// Restart the node, because it was written off. The next start must drop all partitions, hints and replica
+    /// configurations; see [`PurgeTracker::record_after_discard`].
+    Discard,
 }
 
 /// A summary for operators of the progress of tombstone purging.
@@ -91,6 +101,10 @@ pub struct PurgeStatus {
     /// The member that reported the earliest wall clock time in the latest purge reports, and that time. Purging cannot
     /// raise the cut beyond that time.
     pub slowest_clock: Option<(NodeId, WallTime)>,
+    /// The members that this node's epoch excuses.
+    pub excused: ExcusedMembers,
+    /// Whether this node has lost its disk so recently that an excused member may have the last copy of a write.
+    pub has_lost_disk: bool,
 }
 
 /// A deliberate violation of one safety rule of purging, to show that the simulator detects it.
@@ -104,6 +118,24 @@ pub enum PurgeBug {
     SkipAdmission,
     /// An injected bug that counts purge epochs with a disturbance toward the wait before tombstones are purged.
     IgnoreDisturbances,
+    /// An injected bug that excuses a second member before the first is written off.
+    ExcuseSeveral,
+    /// An injected bug that lets a member follow into an epoch that excuses it.
+    EnterWhileExcused,
+    /// An injected bug that lets a member advance with the reports of members that have excused it.
+    AdvanceWhileExcused,
+    /// An injected bug that does not restart the quiet period when a member is excused.
+    ExcuseQuietly,
+    /// An injected bug that discards a member's data as soon as it is excused.
+    DiscardBeforeWriteOff,
+    /// An injected bug that lets a member return with its data after it was written off.
+    ReturnAfterWriteOff,
+    /// An injected bug that admits a data directory on the word of any one member.
+    AdmitByOneMember,
+    /// An injected bug that ignores what the other members know about the excused ones.
+    KeepOwnExcused,
+    /// An injected bug that excuses a member although another has just lost its disk.
+    ExcuseAfterLoss,
 }
 
 /// The persistent state of a [`PurgeTracker`].
@@ -111,9 +143,14 @@ pub enum PurgeBug {
 struct PurgeRecord {
     state: PurgeState,
     quiet_cuts: Vec<Hlc>,
+    excused: ExcusedMembers,
     admitted: bool,
     /// The highest purge epoch that this data directory may adopt from another member.
     joinable: PurgeEpoch,
+    /// The number of epochs in which the node has yet to report the loss of its previous disk.
+    loss_epochs: u8,
+    /// Whether the data is to be dropped, or may already be incomplete for that reason.
+    is_discarding: bool,
 }
 
 /// One node's state machine for deciding when tombstones can safely be removed. It starts the next purge epoch once all
@@ -128,6 +165,8 @@ pub struct PurgeTracker {
     /// The other members that have not been removed, each with its latest gossip and the time at which that arrived.
     peers: BTreeMap<NodeId, Option<(Instant, PurgeGossip)>>,
     members_hash: u64,
+    /// The members without whose reports an epoch may end.
+    excusable: BTreeSet<NodeId>,
     entered_at: Instant,
     /// The time at which the purge horizon last advanced, or else the start of the process.
     advanced_at: Instant,
@@ -168,6 +207,7 @@ impl PurgeTracker {
             record,
             peers: BTreeMap::new(),
             members_hash: 0,
+            excusable: BTreeSet::new(),
             entered_at: now,
             advanced_at: now,
             report: Err(PurgeBlocker::NotAdmitted),
@@ -181,6 +221,7 @@ impl PurgeTracker {
             #[cfg(feature = "fault-injection")]
             bug: None,
         };
+        assert!(!tracker.record.is_discarding, "the caller completes a discard first");
         let kept_disk = origin == DiskOrigin::Resumed && tracker.record.admitted;
         if kept_disk || origin == DiskOrigin::Bootstrap || config.accept_loss {
             tracker.admit_as_is(now);
@@ -226,9 +267,15 @@ impl PurgeTracker {
             // A restored directory that knows no other member may date from before they joined.
             let may_predate_peers = previous.is_empty() && self.peers.is_empty();
             if !may_predate_peers || self.record.state.epoch == PurgeEpoch::NONE {
-                self.admit_if_all_wait(now);
+                self.try_admit(now);
             }
         }
+    }
+
+    /// Sets the members without whose reports an epoch may end: those that healing has marked in the newest layout.
+    /// Safety does not depend on the members agreeing on this set, or on its being right.
+    pub fn set_excusable(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.excusable = nodes.into_iter().collect();
     }
 
     /// Returns the least time for which a tombstone is kept.
@@ -242,6 +289,13 @@ impl PurgeTracker {
         self.config.purge_after = purge_after;
     }
 
+    /// Records that this node's disk is known to lack writes that it had stored.
+    pub fn handle_lost_disk(&mut self) {
+        if std::mem::replace(&mut self.record.loss_epochs, LOSS_EPOCHS) != LOSS_EPOCHS {
+            self.persist();
+        }
+    }
+
     /// Handles a new connection to a member, which may be waiting to learn the current purge epoch.
     pub fn handle_link_up(&mut self, node: NodeId) {
         self.outputs.push_back(PurgeOutput::Send(node, self.gossip()));
@@ -249,21 +303,26 @@ impl PurgeTracker {
 
     /// Handles a member's gossip message about its purge progress.
     pub fn handle_gossip(&mut self, now: Instant, from: NodeId, gossip: PurgeGossip) {
-        let is_valid = gossip.quiet_cuts.len() < QUIET_EPOCHS as usize && gossip.state.horizon <= gossip.state.cut;
-        if !is_valid {
+        let is_valid = gossip.quiet_cuts.len() < QUIET_EPOCHS as usize
+            && gossip.state.horizon <= gossip.state.cut
+            && gossip.excused.is_valid_in(gossip.state.epoch);
+        if !is_valid || !self.peers.contains_key(&from) {
             return;
         }
-        let Some(latest) = self.peers.get_mut(&from) else { return };
-        let (_, gossip) = latest.insert((now, gossip)).clone();
-        if self.stale.is_some() {
-            return;
+        // A member that was waiting in an earlier epoch may have been admitted since. If not, it soon repeats that.
+        if self.received().all(|earlier| earlier.state.epoch < gossip.state.epoch) {
+            self.peers.values_mut().for_each(|latest| drop(latest.take_if(|(_, earlier)| !earlier.admitted)));
         }
-        if self.record.admitted && (!gossip.admitted || gossip.state.epoch < self.record.state.epoch) {
+        let (_, gossip) = self.peers.entry(from).or_default().insert((now, gossip)).clone();
+        if !self.is_admitted() {
+            return self.try_admit(now);
+        }
+        self.update_excused(now, from, &gossip);
+        if !gossip.admitted || gossip.state.epoch < self.record.state.epoch {
             self.outputs.push_back(PurgeOutput::Send(from, self.gossip()));
         }
-        match gossip.admitted {
-            true => self.follow(now, &gossip),
-            false => self.admit_if_all_wait(now),
+        if gossip.admitted {
+            self.follow(now, &gossip);
         }
         self.advance_if_all_reported(now);
     }
@@ -272,7 +331,7 @@ impl PurgeTracker {
     /// minimum duration has passed and all `shards` have finished it. Also resends gossip.
     ///
     /// `verified` is whether this node is known to hold all writes that it acknowledged, so that its replies count
-    /// toward R.
+    /// toward R, and whether its partitions are free of a majority loss.
     pub fn handle_tick(&mut self, now: Instant, wall_time: WallTime, shards: &[ShardProgress], verified: bool) {
         self.verified = verified;
         if let Some((cluster_epoch, since)) = self.stale {
@@ -290,10 +349,11 @@ impl PurgeTracker {
             };
             let is_due = now.since(self.entered_at) >= self.epoch_duration() && !shards.is_empty();
             let disturbed = epoch <= self.disturbed_until;
+            let has_lost_disk = self.record.loss_epochs > 0;
             self.report = match shards.iter().find_map(blocker) {
                 _ if !is_due => Err(PurgeBlocker::Pending),
                 Some(blocker) => Err(blocker),
-                None => Ok(PurgeReport { members: self.members_hash, wall_time, disturbed }),
+                None => Ok(PurgeReport { members: self.members_hash, wall_time, disturbed, has_lost_disk }),
             };
             if self.report.is_ok() {
                 self.broadcast(now);
@@ -321,7 +381,8 @@ impl PurgeTracker {
             },
             _ => Some(PurgeBlocker::Unreachable),
         };
-        let peers = self.peers.iter().filter_map(|(node, latest)| Some((*node, peer_blocker(latest)?)));
+        let awaited = self.peers.iter().filter(|(node, _)| !self.excusable.contains(node));
+        let peers = awaited.filter_map(|(node, latest)| Some((*node, peer_blocker(latest)?)));
         let blocked_by = self.report.err().map(|blocker| (self.config.me, blocker)).into_iter().chain(peers);
         let quiet = u32::try_from(self.record.quiet_cuts.len()).unwrap_or(QUIET_EPOCHS);
         PurgeStatus {
@@ -329,6 +390,8 @@ impl PurgeTracker {
             epochs_to_go: QUIET_EPOCHS.saturating_sub(quiet),
             blocked_by: blocked_by.filter(|(_, blocker)| *blocker != PurgeBlocker::Pending).collect(),
             slowest_clock: self.slowest_clock,
+            excused: self.record.excused.clone(),
+            has_lost_disk: self.record.loss_epochs > 0,
         }
     }
 
@@ -341,91 +404,144 @@ impl PurgeTracker {
             .then(|| Hlc::at(wall_time).ahead_of(horizon.wall_time()).max(now.since(self.advanced_at)))
     }
 
-    /// Lets this node take part in replication without asking another member for the current purge epoch. The node
-    /// continues in the epoch stored in its data directory.
-    fn admit_as_is(&mut self, now: Instant) {
-        let state = PurgeState { epoch: self.record.state.epoch.max(PurgeEpoch::FIRST), ..self.record.state };
-        self.enter(now, state, self.record.quiet_cuts.clone());
-        self.disturb();
+    /// Returns the latest gossip of each member that has sent any.
+    fn received(&self) -> impl Iterator<Item = &PurgeGossip> {
+        self.peers.values().flatten().map(|(_, gossip)| gossip)
     }
 
-    /// Lets this node take part in replication if every other member is also waiting to learn the current purge epoch.
-    /// The newest data directory then determines the epoch.
-    fn admit_if_all_wait(&mut self, now: Instant) {
-        if self.record.admitted || self.stale.is_some() || self.peers.values().any(Option::is_none) {
-            return;
+    /// Returns `excused`, merged with the list of this node and with those of all members.
+    fn merged_with_all(&self, excused: &ExcusedMembers) -> ExcusedMembers {
+        let mut merged = excused.clone();
+        #[cfg(feature = "fault-injection")]
+        if self.has_bug(PurgeBug::KeepOwnExcused) {
+            return merged;
         }
-        let all_gossip = self.peers.values().flatten().map(|(_, gossip)| gossip);
-        match all_gossip.max_by_key(|gossip| gossip.state.epoch).cloned() {
-            Some(newest) if newest.state.epoch > self.record.state.epoch => self.follow(now, &newest),
-            _ => self.admit_as_is(now),
+        for other in self.received().map(|gossip| &gossip.excused).chain([&self.record.excused]) {
+            merged.merge(other);
+        }
+        merged
+    }
+
+    /// Merges a member's list of excused members, and reinstates the sender if it can return.
+    fn update_excused(&mut self, now: Instant, from: NodeId, gossip: &PurgeGossip) {
+        let mut excused = self.merged_with_all(&self.record.excused);
+        // A member that is still excusable would be excused again before it could report.
+        if gossip.joinable >= self.record.state.epoch && !gossip.admitted && !self.excusable.contains(&from) {
+            excused.reinstate(from);
+        }
+        // A later epoch is about to replace the list, or to suspend this node.
+        let is_following = gossip.admitted && gossip.state.epoch > self.record.state.epoch;
+        if excused != self.record.excused && !is_following {
+            self.record.excused = excused;
+            self.persist();
+            self.broadcast(now);
         }
     }
 
-    /// Adopts the purge state of a member whose epoch number is authoritative, unless this node's data directory is too
-    /// old for that epoch.
+    /// Adopts the purge state of another member, unless it excuses this node or this data directory is too old for it.
     fn follow(&mut self, now: Instant, theirs: &PurgeGossip) {
         let ours = self.record.state;
-        let was_admitted = self.record.admitted;
-        if self.is_too_stale_for(theirs.state.epoch) {
-            self.stale = Some((theirs.state.epoch, now));
-            self.outputs.push_back(PurgeOutput::Apply(None));
-            // The other members reply with their own state.
-            return self.broadcast(now);
-        }
         let horizon = ours.horizon.max(theirs.state.horizon);
-        if theirs.state.epoch > ours.epoch {
-            let cut = theirs.state.cut.max(ours.cut);
-            self.enter(now, PurgeState { epoch: theirs.state.epoch, cut, horizon }, theirs.quiet_cuts.clone());
-        } else if !was_admitted {
-            self.admit_as_is(now);
-        } else if theirs.state.epoch == ours.epoch && horizon > ours.horizon && horizon <= ours.cut {
+        if theirs.state.epoch == ours.epoch && horizon > ours.horizon && horizon <= ours.cut {
             // Members that differ on who has been removed can compute different horizons. Each of them is safe.
             self.record.state.horizon = horizon;
             self.persist();
             self.outputs.push_back(PurgeOutput::Apply(Some(self.record.state)));
         }
-        if !was_admitted || self.record.state.epoch > ours.epoch.plus(1) {
+        if theirs.state.epoch <= ours.epoch {
+            return;
+        }
+        let mut excused = self.merged_with_all(&theirs.excused);
+        if excused.reinstate(self.config.me) && !self.may_enter_while_excused() {
+            return self.suspend(now);
+        }
+        if theirs.state.epoch > self.joinable() {
+            self.stale = Some((theirs.state.epoch, now));
+            self.outputs.push_back(PurgeOutput::Apply(None));
+            // The other members reply with their own state.
+            return self.broadcast(now);
+        }
+        let is_disturbed = !self.record.admitted || theirs.state.epoch > ours.epoch.plus(1);
+        let state = PurgeState { epoch: theirs.state.epoch, cut: theirs.state.cut.max(ours.cut), horizon };
+        self.enter(now, state, theirs.quiet_cuts.clone(), excused);
+        if is_disturbed {
             self.disturb();
         }
     }
 
-    /// Returns whether this data directory has missed too many epochs to join `epoch`.
-    fn is_too_stale_for(&self, epoch: PurgeEpoch) -> bool {
+    /// Returns the cut and the report of a member that has finished this node's epoch.
+    fn report_in(&self, gossip: &PurgeGossip) -> Option<(Hlc, PurgeReport)> {
+        let report = gossip.report.ok().filter(|report| report.members == self.members_hash)?;
         #[cfg(feature = "fault-injection")]
-        if self.has_bug(PurgeBug::AdmitStaleDisk) {
+        if self.has_bug(PurgeBug::AdvanceWhileExcused) {
+            return (gossip.state.epoch == self.record.state.epoch).then_some((gossip.state.cut, report));
+        }
+        // A node whose own gossip is lost would otherwise keep pace with the members that are writing it off.
+        let counts = gossip.state.epoch == self.record.state.epoch && !gossip.excused.contains(self.config.me);
+        counts.then_some((gossip.state.cut, report))
+    }
+
+    /// Returns whether the epoch may end with this number of `reports`, and without those of `skipped`.
+    fn may_excuse(&self, skipped: &[NodeId], reports: usize) -> bool {
+        if !skipped.iter().all(|node| self.excusable.contains(node)) {
             return false;
         }
-        let is_fenced = self.record.state.epoch != PurgeEpoch::NONE && !self.config.accept_loss;
-        is_fenced && epoch > self.record.joinable
+        #[cfg(feature = "fault-injection")]
+        if self.has_bug(PurgeBug::ExcuseSeveral) {
+            return reports >= REPORTS_MIN;
+        }
+        // Two members that are cut off together can hold both copies of a sloppy write.
+        match skipped.iter().filter(|node| !self.record.excused.is_written_off(**node)).count() {
+            0 => true,
+            1 => reports >= REPORTS_MIN,
+            _ => false,
+        }
+    }
+
+    /// Returns whether one of `skipped` may have the last copy of a write, given that another member has lost its disk.
+    fn is_still_needed(&self, skipped: &[NodeId]) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if self.has_bug(PurgeBug::ExcuseAfterLoss) {
+            return false;
+        }
+        skipped.iter().any(|node| self.record.excused.has_unrepaired_writes(*node))
+    }
+
+    /// Returns the cuts of the undisturbed epochs up to and including the current one.
+    fn next_quiet_cuts(&self, cut: Hlc, is_disturbed: bool, skipped: &[NodeId]) -> Vec<Hlc> {
+        let extended = [&self.record.quiet_cuts[..], &[cut]].concat();
+        #[cfg(feature = "fault-injection")]
+        if self.has_bug(PurgeBug::IgnoreDisturbances) || self.has_bug(PurgeBug::ExcuseQuietly) && !is_disturbed {
+            return extended;
+        }
+        // The disturbances of an excused member are unknown, and some members learn of its return an epoch late.
+        let is_newly_excused = |node: &NodeId| self.record.excused.missed_by(*node) < DISTURBED_EPOCHS;
+        if is_disturbed || skipped.iter().any(is_newly_excused) { Vec::new() } else { extended }
     }
 
     fn advance_if_all_reported(&mut self, now: Instant) {
-        if self.stale.is_some() {
+        let ours = self.record.state;
+        let Ok(own_report) = self.report else { return };
+        let mut reports = vec![(self.config.me, ours.cut, own_report)];
+        let mut skipped = Vec::new();
+        for (&node, latest) in &self.peers {
+            match latest.as_ref().and_then(|(_, gossip)| self.report_in(gossip)) {
+                Some((cut, report)) => reports.push((node, cut, report)),
+                None => skipped.push(node),
+            }
+        }
+        if !self.is_admitted() || !self.may_excuse(&skipped, reports.len()) {
             return;
         }
-        let (ours, Ok(own_report)) = (self.record.state, self.report) else { return };
-        let peer_report = |(node, latest): (&NodeId, &Option<(Instant, PurgeGossip)>)| {
-            let (_, gossip) = latest.as_ref().filter(|(_, gossip)| gossip.state.epoch == ours.epoch)?;
-            let report = gossip.report.ok().filter(|report| report.members == self.members_hash)?;
-            Some((*node, gossip.state.cut, report))
-        };
-        let own = Some((self.config.me, ours.cut, own_report));
-        let reports: Option<Vec<_>> = self.peers.iter().map(peer_report).chain([own]).collect();
-        let Some(reports) = reports else { return };
+        if reports.iter().any(|(_, _, report)| report.has_lost_disk) && self.is_still_needed(&skipped) {
+            return;
+        }
         // Members can have different cuts for one epoch. Only the lowest is a bound for all of its writes.
         let cuts = || reports.iter().map(|(_, cut, _)| *cut);
         let lowest_cut = cuts().fold(ours.cut, Hlc::min);
         let highest_cut = cuts().fold(ours.cut, Hlc::max);
         let is_disturbed = reports.iter().any(|(_, _, report)| report.disturbed);
-        let mut quiet_cuts = Vec::new();
-        if !is_disturbed {
-            quiet_cuts = [&self.record.quiet_cuts[..], &[lowest_cut]].concat();
-        }
-        #[cfg(feature = "fault-injection")]
-        if self.has_bug(PurgeBug::IgnoreDisturbances) {
-            quiet_cuts = [&self.record.quiet_cuts[..], &[lowest_cut]].concat();
-        }
+        let mut quiet_cuts = self.next_quiet_cuts(lowest_cut, is_disturbed, &skipped);
         let mut horizon = ours.horizon;
         if quiet_cuts.len() >= QUIET_EPOCHS as usize {
             horizon = horizon.max(quiet_cuts.remove(0));
@@ -434,10 +550,11 @@ impl PurgeTracker {
         self.slowest_clock = clocks.min_by_key(|(_, wall_time)| *wall_time);
         let next_cut = Hlc::from_bits(highest_cut.to_bits().saturating_add(CUT_STEP));
         let cut = self.slowest_clock.map_or(next_cut, |(_, wall_time)| next_cut.max(Hlc::at(wall_time)));
-        self.enter(now, PurgeState { epoch: ours.epoch.plus(1), cut, horizon }, quiet_cuts);
+        let state = PurgeState { epoch: ours.epoch.plus(1), cut, horizon };
+        self.enter(now, state, quiet_cuts, self.record.excused.next(&skipped));
     }
 
-    fn enter(&mut self, now: Instant, state: PurgeState, quiet_cuts: Vec<Hlc>) {
+    fn enter(&mut self, now: Instant, state: PurgeState, quiet_cuts: Vec<Hlc>, excused: ExcusedMembers) {
         // The member that admits this directory may itself be one epoch behind, and the report that this node made with
         // its previous disk may let the others advance once more without it.
         let lead = if self.record.admitted { 1 } else { 2 };
@@ -445,23 +562,16 @@ impl PurgeTracker {
         if state.horizon > self.record.state.horizon {
             self.advanced_at = now;
         }
-        self.record = PurgeRecord { state, quiet_cuts, admitted: true, joinable };
-        (self.entered_at, self.report) = (now, Err(PurgeBlocker::Pending));
+        let has_reported = self.report.is_ok();
+        let loss_epochs = self.record.loss_epochs.saturating_sub(has_reported.into());
+        self.config.accept_loss &= !has_reported;
+        self.record =
+            PurgeRecord { state, quiet_cuts, excused, admitted: true, joinable, loss_epochs, is_discarding: false };
+        self.entered_at = now;
+        self.report = Err(PurgeBlocker::Pending);
         self.persist();
         self.outputs.push_back(PurgeOutput::Apply(Some(state)));
         self.broadcast(now);
-    }
-
-    fn stop_when_informed(&mut self, now: Instant, cluster_epoch: PurgeEpoch, since: Instant) {
-        if self.peers.values().any(Option::is_none) && now.since(since) < STALE_LISTEN_TIME {
-            return;
-        }
-        let is_current = |gossip: &PurgeGossip| gossip.admitted && cluster_epoch.accepts(gossip.state.epoch);
-        let verified = self.peers.iter().filter_map(|(node, latest)| {
-            latest.as_ref().is_some_and(|(_, gossip)| gossip.verified && is_current(gossip)).then_some(*node)
-        });
-        let stale = StaleDisk { epoch: self.record.state.epoch, cluster_epoch, verified: verified.collect() };
-        self.outputs.push_back(PurgeOutput::Stop(stale));
     }
 
     fn disturb(&mut self) {
@@ -473,10 +583,15 @@ impl PurgeTracker {
     }
 
     fn gossip(&self) -> PurgeGossip {
-        let state = self.record.state;
-        let quiet_cuts = self.record.quiet_cuts.clone();
-        let report = if self.is_admitted() { self.report } else { Err(PurgeBlocker::NotAdmitted) };
-        PurgeGossip { state, quiet_cuts, admitted: self.is_admitted(), verified: self.verified, report }
+        PurgeGossip {
+            state: self.record.state,
+            quiet_cuts: self.record.quiet_cuts.clone(),
+            excused: self.record.excused.clone(),
+            admitted: self.is_admitted(),
+            joinable: self.joinable(),
+            verified: self.verified,
+            report: if self.is_admitted() { self.report } else { Err(PurgeBlocker::NotAdmitted) },
+        }
     }
 
     fn broadcast(&mut self, now: Instant) {

@@ -7,14 +7,18 @@
 //! Any member may decide, and several may do so at once. The greatest layout wins together with its list of out nodes,
 //! because the union of two decisions could break the [`HealingGuard`]s that each has passed.
 
+mod excusal;
+
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::excusal::OutStage;
 use super::share::zones_of;
 use super::{Layout, LayoutError, LayoutId, LayoutNode, Member};
+use crate::purge::PurgeStatus;
 use crate::types::{Instant, NodeId, PartitionId, WallTime, backoff};
 use crate::wire::encode_control;
 
@@ -42,6 +46,8 @@ pub struct OutNode {
     pub since_ms: u64,
     /// The number of partitions that the node owned.
     pub copies: u64,
+    /// The node's part in purging.
+    pub stage: OutStage,
 }
 
 /// A series of returns of one node, each within [`RETURN_MEMORY`] of the previous one.
@@ -105,6 +111,8 @@ pub struct HealingReport {
     pub copies: BTreeMap<PartitionId, u64>,
     /// Its file systems, or none if their sizes are unknown.
     pub disks: Vec<DiskUsage>,
+    /// Its progress in purging.
+    pub purge: PurgeStatus,
 }
 
 /// A condition that keeps healing from changing the layout.
@@ -128,6 +136,12 @@ pub enum HealingGuard {
     UnknownDisk(NodeId),
     /// No member has reported the size of this partition.
     UnknownSize(PartitionId),
+    /// The default W is 1, so an out node can have the only copy of any write.
+    SingleCopyWrites,
+    /// This member is absent too, and can have the other copy of an out node's sloppy writes.
+    SecondAbsent(NodeId),
+    /// This member has lost its disk, which can have had that other copy.
+    LostDisk(NodeId),
     /// The layout would be invalid.
     Layout(LayoutError),
 }
@@ -174,6 +188,8 @@ pub struct HealingInput {
     pub reports: BTreeMap<NodeId, HealingReport>,
     /// The setting `heal_after`, or `None` for never.
     pub heal_after: Option<Duration>,
+    /// The default W.
+    pub write_quorum: u8,
     /// The present time. It only dates the decisions.
     pub now: WallTime,
 }
@@ -184,6 +200,9 @@ impl HealingInput {
         history.record(self, now);
         if self.reports.values().any(|report| report.layout > self.layout.id()) {
             return Ok(None);
+        }
+        if let Some(layout) = self.restage()? {
+            return Ok(Some(layout));
         }
         let wait = self.wait()?;
         let mut due = self.due()?;
@@ -296,7 +315,7 @@ impl HealingInput {
         let mut times: Vec<_> =
             self.reports.values().filter_map(|report| report.down_for.get(&node).copied()).collect();
         times.sort_unstable();
-        times.into_iter().nth_back(self.members.len() / 2).unwrap_or_default()
+        times.into_iter().nth_back(self.counted_members().count() / 2).unwrap_or_default()
     }
 
     /// Returns the out nodes that serve, and that every answering member reaches.
@@ -348,8 +367,8 @@ impl HealingInput {
                 || !self.reports.contains_key(node)
                 || self.layout.is_out(*node) && !returning.contains(node)
         };
-        let absent = self.members.iter().map(|member| member.id).filter(is_absent).count();
-        if absent * MEMBERS_PER_ABSENT > self.members.len() {
+        let absent = self.counted_members().filter(is_absent).count();
+        if absent * MEMBERS_PER_ABSENT > self.counted_members().count() {
             return Err(HealingGuard::TooManyAbsent(absent));
         }
         let (zones_before, fullest_before) = zone_spread(self.layout.layout_nodes(), replicas.into());
@@ -378,7 +397,8 @@ impl HealingInput {
         let now_ms = self.now.as_millis();
         let mut state = self.layout.healing().clone();
         for &node in failed {
-            state.out.insert(node, OutNode { since_ms: now_ms, copies: self.layout.owned_by(node).count() as u64 });
+            let copies = self.layout.owned_by(node).count() as u64;
+            state.out.insert(node, OutNode { since_ms: now_ms, copies, stage: OutStage::Awaited });
         }
         state.out.retain(|node, _| self.is_member(*node) && !returning.contains(node));
         state.returns.retain(|_, returns| returns.is_recent(self.now));

@@ -1,6 +1,6 @@
 //! Layouts: assignments of partitions to nodes, identified by a sequence number and a content hash.
 
-use super::healing::HealingState;
+use super::healing::{HealingState, OutStage};
 use super::layout_record::{LayoutError, LayoutId, LayoutRecord, MAJOR_STEP, RingParameters};
 use super::plan::{Scatter, plan};
 use super::replan::{Priority, rearrange};
@@ -143,15 +143,25 @@ impl Layout {
 
     /// Plans the next automatic layout. Fails if the minor part of the number would overflow.
     pub fn next_automatic(&self, layout_nodes: Vec<LayoutNode>, healing: HealingState) -> Result<Self, LayoutError> {
-        if self.id.minor() + 1 == MAJOR_STEP {
-            return Err(LayoutError::TooManyAutomatic);
-        }
         let has_return = layout_nodes.iter().any(|member| !self.nodes.contains(&member.node));
         let priority = if has_return { Priority::FairShares } else { Priority::FewMoves };
         let replicas = self.parameters().replicas;
         let next = self.plan_next(replicas, layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR, priority)?;
+        self.automatic_successor(LayoutRecord { healing, ..next.record })
+    }
+
+    /// Returns the next automatic layout, in which only the healing state differs.
+    pub(super) fn with_healing(&self, healing: HealingState) -> Result<Self, LayoutError> {
+        self.automatic_successor(LayoutRecord { healing, ..self.record.clone() })
+    }
+
+    /// Returns `record` as the layout with the next minor number; see [`LayoutId`].
+    fn automatic_successor(&self, record: LayoutRecord) -> Result<Self, LayoutError> {
+        if self.id.minor() + 1 == MAJOR_STEP {
+            return Err(LayoutError::TooManyAutomatic);
+        }
         let number = self.id.major() * MAJOR_STEP + self.id.minor() + 1;
-        let record = LayoutRecord { number, healing, ..next.record };
+        let record = LayoutRecord { number, parent: self.id, author: HEALING_AUTHOR.to_owned(), ..record };
         record.validate()?;
         Ok(Self::from(record))
     }
@@ -222,6 +232,17 @@ impl Layout {
     #[must_use]
     pub fn is_out(&self, node: NodeId) -> bool {
         self.record.healing.out.contains_key(&node)
+    }
+
+    /// Returns the out nodes for which purge epochs do not wait, including those that are written off.
+    pub fn excused(&self) -> impl Iterator<Item = NodeId> {
+        self.record.healing.out.iter().filter(|(_, out)| out.stage != OutStage::Awaited).map(|(node, _)| *node)
+    }
+
+    /// Returns whether `node` is out, and the cluster needs nothing on its disk.
+    #[must_use]
+    pub fn is_written_off(&self, node: NodeId) -> bool {
+        self.record.healing.out.get(&node).is_some_and(|out| out.stage == OutStage::WrittenOff)
     }
 
     /// Returns the layout's nodes with their zones and weights, in ID order.

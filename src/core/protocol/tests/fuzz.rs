@@ -20,7 +20,9 @@ use bytes::Bytes;
 use quorate_protocol::access::{AccessLevel, AccessPolicy};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatPhase};
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata};
-use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeReport, PurgeState, PurgeStatus};
+use quorate_protocol::purge::{
+    ExcusedMembers, PurgeBlocker, PurgeEpoch, PurgeGossip, PurgeReport, PurgeState, PurgeStatus,
+};
 use quorate_protocol::register::{
     Ballot, Change, Condition, Outcome, ProposalId, RegisterClock, RegisterState, Revision,
 };
@@ -507,7 +509,9 @@ fn control() {
     let gossip = PurgeGossip {
         state: PurgeState::default(),
         quiet_cuts: vec![Hlc::MAX; 3],
+        excused: ExcusedMembers::default().next(&[NodeId::new(4)]),
         admitted: true,
+        joinable: PurgeEpoch::MAX,
         verified: true,
         report,
     };
@@ -686,6 +690,8 @@ fn node_status() -> NodeStatus {
         epochs_to_go: 3,
         blocked_by: vec![(node, PurgeBlocker::Requests)],
         slowest_clock: Some((node, time)),
+        excused: ExcusedMembers::default().next(&[node]),
+        has_lost_disk: true,
     };
     let (purge_after, horizon_age) = (Duration::from_secs(4), Some(Duration::from_secs(5)));
     let backup = wire::BackupStatus {

@@ -244,9 +244,9 @@ impl ShardEnv {
     pub(crate) fn check_purge_epoch(&mut self, header: &Header) -> Result<(), Failure> {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
-            let message = "cannot serve requests yet: this node has an empty or restored data directory and has not \
-                 yet learned the cluster's current purge epoch from the other members; retry or use another node; in a \
-                 single-node cluster, restart with --accept-loss";
+            let message = "cannot serve requests yet: this node has an empty, restored or outdated data directory and \
+                 has not yet learned the cluster's current purge epoch from the other members; retry or use another \
+                 node; in a single-node cluster, restart with --accept-loss";
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
         let is_from_member = header.forwarded() || kind.is_some_and(|kind| !kind.is_allowed_from(SenderRole::Client));

@@ -247,6 +247,7 @@ impl TestCluster {
                         node.stale_disk = Some(stale);
                         self.crash(at);
                     }
+                    PurgeOutput::Discard => panic!("no member is excusable"),
                     PurgeOutput::Send(to, gossip) => {
                         let to = usize::try_from(to.as_u128() - 1).unwrap();
                         if let Some(TestNode { tracker: Some(tracker), drops_gossip: false, .. }) =

@@ -41,6 +41,7 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
             is_moving: copies.clone().any(|copy| copy.is_moving),
             copies: copies.map(|copy| (copy.partition, copy.bytes)).collect(),
             disks: disks(status, percent(stored.saturating_sub(chunks)), percent(chunks)).unwrap_or_default(),
+            purge: status.purge.as_ref().map(|purge| purge.status.clone()).unwrap_or_default(),
         }
     };
     // While a change of the setting spreads, the most cautious value applies.
@@ -53,6 +54,7 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
         members: roster.members().to_vec(),
         reports: reporting(observation).map(|(status, moves)| (status.node, report(status, moves))).collect(),
         heal_after,
+        write_quorum: statuses().filter_map(|status| Some(status.settings.effective?.write_quorum())).min()?,
         now: WallTime::from_millis(*times.get(times.len() / 2)?),
     })
 }
@@ -264,7 +266,10 @@ fn describe(input: &HealingInput, roster: &Roster, guard: &HealingGuard) -> Stri
         HealingGuard::TooFewReplicas => "that needs at least 3 replicas".to_owned(),
         HealingGuard::TooFewNodes => format!("fewer than {} nodes would remain", input.layout.parameters().replicas),
         HealingGuard::TooManyAbsent(absent) => {
-            format!("{absent} of {} members would be down or out, which is over a quarter", input.members.len())
+            format!(
+                "{absent} of {} members would be down or out, which is over a quarter",
+                input.counted_members().count()
+            )
         }
         HealingGuard::Zones => "partitions would be in fewer zones, or have more copies in one".to_owned(),
         HealingGuard::DiskSpace(node) => {
@@ -272,6 +277,13 @@ fn describe(input: &HealingInput, roster: &Roster, guard: &HealingGuard) -> Stri
         }
         HealingGuard::UnknownDisk(node) => format!("{} is not ready to receive copies", roster.name_of(*node)),
         HealingGuard::UnknownSize(partition) => format!("no owner of {partition} responds"),
+        HealingGuard::SingleCopyWrites => "the default write quorum is 1".to_owned(),
+        HealingGuard::SecondAbsent(node) => {
+            format!("{} is absent too, and the two can have the only copies of writes", roster.name_of(*node))
+        }
+        HealingGuard::LostDisk(node) => {
+            format!("{} has lost its disk, which can have had the only other copy of writes", roster.name_of(*node))
+        }
         HealingGuard::Layout(error) => error.to_string(),
     }
 }

@@ -111,7 +111,7 @@ kinds! {
         ["repair the links that link_down reports; until then, send requests to other nodes"];
     /// A node with an empty or restored directory waits for other members.
     NodeNotAdmitted = "node_not_admitted", Critical, "runbook.md#restored-disk",
-        "the node rejects requests until it reaches a member that kept its disk, or all members",
+        "the node rejects requests until it reaches up to three members that kept their disks, or all members",
         ["start the members that are down"];
     /// A disk is below its reserve.
     DiskFull = "disk_full", Critical, "runbook.md#disk-full",

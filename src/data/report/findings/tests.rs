@@ -1,7 +1,7 @@
 //! Tests of the findings that depend on long times, large clusters or moves. `tests/it/findings.rs` has the others.
 
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::ring::{Member, OutNode, RingParameters};
+use quorate_protocol::ring::{Member, OutNode, OutStage, RingParameters};
 use quorate_protocol::settings::{ClusterSettings, Setting};
 use quorate_protocol::types::{PartitionId, WallTime};
 use quorate_protocol::wire::{ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
@@ -471,7 +471,7 @@ fn out_node_is_critical_only_after_three_days_or_if_a_repair_needs_it() {
     let dead = NodeId::new(5);
     let copies = first.owned_by(dead).count() as u64;
     let mut state = first.healing().clone();
-    state.out.insert(dead, OutNode { since_ms: 0, copies });
+    state.out.insert(dead, OutNode { since_ms: 0, copies, stage: OutStage::Awaited });
     sample.layout = first.next_automatic(first.layout_nodes()[..4].to_vec(), state).unwrap();
     sample.stop(5);
     assert_eq!(

@@ -16,8 +16,15 @@ fn cluster(zones: &str, replicas: u8) -> HealingInput {
     let members: Vec<_> = (1..).zip(zones.chars()).map(member).collect();
     let parameters = RingParameters { partitions: 64, replicas, hash_seed: 1 };
     let layout = Layout::initial(&Roster::new(members.clone()).unwrap(), parameters).unwrap();
-    HealingInput { layout, members, reports: BTreeMap::new(), heal_after: Some(WAIT), now: WallTime::default() }
-        .with_down(&[])
+    HealingInput {
+        layout,
+        members,
+        reports: BTreeMap::new(),
+        heal_after: Some(WAIT),
+        write_quorum: 2,
+        now: WallTime::default(),
+    }
+    .with_down(&[])
 }
 
 impl HealingInput {
@@ -30,6 +37,7 @@ impl HealingInput {
             is_moving: false,
             copies: self.layout.owned_by(node).map(|partition| (partition, 100)).collect(),
             disks: vec![DISK],
+            purge: PurgeStatus::default(),
         };
         let up = self.members.iter().filter(|member| !down.contains(&member.id.as_u128()));
         self.reports = up.map(|member| (member.id, report(member.id))).collect();

@@ -1,0 +1,88 @@
+//! The decision that purge epochs need not wait for an out node, and the record of its write-off.
+//!
+//! The stage in the layout only permits and reports. The rules that make it safe are in [`crate::purge`].
+
+use serde::{Deserialize, Serialize};
+
+use super::{HealingGuard, HealingInput};
+use crate::ring::Layout;
+use crate::types::NodeId;
+
+/// The part that an out node has in purging.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum OutStage {
+    /// Each purge epoch waits for the node's report.
+    #[default]
+    Awaited,
+    /// Purge epochs end without the node, which can still return with its data.
+    Excused,
+    /// The cluster needs nothing on the node's disk, and no longer counts the node as absent.
+    WrittenOff,
+}
+
+impl HealingInput {
+    /// Checks that the out node `node` is excused if it stays down, once nothing moves.
+    pub fn check_excusal(&self, node: NodeId) -> Result<(), HealingGuard> {
+        self.wait()?;
+        if self.write_quorum < 2 {
+            return Err(HealingGuard::SingleCopyWrites);
+        }
+        for other in self.counted_members().filter(|other| *other != node) {
+            let report = self.reports.get(&other).filter(|_| self.is_able(other));
+            let purge = &report.ok_or(HealingGuard::SecondAbsent(other))?.purge;
+            if purge.has_lost_disk && purge.excused.has_unrepaired_writes(node) {
+                return Err(HealingGuard::LostDisk(other));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a layout with the same owners if the stage of an out node has changed.
+    pub(super) fn restage(&self) -> Result<Option<Layout>, HealingGuard> {
+        // A node that reaches few others would keep undoing the decisions of those that reach most.
+        let answering = self.counted_members().filter(|member| self.reports.contains_key(member));
+        if 2 * answering.count() <= self.counted_members().count() {
+            return Ok(None);
+        }
+        let mut state = self.layout.healing().clone();
+        for (node, out) in &mut state.out {
+            out.stage = self.next_stage(*node, out.stage);
+        }
+        if state == *self.layout.healing() {
+            return Ok(None);
+        }
+        self.layout.with_healing(state).map(Some).map_err(HealingGuard::Layout)
+    }
+
+    fn next_stage(&self, node: NodeId, stage: OutStage) -> OutStage {
+        if !self.is_member(node) {
+            return stage;
+        }
+        if self.is_able(node) {
+            return OutStage::Awaited;
+        }
+        let owners = self.layout.nodes().iter().filter_map(|owner| self.reports.get(owner));
+        let serving = owners.filter(|report| report.serving_for.is_some());
+        let verdicts = serving.map(|report| report.purge.excused.is_written_off(node));
+        let Some(is_written_off) = verdicts.reduce(|all, one| all && one) else { return stage };
+        // The wait also applies to a node that was written off before, which may only be restarting.
+        let is_due = self.wait().is_ok_and(|wait| self.downtime(node) >= wait);
+        match stage {
+            OutStage::Awaited if !is_due => OutStage::Awaited,
+            _ if is_written_off => OutStage::WrittenOff,
+            _ if self.write_quorum < 2 => OutStage::Awaited,
+            OutStage::Awaited if !self.is_at_rest() || self.check_excusal(node).is_err() => OutStage::Awaited,
+            _ => OutStage::Excused,
+        }
+    }
+
+    /// Returns whether nothing keeps `node` from serving once it has caught up.
+    fn is_able(&self, node: NodeId) -> bool {
+        self.reports.contains_key(&node)
+    }
+
+    /// Returns the members of which a majority or a quarter is counted: those that are not written off.
+    pub fn counted_members(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().map(|member| member.id).filter(|node| !self.layout.is_written_off(*node))
+    }
+}
