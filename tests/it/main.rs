@@ -196,6 +196,7 @@ mod unknown_outcome;
 #[cfg(debug_assertions)]
 mod upgrade;
 mod watch;
+mod write_off;
 
 use std::time::{Duration, Instant};
 
