@@ -5,6 +5,7 @@
 //! within the tolerance, which for each directory is at least 8 MiB in a third of the run.
 
 use std::fs::{self, DirEntry};
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,6 +22,10 @@ struct Resource {
 /// The index of the memory in [`RESOURCES`]. It is checked only for n1, because the other nodes refill their caches
 /// after each restart.
 const MEMORY: usize = 0;
+/// The indexes of the memory and the file descriptors.
+pub(super) const PROCESS: Range<usize> = 0..3;
+/// The indexes of the directories.
+pub(super) const DISK: Range<usize> = 3..5;
 const RESOURCES: [Resource; 5] = [
     Resource { name: "resident KiB", growth_percent: 10, growth: 16 << 10 },
     // Each column family has between one and nine table files, and all of them can peak together.
@@ -62,12 +67,14 @@ impl Samples {
         }
     }
 
-    /// Prints the peaks of each member, and asserts that none has grown by more than its tolerance.
-    pub(super) fn assert_level(&self, members: &[usize], duration: Duration) {
+    /// Prints the peaks of each node that was sampled last, and asserts that none has grown by more than its tolerance.
+    pub(super) fn assert_level(&self, resources: Range<usize>, duration: Duration) {
+        let end = self.0.last().expect("no sample was taken").time;
         let mut growing = Vec::new();
         eprintln!("node  resource      middle third  last third       limit");
-        for &node in members {
-            for (index, Resource { name, growth_percent, growth }) in RESOURCES.into_iter().enumerate() {
+        for &Sample { node, .. } in self.0.iter().filter(|sample| sample.time == end) {
+            for index in resources.clone() {
+                let Resource { name, growth_percent, growth } = RESOURCES[index];
                 if index == MEMORY && node != 0 {
                     continue;
                 }

@@ -19,7 +19,7 @@ use serde_json::Value as Json;
 
 use super::load::{BUCKET, Load, NodeClients, PAGES, lock, number, table_name, text};
 use crate::cas_chaos::{applied, random_below, settle, state_of};
-use crate::support::backup::random_bytes;
+use crate::support::backup::{elements, random_bytes};
 use crate::support::http::{HttpResponse, item_path};
 use crate::support::s3::S3Client;
 use crate::support::strict_workload::{SHARED_TABLE, StrictWorkload};
@@ -38,6 +38,7 @@ pub(super) const WORKLOADS: [(&str, Step); 6] = [
     ("dynamodb", Round::use_bank),
 ];
 const REGISTERS: &str = "registers.cas";
+const TABLES: [&str; 3] = [SHARED_TABLE, REGISTERS, PAGES];
 /// The size of an object, which is enough for a chunk file.
 const OBJECT_BYTES: usize = 160 << 10;
 
@@ -45,7 +46,7 @@ const OBJECT_BYTES: usize = 160 << 10;
 pub(super) struct Round {
     load: Arc<Load>,
     /// The start of all keys.
-    prefix: String,
+    pub(super) prefix: String,
     started: Instant,
     strict: Arc<StrictWorkload>,
     registers: Mutex<Vec<RegisterHistory>>,
@@ -116,15 +117,10 @@ impl Round {
 
     pub(super) fn delete_items(&self, s3: &S3Client) {
         let Load { client, runtime, .. } = &*self.load;
-        for table in [SHARED_TABLE, REGISTERS, PAGES] {
-            let name = table_name(table);
-            let listed = wait_for_slowly("the keys are listed", || {
-                let keys = client.keys_with_prefix(&name, self.prefix.as_bytes(), None, usize::MAX);
-                runtime.block_on(keys).map_err(|error| error.to_string())
-            });
-            for key in &listed.keys {
+        for table in TABLES {
+            for key in list_keys(&self.load, table, &self.prefix) {
                 wait_for_slowly("an item is deleted", || {
-                    let delete = client.delete(address(table, &text(key)));
+                    let delete = client.delete(address(table, &key));
                     runtime.block_on(delete.send()).map(drop).map_err(|error| error.to_string())
                 });
             }
@@ -298,6 +294,25 @@ impl Round {
         pause(700);
         self.load.bank.transfer(dynamodb)
     }
+}
+
+fn list_keys(load: &Load, table: &'static str, prefix: &str) -> Vec<String> {
+    let name = table_name(table);
+    let listed = wait_for_slowly("the keys are listed", || {
+        let keys = load.client.keys_with_prefix(&name, prefix.as_bytes(), None, usize::MAX);
+        load.runtime.block_on(keys).map_err(|error| error.to_string())
+    });
+    listed.keys.iter().map(|key| text(key)).collect()
+}
+
+/// Returns the keys that start with `prefix`, of each table and of the bucket.
+pub(super) fn live_keys(load: &Load, s3: &S3Client, prefix: &str) -> ([Vec<String>; 3], Vec<String>) {
+    let listing = wait_for_slowly("the objects are listed", || {
+        let response =
+            s3.http.try_request("GET", &s3.presign("GET", &format!("/{BUCKET}?prefix={prefix}"), None), &[], &[])?;
+        check_success(&response).map(|()| response.body)
+    });
+    (TABLES.map(|table| list_keys(load, table, prefix)), elements(&listing, "Key"))
 }
 
 /// Sleeps for a random time from half to one and a half of the mean.

@@ -247,7 +247,7 @@ fn preserved_fields(line: &str, is_selected: fn(&str) -> bool) -> Option<String>
 }
 
 /// Returns the content of each XML element named `tag`.
-fn elements(xml: &[u8], tag: &str) -> Vec<String> {
+pub(crate) fn elements(xml: &[u8], tag: &str) -> Vec<String> {
     let (xml, end) = (String::from_utf8_lossy(xml), format!("</{tag}>"));
     xml.split(&format!("<{tag}>")).filter_map(|rest| Some(rest.split_once(&end)?.0.to_owned())).collect()
 }
