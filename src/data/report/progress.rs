@@ -201,7 +201,9 @@ impl ChangeProgress {
             }
             self.pending.push(PendingTransfer { partition, to, started: copy.is_some(), waits_for, unverified });
         }
-        self.draining += replicas.keys().filter(|node| !metadata.layout().is_owner(partition, **node)).count();
+        // An out node may be unable to delete its copies, and no move depends on that.
+        let holders = replicas.keys().filter(|node| !metadata.layout().is_out(**node));
+        self.draining += holders.filter(|node| !metadata.layout().is_owner(partition, **node)).count();
         self.pinned += replicas.values().filter(|copy| copy.role == "pinned").count();
     }
 
@@ -288,6 +290,20 @@ pub fn settled_partitions(layout: &Layout, reports: &BTreeMap<NodeId, MemberRepo
         reports.values().filter(|reports| reports.is_same_cluster(layout)).filter_map(|reports| reports.moves.as_ref());
     let copies = moves.filter(|moves| moves.layout == layout.id()).flat_map(|moves| &moves.copies);
     copies.filter(|copy| copy.role == "owner" && !copy.is_moving).map(|copy| copy.partition).collect()
+}
+
+/// Returns the out nodes whose copies are known to be rebuilt: each partition is settled, or moves between other nodes.
+#[must_use]
+pub fn rebuilt_nodes(layout: &Layout, reports: &BTreeMap<NodeId, MemberReport>) -> BTreeSet<NodeId> {
+    let settled = settled_partitions(layout, reports);
+    let mut rebuilt: BTreeSet<_> = layout.healing().out.keys().copied().collect();
+    for partition in layout.partitions().filter(|partition| !settled.contains(partition)) {
+        let statuses = reports.values().filter_map(|report| report.status.as_ref());
+        let sets = statuses.filter_map(|status| status.health.replicas.moving_sets.get(&partition));
+        let owners: BTreeSet<_> = sets.flatten().flatten().collect();
+        rebuilt.retain(|node| !owners.is_empty() && !owners.contains(node));
+    }
+    rebuilt
 }
 
 #[cfg(test)]

@@ -63,7 +63,10 @@ pub fn stop_obstacles(observation: &Observation<'_>, stopping: &[NodeId]) -> Vec
     let mut sets: BTreeSet<(PartitionId, Vec<NodeId>)> =
         layout.partitions().map(|partition| (partition, layout.owners(partition).collect())).collect();
     let mut unreachable = BTreeMap::new();
-    for status in serving {
+    let moving_sets = serving.iter().flat_map(|status| status.health.replicas.moving_sets.values());
+    let moving_owners: BTreeSet<_> = moving_sets.flatten().flatten().collect();
+    // The broken links of an out node that is in no replica set say nothing about the owners.
+    for status in serving.iter().filter(|status| !layout.is_out(status.node) || moving_owners.contains(&status.node)) {
         let name = &status.name;
         if let Some(settings) = status.settings.effective {
             quorum = quorum.max(settings.read_quorum()).max(settings.write_quorum());

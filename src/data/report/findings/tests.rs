@@ -458,6 +458,27 @@ fn disk_is_slow_relative_to_the_others_unless_all_are_very_slow() {
 }
 
 #[test]
+fn broken_links_of_an_out_node_prevent_a_stop_only_while_it_is_in_a_replica_set() {
+    let mut sample = Sample::new("-----", 3);
+    let first = sample.layout.clone();
+    let out = NodeId::new(5);
+    let mut state = first.healing().clone();
+    state.out.insert(out, OutNode { since_ms: 0, copies: 0 });
+    sample.layout = first.next_automatic(first.layout_nodes()[..4].to_vec(), state).unwrap();
+    for node in 1..5 {
+        let copy = sample.copies(node)[0].clone();
+        let owned = sample.layout.owned_by(NodeId::new(node));
+        let copies = owned.map(|partition| PartitionCopy { partition, ..copy.clone() }).collect();
+        *sample.copies(node) = copies;
+    }
+    sample.status(5).peers = (1..5).map(|node| peer(node, "unreachable")).collect();
+    assert!(sample.can_stop(&[1]));
+    let partition = first.owned_by(out).next().unwrap();
+    sample.status(2).health.replicas.moving_sets.insert(partition, vec![first.owners(partition).collect()]);
+    assert!(!sample.can_stop(&[1]));
+}
+
+#[test]
 fn stale_seeds_name_their_node() {
     let mut sample = Sample::new("---", 3);
     sample.status(2).health.has_stale_seeds = true;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_protocol::ring::{Layout, LayoutNode, Member, MemberRegistry, Removal, RemovedBy, RingParameters, Roster};
+use quorate_protocol::ring::{
+    Layout, LayoutNode, Member, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster,
+};
 use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 
 use super::*;
@@ -64,6 +66,32 @@ fn progress_runs_from_no_replicas_moved_to_all() {
     let done = ChangeProgress::new(&metadata, &reports_for(metadata.layout(), 1..5));
     assert!(done.is_done() && done.moved() == 3 && done.bytes_transferred == 300);
     assert_eq!(done.to_json(&metadata)["done"], true);
+}
+
+#[test]
+fn out_node_is_rebuilt_once_no_partition_can_count_on_it() {
+    let metadata = grown();
+    let before = metadata.layout();
+    let out = NodeId::new(4);
+    let mut state = before.healing().clone();
+    state.out.insert(out, OutNode { since_ms: 0, copies: 3 });
+    let layout = before.next_automatic(before.layout_nodes()[..3].to_vec(), state).unwrap();
+    assert!(rebuilt_nodes(&layout, &reports_for(before, 1..4)).is_empty(), "the moves have not begun");
+
+    let mut reports = reports_for(&layout, 1..4);
+    // The node still has its copies, as with a hung disk.
+    reports.extend(reports_for(before, 4..5));
+    assert_eq!(rebuilt_nodes(&layout, &reports), [out].into());
+    let healed = metadata.next(metadata.registry().clone(), layout.clone()).unwrap();
+    assert!(ChangeProgress::new(&healed, &reports).is_done());
+
+    reports.values_mut().flat_map(|report| &mut report.moves).for_each(|moves| moves.copies[0].is_moving = true);
+    for (owners, is_rebuilt) in [([1, 2, 4], false), ([1, 2, 3], true)] {
+        let mut status = NodeStatus::sample();
+        status.health.replicas.moving_sets.insert(PartitionId::new(0), vec![owners.map(NodeId::new).to_vec()]);
+        reports.get_mut(&NodeId::new(1)).unwrap().status = Some(status);
+        assert_eq!(rebuilt_nodes(&layout, &reports).contains(&out), is_rebuilt);
+    }
 }
 
 #[test]
