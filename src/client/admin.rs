@@ -30,11 +30,7 @@ use tokio::time::Instant;
 
 use crate::dialer::Dialer;
 use crate::error::ClientError;
-use crate::seeds::Seeds;
-
-/// Time to wait for one node before also trying the next. It is long, so that successive commands use the same member
-/// and see each other's changes.
-const MEMBER_STAGGER: Duration = Duration::from_secs(2);
+use crate::seeds::fetch_first_view;
 
 /// The time that a change may take, as a multiple of the timeout. It waits for fsyncs, and a join also creates a column
 /// family for each partition.
@@ -67,15 +63,14 @@ impl AdminClient {
         Self::connect_with(Arc::new(Dialer::new(credentials.clone())), address.into(), None, timeout).await
     }
 
-    /// Connects to the first of `nodes` that responds and belongs to a cluster.
+    /// Connects to the first of `nodes` that responds and belongs to a cluster. A healthy one is preferred.
     pub async fn connect_any(
         credentials: &Credentials,
         nodes: &[HostPort],
         timeout: Duration,
     ) -> Result<Self, ClientError> {
         let dialer = Arc::new(Dialer::new(credentials.clone()));
-        let seeds = Seeds { addresses: nodes.to_vec(), stagger: MEMBER_STAGGER, timeout };
-        seeds.first_reply(&dialer, |admin| async move { admin.view().await.map(|_| admin) }).await
+        Ok(fetch_first_view(&dialer, nodes.to_vec(), timeout).await?.admin)
     }
 
     /// Connects to `member`, and fails if another node has taken its address.

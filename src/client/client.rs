@@ -237,10 +237,8 @@ impl Client {
         age: Duration,
     ) -> Result<(), ClientError> {
         let called = Instant::now();
-        let mut members = self.0.map().nodes().to_vec();
-        members.sort_by_cached_key(|member| !member.is_up());
         let mut result = Err(ClientError::NoNodes);
-        for member in members {
+        for member in self.0.map().nodes_by_preference() {
             let request = || RecordBackupRequest::new(repository, id, quality, age.saturating_add(called.elapsed()));
             match async { self.admin(member.id).await?.record_backup(&request()).await }.await {
                 // A node's reason is more useful than a later failure to connect.
@@ -283,20 +281,24 @@ impl Client {
 
     /// Opens a connection for administrative requests to a member, sharing this client's UDP socket.
     ///
-    /// A member that the client knows as a seed with another address is also tried there.
+    /// A member that the client knows as a seed with another address is also tried there. An out node that is
+    /// down fails early, with [`ClientError::Out`].
     pub async fn admin(&self, node: NodeId) -> Result<AdminClient, ClientError> {
-        let member = self.0.map().node(node).cloned().ok_or_else(|| ClientError::NoSuchNode(node.to_string()))?;
+        let map = self.0.map();
+        let member = map.node(node).ok_or_else(|| ClientError::NoSuchNode(node.to_string()))?;
         let connect =
             |address| AdminClient::connect_with(self.0.dialer.clone(), address, Some(node), self.0.timeouts.connect);
-        if !member.is_up()
-            && let Some(seed) = member.seed_address().map(HostPort::from).filter(|seed| *seed != member.address)
-            && let Ok(admin) = connect(seed).await
+        if member.is_up() {
+            return connect(member.address.clone()).await;
+        }
+        if let Some(seed) = member.seed_address().map(HostPort::from).filter(|seed| *seed != member.address)
+            && let Ok(admin) = map.out.dial(node, connect(seed)).await
         {
             return Ok(admin);
         }
         // The failure of the control connection makes the client ask for the member's new address.
         member.open();
-        connect(member.address.clone()).await
+        map.out.dial(node, connect(member.address.clone())).await
     }
 
     /// Fetches the cluster's member list and partition layout again. This happens automatically when a node reports

@@ -12,18 +12,21 @@ use quorate_protocol::latency::{Distance, PeerRank};
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, PreferenceList, partition_of};
 use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Address, NodeId, PartitionId};
-use quorate_protocol::wire::{Header, ViewReply};
+use quorate_protocol::wire::{Header, NodeStatus, ViewReply};
 use tokio::sync::Notify;
 
 use crate::admin::AdminClient;
 use crate::connection::NodeConnection;
 use crate::dialer::Dialer;
 use crate::node::{Reachability, RemoteNode};
+use crate::out_nodes::OutNodes;
 
 /// The client's routing table, which maps partitions to nodes.
 pub(crate) struct ClusterMap {
     pub(crate) view: ViewReply,
     layout: Layout,
+    /// The out nodes, as the member that supplied the view saw them.
+    pub(crate) out: OutNodes,
     /// All cluster members, in ascending order of node ID.
     nodes: Vec<Arc<RemoteNode>>,
     /// The members that can own partitions, in the order of [`Layout::nodes`].
@@ -132,6 +135,7 @@ impl ClusterMap {
     pub(crate) fn new(
         view: ViewReply,
         layout: Layout,
+        status: &NodeStatus,
         old: Option<&Self>,
         dialer: &Arc<Dialer>,
         changed: &Arc<Notify>,
@@ -145,7 +149,16 @@ impl ClusterMap {
         let layout_nodes: Vec<_> = nodes.iter().filter(in_layout).cloned().collect();
         assert!(layout_nodes.len() == layout.nodes().len(), "a validated layout contains only roster members");
         let forwarding = layout.partitions().map(|_| AtomicU64::new(0)).collect();
-        Self { view, layout, nodes, layout_nodes, forwarding, created_at: Instant::now() }
+        let out = OutNodes::new(&layout, [status]);
+        Self { view, layout, out, nodes, layout_nodes, forwarding, created_at: Instant::now() }
+    }
+
+    /// Returns the members in the order in which to try a request that any of them can serve: connected ones and seeds
+    /// first, and out nodes last.
+    pub(crate) fn nodes_by_preference(&self) -> Vec<Arc<RemoteNode>> {
+        let mut nodes = self.nodes.clone();
+        nodes.sort_by_cached_key(|node| (self.out.contains(node.id), !node.is_up(), node.seed_address().is_none()));
+        nodes
     }
 
     /// Records that a replica of `partition` forwarded a request instead of coordinating it, so that the client prefers

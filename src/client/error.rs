@@ -107,6 +107,9 @@ pub enum ClientError {
          {VALUE_BYTES_MAX} per value; split the value across several sort keys"
     )]
     TooLarge { found: usize, limit: usize },
+    /// A member that is out was not waited for. Nothing was sent.
+    #[error("it is out, and {0}")]
+    Out(String),
     /// No cluster member has the given name or ID. Nothing was sent.
     #[error("{0} is not a member of the cluster")]
     NoSuchNode(String),

@@ -142,6 +142,7 @@ mod latency;
 mod liveness;
 mod node;
 mod options;
+mod out_nodes;
 mod policy_session;
 mod range;
 mod record;
@@ -170,6 +171,7 @@ pub use error::ClientError;
 pub use item_store::ClientItemStore;
 pub use keys::{KeysPage, TableItem, TableScanRequest};
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
+pub use out_nodes::OutNodes;
 pub use policy_session::PolicySession;
 pub use quorate_model::expiry::Ttl;
 pub use quorate_model::feed::{

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::{join_all, try_join_all};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
-use quorate_protocol::ring::{ClusterMetadata, MemberRegistry};
+use quorate_protocol::ring::{ClusterMetadata, Member, MemberRegistry};
 use quorate_protocol::settings::{ClusterSettings, SettingsChange};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode, NodeStatus};
@@ -17,6 +17,7 @@ use crate::admin::AdminClient;
 use crate::client::Client;
 use crate::clock::{ClockReading, ClusterClock};
 use crate::error::ClientError;
+use crate::out_nodes::OutNodes;
 
 /// The interval at which a member is asked whether it has received a change. It stays below the control rate limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -31,8 +32,9 @@ pub struct PolicySession {
     metadata: ClusterMetadata,
     /// The member that was reached first, and receives changes.
     first: AdminClient,
-    others: Vec<(String, AdminClient)>,
-    failed: Vec<(String, ClientError)>,
+    others: Vec<(Member, AdminClient)>,
+    failed: Vec<(Member, ClientError)>,
+    out: OutNodes,
     clock: ClusterClock,
 }
 
@@ -51,26 +53,29 @@ impl Client {
     }
 }
 
-/// A member's name, with its metadata and the connection to it.
-type MemberReply = (String, Result<(ClusterMetadata, AdminClient), ClientError>);
+/// A member, with its metadata and the connection to it.
+type MemberReply = (Member, Result<(ClusterMetadata, AdminClient), ClientError>);
 
 impl PolicySession {
     /// Reads the policy from `first`, and from the other members through the same UDP socket.
     pub async fn open(first: AdminClient) -> Result<Self, ClientError> {
         let metadata = first.metadata().await?;
-        let clock = ClusterClock::new(ClockReading::fetch(&first).await?.cluster_time());
+        let reading = ClockReading::fetch(&first).await?;
+        let clock = ClusterClock::new(reading.cluster_time());
+        let out = OutNodes::new(metadata.layout(), [&reading.status]);
         let others = metadata.registry().members().filter(|member| Some(member.id) != first.node());
         let replies = join_all(others.map(|member| async {
             let fetch = async {
-                let admin = first.connect_other(member).await?;
+                let admin = out.require_healthy(out.dial(member.id, first.connect_other(member)).await?).await?;
                 Ok((admin.metadata().await?, admin))
             };
-            (member.name.clone(), fetch.await)
+            (member.clone(), fetch.await)
         }))
         .await;
         let policy = metadata.access().clone();
         let settings = metadata.settings().clone();
-        let mut session = Self { policy, settings, metadata, first, others: Vec::new(), failed: Vec::new(), clock };
+        let mut session =
+            Self { policy, settings, metadata, first, others: Vec::new(), failed: Vec::new(), out, clock };
         session.record(replies);
         Ok(session)
     }
@@ -129,10 +134,11 @@ impl PolicySession {
     pub async fn apply(&mut self, change: &AccessPolicy) -> Result<(), ClientError> {
         let changed = self.first.change_access(change).await?;
         self.merge(changed);
-        let confirmations = self.others.drain(..).map(|(name, admin)| async move {
+        let out = &self.out;
+        let confirmations = self.others.drain(..).map(|(member, admin)| async move {
             let send = async { admin.change_access(change).await.map(drop) };
-            let confirmed = confirm(&admin, |metadata| metadata.access().includes(change), send).await;
-            (name, confirmed.map(|metadata| (metadata, admin)))
+            let confirmed = confirm(&admin, out, |metadata| metadata.access().includes(change), send).await;
+            (member, confirmed.map(|metadata| (metadata, admin)))
         });
         let replies = join_all(confirmations).await;
         self.record(replies);
@@ -143,21 +149,28 @@ impl PolicySession {
     pub async fn apply_settings(&mut self, change: &SettingsChange) -> Result<(), ClientError> {
         let changed = self.first.change_settings(change).await?;
         self.settings = changed.join(self.settings.clone());
-        let confirmations = self.others.drain(..).map(|(name, admin)| async move {
+        let out = &self.out;
+        let confirmations = self.others.drain(..).map(|(member, admin)| async move {
             let send = async { admin.change_settings(change).await.map(drop) };
             let confirmed =
-                confirm(&admin, |metadata| metadata.settings().missing(&change.settings).is_empty(), send).await;
-            (name, confirmed.map(|metadata| (metadata, admin)))
+                confirm(&admin, out, |metadata| metadata.settings().missing(&change.settings).is_empty(), send).await;
+            (member, confirmed.map(|metadata| (metadata, admin)))
         });
         let replies = join_all(confirmations).await;
         self.record(replies);
         Ok(())
     }
 
-    /// Returns the names of the members that failed to respond or to confirm a change, with the errors.
+    /// Returns the members that failed to respond or to confirm a change, with the errors.
     #[must_use]
-    pub fn failed(&self) -> &[(String, ClientError)] {
+    pub fn failed(&self) -> &[(Member, ClientError)] {
         &self.failed
+    }
+
+    /// Returns whether no member has failed, except for out nodes. They merge the changes when they return.
+    #[must_use]
+    pub fn is_confirmed(&self) -> bool {
+        self.failed.iter().all(|(member, _)| self.out.contains(member.id))
     }
 
     /// Closes the UDP socket, like [`AdminClient::close`]. Do not call this on a session from
@@ -167,14 +180,14 @@ impl PolicySession {
     }
 
     fn record(&mut self, replies: Vec<MemberReply>) {
-        for (name, reply) in replies {
+        for (member, reply) in replies {
             match reply {
                 Ok((metadata, admin)) => {
                     self.merge(metadata.access().clone());
                     self.settings = metadata.settings().clone().join(self.settings.clone());
-                    self.others.push((name, admin));
+                    self.others.push((member, admin));
                 }
-                Err(error) => self.failed.push((name, error)),
+                Err(error) => self.failed.push((member, error)),
             }
         }
     }
@@ -187,10 +200,13 @@ impl PolicySession {
 /// Returns a member's metadata once it has a change. `send` sends the change to that member directly.
 async fn confirm(
     admin: &AdminClient,
+    out: &OutNodes,
     has_change: impl Fn(&ClusterMetadata) -> bool,
     send: impl Future<Output = Result<(), ClientError>>,
 ) -> Result<ClusterMetadata, ClientError> {
-    for _ in 0..POLLS_MAX {
+    let is_cut_off = admin.node().is_some_and(|node| out.absent().contains(&node));
+    let polls = if is_cut_off { 0 } else { POLLS_MAX };
+    for _ in 0..polls {
         let metadata = admin.metadata().await?;
         if has_change(&metadata) {
             return Ok(metadata);

@@ -6,24 +6,18 @@ use std::time::Duration;
 
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::registers::RegisterSession;
-use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{Hlc, HostPort, WriteId, backoff};
-use quorate_protocol::wire::ViewReply;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::admin::AdminClient;
 use crate::client::Client;
-use crate::clock::{ClockReading, ClusterClock};
+use crate::clock::ClusterClock;
 use crate::cluster_map::ClusterMap;
 use crate::connection::random_seed;
 use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::options::{ClientOptions, Quorums, Timeouts};
-use crate::seeds::Seeds;
-
-/// Time to wait for one node to return the cluster's member list before also asking the next node.
-const CONNECT_STAGGER: Duration = Duration::from_millis(250);
+use crate::seeds::{FetchedView, fetch_first_view};
 
 /// Minimum interval between the background refreshes of the client's routing table that node replies trigger.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -66,7 +60,7 @@ impl ClientInner {
         let dialer = Arc::new(Dialer::new(options.credentials));
         let changed = Arc::new(Notify::new());
         let fetched = fetch_first_view(&dialer, options.nodes.clone(), options.timeouts.connect).await?;
-        let map = ClusterMap::new(fetched.view, fetched.layout, None, &dialer, &changed);
+        let map = ClusterMap::new(fetched.view, fetched.layout, &fetched.clock.status, None, &dialer, &changed);
         map.record_seed(&fetched.admin);
         Ok(Self {
             dialer,
@@ -116,7 +110,8 @@ impl ClientInner {
             map.record_seed(&fetched.admin);
             return Ok(());
         }
-        let fresh = ClusterMap::new(fetched.view, fetched.layout, Some(&map), &self.dialer, &self.changed);
+        let status = &fetched.clock.status;
+        let fresh = ClusterMap::new(fetched.view, fetched.layout, status, Some(&map), &self.dialer, &self.changed);
         fresh.record_seed(&fetched.admin);
         tracing::debug!(old = %map.layout_id(), new = %fresh.layout_id(), "refreshed the cluster view");
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fresh);
@@ -186,28 +181,6 @@ pub(crate) async fn refresh_periodically(client: Weak<ClientInner>) {
             }
         }
     }
-}
-
-/// The cluster's members and partition layout, with the connection over which the client fetched them.
-pub(crate) struct FetchedView {
-    pub(crate) admin: AdminClient,
-    view: ViewReply,
-    layout: Layout,
-    clock: ClockReading,
-}
-
-/// Fetches the cluster's member list and partition layout from the first node that provides them.
-async fn fetch_first_view(
-    dialer: &Arc<Dialer>,
-    addresses: Vec<HostPort>,
-    timeout: Duration,
-) -> Result<FetchedView, ClientError> {
-    Seeds { addresses, stagger: CONNECT_STAGGER, timeout }.first_reply(dialer, fetch_view).await
-}
-
-async fn fetch_view(admin: AdminClient) -> Result<FetchedView, ClientError> {
-    let ((view, layout), clock) = tokio::try_join!(admin.ring(), ClockReading::fetch(&admin))?;
-    Ok(FetchedView { admin, view, layout, clock })
 }
 
 /// Gives `id` the microsecond after `latest` if both are in the same millisecond, so that cells keep their order.

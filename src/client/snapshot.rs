@@ -42,7 +42,7 @@ impl Client {
         let map = self.0.map();
         members.sort_by_cached_key(|member| {
             let preference = map.node(*member).and_then(|node| Some(node.connection(partition)?.preference()));
-            (preference.is_none(), preference, *member)
+            (map.out.contains(*member), preference.is_none(), preference, *member)
         });
         let coordinator = members[attempt % members.len()];
         let body = call(&self.0, coordinator, partition, &SnapshotRequest::Take(class)).await?;

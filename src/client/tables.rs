@@ -8,26 +8,27 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition, keep_latest};
 use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::settings::TableDefaults;
-use quorate_protocol::types::{Address, PartitionId, TableName};
+use quorate_protocol::types::{Address, NodeId, PartitionId, TableName};
 use quorate_protocol::wire::{
     Gathered, HotKeys, Kind, RANGE_ITEMS_MAX, RequestTrace, TableAdminCheck, TableChange, TableListing, TraceQuery,
     UsageRequest, decode_usage_reply, encode_control,
 };
 use serde::de::DeserializeOwned;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
 use crate::admin::AdminClient;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::options::Quorums;
+use crate::out_nodes::OutNodes;
 use crate::retry::{RequestSpec, RetryingRequest};
 
 /// Maximum number of keys that a table operation processes concurrently.
@@ -254,7 +255,7 @@ impl TableAdmin {
         result
     }
 
-    /// Sends `request` to the first member that can serve it, trying connected ones and seeds first.
+    /// Sends `request` to the first member that can serve it.
     ///
     /// A request that got no reply may have been executed, so it is not repeated. A member must therefore first
     /// answer a ping.
@@ -262,11 +263,9 @@ impl TableAdmin {
         &self,
         request: impl Fn(AdminClient) -> F,
     ) -> Result<T, ClientError> {
-        let mut nodes = self.0.0.map().nodes().to_vec();
-        nodes.sort_by_cached_key(|node| (!node.is_up(), node.seed_address().is_none()));
         let mut refusal = None;
         let mut unreachable = ClientError::NoNodes;
-        for node in nodes {
+        for node in self.0.0.map().nodes_by_preference() {
             let connect = async {
                 let member = self.0.admin(node.id).await?;
                 member.ping().await.map(|()| member)
@@ -284,37 +283,29 @@ impl TableAdmin {
         Err(refusal.unwrap_or(unreachable))
     }
 
-    /// Returns the names of members that do not report the table's newest settings within `PROPAGATION_TIMEOUT`.
+    /// Returns the names of members that do not report the table's newest settings in time.
     async fn lagging_members(&self, name: &TableName, tables: &Tables) -> Vec<String> {
         let Some(entry) = tables.entry(name.as_str()) else { return Vec::new() };
-        let until = Instant::now() + PROPAGATION_TIMEOUT;
-        let view = self.0.view();
-        let tasks = view.roster.members().iter().map(|member| {
-            let client = self.0.clone();
-            let node = member.id;
-            let label = member.name.clone();
-            let name = name.as_str().to_owned();
-            let entry = entry.clone();
-            tokio::spawn(async move {
-                let propagated = async {
-                    loop {
-                        if let Ok(admin) = client.admin(node).await
-                            && let Ok(theirs) = admin.tables().await
-                            && theirs.entry(&name) >= Some(&entry)
-                        {
-                            return;
-                        }
-                        tokio::time::sleep(POLL_INTERVAL).await;
-                    }
-                };
-                tokio::time::timeout_at(until, propagated).await.err().map(|_| label)
-            })
+        let map = self.0.0.map();
+        let waits = map.nodes().iter().map(|node| {
+            let is_absent = map.out.absent().contains(&node.id) && !node.is_up();
+            let timeout = if is_absent { OutNodes::ABSENT_TIMEOUT } else { PROPAGATION_TIMEOUT };
+            tokio::time::timeout(timeout, self.confirm(node.id, name, entry))
         });
-        let mut lagging = Vec::new();
-        for task in tasks.collect::<Vec<_>>() {
-            lagging.extend(join_task(task).await);
+        let results = map.nodes().iter().zip(join_all(waits.collect::<Vec<_>>()).await);
+        results.filter(|(_, result)| *result != Ok(true)).map(|(node, _)| node.name.clone()).collect()
+    }
+
+    /// Waits until `node` has this entry of a table or a later one. Returns `false` if it is out and cannot get it.
+    async fn confirm(&self, node: NodeId, name: &TableName, entry: &TableEntry) -> bool {
+        let map = self.0.0.map();
+        loop {
+            match async { map.out.require_healthy(self.0.admin(node).await?).await?.tables().await }.await {
+                Ok(theirs) if theirs.entry(name.as_str()) >= Some(entry) => return true,
+                Err(ClientError::Out(_)) => return false,
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
         }
-        lagging
     }
 
     async fn for_each_item(

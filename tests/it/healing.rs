@@ -11,7 +11,9 @@ use serde_json::json;
 
 use crate::findings::wait_for_agreement;
 use crate::full_disk::SmallDisk;
+use crate::readiness::wait_for_readyz;
 use crate::rebalance::{change, cluster_command, progress};
+use crate::resource_faults::{load_shim, set_rule};
 use crate::snapshots::StopOnDrop;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
@@ -226,6 +228,50 @@ fn first_node_returns_in_place_of_a_dead_receiver() {
     change(&site.cluster, &["--remove", "n4", "--dead", "--timeout", "1s"]);
     let now = progress(&site.cluster);
     assert!(now["layout"].as_str().unwrap().starts_with("2-") && now["out"] == json!([]), "{now}");
+}
+
+/// Asserts the exit codes while n1 is out and cannot serve. A command that waited for n1 would exceed its timeout.
+fn check_commands_without_n1(site: &Site) {
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    let run = |line: &str| site.command(&format!("{line} --timeout {}s", TIMEOUT.as_secs())).run_with_timeout(TIMEOUT);
+    let queries =
+        ["status", "cluster progress", "cluster losses", "cluster can-stop n2", "cluster change --weight n2=2"];
+    let changes = ["cluster accept-loss --yes", "cluster pause", "cluster resume", "table set t --ttl 1d"];
+    for line in queries.into_iter().chain(changes) {
+        run(line).expect_code(0);
+    }
+    for line in ["cluster set heal_after=1h", "access grant bob read table:t", "access revoke bob table:t", "compact"] {
+        run(line).expect_code(0).expect_stderr(&["warning: n1 ", "it is out"]);
+    }
+    run("compact n1").expect_code(1);
+    run("cluster enable-formats").expect_code(1).expect_stderr(&["n1: it is out", "replacing-a-dead-node"]);
+    run(&format!("cluster change --add n1={}", site.cluster.address(0))).expect_code(1).expect_stderr(&["it is out"]);
+}
+
+/// The out node is the first one in the profile.
+#[test]
+#[ignore = "system"]
+fn commands_wait_for_an_out_node_only_while_it_is_healthy() {
+    let Some(disk) = mount() else { return };
+    let mut site = five_nodes(&disk);
+    site.run("cluster set heal_after=5s");
+    site.cluster.nodes[0].kill();
+    wait_for_copies(&site, &[1, 2, 3, 4], 3);
+    check_commands_without_n1(&site);
+
+    load_shim(&mut site.cluster);
+    site.cluster.start_node(0);
+    site.cluster.wait_all_ready();
+    assert!(site.run("status").text().contains("5 of 5 nodes responding"));
+    let contacted = site.cluster.address(1);
+    let changed = site.run(&format!("cluster set heal_after=2h --member {contacted}"));
+    assert!(changed.stderr.is_empty(), "n1 has not confirmed the change");
+
+    set_rule(&site.cluster, 0, Some("hang fsync /n1/"));
+    wait_for_readyz(&site.cluster.http(0), "the data disk has not responded");
+    check_commands_without_n1(&site);
+    assert!(site.run("status").text().contains("unhealthy"));
+    set_rule(&site.cluster, 0, None);
 }
 
 #[test]

@@ -134,6 +134,7 @@ fn client_error_name(error: &ClientError) -> &'static str {
         | ClientError::Session { .. }
         | ClientError::Layout { .. }
         | ClientError::Metadata { .. }
+        | ClientError::Out(_)
         | ClientError::NoSuchNode(_) => "unreachable",
         ClientError::Cursor(_) => "cursor",
         ClientError::Record(_) | ClientError::Cell(_) => "model",

@@ -58,7 +58,7 @@ enum AccessCommand {
     },
     /// Revoke grants, with immediate effect on open connections.
     ///
-    /// Exits with 4 if a grant does not exist, and with 5 if a member has not confirmed the revocation.
+    /// Exits with 4 if a grant does not exist, and with 5 if a member that is not out has not confirmed the revocation.
     Revoke {
         /// Name of the principal.
         principal: Principal,

@@ -21,6 +21,7 @@ use deadline::{Deadline, Expired};
 pub(super) use desired::DesiredChange;
 use enable_formats::EnableFormatsArgs;
 use futures_util::future::{join_all, try_join_all};
+pub(super) use members::Members;
 pub(super) use name_value::NameValue;
 use name_value::last_value;
 use progress::ProgressArgs;

@@ -6,12 +6,11 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use futures_util::future::join_all;
 use quorate_client::{AdminClient, ClientError};
-use quorate_pki::Credentials;
 use quorate_protocol::ring::Member;
 use quorate_protocol::wire::{CompactRequest, CompactionProgress};
 use serde_json::json;
 
-use super::cluster::{MemberArgs, dial_any};
+use super::cluster::{MemberArgs, Members, dial_any};
 use super::connection::{Connector, block_on};
 use super::exit_code::CommandOutcome;
 use super::progress_bar::ProgressReporter;
@@ -25,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// can rewrite all of a node's data. The nodes keep serving requests, and finish even if the command is interrupted.
 ///
 /// Requires an administrator certificate. The exit code is 1 if any node fails or cannot be reached, and 5 if a node
-/// stops responding, so that its outcome is unknown.
+/// stops responding, so that its outcome is unknown. An out node counts only if it is named.
 #[derive(Debug, Args)]
 pub(crate) struct CompactArgs {
     /// Name of the node to compact. Default: all nodes at the same time.
@@ -47,6 +46,8 @@ struct NodeCompaction<'a> {
     request_error: Option<String>,
     /// Whether the node has stopped responding after it was asked to start, and so may still be compacting.
     is_unknown: bool,
+    /// Whether the node is out and was not named, so that its failure is only a warning.
+    is_optional: bool,
 }
 
 impl NodeCompaction<'_> {
@@ -64,7 +65,7 @@ impl NodeCompaction<'_> {
         self.request_error.clone().or_else(|| first_error.as_ref().map(describe))
     }
 
-    async fn update(&mut self, request: CompactRequest, credentials: &Credentials, timeout: Duration) {
+    async fn update(&mut self, request: CompactRequest, all: &Members) {
         let reply = async {
             // A compaction can outlast a session, so reconnect before giving up.
             if let Some(control) = &self.control
@@ -72,7 +73,7 @@ impl NodeCompaction<'_> {
             {
                 return anyhow::Ok(progress);
             }
-            let control = AdminClient::connect_member(credentials, self.member, timeout).await?;
+            let control = all.connect_for_change(self.member).await?;
             Ok(self.control.insert(control).compact(request).await?)
         };
         match reply.await.and_then(|progress| progress.context("the node restarted; run the command again")) {
@@ -92,15 +93,25 @@ pub(crate) fn run(args: CompactArgs, connector: &Connector) -> anyhow::Result<Co
     let (seeds, credentials, timeout) = args.member.resolve(connector)?;
     block_on(async {
         let seed = dial_any(&seeds, &credentials, timeout).await?;
-        let roster = seed.view().await?.roster;
+        let all = Members::fetch(&seed, &credentials, timeout).await?;
         seed.close().await;
         let is_selected = |member: &&Member| args.node.as_ref().is_none_or(|name| *name == member.name);
-        let mut members: Vec<_> = roster.members().iter().filter(is_selected).collect();
+        let mut members: Vec<_> = all.metadata.registry().members().filter(is_selected).collect();
         let name = args.node.as_deref().unwrap_or_default();
         ensure!(!members.is_empty(), "no member is named {name:?}; `quorate status` lists the members");
         members.sort_by_key(|member| &member.name);
-        let nodes = compact(members, &credentials, timeout).await;
+        let new = |member| NodeCompaction {
+            member,
+            control: None,
+            progress: CompactionProgress::default(),
+            request_error: None,
+            is_unknown: false,
+            is_optional: args.node.is_none() && all.out.contains(member.id),
+        };
+        let mut nodes: Vec<_> = members.into_iter().map(new).collect();
+        compact(&mut nodes, &all).await;
         print_results(&nodes, args.json)?;
+        nodes.retain(|node| !node.is_optional);
         Ok(if nodes.iter().any(|node| node.error().is_some() && !node.is_unknown) {
             CommandOutcome::Failed
         } else if nodes.iter().any(|node| node.is_unknown) {
@@ -111,32 +122,19 @@ pub(crate) fn run(args: CompactArgs, connector: &Connector) -> anyhow::Result<Co
     })
 }
 
-/// Starts a compaction on each of `members`, and shows the progress until all have ended.
-async fn compact<'a>(
-    members: Vec<&'a Member>,
-    credentials: &Credentials,
-    timeout: Duration,
-) -> Vec<NodeCompaction<'a>> {
-    let new = |member| NodeCompaction {
-        member,
-        control: None,
-        progress: CompactionProgress::default(),
-        request_error: None,
-        is_unknown: false,
-    };
-    let mut nodes: Vec<_> = members.into_iter().map(new).collect();
+/// Starts a compaction on each of `nodes`, and shows the progress until all have ended.
+async fn compact(nodes: &mut [NodeCompaction<'_>], all: &Members) {
     let mut reporter = ProgressReporter::new("compacted", "percent", 100, 0);
-    join_all(nodes.iter_mut().map(|node| node.update(CompactRequest::Start, credentials, timeout))).await;
+    join_all(nodes.iter_mut().map(|node| node.update(CompactRequest::Start, all))).await;
     while nodes.iter().any(NodeCompaction::is_running) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let running = nodes.iter_mut().filter(|node| node.is_running());
-        join_all(running.map(|node| node.update(CompactRequest::Progress, credentials, timeout))).await;
+        join_all(running.map(|node| node.update(CompactRequest::Progress, all))).await;
         let slowest = nodes.iter().map(NodeCompaction::percent).min().unwrap_or_default();
-        reporter.update(slowest, || format!("{} reclaimed", units::bytes(reclaimed_bytes(&nodes))));
+        reporter.update(slowest, || format!("{} reclaimed", units::bytes(reclaimed_bytes(nodes))));
     }
     reporter.finish();
     join_all(nodes.iter_mut().filter_map(|node| node.control.take()).map(AdminClient::close)).await;
-    nodes
 }
 
 fn reclaimed_bytes(nodes: &[NodeCompaction<'_>]) -> u64 {
@@ -162,6 +160,7 @@ fn print_results(nodes: &[NodeCompaction<'_>], json: bool) -> anyhow::Result<()>
                 true => format!(
                     "warning: the outcome on {name} is unknown: {error}; see OBSOLETE in `quorate status --verbose`"
                 ),
+                false if node.is_optional => format!("warning: {name} was not compacted: {error}"),
                 false => format!("error: failed to compact {name}: {error}"),
             });
         }

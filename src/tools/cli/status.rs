@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{AdminClient, ClientError, ClientOptions, PolicySession};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use quorate_client::{AdminClient, ClientError, ClientOptions, OutNodes, PolicySession};
 use quorate_pki::{CertTime, Credentials, Role};
 use quorate_protocol::formats::ClusterFormats;
-use quorate_protocol::ring::{Layout, Roster};
+use quorate_protocol::ring::{Layout, Member, Roster};
 use quorate_protocol::types::{HostPort, NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use quorate_report::condition::NodeCondition;
@@ -21,7 +24,6 @@ use quorate_report::status_lines::{
     last_backups, ports_line,
 };
 use serde_json::{Value as Json, json};
-use tokio::task::JoinSet;
 
 use super::connection::{Connector, block_on};
 use super::exit_code::CommandOutcome;
@@ -123,23 +125,50 @@ struct NodeReplies {
     report: MemberReport,
 }
 
+/// An address, with the result of querying it.
+type QueriedNode<'a> = (&'a HostPort, Result<NodeReplies, ClientError>);
+
 /// Fetches the member list and the status of every node. The seed nodes in the client's configuration are queried
 /// first, and their replies reveal the remaining members.
 pub(super) async fn query_cluster(options: &ClientOptions, timeout: Duration) -> Survey {
     let mut survey = Survey::default();
-    survey.query_nodes(options, options.nodes.clone(), timeout).await;
-    if let Some(roster) = survey.ring.as_ref().map(|(view, _)| view.roster.clone()) {
+    survey.record(query_seeds(options, timeout).await);
+    if let Some((ViewReply { roster, .. }, layout)) = survey.ring.clone() {
+        let out = &OutNodes::new(&layout, survey.rows.iter().flat_map(|row| &row.status));
         // A seed may have answered at another address than the one in the roster.
-        let unanswered =
-            roster.members().iter().filter(|member| survey.rows.iter().all(|row| row.node != Some(member.id)));
-        let members = unanswered.map(|member| member.address.clone());
-        let rest = members.filter(|address| !options.nodes.contains(address)).collect();
-        survey.query_nodes(options, rest, timeout).await;
+        let is_new = |member: &&Member| {
+            survey.rows.iter().all(|row| row.node != Some(member.id) && row.address != member.address)
+        };
+        let queries = roster.members().iter().filter(is_new).map(|Member { id, address, .. }| async move {
+            (address, query_node(out.dial(*id, AdminClient::connect(&options.credentials, address, timeout))).await)
+        });
+        let replies = join_all(queries).await;
+        survey.record(replies);
         survey.rows = one_row_per_member(&roster, survey.rows);
     }
     survey.rows.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
     survey.credential_names = credential_names(&options.credentials, &survey.rows, timeout).await.unwrap_or_default();
     survey
+}
+
+/// Queries the nodes in the profile. If an out node is absent, the slow ones are left out, because any address may be
+/// its own. Those that are members are then queried at their advertised addresses.
+async fn query_seeds(options: &ClientOptions, timeout: Duration) -> Vec<QueriedNode<'_>> {
+    let query = |address| async move {
+        (address, query_node(AdminClient::connect(&options.credentials, address, timeout)).await)
+    };
+    let mut pending: FuturesUnordered<_> = options.nodes.iter().map(query).collect();
+    let mut queried = Vec::new();
+    while let Some((address, replies)) = pending.next().await {
+        let has_absent_node = matches!(&replies, Ok(NodeReplies { status, ring: Some((_, layout)), .. })
+            if !OutNodes::new(layout, [status]).absent().is_empty());
+        queried.push((address, replies));
+        if has_absent_node {
+            break;
+        }
+    }
+    queried.extend(pending.take_until(tokio::time::sleep(OutNodes::ABSENT_TIMEOUT)).collect::<Vec<_>>().await);
+    queried
 }
 
 /// Returns the tokens and S3 keys that expire soon, if there are any and the caller may read the access policy.
@@ -172,14 +201,10 @@ fn one_row_per_member(roster: &Roster, mut queried: Vec<MemberStatus>) -> Vec<Me
 }
 
 impl Survey {
-    async fn query_nodes(&mut self, options: &ClientOptions, addresses: Vec<HostPort>, timeout: Duration) {
-        let mut tasks = JoinSet::new();
-        for address in addresses {
-            let credentials = options.credentials.clone();
-            tasks.spawn(async move { (query_node(&credentials, &address, timeout).await, address) });
-        }
+    fn record(&mut self, queried: Vec<QueriedNode<'_>>) {
         let mut rings = Vec::new();
-        for (replies, address) in tasks.join_all().await {
+        for (address, replies) in queried {
+            let address = address.clone();
             let reason = match replies {
                 Ok(NodeReplies { status, ring, report }) => {
                     rings.extend(ring);
@@ -202,11 +227,9 @@ impl Survey {
 }
 
 async fn query_node(
-    credentials: &Credentials,
-    address: &HostPort,
-    timeout: Duration,
+    connect: impl Future<Output = Result<AdminClient, ClientError>>,
 ) -> Result<NodeReplies, ClientError> {
-    let control = AdminClient::connect(credentials, address, timeout).await?;
+    let control = connect.await?;
     let status = control.status().await?;
     let (moves, ring) = tokio::join!(control.moves(), control.ring());
     // A node that has not joined a cluster has no ring.

@@ -22,7 +22,7 @@ use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{ConflictPolicy, NodeId, Strictness, TableName};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode, TableChange};
+use quorate_protocol::wire::{Failure, FailureCode, NodeStatus, TableChange};
 use quorate_report::tables::{ALL_TABLES, SettingsJson, TableListJson, listed_tables};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -240,11 +240,19 @@ async fn change(
     let tables = state.monitor.change_table(principal(client)?, access::source(parts), change).await?;
     let Some(entry) = tables.entry(name) else { return Ok((tables, Vec::new())) };
     let waits = view.roster.members().iter().map(|member| async move {
+        if view.layout.is_out(member.id) && !is_healthy(state, member.id).await {
+            return Some(member.name.clone());
+        }
         let confirmed = tokio::time::timeout(PROPAGATION_TIMEOUT, confirm(state, member.id, name, entry)).await;
         confirmed.ok().flatten().is_none().then(|| member.name.clone())
     });
     let lagging = join_all(waits.collect::<Vec<_>>()).await.into_iter().flatten().collect();
     Ok((tables, lagging))
+}
+
+async fn is_healthy(state: &AppState, node: NodeId) -> bool {
+    let Ok(reply) = state.monitor.query_member(node, MemberQuery::Status).await else { return false };
+    NodeStatus::decode(&reply.body).is_ok_and(|status| !status.health.is_unhealthy())
 }
 
 /// Waits until `node` has this entry of a table or a later one. Returns `None` if it does not reply.

@@ -174,7 +174,13 @@ impl NodeHealth {
     /// Returns whether a fault keeps the node from serving.
     #[must_use]
     pub fn is_unhealthy(&self) -> bool {
-        self.faults.iter().any(|fault| fault.component.is_essential())
+        self.essential_fault().is_some()
+    }
+
+    /// Returns the fault that makes the node unhealthy, if any.
+    #[must_use]
+    pub fn essential_fault(&self) -> Option<&NodeFault> {
+        self.faults.iter().find(|fault| fault.component.is_essential())
     }
 }
 
@@ -250,6 +256,13 @@ pub struct ExpiringCredentials {
 }
 
 impl NodeStatus {
+    /// Returns whether the node has a control link to `node`, and considers it alive.
+    #[must_use]
+    pub fn reaches(&self, node: NodeId) -> bool {
+        let has_link = |peer: &PeerStatus| peer.connected || self.health.failed_shard_links.contains(&node);
+        self.peers.iter().any(|peer| peer.node == node && peer.liveness == "alive" && has_link(peer))
+    }
+
     /// Returns the time between two scheduled backups, unless the node has no cluster.
     #[must_use]
     pub fn backup_interval(&self) -> Option<Duration> {

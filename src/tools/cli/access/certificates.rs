@@ -24,7 +24,7 @@ pub(super) enum CertCommand {
     /// Revoke all certificates that were issued to an identity until now, and close their connections.
     ///
     /// This cannot be undone, but certificates that are issued later are valid. The command refuses to revoke the
-    /// certificate that it runs with. Exits with 5 if a member has not confirmed the revocation.
+    /// certificate that it runs with. Exits with 5 if a member that is not out has not confirmed the revocation.
     Revoke(RevokeArgs),
     /// List the identities with revoked certificates, including removed nodes.
     List {

@@ -2,6 +2,7 @@
 
 use quorate_client::PolicySession;
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::ring::Member;
 use quorate_protocol::types::ClusterId;
 
 use crate::cluster::{MemberArgs, dial_any};
@@ -28,10 +29,10 @@ pub(super) fn run_in_cluster<T>(
     block_on(async {
         let mut session = PolicySession::open(dial_any(&nodes, &credentials, timeout).await?).await?;
         let result = work(&mut session, credentials.cluster()).await;
-        for (name, error) in session.failed() {
+        for (Member { name, .. }, error) in session.failed() {
             output::print_stderr(&format!(
                 "warning: {name} has not confirmed ({error}); it enforces the access policy and settings that it last \
-                 knew until it reaches another member"
+                 knew until it is healthy and reaches another member"
             ));
         }
         session.close().await;
@@ -44,7 +45,7 @@ pub(super) async fn apply(session: &mut PolicySession, change: &AccessPolicy) ->
     Ok(session.apply(change).await?)
 }
 
-/// Returns the outcome of a revocation or a change of settings, which every member must confirm.
+/// Returns the outcome of a revocation or a change of settings, which every member must confirm unless it is out.
 pub(crate) fn confirmed_outcome(session: &PolicySession) -> CommandOutcome {
-    if session.failed().is_empty() { CommandOutcome::Success } else { CommandOutcome::Unconfirmed }
+    if session.is_confirmed() { CommandOutcome::Success } else { CommandOutcome::Unconfirmed }
 }

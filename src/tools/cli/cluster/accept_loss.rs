@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use quorate_client::AdminClient;
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{ClusterMetadata, Member, ReplicaState};
+use quorate_protocol::ring::{Member, ReplicaState};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{NodeStatus, ReplicaHealth};
 use quorate_report::member_report::MemberReport;
+use quorate_report::progress::rebuilt_nodes;
 use tokio::time::{Instant, sleep};
 
 use super::admin::{MemberArgs, dial_any};
 use super::label::labels_of;
 use super::losses::Losses;
-use super::members::query_all;
+use super::members::Members;
 use crate::confirm::confirm;
 use crate::connection::{Connector, block_on};
 use crate::exit_code::CommandOutcome;
@@ -39,7 +39,8 @@ type Reports = BTreeMap<NodeId, MemberReport>;
 ///
 /// It also ends the quarantine of a rejoined node that no further member could confirm, as in a cluster of two.
 ///
-/// The exit code is 1 if a member is down or still unverified. Run the command again if it then reports a loss too.
+/// The exit code is 1 if a member is down or still unverified. Run the command again if it then reports a loss too. An
+/// out node need not respond once its copies are rebuilt.
 #[derive(Debug, Args)]
 pub(super) struct AcceptLossArgs {
     /// Do not ask for confirmation.
@@ -52,28 +53,26 @@ pub(super) struct AcceptLossArgs {
 /// Runs `quorate cluster accept-loss`.
 pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (nodes, credentials, timeout) = args.member.resolve(connector)?;
-    let (metadata, mut reports) = block_on(async {
+    let (members, mut reports) = block_on(async {
         let control = dial_any(&nodes, &credentials, timeout).await?;
-        let metadata = control.metadata().await?;
-        let reports = query_all(&control, metadata.registry().members(), &credentials, timeout).await;
+        let members = Members::fetch(&control, &credentials, timeout).await?;
+        let reports = members.query_all(&control).await;
         control.close().await;
-        Ok((metadata, reports))
+        Ok((members, reports))
     })?;
-    super::quarantine::end_unconfirmable(&nodes, metadata.registry(), &reports, &credentials, timeout, args.yes)?;
+    let registry = members.metadata.registry();
+    super::quarantine::end_unconfirmable(&nodes, registry, &reports, &credentials, timeout, args.yes)?;
     let affected = select(&reports, |status| status.is_some_and(has_loss));
-    let registry = metadata.registry();
     if affected.is_empty() {
         output::print(b"no member reports a loss\n")?;
     } else {
         let names = labels_of(registry, affected.iter().copied());
-        let losses = block_on(async {
-            Ok(Losses::query(registry, &credentials, timeout).await.named(&nodes, &credentials, timeout).await)
-        })?;
+        let losses = block_on(async { Ok(Losses::query(&members).await.named(&nodes, &credentials, timeout).await) })?;
         output::print(losses.to_text().as_bytes())?;
         if !confirm(&format!("this gives up the acknowledged writes that only {names} had"), args.yes)? {
             return Ok(CommandOutcome::Failed);
         }
-        let consent = Consent { losses, metadata: &metadata, credentials: &credentials, timeout };
+        let consent = Consent { losses, members: &members, credentials: &credentials, timeout };
         for member in registry.members().filter(|member| affected.contains(&member.id)) {
             block_on(consent.send_to(member))?;
         }
@@ -83,6 +82,8 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
             reports = block_on(consent.follow_unnamed_losses(&nodes, reports))?;
         }
     }
+    let rebuilt = rebuilt_nodes(members.metadata.layout(), &reports);
+    reports.retain(|node, _| !rebuilt.contains(node));
     let unknown = select(&reports, |status| status.is_none_or(|status| status.unverified || status.cluster.is_none()));
     if unknown.is_empty() {
         return Ok(CommandOutcome::Success);
@@ -95,7 +96,7 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
 /// The losses that the administrator has agreed to give up.
 struct Consent<'a> {
     losses: Losses,
-    metadata: &'a ClusterMetadata,
+    members: &'a Members,
     credentials: &'a Credentials,
     timeout: Duration,
 }
@@ -104,8 +105,8 @@ impl Consent<'_> {
     /// Makes `member` accept its losses, unless it has lost items that were not listed.
     async fn send_to(&self, member: &Member) -> anyhow::Result<()> {
         let accepted = async {
-            let control = AdminClient::connect_member(self.credentials, member, self.timeout).await?;
-            self.losses.ensure_covers(&control, self.metadata.layout()).await?;
+            let control = self.members.connect_for_change(member).await?;
+            self.losses.ensure_covers(&control, self.members.metadata.layout()).await?;
             control.accept_loss().await?;
             control.close().await;
             anyhow::Ok(())
@@ -119,16 +120,17 @@ impl Consent<'_> {
     /// reports a majority loss once it has compared its copy with the others.
     async fn follow_unnamed_losses(&self, nodes: &[HostPort], mut reports: Reports) -> anyhow::Result<Reports> {
         let partitions = self.losses.unnamed_partitions();
-        let registry = self.metadata.registry();
+        let registry = self.members.metadata.registry();
         let started = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
             let control = dial_any(nodes, self.credentials, self.timeout).await?;
-            let current = query_all(&control, registry.members(), self.credentials, self.timeout).await;
+            let current = self.members.query_all(&control).await;
             control.close().await;
             let previous = std::mem::replace(&mut reports, current);
             let mut is_restored = true;
-            for member in registry.members() {
+            let rebuilt = rebuilt_nodes(self.members.metadata.layout(), &reports);
+            for member in registry.members().filter(|member| !rebuilt.contains(&member.id)) {
                 let Some((now, before)) = replicas_of(&reports, member).zip(replicas_of(&previous, member)) else {
                     return Ok(reports);
                 };

@@ -30,7 +30,7 @@ use super::super::output;
 use super::admin::{MemberArgs, dial_any};
 use super::desired::DesiredChange;
 use super::diff::describe_latest_change;
-use super::members::{broadcast_metadata, propagation_summary, query_all};
+use super::members::{Members, propagation_summary};
 use super::name_value::NameValue;
 use super::plan::{newly_dead, render_findings, render_plan};
 use super::{data_loss, desired, reachability, settings};
@@ -41,8 +41,8 @@ use super::{data_loss, desired, reachability, settings};
 /// replica is deleted only when the new owners have its data. Follow the rebalance with `quorate cluster progress`. The
 /// command is safe to repeat. The exit code is 5 if a node has not answered, so that the outcome is unknown.
 ///
-/// Nothing is changed unless the nodes can reach each other. Members that are down or being removed are not checked,
-/// and --dead is checked only together with --add.
+/// Nothing is changed unless the nodes can reach each other. Members that are down, out or being removed are not
+/// checked, and --dead is checked only together with --add.
 #[derive(Debug, Args)]
 pub(super) struct ChangeArgs {
     #[command(flatten)]
@@ -146,16 +146,14 @@ fn apply_change(
     let (nodes, credentials, timeout) = member.resolve(connector)?;
     block_on(async {
         let control = dial_any(&nodes, &credentials, timeout).await?;
-        let current = control.metadata().await?;
-        let text = match next(&current, admin_name(&credentials)?)? {
+        let members = Members::fetch(&control, &credentials, timeout).await?;
+        let current = &members.metadata;
+        let text = match next(current, admin_name(&credentials)?)? {
             None => format!("layout {} is already in the requested state\n", current.layout().id()),
             Some(next) => {
                 let committed = control.change_metadata(current.layout().id(), &next).await?;
-                let propagation = propagation_summary(
-                    &committed,
-                    &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
-                )?;
-                let replicas = match [&current, &next].map(|metadata| metadata.layout().parameters().replicas) {
+                let propagation = propagation_summary(&committed, &members.broadcast(&committed).await)?;
+                let replicas = match [current, &next].map(|metadata| metadata.layout().parameters().replicas) {
                     [before, after] if before != after => format!(", from {before} replicas to {after}"),
                     _ => String::new(),
                 };
@@ -221,22 +219,23 @@ async fn change(
     (nodes, credentials, timeout): (Vec<HostPort>, Credentials, Duration),
 ) -> anyhow::Result<CommandOutcome> {
     let control = dial_any(&nodes, &credentials, timeout).await?;
-    let current = control.metadata().await?;
-    let new_nodes = connect_new_nodes(&desired.add, &credentials, timeout).await?;
+    let members = Members::fetch(&control, &credentials, timeout).await?;
+    let current = &members.metadata;
+    let new_nodes = connect_new_nodes(&desired.add, &members, &credentials, timeout).await?;
     for JoiningNode { name, control, .. } in &new_nodes {
         let refusal = || format!("cannot add {name}; nothing was changed");
         control.check_supported(current.formats().prepared()).with_context(refusal)?;
     }
     let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
-    let next = desired.apply(&current, &states, admin_name(&credentials)?)?;
+    let next = desired.apply(current, &states, admin_name(&credentials)?)?;
     if let (Some(next), Confirmation::Layout(name)) = (&next, confirmation) {
-        check_commit_id(name, &current, next)?;
+        check_commit_id(name, current, next)?;
     }
     let mut text = match &next {
         Some(next) => {
             let (text, reachable) = tokio::join!(
-                preview(&control, desired, &current, next, &credentials, timeout),
-                reachability::check_change(desired, next, &credentials, timeout)
+                preview(&control, desired, &members, next, &credentials),
+                reachability::check_change(desired, next, &members)
             );
             text.and_then(|text| reachable.map(|()| text))?
         }
@@ -245,7 +244,7 @@ async fn change(
     let joining: Vec<&JoiningNode> = new_nodes.iter().filter(|new_node| new_node.state.spec.is_none()).collect();
     if *confirmation == Confirmation::None {
         if next.is_some() || !joining.is_empty() {
-            let wanted = plan_id(&current, next.as_ref().unwrap_or(&current));
+            let wanted = plan_id(current, next.as_ref().unwrap_or(current));
             writeln!(text, "nothing was changed; to apply this plan, repeat the command with --commit {wanted}")?;
         }
         output::print(text.as_bytes())?;
@@ -261,7 +260,7 @@ async fn change(
         Some(next) => control.change_metadata(current.layout().id(), next).await?,
         None => current.clone(),
     };
-    for name in newly_dead(&current, &committed) {
+    for name in newly_dead(current, &committed) {
         writeln!(text, "{name} was declared dead and permanently removed")?;
     }
     let joins = join_all(joining.iter().map(|new_node| new_node.control.join(&spec, &committed))).await;
@@ -283,10 +282,7 @@ async fn change(
             }
         }
     }
-    let propagation = propagation_summary(
-        &committed,
-        &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
-    )?;
+    let propagation = propagation_summary(&committed, &members.broadcast(&committed).await)?;
     writeln!(text, "layout {} is {propagation}; follow it with `{progress}`", committed.layout().id())?;
     for new_node in new_nodes {
         new_node.control.close().await;
@@ -304,16 +300,16 @@ async fn change(
 async fn preview(
     control: &AdminClient,
     desired: &DesiredChange,
-    current: &ClusterMetadata,
+    members: &Members,
     next: &ClusterMetadata,
     credentials: &Credentials,
-    timeout: Duration,
 ) -> anyhow::Result<String> {
+    let current = &members.metadata;
     let before = current.roster();
     let after = next.roster();
     // Members that are declared dead may still be running, so query them too.
     let dead = before.members().iter().filter(|member| after.member(member.id).is_none());
-    let reports = query_all(control, after.members().iter().chain(dead), credentials, timeout).await;
+    let reports = members.query(control, after.members().iter().chain(dead)).await;
     if desired.dead {
         data_loss::check_data_loss(
             current,
@@ -389,13 +385,22 @@ struct JoiningNode {
 /// Connects to each node that is being added and reads its state.
 async fn connect_new_nodes(
     nodes: &[NameValue<HostPort>],
+    members: &Members,
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<Vec<JoiningNode>> {
     let mut new_nodes = Vec::new();
     for NameValue { name, value } in nodes {
-        let control = AdminClient::connect(credentials, value, timeout).await;
+        let connect = AdminClient::connect(credentials, value, timeout);
+        let known =
+            members.metadata.registry().members().find(|member| member.address == *value && member.name == *name);
+        let control = match known {
+            Some(member) => members.out.dial(member.id, connect).await,
+            None => connect.await,
+        };
         let control = control.with_context(|| format!("cannot reach the new node {name}; nothing was changed"))?;
+        let control = members.out.require_healthy(control).await;
+        let control = control.with_context(|| format!("cannot add {name}; nothing was changed"))?;
         let state = control.state().await?;
         new_nodes.push(JoiningNode { name: name.clone(), state, control });
     }

@@ -21,6 +21,7 @@ use quorate_protocol::types::{HostPort, plural};
 use serde::Serialize;
 
 use super::admin::{MemberArgs, dial_any};
+use super::members::{ALL_MEMBERS_REMEDY, Members};
 use crate::build_info;
 use crate::connection::{Connector, block_on};
 use crate::exit_code::{CommandOutcome, UnknownOutcome, is_unknown_outcome};
@@ -73,15 +74,16 @@ async fn enable(
     timeout: Duration,
 ) -> anyhow::Result<Summary> {
     let first = dial_any(nodes, credentials, timeout).await?;
-    let cluster = first.metadata().await?;
+    let all = Members::fetch(&first, credentials, timeout).await?;
+    let cluster = &all.metadata;
     first.close().await;
     let mut members: Vec<_> = cluster.registry().members().collect();
     members.sort_by_key(|member| &member.name);
 
     let checks = members.iter().map(async |member| {
-        let session = AdminClient::connect_member(credentials, member, timeout).await?;
+        let session = all.connect_for_change(member).await?;
         session.check_supported(level)?;
-        let enabled = check_members(&session, &cluster).await?.formats().enabled();
+        let enabled = check_members(&session, cluster).await?.formats().enabled();
         Ok((session, enabled))
     });
     let refusal = || format!("cannot enable format level {level}; nothing was changed");
@@ -93,7 +95,7 @@ async fn enable(
     let changed = checked.iter().any(|(_, enabled)| *enabled < level);
     let sessions: Vec<_> = checked.into_iter().map(|(session, _)| session).collect();
     if changed {
-        raise(level, &members, &sessions, &cluster).await.with_context(|| {
+        raise(level, &members, &sessions, cluster).await.with_context(|| {
             format!("enabling format level {level} was interrupted; do not roll back a node, and run the command again")
         })?;
     }
@@ -138,6 +140,10 @@ fn require_all<T>(members: &[&Member], results: Vec<anyhow::Result<T>>) -> anyho
     if results.iter().any(|result| result.as_ref().is_err_and(is_unknown_outcome)) {
         return Err(UnknownOutcome(format!("not every member has confirmed:\n  {}", failures.join("\n  "))).into());
     }
-    ensure!(failures.is_empty(), "every member must be running and upgraded:\n  {}", failures.join("\n  "));
+    ensure!(
+        failures.is_empty(),
+        "every member must be running and upgraded:\n  {}\n{ALL_MEMBERS_REMEDY}",
+        failures.join("\n  ")
+    );
     results.into_iter().collect()
 }

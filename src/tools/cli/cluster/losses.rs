@@ -3,23 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::Args;
 use futures_util::future::join_all;
 use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_dynamodb::tables::{TableDefinition, list_definitions};
 use quorate_model::objects::{AffectedObject, AffectedObjects};
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{KeyHash, Layout, Member, MemberRegistry, partition_of};
+use quorate_protocol::ring::{KeyHash, Layout, Member, partition_of};
 use quorate_protocol::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, HostPort, PARTS_TABLE,
     PartitionId,
 };
-use quorate_protocol::wire::ReplicaHealth;
 use quorate_report::escape::escape_bytes;
+use quorate_report::member_report::MemberReport;
+use quorate_report::progress::rebuilt_nodes;
 use serde_json::{Value as Json, json};
 
 use super::admin::{MemberArgs, dial_any};
+use super::members::{Members, fetch_report};
 use crate::connection::{Connector, block_on};
 use crate::exit_code::CommandOutcome;
 use crate::output;
@@ -30,7 +31,8 @@ use crate::output;
 /// until `cluster accept-loss` gives the item up. They list only what a read or a scrub has found, and
 /// about 8,000 items per shard at a time. Naming the object of a lost chunk may need a listing of all buckets.
 ///
-/// The exit code is 1 if anything is lost, or if a member has not responded.
+/// The exit code is 1 if anything is lost, or if a member has not responded. An out node need not respond once its
+/// copies are rebuilt.
 #[derive(Debug, Args)]
 pub(super) struct LossesArgs {
     /// Print JSON, with keys and sort keys in base64.
@@ -45,9 +47,9 @@ pub(super) fn run(args: LossesArgs, connector: &Connector) -> anyhow::Result<Com
     let (seeds, credentials, timeout) = args.member.resolve(connector)?;
     let losses = block_on(async {
         let control = dial_any(&seeds, &credentials, timeout).await?;
-        let metadata = control.metadata().await?;
+        let members = Members::fetch(&control, &credentials, timeout).await?;
         control.close().await;
-        Ok(Losses::query(metadata.registry(), &credentials, timeout).await.named(&seeds, &credentials, timeout).await)
+        Ok(Losses::query(&members).await.named(&seeds, &credentials, timeout).await)
     })?;
     let is_clear = losses.items.is_empty() && losses.partitions.is_empty() && losses.errors.is_empty();
     if args.json {
@@ -81,20 +83,25 @@ pub(super) struct Losses {
 
 impl Losses {
     /// Collects the losses of all members.
-    pub(super) async fn query(registry: &MemberRegistry, credentials: &Credentials, timeout: Duration) -> Self {
+    pub(super) async fn query(members: &Members) -> Self {
+        let registry = members.metadata.registry();
         let query = &async |member: &Member| {
-            let control = AdminClient::connect_member(credentials, member, timeout).await?;
+            let control = members.connect(member).await?;
             let reply = query_member(&control).await;
             control.close().await;
             reply
         };
         let replies = join_all(registry.members().map(query)).await;
         let mut losses = Self::default();
-        for (Member { name, .. }, reply) in registry.members().zip(replies) {
-            let (replicas, items) = reply.unwrap_or_else(|error| {
-                losses.errors.push(format!("the losses of {name} are unknown: {}", output::error_text(&error)));
-                (ReplicaHealth::default(), Vec::new())
+        let mut reports = BTreeMap::new();
+        let mut failed = Vec::new();
+        for (Member { id, name, .. }, reply) in registry.members().zip(replies) {
+            let (report, items) = reply.unwrap_or_else(|error| {
+                failed.push((id, format!("the losses of {name} are unknown: {}", output::error_text(&error))));
+                (MemberReport::default(), Vec::new())
             });
+            let replicas = report.status.as_ref().map(|status| status.health.replicas.clone()).unwrap_or_default();
+            reports.insert(*id, report);
             for address in items {
                 losses.items.entry(address).or_default().insert(name.clone());
             }
@@ -106,6 +113,8 @@ impl Losses {
                 losses.partitions.entry(loss).or_default().insert(name.clone());
             }
         }
+        let rebuilt = rebuilt_nodes(members.metadata.layout(), &reports);
+        losses.errors = failed.into_iter().filter(|(node, _)| !rebuilt.contains(node)).map(|(_, text)| text).collect();
         losses
     }
 
@@ -239,10 +248,10 @@ impl Losses {
     }
 }
 
-async fn query_member(control: &AdminClient) -> anyhow::Result<(ReplicaHealth, Vec<Address>)> {
-    let status = control.status().await?;
-    status.cluster.context("it has an empty data directory")?;
-    Ok((status.health.replicas, control.lost_items().await?))
+async fn query_member(control: &AdminClient) -> anyhow::Result<(MemberReport, Vec<Address>)> {
+    let report = fetch_report(control).await?;
+    anyhow::ensure!(report.parameters.is_some(), "it has an empty data directory");
+    Ok((report, control.lost_items().await?))
 }
 
 #[cfg(test)]

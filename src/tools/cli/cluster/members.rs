@@ -1,75 +1,100 @@
-//! Concurrent admin requests to all members. A member that times out yields an empty result.
+//! Concurrent admin requests to all members. [`OutNodes`] decides which of them are not waited for.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::join_all;
-use quorate_client::AdminClient;
+use quorate_client::{AdminClient, ClientError, OutNodes};
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member};
+use quorate_protocol::ring::{ClusterMetadata, Member};
 use quorate_protocol::types::{NodeId, plural};
 use quorate_report::member_report::MemberReport;
-use tokio::task::JoinSet;
 
 use super::label::labels_of;
 
-/// Asks all cluster members concurrently for their status and the state of their partition replicas.
-///
-/// The `contacted` member is asked over its open connection, because it may be behind a port mapping.
-pub(super) async fn query_all(
-    contacted: &AdminClient,
-    members: impl Iterator<Item = &Member>,
-    credentials: &Credentials,
+/// The last line of the refusal of a command that needs every member.
+pub(super) const ALL_MEMBERS_REMEDY: &str = "start or repair each member that is down or out; if one will never \
+    return, see src/docs/operate/runbook.md#replacing-a-dead-node";
+
+/// The cluster metadata of the member that a command has contacted, and the means to connect to the others.
+pub(crate) struct Members {
+    pub(crate) metadata: ClusterMetadata,
+    pub(crate) out: OutNodes,
+    credentials: Credentials,
     timeout: Duration,
-) -> BTreeMap<NodeId, MemberReport> {
-    let request = &async |member: &Member| {
-        if contacted.hello().node == Some(member.id) {
-            return query(contacted).await;
-        }
-        let control = AdminClient::connect_member(credentials, member, timeout).await.ok()?;
-        let report = query(&control).await;
-        control.close().await;
-        report
-    };
-    let reports = members.map(|member| async move { (member.id, request(member).await.unwrap_or_default()) });
-    join_all(reports).await.into_iter().collect()
 }
 
-async fn query(control: &AdminClient) -> Option<MemberReport> {
-    let status = control.status().await.ok()?;
-    let parameters = control.state().await.ok()?.spec.map(|spec| spec.parameters);
-    Some(MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters, rejoin_source: None })
-}
-
-/// Sends the new cluster metadata `desired` directly to every member, which is faster than gossip. A member applies the
-/// change only if its current partition assignment has the ID `expected`. Returns the metadata that each member has
-/// afterward.
-pub(super) async fn broadcast_metadata(
-    expected: LayoutId,
-    desired: &ClusterMetadata,
-    credentials: &Credentials,
-    timeout: Duration,
-) -> BTreeMap<NodeId, Option<ClusterMetadata>> {
-    let mut tasks = JoinSet::new();
-    for member in desired.registry().members() {
-        let member = member.clone();
-        let credentials = credentials.clone();
-        let desired = desired.clone();
-        tasks.spawn(async move {
-            let request = async {
-                let control = AdminClient::connect_member(&credentials, &member, timeout).await.ok()?;
-                let metadata = match control.change_metadata(expected, &desired).await {
-                    Ok(metadata) => Some(metadata),
-                    Err(_) => control.metadata().await.ok(),
-                };
-                control.close().await;
-                metadata
-            };
-            (member.id, request.await)
-        });
+impl Members {
+    /// Asks the `contacted` member for the metadata, and for the out nodes that it reaches.
+    pub(crate) async fn fetch(
+        contacted: &AdminClient,
+        credentials: &Credentials,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
+        let (metadata, status) = tokio::try_join!(contacted.metadata(), contacted.status())?;
+        let out = OutNodes::new(metadata.layout(), [&status]);
+        Ok(Self { metadata, out, credentials: credentials.clone(), timeout })
     }
-    tasks.join_all().await.into_iter().collect()
+
+    /// Connects to `member` to read its reports.
+    pub(super) async fn connect(&self, member: &Member) -> Result<AdminClient, ClientError> {
+        self.out.dial(member.id, AdminClient::connect_member(&self.credentials, member, self.timeout)).await
+    }
+
+    /// Connects to `member` for requests that need its disk.
+    pub(crate) async fn connect_for_change(&self, member: &Member) -> Result<AdminClient, ClientError> {
+        self.out.require_healthy(self.connect(member).await?).await
+    }
+
+    /// Asks all members for their status and the state of their replicas. The report of one that fails is empty.
+    pub(super) async fn query_all(&self, contacted: &AdminClient) -> BTreeMap<NodeId, MemberReport> {
+        self.query(contacted, self.metadata.registry().members()).await
+    }
+
+    /// Like [`Self::query_all`], for the given `nodes`.
+    ///
+    /// The `contacted` member is asked over its open connection, because it may be behind a port mapping.
+    pub(super) async fn query(
+        &self,
+        contacted: &AdminClient,
+        nodes: impl Iterator<Item = &Member>,
+    ) -> BTreeMap<NodeId, MemberReport> {
+        let request = &async |member: &Member| {
+            if contacted.hello().node == Some(member.id) {
+                return fetch_report(contacted).await.ok();
+            }
+            let control = self.connect(member).await.ok()?;
+            let report = fetch_report(&control).await.ok();
+            control.close().await;
+            report
+        };
+        let reports = nodes.map(|member| async move { (member.id, request(member).await.unwrap_or_default()) });
+        join_all(reports).await.into_iter().collect()
+    }
+
+    /// Sends `desired` directly to every member, which is faster than gossip. A member applies the change only if it
+    /// still has the layout of `self.metadata`. Returns the metadata that each member has afterward.
+    pub(super) async fn broadcast(&self, desired: &ClusterMetadata) -> BTreeMap<NodeId, Option<ClusterMetadata>> {
+        let request = &async |member: &Member| {
+            let control = self.connect_for_change(member).await.ok()?;
+            let metadata = match control.change_metadata(self.metadata.layout().id(), desired).await {
+                Ok(metadata) => Some(metadata),
+                Err(_) => control.metadata().await.ok(),
+            };
+            control.close().await;
+            metadata
+        };
+        let replies = desired.registry().members().map(|member| async move { (member.id, request(member).await) });
+        join_all(replies).await.into_iter().collect()
+    }
+}
+
+/// Returns a node's report. None of the requests waits for its disk.
+pub(super) async fn fetch_report(control: &AdminClient) -> Result<MemberReport, ClientError> {
+    let status = control.status().await?;
+    let parameters = if status.cluster.is_some() { Some(control.view().await?.parameters) } else { None };
+    Ok(MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters, rejoin_source: None })
 }
 
 /// Describes how far a new partition assignment has propagated, as in `committed on 3 of 4 members, pending on n2`.

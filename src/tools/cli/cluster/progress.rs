@@ -13,7 +13,7 @@ use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
 use super::admin::{MemberArgs, dial_any};
-use super::members::query_all;
+use super::members::Members;
 
 /// Show the progress of a rebalance and what blocks it.
 ///
@@ -57,15 +57,15 @@ async fn fetch_progress(
     timeout: Duration,
 ) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
     let control = dial_any(nodes, credentials, timeout).await?;
-    let metadata = control.metadata().await?;
-    let reports = query_all(&control, metadata.registry().members(), credentials, timeout).await;
+    let members = Members::fetch(&control, credentials, timeout).await?;
+    let reports = members.query_all(&control).await;
     control.close().await;
     anyhow::ensure!(
         reports.values().any(|report| report.status.is_some()),
         "cannot reach any member at its advertised address; run this command from inside the cluster's network"
     );
-    let progress = ChangeProgress::new(&metadata, &reports);
-    Ok((metadata, progress))
+    let progress = ChangeProgress::new(&members.metadata, &reports);
+    Ok((members.metadata, progress))
 }
 
 /// Polls and redraws the progress until the rebalance is complete.

@@ -3,16 +3,14 @@
 //! That the administrator reaches every node does not show that the nodes reach each other: they may be behind other
 //! firewalls or resolve names differently. Each node is therefore asked to test the ports of the others.
 
-use std::time::Duration;
-
 use anyhow::ensure;
 use futures_util::future::join_all;
 use quorate_client::AdminClient;
-use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Member};
 use quorate_protocol::wire::ReachTarget;
 
 use super::desired::DesiredChange;
+use super::members::Members;
 
 /// Maximum number of problems that are printed. One firewall rule can break every pair of nodes.
 const PROBLEMS_MAX: usize = 20;
@@ -42,21 +40,20 @@ pub(super) async fn check(nodes: &[(&Member, &AdminClient)]) -> anyhow::Result<(
     Ok(())
 }
 
-/// Checks the nodes that remain after a change, except those that are down.
+/// Checks the nodes that remain after a change, except those that are down or stay out.
 pub(super) async fn check_change(
     desired: &DesiredChange,
     next: &ClusterMetadata,
-    credentials: &Credentials,
-    timeout: Duration,
+    members: &Members,
 ) -> anyhow::Result<()> {
     // Removing a dead member must be possible in any state of the network.
     if desired.dead && desired.add.is_empty() {
         return Ok(());
     }
-    let staying: Vec<_> =
-        next.registry().members().filter(|member| !next.layout().leaving().contains(&member.id)).collect();
-    let controls =
-        join_all(staying.iter().map(|member| AdminClient::connect_member(credentials, member, timeout))).await;
+    let layout = next.layout();
+    let is_staying = |member: &&Member| !layout.leaving().contains(&member.id) && !layout.is_out(member.id);
+    let staying: Vec<_> = next.registry().members().filter(is_staying).collect();
+    let controls = join_all(staying.iter().map(|member| members.connect(member))).await;
     let running =
         staying.into_iter().zip(&controls).filter_map(|(member, control)| Some((member, control.as_ref().ok()?)));
     let result = check(&running.collect::<Vec<_>>()).await;

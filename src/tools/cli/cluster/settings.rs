@@ -189,7 +189,7 @@ impl SetArgs {
             );
             output::print(format!("set {}\n", describe(&values)).as_bytes())?;
             if values.get(&Setting::TableQuorum) == Some(&1) {
-                let lagging: Vec<_> = session.failed().iter().map(|(name, _)| name.clone()).collect();
+                let lagging: Vec<_> = session.failed().iter().map(|(member, _)| member.name.clone()).collect();
                 let hints = session.statuses().await.ok().map(|all| all.iter().map(|(_, status)| status.hints).sum());
                 output::print(guarantee_note(&lagging, hints).as_bytes())?;
             }

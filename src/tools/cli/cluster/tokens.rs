@@ -19,6 +19,7 @@ use super::super::exit_code::CommandOutcome;
 use super::super::output;
 use super::super::request::parse_timeout;
 use super::admin::AdminArgs;
+use super::members::{ALL_MEMBERS_REMEDY, Members};
 
 /// Rotate the key that authenticates context tokens.
 ///
@@ -91,15 +92,13 @@ async fn connect_all(
     timeout: Duration,
 ) -> anyhow::Result<Vec<MemberKeys>> {
     let first = AdminClient::connect(credentials, &member, timeout).await?;
-    let spec = first.state().await?.spec;
-    let roster = spec.with_context(|| format!("the node at {member} has not joined a cluster"))?.roster;
-    let metadata = first.metadata().await?;
+    let all = Members::fetch(&first, credentials, timeout).await?;
     first.close().await;
     let mut members = Vec::new();
     let mut failures = Vec::new();
-    for member in roster.members().iter().filter(|member| metadata.registry().removal(member.id).is_none()) {
+    for member in all.metadata.registry().members() {
         let request = async {
-            let control = AdminClient::connect_member(credentials, member, timeout).await?;
+            let control = all.connect_for_change(member).await?;
             let state: NodeState = control.state().await?;
             let keys =
                 state.spec.context("the node has not joined the cluster; its /readyz gives the reason")?.token_keys;
@@ -110,6 +109,10 @@ async fn connect_all(
             Err(error) => failures.push(format!("{}: {}", member.name, output::error_text(&error))),
         }
     }
-    ensure!(failures.is_empty(), "cannot reach all members; nothing was changed:\n  {}", failures.join("\n  "));
+    ensure!(
+        failures.is_empty(),
+        "cannot reach all members; nothing was changed:\n  {}\n{ALL_MEMBERS_REMEDY}",
+        failures.join("\n  ")
+    );
     Ok(members)
 }
