@@ -197,5 +197,5 @@ fn token_key_rotation_keeps_only_the_previous_key_valid() {
     let output = CliCommand::new().current_dir(&cluster.path("")).args(["cluster", "rotate-tokens"]);
     let output =
         output.arg(cluster.ports.control(0).to_string()).args(["--admin-dir", "certs", "--admin", "app"]).run();
-    output.expect_code(8).expect_stderr(&["may not send frames of kind State"]);
+    output.expect_code(8).expect_stderr(&["may not send frames of kind Metadata"]);
 }

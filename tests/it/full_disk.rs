@@ -423,7 +423,7 @@ fn compact_command_frees_the_obsolete_bytes_that_status_shows() {
     wait_for_obsolete(&cluster, 1);
 
     compact(&cluster, &["n9"]).expect_code(1).expect_stderr(&["no member is named"]);
-    cluster.quorate().args(["compact", "--admin", "app"]).run().expect_code(1);
+    cluster.quorate().args(["compact", "--admin", "app"]).run().expect_code(8);
     cluster.nodes[2].kill();
     let nodes = &compact(&cluster, &["--json"]).expect_code(1).json()["nodes"];
     assert_eq!(values(&nodes[0]["reclaimed_bytes"]), Some(1), "{nodes}");
