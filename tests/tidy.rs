@@ -554,7 +554,7 @@ fn numbers_of_commands_settings_and_other_concepts_are_pinned() {
         ("commands and their groups", 114, page("commands", &["## quorate ", "### quorate "])),
         ("node settings", 50, page("configuration", &["## `", "### `"]) - page("configuration", &["## `["])),
         ("cluster settings", 8, protocol("settings.rs", "pub enum Setting")),
-        ("findings", 55, page("findings", &["## `"])),
+        ("findings", 56, page("findings", &["## `"])),
         ("alerts", 42, read("grafana/alerts.yml").matches("- alert: ").count()),
         ("metrics", 199, page("metrics", &["## `"])),
         ("message kinds", 106, protocol("wire/kind.rs", "kinds!")),

@@ -39,6 +39,7 @@ use crate::cluster::member_queries::MemberQueries;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
 use crate::cluster::quarantine::Quarantine;
+use crate::cluster::rejected_peers::RejectedPeers;
 use crate::findings::FindingsCache;
 use crate::health::SharedHealth;
 use crate::limits::admission::Admission;
@@ -127,6 +128,8 @@ pub(crate) struct NodeShared {
     pub(crate) format_gate: FormatGate,
     /// The check of other nodes against the sources of a rejoin.
     pub(crate) quarantine: Quarantine,
+    /// The nodes that this node keeps rejecting.
+    pub(crate) rejected_peers: Arc<RejectedPeers>,
     /// The wall-clock readings that other members reported.
     pub(crate) peer_clocks: PeerClocks,
     /// The unanswered requests of the web console to other members.
@@ -232,6 +235,7 @@ impl NodeShared {
             job_ages: Mutex::default(),
             format_gate: FormatGate::default(),
             quarantine: Quarantine::default(),
+            rejected_peers: Arc::default(),
             peer_clocks: PeerClocks::default(),
             member_queries: MemberQueries::default(),
             budgets: SessionBudgets {
@@ -566,6 +570,8 @@ impl NodeShared {
             has_stale_seeds: self.has_stale_seeds(),
             disk_used: self.disk_space.last().used,
             reported_at_ms: now.as_millis(),
+            rejected_peers: self.rejected_peers.report(std::time::Instant::now()),
+            unlisted_rejections: self.rejected_peers.unlisted(std::time::Instant::now()),
             failed_shard_links: failed.map(|(node, _)| *node).collect(),
             derived_shards: self.derived_shards,
             s3_certificate_expires_in: s3.and_then(|listener| listener.not_after).map(until),

@@ -197,6 +197,8 @@ fn killed_nodes_return_one_by_one_on_new_addresses() {
         net.start(node, NEW_IPS[node], NEW_IPS[node]);
         net.wait_writable(&net.client(NEW_IPS[node]));
     }
+    let status = net.run(IPS[0], "status").expect_code(0).text();
+    assert!(!status.contains("peer_rejected"), "{status}");
 }
 
 /// The restored disk lists the node at its current address, so only its peers know that it has to announce it.
@@ -350,6 +352,26 @@ fn paused_process_forms_no_quorum_after_it_was_replaced() {
         let response = http.put(item, None, b"stale");
         assert!(response.status >= 500, "{response}");
     }
+}
+
+/// Regression test: the clone was only logged, and took the place of n3 with an empty disk when n3 restarted.
+#[test]
+#[ignore = "system"]
+fn clone_is_reported_and_kept_out_while_the_member_restarts() {
+    let Some(mut net) = Network::isolate() else { return };
+    net.set_seeds("127.0.1.1:7400,127.0.1.2:7400");
+    net.launch(IPS);
+    net.start_second_n3(NEW_IPS[2]);
+    let finding = "critical (peer_rejected): a second process has the certificate of n3, at 127.0.2.3:7400 (rejected \
+                   by n1, n2); the one last accepted is at 127.0.1.3:7400";
+    net.wait_for_status(IPS[0], |status| status.contains(finding));
+    net.stop(3);
+    net.stop(2);
+    net.start(3, NEW_IPS[2], NEW_IPS[2]);
+    wait_for_readyz(&net.cluster.http(3), "stop both");
+    net.start(2, IPS[2], IPS[2]);
+    net.wait_writable(&net.client(IPS[2]));
+    net.wait_for_status(IPS[0], |status| status.contains(finding));
 }
 
 /// Regression test: members accepted requests from one process of n3, and sent theirs to another.

@@ -14,6 +14,7 @@ use quorate_protocol::wire::{
     Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, PROTOCOL_VERSION, encode_control,
 };
 
+use crate::findings::{REJECTED_PEER, wait_for_agreement};
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, make_certificates, runtime};
 use crate::support::http::item_path;
 use crate::support::process::Signal;
@@ -85,6 +86,37 @@ fn assert_contains(reason: &str, needles: &[&str]) {
     for needle in needles {
         assert!(reason.contains(needle), "no {needle:?} in {reason:?}");
     }
+}
+
+/// Regression test: rejected nodes were only logged. Every attempt here comes from another port.
+#[test]
+#[ignore = "system"]
+fn rejected_nodes_are_findings_unless_they_wait_to_be_added() {
+    let target = TargetCluster::new();
+    let cluster = &target.cluster;
+    let runtime = runtime();
+    let ids = [(); 5].map(|()| random_node().expect("failed to generate a node ID"));
+    let [waiting, revoked, foreign, newer, disguised] = ids.map(|node| target.issue(Role::Node(node)));
+    cluster.access(&format!("cert revoke node/{}", ids[1])).expect_code(0);
+    let clone = cluster.credentials("n2");
+    let attempts = [
+        (&clone, hello_for(&clone), "critical (peer_rejected): a second process has the certificate of n2, at 127."),
+        (&waiting, hello_for(&waiting), ""),
+        (&revoked, hello_for(&revoked), "(rejected by n1) has a revoked certificate"),
+        (&foreign, Hello { hash_seed: Some(1), ..hello_for(&foreign) }, "ring parameters of another cluster"),
+        (&newer, Hello { version_min: 200, version_max: 201, ..hello_for(&newer) }, "no protocol version in common"),
+        (&disguised, Hello { node: None, ..hello_for(&disguised) }, "sends invalid handshakes"),
+    ];
+    crate::wait_for_slowly("all are reported", || {
+        for (credentials, hello, _) in &attempts {
+            runtime.block_on(rejection_reason(credentials, cluster.address(0), hello));
+        }
+        let status = cluster.quorate().arg("status").run().text();
+        let is_complete = attempts.iter().all(|(_, _, expected)| status.contains(expected));
+        if is_complete { Ok(()) } else { Err(status) }
+    });
+    let status = wait_for_agreement(cluster, "client.toml", &[0, 1, 2], REJECTED_PEER);
+    assert!(!status.contains(&ids[0].to_string()), "{status}");
 }
 
 #[test]

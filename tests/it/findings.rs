@@ -62,6 +62,8 @@ pub(crate) const FULL_CHUNK_DIR: &[FindingKind] = &[ChunkDirFull];
 pub(crate) const FAILING_CHUNK_DIR: &[FindingKind] = &[ChunkDirFailing];
 /// `corruption.rs` provokes this kind.
 pub(crate) const CORRUPT_DATABASE: &[FindingKind] = &[DatabaseCorrupt];
+/// `bad_peers.rs` provokes this kind.
+pub(crate) const REJECTED_PEER: &[FindingKind] = &[PeerRejected];
 /// The kinds that concern the profile of a command, which no node knows.
 const ONLY_IN_STATUS: [FindingKind; 2] = [OwnCertificateExpiring, StaleProfile];
 
@@ -163,6 +165,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         FULL_CHUNK_DIR,
         FAILING_CHUNK_DIR,
         CORRUPT_DATABASE,
+        REJECTED_PEER,
         crate::requests::DRILLS,
         &crate::healing::STAGES,
     ];

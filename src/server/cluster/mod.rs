@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `rpc` | The control endpoint, and the control links between members |
 //! | `authorize` | Authorization of members by the roster, and of clients and administrators by certificate |
+//! | `rejected_peers` | The nodes that this node keeps rejecting, for the findings |
 //! | `format_gate` | Refusal of the sessions that the format level rules out |
 //! | `quarantine` | Isolation of a rejoined node from the members that have not confirmed its sources |
 //! | `membership` | The membership state machine behind a lock |
@@ -26,5 +27,6 @@ pub(crate) mod membership;
 pub(crate) mod peer_clocks;
 pub(crate) mod quarantine;
 pub(crate) mod reach;
+pub(crate) mod rejected_peers;
 pub(crate) mod rpc;
 pub(crate) mod seeds;

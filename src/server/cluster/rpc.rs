@@ -23,8 +23,8 @@ use quorate_protocol::wire::{
 };
 use quorate_transport::client_quota::within_fair_share;
 use quorate_transport::{
-    AuthPolicy as _, CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer,
-    ReadGate, RequestHandler, Session, SessionError, SessionOptions, client_config,
+    CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, ReadGate,
+    RequestHandler, Session, SessionError, SessionOptions, client_config,
 };
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
@@ -629,7 +629,7 @@ impl LinkOwner for ControlLink {
 
     fn authorize(&self, remote: &Peer) -> Result<(), String> {
         self.cx.shared.quarantine.check(remote.node())?;
-        self.cx.accept_policy.authorizer.authorize_hello(remote.identity(), remote.hello(), remote.address())?;
+        self.cx.accept_policy.authorizer.authorize_link(self.node, remote)?;
         self.cx.shared.format_gate.admit(remote, ConnectionPurpose::Control).map_err(|mismatch| mismatch.to_string())
     }
 

@@ -19,7 +19,8 @@ use quorate_protocol::types::HostPort;
 use quorate_protocol::wire::Kind;
 use quorate_transport::session::HANDSHAKE_TIMEOUT;
 use quorate_transport::{
-    ConnectionPurpose, LOOKUP_TIMEOUT, Link, Peer, RpcClient, SessionError, SessionOptions, connect, resolve, try_each,
+    AuthPolicy as _, ConnectionPurpose, LOOKUP_TIMEOUT, Link, Peer, RpcClient, SessionError, SessionOptions, connect,
+    resolve, try_each,
 };
 
 use super::gossip::send_metadata;
@@ -126,6 +127,8 @@ async fn exchange_metadata(
         return Ok(());
     }
     cx.shared.quarantine.check(Some(node))?;
+    // The metadata of a clone would list the member at the clone's address.
+    cx.accept_policy.authorizer.authorize_hello(client.peer().identity(), client.peer().hello(), seed)?;
     let reply = client.call(Kind::Metadata, ours.to_record().into(), HANDSHAKE_TIMEOUT).await?;
     let theirs = ClusterMetadata::from_record(&reply.body)?;
     Ok(cx.commands.try_send(ControlCommand::Metadata(Box::new(theirs), None))?)

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use quorate_frontend::{ClientCertificates, spawn};
-use quorate_pki::Identity;
-use quorate_protocol::wire::Hello;
+use quorate_pki::{Identity, Role};
+use quorate_protocol::wire::{Hello, RejectionReason};
 use quorate_transport::{
     AuthPolicy, ConnectionPurpose, Session, SessionBudgets, SessionError, SessionOptions, TransportStats, accept,
 };
@@ -97,8 +97,8 @@ impl Acceptor {
         mut handshake: HandshakePermit,
         handler: impl SessionHandler,
     ) {
-        let remote = incoming.remote_address().to_string();
-        let policy = ConnectionPolicy { acceptor: &self, permit: OnceLock::new() };
+        let remote = incoming.remote_address();
+        let policy = ConnectionPolicy { acceptor: &self, role: OnceLock::new(), permit: OnceLock::new() };
         let hello = handler.hello();
         let options = SessionOptions::new(self.purpose);
         let accepted = tokio::select! {
@@ -122,7 +122,10 @@ impl Acceptor {
                     self.accept_policy.rejections.record(format!("{peer:?}"), &error);
                 }
             }
-            Err(error) => self.accept_policy.rejections.record(remote, &error),
+            Err(error) => {
+                self.accept_policy.authorizer.record_failed_handshake(policy.role.get(), remote, &error);
+                self.accept_policy.rejections.record(remote.to_string(), &error);
+            }
         }
     }
 }
@@ -131,6 +134,8 @@ impl Acceptor {
 /// until the connection closes.
 struct ConnectionPolicy<'a> {
     acceptor: &'a Acceptor,
+    /// The role in the peer's certificate, once TLS has verified it.
+    role: OnceLock<Role>,
     permit: OnceLock<SessionPermit>,
 }
 
@@ -148,12 +153,18 @@ impl ConnectionPolicy<'_> {
 
 impl AuthPolicy for ConnectionPolicy<'_> {
     fn authorize(&self, identity: &Identity) -> Result<(), String> {
+        self.role.get_or_init(|| identity.role.clone());
         self.acceptor.accept_policy.authorizer.authorize(identity)
     }
 
     fn authorize_hello(&self, identity: &Identity, hello: &Hello, from: SocketAddr) -> Result<(), String> {
-        self.acceptor.accept_policy.authorizer.authorize_hello(identity, hello, from)?;
-        let permit = self.acceptor.sessions.try_acquire(&identity.role)?;
+        let authorizer = &self.acceptor.accept_policy.authorizer;
+        authorizer.authorize_hello(identity, hello, from)?;
+        let permit = self.acceptor.sessions.try_acquire(&identity.role).inspect_err(|_| {
+            if let Role::Node(node) = identity.role {
+                authorizer.record(node, RejectionReason::Protocol, from);
+            }
+        })?;
         self.permit.set(permit).expect("a connection has only one handshake");
         Ok(())
     }

@@ -110,7 +110,7 @@ fn start_accept_policy(shared: &NodeShared, stats: Arc<TransportStats>) -> Accep
     let rejections = RejectionLog::default();
     spawn_permanent(rejections.clone().run());
     AcceptPolicy {
-        authorizer: RosterAuthorizer::new(shared.node),
+        authorizer: RosterAuthorizer::new(shared.node, shared.hello().process_id(), shared.rejected_peers.clone()),
         stats,
         budgets: shared.budgets.clone(),
         sessions: NodeSessions::new(shared.memory.plan()),

@@ -745,6 +745,12 @@ fn node_status() -> NodeStatus {
             down_for: vec![(node, Duration::from_secs(29))],
             feed: Some(wire::FeedUsage { bytes: 30, bytes_max: 31, retained: purge_after, retention: purge_after }),
             chunks: Some(wire::ChunkUsage { files: 32, bytes: 33, ..wire::ChunkUsage::default() }),
+            rejected_peers: vec![wire::RejectedPeer {
+                node,
+                reason: wire::RejectionReason::Protocol,
+                addresses: vec![([10, 0, 0, 34], 35).into()],
+                accepted: None,
+            }],
             ..wire::NodeHealth::default()
         },
     }

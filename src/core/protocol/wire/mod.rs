@@ -83,7 +83,7 @@ pub use snapshot::{
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
 pub use status::{
     ChunkUsage, ClientCertificate, ExpiringCredentials, FeedUsage, InodeUsage, NodeFormats, NodeHealth,
-    NodePerformance, NodeStatus, PeerStatus, PurgeSummary,
+    NodePerformance, NodeStatus, PeerStatus, PurgeSummary, REJECTION_EXPIRY, RejectedPeer, RejectionReason,
 };
 pub use trace::{
     Gathered, HotKeys, KeyLoad, Load, PartitionLoad, RemoteSpan, RequestId, RequestTrace, Step, TRACES_MAX,

@@ -4,6 +4,7 @@
 //! know. A new figure therefore needs no format level: it becomes a field of `NodeHealth` with a new tag, and has its
 //! default value in the report of an older node. The content of an existing section must not change.
 
+use core::net::SocketAddr;
 use core::time::Duration;
 
 use bytes::Bytes;
@@ -159,6 +160,46 @@ pub struct NodeHealth {
     pub disk_used: Option<u64>,
     /// The time of the report by the node's corrected clock, in Unix milliseconds.
     pub reported_at_ms: u64,
+    /// The peers with a node certificate that the node keeps rejecting.
+    pub rejected_peers: Vec<RejectedPeer>,
+    /// The number of recent attempts for which `rejected_peers` had no room.
+    pub unlisted_rejections: u32,
+}
+
+/// The time without an attempt after which a rejected peer is forgotten. A node retries within about ten seconds, and
+/// systemd restarts it within three.
+pub const REJECTION_EXPIRY: Duration = Duration::from_secs(30);
+
+/// A peer that has a node certificate of the cluster, but is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectedPeer {
+    /// The node ID in the certificate.
+    pub node: NodeId,
+    /// The reason for the rejection.
+    pub reason: RejectionReason,
+    /// The source addresses of the latest attempts.
+    pub addresses: Vec<SocketAddr>,
+    /// The source address of the process that was accepted instead of a clone, unless it is the reporting node.
+    pub accepted: Option<SocketAddr>,
+}
+
+/// The reason that a node rejects a peer, the most serious first. A further variant needs a new section.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum RejectionReason {
+    /// The peer has run at the same time as the process that is accepted as this member.
+    Clone,
+    /// The peer was removed from the cluster.
+    Removed,
+    /// The peer's certificate is revoked.
+    Revoked,
+    /// The peer has another cluster ID or other ring parameters.
+    OtherCluster,
+    /// The peer has joined this cluster, but the node does not know it as a member.
+    NotMember,
+    /// The peer has no protocol version or format level in common with the node.
+    Version,
+    /// The peer has sent an invalid handshake, or has too many connections.
+    Protocol,
 }
 
 /// The speed of a node's disk and links during the last ten seconds.
@@ -317,6 +358,7 @@ status_sections! {
         43: dynamodb_certificate_expires_in, 44: dynamodb_plain_http, 45: client_certificates, 46: member_for,
         47: feed, 48: chunks, 49: corrupt_column_families, 50: replicas, 51: faults, 52: performance,
         53: has_stale_seeds, 54: disk_used, 55: reported_at_ms,
+        58: rejected_peers, 59: unlisted_rejections,
     }
 }
 
@@ -363,7 +405,7 @@ mod tests {
     #[test]
     fn unknown_section_is_skipped_and_a_missing_figure_has_its_default() {
         assert_eq!(decode_after(|sections| sections.push((200, vec![1, 2, 3]))), Ok(sample()));
-        assert_eq!(decode_after(|sections| drop(sections.pop())), Ok(NodeStatus::sample()));
+        assert_eq!(decode_after(|sections| sections.retain(|(tag, _)| *tag != 55)), Ok(NodeStatus::sample()));
     }
 
     #[test]

@@ -113,6 +113,16 @@ kinds! {
     NodeNotAdmitted = "node_not_admitted", Critical, "runbook.md#restored-disk",
         "the node rejects requests until it reaches up to three members that kept their disks, or all members",
         ["start the members that are down"];
+    /// Members reject a second process with the certificate of a member. It is only a warning, with its own remedy, if
+    /// they reject a node that is removed, revoked, unknown, incompatible or of another cluster.
+    PeerRejected = "peer_rejected", Critical, "runbook.md#rejected-peer",
+        "if some members accept one of the two processes and some the other, acknowledged writes can be lost",
+        [
+            "on the host that is not the member, run `systemctl disable --now quorate`; if it is the accepted one, \
+             first confirm that `quorate cluster can-stop NODE` succeeds",
+            "a host that was rejected stays so until it has been off for 30 s; to keep it, see \
+             src/docs/operate/runbook.md#rejected-peer",
+        ];
     /// A disk is below its reserve.
     DiskFull = "disk_full", Critical, "runbook.md#disk-full",
         "the node rejects new values; reads and deletes still work",

@@ -28,6 +28,7 @@ mod maintenance;
 mod nodes;
 mod partitions;
 mod performance;
+mod rejected_peers;
 mod settings;
 mod stops;
 
@@ -228,6 +229,7 @@ pub fn findings(observation: &Observation<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     partitions::check(observation, &mut found);
     nodes::check(observation, &mut found);
+    rejected_peers::check(observation, &mut found);
     healing::check(observation, &mut found);
     performance::check(observation, &mut found);
     maintenance::check(observation, &mut found);

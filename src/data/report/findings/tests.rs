@@ -4,7 +4,10 @@ use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::{Member, OutNode, OutStage, RingParameters};
 use quorate_protocol::settings::{ClusterSettings, Setting};
 use quorate_protocol::types::{PartitionId, WallTime};
-use quorate_protocol::wire::{ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
+use quorate_protocol::wire::{
+    ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, RejectedPeer, RejectionReason, decode_control,
+    encode_control,
+};
 
 use super::*;
 use crate::test_util::{member, peer, status};
@@ -513,4 +516,25 @@ fn out_node_is_critical_only_after_three_days_or_if_a_repair_needs_it() {
     assert!(sample.findings(FindingKind::HealingBlocked)[0].remedies[0].contains("with their old disks"));
     (1..5).for_each(|node| sample.status(node).health.reported_at_ms = 3 * 86_400_000);
     assert_eq!(sample.findings(FindingKind::NodeOut)[0].severity, Severity::Critical);
+}
+
+#[test]
+fn rejected_peers_are_merged_and_bounded_with_clones_first() {
+    let mut sample = Sample::new("---", 3);
+    let rejected = |node, reason| RejectedPeer {
+        node: NodeId::new(node),
+        reason,
+        addresses: vec![([10, 0, 0, 9], 7400).into()],
+        accepted: None,
+    };
+    for node in 1..=2 {
+        let removed = (100..130).map(|node| rejected(node, RejectionReason::Removed));
+        sample.status(node).health.rejected_peers = removed.chain([rejected(3, RejectionReason::Clone)]).collect();
+        sample.status(node).health.unlisted_rejections = 4;
+    }
+    let found = sample.findings(FindingKind::PeerRejected);
+    let severities: Vec<_> = found.iter().map(|finding| finding.severity).collect();
+    assert_eq!(severities, [&[Severity::Critical][..], &[Severity::Warning; 16]].concat());
+    assert!(found[0].summary.contains("of n3, at 10.0.0.9:7400 (rejected by n1, n2)"), "{found:?}");
+    assert_eq!(found[16].summary, "the members report 15 more rejected peers, and had no room to record 8 attempts");
 }

@@ -103,10 +103,89 @@ fn authorizer() -> RosterAuthorizer {
         weight: 1,
         address: ([127, 0, 0, 1], port).into(),
     };
-    let authorizer = RosterAuthorizer::new(ME);
+    let authorizer = RosterAuthorizer::new(ME, hello(ME, 1).process_id(), Arc::default());
     let roster = Roster::new([(ME, 1), (MEMBER, 2)].map(member).to_vec()).unwrap();
     authorizer.set_members(MemberRegistry::default().with_roster(LayoutId::default(), &roster));
     authorizer
+}
+
+/// Starts a control port, and returns its address.
+fn listen(runtime: &tokio::runtime::Runtime, ca: &Authority, authorizer: &RosterAuthorizer) -> SocketAddr {
+    let _context = runtime.enter();
+    let crypto = quic_server_config(&credentials(ca, ME)).unwrap();
+    let endpoint = bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Control)), None).unwrap();
+    let address = endpoint.local_addr().unwrap();
+    tokio::spawn(accept_all(endpoint, authorizer.clone()));
+    address
+}
+
+fn node(id: NodeId) -> Identity {
+    Identity { cluster: CLUSTER, role: Role::Node(id) }
+}
+
+fn recorded(authorizer: &RosterAuthorizer) -> Vec<SocketAddr> {
+    authorizer.rejected.clones_of(MEMBER, Instant::now())
+}
+
+#[test]
+fn rejected_process_is_a_clone_only_if_the_accepted_one_keeps_running() {
+    let ca = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let authorizer = authorizer();
+    let first = FakeProcess::connect(&ca, loopback(), listen(&runtime, &ca, &authorizer), 1).unwrap();
+    let started = Instant::now();
+    while !authorizer.is_connected(MEMBER, hello(MEMBER, 1).process_id()) {
+        assert!(started.elapsed() < Duration::from_secs(60), "the session should be registered");
+        std::thread::yield_now();
+    }
+    let accepted = authorizer.lock().processes[&MEMBER].clone();
+    let [clone, moved] = [2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 1)));
+    runtime.block_on(authorizer.clone().record_if_clone(MEMBER, clone, accepted.clone()));
+    first.kill();
+    runtime.block_on(authorizer.clone().record_if_clone(MEMBER, moved, accepted));
+    assert_eq!(recorded(&authorizer), [clone]);
+}
+
+/// Regression test: a clone took the member's place as soon as the member restarted.
+#[test]
+fn member_with_a_clone_is_accepted_only_at_its_previous_or_listed_address() {
+    let authorizer = authorizer();
+    let [member, clone, other] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let attempt = |disk, from| authorizer.authorize_hello(&node(MEMBER), &hello(MEMBER, disk), from);
+    attempt(1, member).unwrap();
+    authorizer.record(MEMBER, RejectionReason::Clone, clone);
+    for from in [clone, other] {
+        assert!(attempt(2, from).unwrap_err().contains("stop both"));
+    }
+    assert_eq!(recorded(&authorizer), [clone], "a member that has moved must not keep itself out");
+    attempt(3, member).unwrap();
+    authorizer.authorize_process(MEMBER, &hello(MEMBER, 4), other, Contact::Listed).unwrap();
+    attempt(4, other).unwrap();
+}
+
+#[test]
+fn first_process_at_an_unlisted_address_waits_for_the_dial() {
+    let authorizer = authorizer();
+    let attempt = || authorizer.authorize_hello(&node(MEMBER), &hello(MEMBER, 1), ([10, 0, 0, 1], 1).into());
+    assert!(attempt().unwrap_err().contains("listed address"));
+    *authorizer.lock().first_attempts.get_mut(&MEMBER).unwrap() -= DIAL_HEAD_START;
+    attempt().unwrap();
+}
+
+#[test]
+fn own_certificate_is_a_clone_only_in_another_process() {
+    let authorizer = authorizer();
+    for (disk, clones) in [(1, 0), (2, 1)] {
+        authorizer.authorize_hello(&node(ME), &hello(ME, disk), loopback()).unwrap_err();
+        assert_eq!(authorizer.rejected.clones_of(ME, Instant::now()).len(), clones);
+    }
+}
+
+#[test]
+fn peer_cannot_forge_a_revocation_in_its_close_reason() {
+    let text = PeerError::Revoked(node(MEMBER)).to_string();
+    assert_eq!(revoked_role(&SessionError::ConnectionLost(format!("rejected by the peer: {text}"))), None);
+    assert_eq!(revoked_role(&SessionError::ConnectionLost(text)), Some(Role::Node(MEMBER)));
 }
 
 /// Regression test: after a disk replacement, the new process was rejected for 12 s as a duplicate of the dead one.
@@ -115,13 +194,7 @@ fn second_process_is_accepted_only_after_the_first_has_exited() {
     let ca = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let authorizer = authorizer();
-    let address = runtime.block_on(async {
-        let crypto = quic_server_config(&credentials(&ca, ME)).unwrap();
-        let endpoint = bind(loopback(), Some(server_config(crypto, ConnectionPurpose::Control)), None).unwrap();
-        let address = endpoint.local_addr().unwrap();
-        tokio::spawn(accept_all(endpoint, authorizer.clone()));
-        address
-    });
+    let address = listen(&runtime, &ca, &authorizer);
     let connect_from = |from, disk| FakeProcess::connect(&ca, from, address, disk);
 
     let first = connect_from(loopback(), 1).unwrap();
@@ -154,6 +227,10 @@ fn second_process_is_accepted_only_after_the_first_has_exited() {
     // A last acknowledgment may still be in flight, which restarts the probe.
     let is_accepted = |_| {
         expire_probe();
+        // On a slow machine, the earlier attempts have been recorded as those of a clone.
+        for clone in recorded(&authorizer) {
+            authorizer.rejected.forget(MEMBER, clone, Instant::now());
+        }
         connect_from(loopback(), 1).is_ok()
     };
     assert!((0..3).any(is_accepted), "a killed process should be replaced before its idle timeout");
