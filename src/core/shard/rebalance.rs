@@ -136,7 +136,7 @@ impl Rebalancer {
     /// Returns the partitions that are moving, with the nodes that each move is waiting for.
     pub(crate) fn moves(&self, view: &View) -> Vec<MoveStatus> {
         // Every node that is down counts as absent, so that it is listed only if the wait for it has no time limit.
-        let down = self.down_since.keys().copied().collect();
+        let down = self.down_since.keys().chain(view.layout.healing().out.keys()).copied().collect();
         let others = PeerView { registry: &view.registry, absent: &down, all_reported: false };
         let status = |(partition, state): (&PartitionId, &MoveState)| {
             let awaited = self.awaited_members(view, state);
@@ -350,10 +350,9 @@ impl Rebalancer {
         }
         self.wake_at = None;
         let now = cx.now().instant;
-        let absent = self.down_since.iter().filter(|(node, since)| {
-            now.since(**since) >= cx.env().config.absent_after || cx.env().view.layout.is_out(**node)
-        });
-        self.absent = absent.map(|(node, _)| *node).collect();
+        let absent = self.down_since.iter().filter(|(_, since)| now.since(**since) >= cx.env().config.absent_after);
+        // An out node can have working links and a hung disk.
+        self.absent = absent.map(|(node, _)| node).chain(cx.env().view.layout.healing().out.keys()).copied().collect();
         self.stale_peers.retain(|_, stale| stale.attempts < RESENDS_MAX);
         let mut recipients = Vec::new();
         for ((partition, peer), stale) in &mut self.stale_peers {

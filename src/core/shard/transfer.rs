@@ -136,7 +136,7 @@ impl PartitionTransfer {
         }
         self.wake_at = None;
         for (partition, after) in cx.local().readiness().transfers() {
-            if self.transfers.contains_key(&partition) || is_blocked(cx.env(), partition) {
+            if self.transfers.contains_key(&partition) || is_blocked(cx, partition) {
                 continue;
             }
             if cx.env().stopping || self.transfers.len() >= concurrency(cx.env(), partition) {
@@ -206,7 +206,7 @@ impl PartitionTransfer {
         }
         let up = |peer: &&u16| cx.env().peers.is_up(PeerIndex::new(**peer));
         let next = others.iter().cycle().skip(transfer.source_index % others.len()).take(others.len()).find(up);
-        let next = if is_blocked(cx.env(), partition) { None } else { next };
+        let next = if is_blocked(cx, partition) { None } else { next };
         let Some(peer) = next else {
             // Suspend this transfer so that one that can make progress may start.
             cx.local_mut().readiness_mut().resume_transfer_after(partition, transfer.after.clone());
@@ -382,9 +382,21 @@ fn is_overloaded(frame: &Frame) -> bool {
         && decode_control::<Failure>(&frame.body, "error").is_ok_and(|failure| failure.code == FailureCode::Overloaded)
 }
 
-/// Returns whether the transfer of `partition` must wait, because all sources are down or the rebalance is paused.
-fn is_blocked(env: &ShardEnv, partition: PartitionId) -> bool {
+/// Returns whether a later layout has canceled the move of `partition` to this node before its transfer has ended.
+///
+/// The node then hands over what it has, and copies nothing more. It keeps the cursor in case the move resumes.
+pub(crate) fn is_canceled(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
+    // An exchange that skips items must not verify a copy.
+    cx.env().role(partition) == ReplicaRole::Leaving
+        && cx.local().readiness().is_transferring(partition)
+        && !cx.is_unverified(partition)
+}
+
+/// Returns whether the transfer of `partition` must wait, because all sources are down, or its move is paused or
+/// canceled.
+fn is_blocked(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
+    let env = cx.env();
     let mut sources = env.remaining_owners(partition).peekable();
     let all_down = sources.peek().is_some() && !sources.any(|peer| env.peers.is_up(PeerIndex::new(peer)));
-    all_down || env.view.layout.is_paused() && env.role(partition) == ReplicaRole::Learner
+    all_down || is_canceled(cx, partition) || env.view.layout.is_paused() && env.role(partition) == ReplicaRole::Learner
 }

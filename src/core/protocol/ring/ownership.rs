@@ -90,8 +90,8 @@ pub enum Action {
 pub struct PeerView<'a> {
     /// The member registry, which records the removed nodes and who removed them.
     pub registry: &'a MemberRegistry,
-    /// The nodes that have been unreachable for a minute. A partition move does not wait for them if enough other
-    /// owners take part.
+    /// The nodes that have been unreachable for a minute, or are out. A partition move does not wait for them if enough
+    /// other owners take part.
     pub absent: &'a BTreeSet<NodeId>,
     /// Whether every member has reported which replica sets it has on record for the partition. While a new replica set
     /// is taking over, every report must also match this node's replica sets.

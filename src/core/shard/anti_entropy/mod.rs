@@ -53,6 +53,7 @@ use crate::local::{
     ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, PeerCopy, ShardContext, StoreCause, StoredItem,
     TreePageResult, VoteState, pairs_of,
 };
+use crate::transfer::is_canceled;
 
 /// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
 /// replicas.
@@ -109,8 +110,8 @@ struct RunningExchange {
     peer_unverified: bool,
     /// The worst state of its votes that the other replica has reported in this exchange.
     peer_votes: ReplicaVotes,
-    /// Whether anti-entropy can repair only the local replica, because the peer's disk is full and the peer has
-    /// rejected an item.
+    /// Whether only one replica is repaired, because the peer's disk is full and has rejected an item, or because the
+    /// local replica's move is canceled.
     is_one_way: bool,
     /// Whether a disk failed to read one of the differing items.
     has_read_error: bool,
@@ -177,7 +178,8 @@ impl ExchangeRpc {
 struct PendingMerge {
     exchange: u64,
     address: Address,
-    theirs: PeerCopy,
+    /// The peer's copy, or `None` if the local one decides whether to fetch it.
+    theirs: Option<PeerCopy>,
 }
 
 /// The state machine that keeps a shard's partitions in sync with their other replicas, by scheduling Merkle tree
@@ -512,6 +514,20 @@ impl AntiEntropy {
         let Some((key, (_, address))) = key.and_then(|key| Some((key.clone(), key.parts()?))) else {
             return self.fail_exchange(cx, exchange_id);
         };
+        if is_canceled(cx, pair.partition) {
+            return self.read_and_merge(cx, exchange_id, pair.partition, &key, &address, None);
+        }
+        self.fetch(cx, exchange_id, pair, key, address);
+    }
+
+    fn fetch(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        exchange_id: u64,
+        pair: ExchangePair,
+        key: ItemKey,
+        address: Address,
+    ) {
         // Fetch even an item that the peer did not list, because it may have lost only the index row.
         let request = ReadRequest { address, dots: Vec::new() };
         let rpc = ExchangeRpc::Fetch { exchange: exchange_id, key };
@@ -519,6 +535,25 @@ impl AntiEntropy {
         self.rpcs.insert(rpc_id, rpc);
     }
 
+    /// Fetches an item for a copy whose move is canceled, unless the copy lacks it and so has nothing to hand over.
+    fn fetch_if_stored(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        exchange_id: u64,
+        key: &ItemKey,
+        address: &Address,
+        copy: &LocalCopy,
+    ) {
+        let Some(running) = self.running.get_mut(&exchange_id) else { return };
+        if matches!(copy, Ok(None)) {
+            running.is_one_way = true;
+            return self.finish_item(cx, exchange_id, key, SyncResult::Synced);
+        }
+        let pair = running.pair;
+        self.fetch(cx, exchange_id, pair, key.clone(), address.clone());
+    }
+
+    /// Reads the local copy of an item. `theirs` is `None` if the result decides whether to fetch the peer's.
     fn read_and_merge(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -526,11 +561,11 @@ impl AntiEntropy {
         partition: PartitionId,
         key: &ItemKey,
         address: &Address,
-        theirs: PeerCopy,
+        theirs: Option<PeerCopy>,
     ) {
         let ticket = Ticket::Exchange(self.pending_merges.next_id());
         let read = match &theirs {
-            PeerCopy::Readable(Some(theirs)) => {
+            Some(PeerCopy::Readable(Some(theirs))) => {
                 cx.read_for_merge(ItemRef::new(partition, key), address, ticket, &theirs.item)
             }
             _ => cx.read_local(ItemRef::new(partition, key), address, ticket),
@@ -565,9 +600,10 @@ impl AntiEntropy {
         address: &Address,
         partition: PartitionId,
         key: &ItemKey,
-        theirs: PeerCopy,
+        theirs: Option<PeerCopy>,
         copy: LocalCopy,
     ) {
+        let Some(theirs) = theirs else { return self.fetch_if_stored(cx, exchange_id, key, address, &copy) };
         let (ours, theirs) = match (copy, theirs) {
             (Ok(ours), PeerCopy::Readable(theirs)) => (ours, theirs),
             (Err(UnreadableCopy::Unavailable(_)), _) => return self.skip_unavailable(cx, exchange_id, key),
@@ -715,7 +751,7 @@ impl AntiEntropy {
                 };
                 cx.env_mut().counters.exchange_items_fetched +=
                     u64::from(matches!(theirs, PeerCopy::Readable(Some(_))));
-                self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
+                self.read_and_merge(cx, exchange, partition, &key, &address, Some(theirs));
             }
             ExchangeRpc::Push { exchange, key, on_success } => {
                 let result = match (frame.and_then(Frame::kind), code) {
@@ -888,7 +924,7 @@ fn can_start(cx: &ShardContext<'_>, ExchangePair { partition, peer }: ExchangePa
     !cx.env().stopping
         && cx.env().peers.is_up(PeerIndex::new(peer))
         && cx.local().trees().is_ready(partition)
-        && !cx.local().readiness().is_transferring(partition)
+        && (!cx.local().readiness().is_transferring(partition) || is_canceled(cx, partition))
         && !cx.local().due_rows().is_purging(cx.now().instant, partition)
 }
 
