@@ -5,11 +5,13 @@
 //! peers and partitions of its node, so the pause between rounds grows with the cluster too. A scrape only reads the
 //! result of the latest round.
 //!
-//! The member that polls also passes the reports to its [`Healer`].
+//! The member that polls also passes the reports to its [`Healer`]. A member that is down can neither store nor audit
+//! a decision, so it polls only for itself, and the next member takes over.
 //!
 //! A node fetches only from members with lower IDs, so a result cannot circulate after its author has stopped.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -52,21 +54,36 @@ pub(crate) struct FindingCount {
     pub(crate) count: u32,
 }
 
-/// The result of the latest round, if it had one.
+/// The result of the latest round.
 #[derive(Debug, Default)]
-pub(crate) struct FindingsCache(Mutex<Option<Vec<FindingCount>>>);
+pub(crate) struct FindingsCache {
+    counts: Mutex<Option<Vec<FindingCount>>>,
+    /// Whether this node has polled, and found itself down.
+    is_down: AtomicBool,
+}
 
 impl FindingsCache {
     pub(crate) fn get(&self) -> Option<Vec<FindingCount>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
+}
 
-    /// Returns the body of a `FindingsReply`, in which each [`FindingCount`] is encoded separately.
-    pub(crate) fn reply(&self) -> Result<Bytes, Failure> {
-        let missing = || Failure::new(FailureCode::Unreadable, "this node has no recent findings; ask another member");
-        let counts = self.get().ok_or_else(missing)?;
-        Ok(encode_control(&counts.iter().map(|count| encode_control(count).to_vec()).collect::<Vec<_>>()))
+/// Returns the body of a `FindingsReply`. Fails if this node must not be the one that polls for the others.
+pub(crate) fn reply(shared: &NodeShared) -> Result<Bytes, Failure> {
+    // A disk that hangs during a commit ends this node's rounds.
+    let is_down = shared.findings.is_down.load(Ordering::Relaxed) || shared.health.state().disk_failed_for.is_some();
+    match shared.findings.get() {
+        Some(counts) if !is_down => Ok(encode_reply(&counts)),
+        _ => Err(Failure::new(
+            FailureCode::Unreadable,
+            "this node is down or has no recent findings; ask another member",
+        )),
     }
+}
+
+/// Encodes each [`FindingCount`] separately.
+fn encode_reply(counts: &[FindingCount]) -> Bytes {
+    encode_control(&counts.iter().map(|count| encode_control(count).to_vec()).collect::<Vec<_>>())
 }
 
 /// Decodes a `FindingsReply`. Skips the kinds that only a later release knows, whose own nodes report them.
@@ -79,8 +96,14 @@ fn decode_reply(body: &[u8]) -> Result<Vec<FindingCount>, WireError> {
 pub(crate) async fn run(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlCommand>) {
     let mut healer = Healer::new(commands);
     let mut log = FindingLog::default();
+    healer.restart_wait(shared.clock.instant());
     loop {
-        tokio::time::sleep(shared.view().map_or(PAUSE_MIN, |view| pause(&view))).await;
+        let wake_at = Instant::now() + shared.view().map_or(PAUSE_MIN, |view| pause(&view));
+        tokio::time::sleep_until(wake_at.into()).await;
+        let was_suspended = wake_at.elapsed() > CONNECT_GRACE;
+        if was_suspended || is_cut_off(&shared) {
+            healer.restart_wait(shared.clock.instant());
+        }
         let counts = match shared.view() {
             Some(view) if is_connecting(&shared, &view) => None,
             Some(view) => fetch_or_poll(&shared, &view, &mut healer).await,
@@ -94,7 +117,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlC
             let remedy = remedies.first().map(String::as_str);
             tracing::warn!(kind = kind.as_str(), severity = severity.as_str(), count, %effect, remedy, "{summary}");
         }
-        *shared.findings.0.lock().unwrap_or_else(PoisonError::into_inner) = counts;
+        *shared.findings.counts.lock().unwrap_or_else(PoisonError::into_inner) = counts;
     }
 }
 
@@ -113,6 +136,12 @@ fn is_connecting(shared: &NodeShared, view: &View) -> bool {
     up + 1 < view.roster.members().len() && shared.readiness.connecting_for(shared.clock.instant()) < CONNECT_GRACE
 }
 
+/// Returns whether this node is not a member yet, or does not reach half of the members.
+fn is_cut_off(shared: &NodeShared) -> bool {
+    let Some((view, gossip)) = shared.view().zip(shared.gossip()) else { return true };
+    2 * gossip.down_for().len() >= view.roster.members().len()
+}
+
 fn pause(view: &View) -> Duration {
     let members = u32::try_from(view.roster.members().len()).unwrap_or(u32::MAX);
     PAUSE_MIN + PAUSE_PER_MEMBER * members + PAUSE_PER_PARTITION * view.layout.parameters().partitions
@@ -125,6 +154,7 @@ async fn fetch_or_poll(shared: &Arc<NodeShared>, view: &Arc<View>, healer: &mut 
         match reply.and_then(|reply| decode_reply(&reply.body).map_err(|error| error.to_string())) {
             Ok(counts) => {
                 healer.interrupt();
+                shared.findings.is_down.store(false, Ordering::Relaxed);
                 return Some(counts);
             }
             Err(error) => tracing::debug!(member = %node, %error, "failed to fetch the findings"),
@@ -135,6 +165,7 @@ async fn fetch_or_poll(shared: &Arc<NodeShared>, view: &Arc<View>, healer: &mut 
     }
     let (found, input) = poll(shared, view.clone()).await?;
     if let Some(input) = input {
+        shared.findings.is_down.store(input.down_cause(shared.node).is_some(), Ordering::Relaxed);
         healer.step(shared, input).await;
     }
     Some(count(found))
@@ -253,8 +284,7 @@ mod tests {
     #[test]
     fn finding_of_an_unknown_kind_hides_no_other() {
         let counts = [FindingKind::NodeDown, FindingKind::DataLoss].map(|kind| found(kind, Severity::Critical, 1));
-        let cache = FindingsCache(Mutex::new(Some(counts.into())));
-        let mut body = cache.reply().unwrap().to_vec();
+        let mut body = encode_reply(&counts).to_vec();
         let at = body.windows(9).position(|name| name == b"node_down").unwrap();
         body[at] = b'x';
         let kinds: Vec<_> = decode_reply(&body).unwrap().iter().map(|count| count.first.kind).collect();

@@ -555,6 +555,7 @@ impl NodeShared {
             let count = u32::try_from(left.len()).unwrap_or(u32::MAX);
             Some(ExpiringCredentials { count, first_expires_in: left.into_iter().min()? })
         });
+        let health = self.health.state();
         let links = self.links();
         let failed = links.iter().filter(|(node, link)| link.is_up() && self.reachability.failure(**node).is_some());
         NodeHealth {
@@ -564,7 +565,9 @@ impl NodeShared {
                 || s3.iter().chain(&dynamodb).any(|listener| listener.is_reload_failing),
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
-            faults: self.health.state().faults,
+            faults: health.faults,
+            disk_failed_for: health.disk_failed_for,
+            moves_idle_for: health.moves_idle_for,
             performance: self.performance.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             has_seeds: !self.config.seeds.is_empty(),
             has_stale_seeds: self.has_stale_seeds(),

@@ -30,11 +30,16 @@ const ROUND_PAUSE: Duration = Duration::from_millis(250);
 
 /// Starts five nodes with data. They have a file system of their own, because that of the host may be over 80% full.
 fn five_nodes(disk: &SmallDisk) -> Site {
+    five_nodes_with(disk, |_| {})
+}
+
+fn five_nodes_with(disk: &SmallDisk, prepare: fn(&mut TestCluster)) -> Site {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 5, ..ClusterOptions::SMALL });
     for (number, node) in (1..).zip(&mut cluster.nodes) {
         node.set_env("QUORATE_DATA_DIR", path_string(&disk.path(&format!("n{number}"))));
     }
     cluster.enable_dynamodb();
+    prepare(&mut cluster);
     let site = Site::launch(cluster, PARTITIONS);
     site.fill("t", 0..500, 0);
     site
@@ -205,6 +210,35 @@ fn dead_node_is_healed_so_that_a_second_death_fails_no_request() {
     });
     let audit = site.run("audit").text();
     assert!(audit.contains("n5 out") && audit.contains("n5 back"), "{audit}");
+}
+
+/// The node has the lowest ID, so another member must take over its decisions.
+#[test]
+#[ignore = "system"]
+fn idle_node_with_a_hung_disk_goes_out_and_returns_once_the_disk_works() {
+    let Some(disk) = mount() else { return };
+    let site = five_nodes_with(&disk, load_shim);
+    let expected = site.contents();
+    site.run("cluster set heal_after=5s");
+    let status = site.cluster.status(0);
+    let first = status["nodes"].as_array().unwrap().iter().min_by_key(|node| node["id"].as_str()).unwrap();
+    let name = first["name"].as_str().unwrap();
+    let hung = (0..5).find(|node| name == format!("n{}", node + 1)).unwrap();
+    set_rule(&site.cluster, hung, Some(&format!("hang fsync /{name}/")));
+    let others: Vec<_> = (0..5).filter(|node| *node != hung).collect();
+    wait_for_slowly("the copies are rebuilt", || {
+        let status = site.command("status --check").run();
+        let is_rebuilt = status.text().contains("because its data disk hung") && !status.text().contains("(healing)");
+        if is_rebuilt && status.code == Some(0) { Ok(()) } else { Err(status.to_string()) }
+    });
+    let copies: f64 = others.iter().map(|node| site.cluster.http(*node).metric("quorate_partitions")).sum();
+    assert!(copies >= f64::from(3 * PARTITIONS), "{copies}");
+
+    set_rule(&site.cluster, hung, None);
+    wait_for_copies(&site, &[0, 1, 2, 3, 4], 3);
+    assert_eq!(site.contents(), expected);
+    let audit = site.run("audit").text();
+    assert!(audit.contains(&format!("{name} out because its data disk")), "{audit}");
 }
 
 #[test]

@@ -9,27 +9,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_protocol::ring::{
-    ClusterMetadata, DiskUsage, HealingInput, HealingReport, Layout, LayoutId, MemberRegistry, PollHistory, ReplicaRole,
+    ClusterMetadata, DiskUsage, HealingInput, HealingReport, Layout, LayoutId, MemberRegistry, PollHistory,
+    ReplicaRole, replan,
 };
 use quorate_protocol::types::{Durability, Instant};
-use quorate_shard::{InjectedBug, Shard};
+use quorate_shard::{DiskLevel, InjectedBug, Shard};
 
 use crate::bugs::SimBug;
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
-use crate::node::{SimNode, node_id, owners_of, shard_of};
+use crate::network::{LinkId, LinkKind};
+use crate::node::{node_id, owners_of, shard_of};
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::scenarios::with_faults;
 use crate::workload::layout_changes::AdminWorkload;
-use crate::{nemesis, process};
+use crate::{links, nemesis, process};
 
 /// The pause between two polls.
 const POLL_NS: u64 = 250 * MS;
 /// The setting `heal_after`, which is so short that many faults exceed it.
 const HEAL_AFTER: Duration = Duration::from_millis(500);
+/// The time for which healing waits for a node without shard links, however short `heal_after` is.
+const LINK_WAIT_NS: u64 = 15_000 * MS;
 
 /// The injected bugs that [`expose`] has a scenario for.
 pub(crate) const BUGS: [SimBug; 5] = [
@@ -50,6 +54,8 @@ pub(crate) struct Healing {
     changes: BTreeMap<LayoutId, u32>,
     /// The time until which the latest outage lasts.
     outage_until: u64,
+    /// The time until which the shard ports of each node are blocked.
+    blocked_until: BTreeMap<u16, u64>,
     /// The node that has died last, with the time of its death.
     death: Option<(u16, u64)>,
     /// The nodes that have sent a page of a partition since then.
@@ -111,9 +117,34 @@ pub(crate) fn start_outage(sim: &mut SimCluster, admins: &mut AdminWorkload, nod
     if sim.now >= sim.healing.outage_until || sim.nemesis_rng.chance(100_000) {
         let duration_ns = sim.nemesis_rng.between(2_000, 8_000) * MS;
         let kind = sim.nemesis_rng.pick(&[Fault::Crash, Fault::Isolate]);
+        if (duration_ns / MS).is_multiple_of(5) && sim.options.bug.is_none() {
+            return block_shard_ports(sim, node_idx, LINK_WAIT_NS + duration_ns);
+        }
         sim.healing.outage_until = sim.now + duration_ns;
         nemesis::inject_fault(sim, admins, kind, node_idx, duration_ns);
     }
+}
+
+/// Cuts the data connections of a node, which keeps answering gossip and polls.
+fn block_shard_ports(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    sim.log(|| format!("the shard ports of n{} are blocked for {} ms", node_idx + 1, duration_ns / MS));
+    let until = sim.now + duration_ns;
+    sim.healing.outage_until = until;
+    sim.healing.blocked_until.insert(node_idx, until);
+    for peer in (0..sim.options.nodes).filter(|peer| *peer != node_idx) {
+        for route in [LinkId::data(node_idx, peer), LinkId::data(peer, node_idx)] {
+            links::break_link(sim, route, MS);
+            sim.events.push(until, SimEvent::Dial { route });
+        }
+    }
+}
+
+/// Returns whether a blocked shard port prevents this connection.
+pub(crate) fn is_blocked(sim: &SimCluster, route: LinkId) -> bool {
+    let is_blocked = |node| sim.healing.blocked_until.get(&node).is_some_and(|until| sim.now < *until);
+    route.kind == LinkKind::Data
+        && sim.phase == RunPhase::Load
+        && (is_blocked(route.requester) || is_blocked(route.responder))
 }
 
 /// Gives an administrator's successor of `parent` its number.
@@ -179,14 +210,22 @@ fn answers(sim: &SimCluster, decider: u16, other: u16) -> bool {
 }
 
 fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
-    let report = |node: &SimNode| {
+    let report = |at: u16| {
+        let node = &sim.nodes[usize::from(at)];
+        let shards = || node.shards.iter().flat_map(|state| &state.shard);
         let down_since = node.gossip.iter().flat_map(|gossip| &gossip.down_since);
-        let mut moves = node.shards.iter().flat_map(|state| &state.shard).flat_map(Shard::moves);
+        let unlinked = (0..sim.options.nodes).filter(|peer| *peer != at && is_blocked(sim, LinkId::data(at, *peer)));
+        let moving_sets = shards().flat_map(|shard| shard.replica_health().moving_sets);
+        let is_full = node.disk.full || shards().any(|shard| shard.disk_level() != DiskLevel::Normal);
         HealingReport {
             layout: node.view.layout.id(),
             down_for: down_since.map(|(peer, since)| (*peer, Duration::from_nanos(sim.now - since))).collect(),
+            failed_shard_links: unlinked.map(node_id).collect(),
+            disk_failed_for: None,
             serving_for: node.is_admitted().then_some(Duration::MAX),
-            is_moving: moves.any(|status| status.role != ReplicaRole::NotOwner),
+            is_moving: shards().flat_map(Shard::moves).any(|status| status.role != ReplicaRole::NotOwner),
+            current_sets: moving_sets.map(|(partition, sets)| (partition, sets[0].clone())).collect(),
+            has_lost_data: shards().any(Shard::is_unverified),
             copies: node
                 .view
                 .layout
@@ -194,12 +233,7 @@ fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
                 .filter(|partition| node.disk.has_partition(*partition))
                 .map(|partition| (partition, 1))
                 .collect(),
-            disks: vec![DiskUsage {
-                used: 0,
-                free: if node.disk.full { 0 } else { 1 << 30 },
-                reserve: 0,
-                share_percent: 100,
-            }],
+            disks: vec![DiskUsage { used: 0, free: if is_full { 0 } else { 1 << 30 }, reserve: 0, share_percent: 100 }],
             purge: node
                 .purge_tracker
                 .as_ref()
@@ -212,7 +246,7 @@ fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
     HealingInput {
         layout: node.view.layout.clone(),
         members: node.view.registry.members().cloned().collect(),
-        reports: answering.map(|other| (node_id(other), report(&sim.nodes[usize::from(other)]))).collect(),
+        reports: answering.map(|other| (node_id(other), report(other))).collect(),
         heal_after: Some(HEAL_AFTER),
         write_quorum: 1,
         now: node.clocks(sim.now).wall_time,
@@ -232,7 +266,9 @@ pub(crate) fn merge(sim: &mut SimCluster, ours: &ClusterMetadata, theirs: &Clust
         union.out.extend(&layouts[1].healing().out);
         let nodes =
             merged.layout().layout_nodes().iter().filter(|member| !union.out.contains_key(&member.node)).cloned();
-        let layout = merged.layout().next_automatic(nodes.collect(), union).expect("a node remains");
+        let nodes: Vec<_> = nodes.collect();
+        let owners = replan(merged.layout(), &nodes);
+        let layout = merged.layout().next_automatic(nodes, owners, union).expect("a node remains");
         merged = merged.next(MemberRegistry::default(), layout).expect("the layout contains only members");
     }
     let winner = merged.layout();

@@ -24,7 +24,7 @@ use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
 use crate::sites::wan;
 use crate::workload::backups;
-use crate::{addresses, recheck_script, trace, upgrades};
+use crate::{addresses, healing, recheck_script, trace, upgrades};
 
 /// The number of old replication requests that are redelivered each time the simulator injects a replay fault.
 const REPLAYED_FRAMES_MAX: usize = 20;
@@ -289,6 +289,7 @@ pub(crate) fn dial(sim: &mut SimCluster, route: LinkId) {
         || !running(responder)
         || !addresses::is_known(sim, route)
         || !upgrades::admits(sim, route)
+        || healing::is_blocked(sim, route)
         || !sim.network.is_connected(requester, responder)
     {
         return;

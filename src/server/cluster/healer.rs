@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::ring::{HealingInput, Layout, Member, MemberRegistry, OutStage, PollHistory};
+use quorate_protocol::ring::{HealingInput, Layout, MemberRegistry, OutStage, PollHistory, Roster};
+use quorate_protocol::types::Instant;
 use tokio::sync::{mpsc, oneshot};
 
 use super::gossip::send_metadata;
@@ -27,7 +28,12 @@ impl Healer {
         self.history.interrupt();
     }
 
-    /// Decides on the reports of one poll, and commits the result unless the layout has changed since.
+    /// Records that this node has been absent, and may have missed a wide outage.
+    pub(crate) fn restart_wait(&mut self, now: Instant) {
+        self.history.restart_wait(now);
+    }
+
+    /// Decides on the reports of one poll. Commits the result unless this node is down, or the layout has changed.
     pub(crate) async fn step(&mut self, shared: &Arc<NodeShared>, mut input: HealingInput) {
         let Some(metadata) = shared.metadata() else { return };
         if metadata.layout().id() != input.layout.id() {
@@ -37,20 +43,15 @@ impl Healer {
         input.reports.retain(|node, _| metadata.registry().is_member(*node));
         let now = shared.clock.instant();
         let mut history = std::mem::take(&mut self.history);
-        let planner = tokio::task::spawn_blocking(move || (input.decide(&mut history, now), history));
-        let Ok((decision, history)) = planner.await else { return };
+        let planner = tokio::task::spawn_blocking(move || (input.decide(&mut history, now), history, input));
+        let Ok((decision, history, input)) = planner.await else { return };
         self.history = history;
         let Ok(Some(layout)) = decision else { return };
-
-        let mut changes = vec![format!("layout {}", layout.id())];
-        for member in metadata.roster().members() {
-            match [metadata.layout(), &layout].map(|layout| layout.nodes().contains(&member.id)) {
-                [true, false] => changes.push(format!("{} out", member.name)),
-                [false, true] => changes.push(format!("{} back", member.name)),
-                _ => changes.extend(stage_change(metadata.layout(), &layout, member)),
-            }
+        if input.down_cause(shared.node).is_some() {
+            return;
         }
-        let change = changes.join(", ");
+
+        let change = describe(&input, &layout, &metadata.roster());
         let next = metadata.next(MemberRegistry::default(), layout).expect("healing plans only with members");
         let (reply_tx, reply_rx) = oneshot::channel();
         // If the node is stopping, the reply fails too.
@@ -67,13 +68,28 @@ impl Healer {
     }
 }
 
-/// Describes the change of an out member's stage between two layouts, if there is one.
-fn stage_change(before: &Layout, after: &Layout, member: &Member) -> Option<String> {
-    let stage = after.healing().out.get(&member.id)?.stage;
-    let change = match stage {
-        OutStage::Awaited => "awaited by purging again",
-        OutStage::Excused => "excused from purging",
-        OutStage::WrittenOff => "written off",
-    };
-    (before.healing().out.get(&member.id)?.stage != stage).then(|| format!("{} {change}", member.name))
+/// Describes the decision on `next` for the log and the audit record.
+fn describe(input: &HealingInput, next: &Layout, roster: &Roster) -> String {
+    let mut changes = vec![format!("layout {}", next.id())];
+    for member in roster.members() {
+        let stage = |layout: &Layout| layout.healing().out.get(&member.id).map(|out| out.stage);
+        let change = match [&input.layout, next].map(|layout| layout.nodes().contains(&member.id)) {
+            [true, false] => match next.healing().out.get(&member.id) {
+                Some(out) => format!("out because {}", out.cause),
+                None => "out because it was removed".to_owned(),
+            },
+            [false, true] if input.cancels_rebuild(member.id) => "back before its rebuild has ended".to_owned(),
+            [false, true] => "back".to_owned(),
+            [true, true] if input.is_full(member.id) => "has no room for further copies".to_owned(),
+            [false, false] if stage(&input.layout) != stage(next) => match stage(next) {
+                Some(OutStage::Awaited) => "awaited by purging again".to_owned(),
+                Some(OutStage::Excused) => "excused from purging".to_owned(),
+                Some(OutStage::WrittenOff) => "written off".to_owned(),
+                None => continue,
+            },
+            _ => continue,
+        };
+        changes.push(format!("{} {change}", member.name));
+    }
+    changes.join(", ")
 }

@@ -72,7 +72,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Moves => frame(Kind::MovesReply, 0, encode_control(&shared.moves())),
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
             MemberQuery::Findings => {
-                frame(Kind::FindingsReply, 0, shared.findings.reply().map_err(|failure| failure.message)?)
+                frame(Kind::FindingsReply, 0, crate::findings::reply(shared).map_err(|failure| failure.message)?)
             }
             MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
             MemberQuery::Tables => {

@@ -226,7 +226,7 @@ impl ControlHandler {
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
-            Some(Kind::Findings) => Ok(Some((Kind::FindingsReply, shared.findings.reply()?))),
+            Some(Kind::Findings) => Ok(Some((Kind::FindingsReply, crate::findings::reply(shared)?))),
             Some(Kind::QuotaUsage) => Ok(Some((Kind::QuotaUsageReply, encode_control(&shared.quotas.status())))),
             Some(Kind::ChangeQuotas) => self.handle_change_quotas(frame, responder).map(|()| None),
             Some(Kind::ChangeSettings) => self.handle_change_settings(frame, responder).map(|()| None),

@@ -17,6 +17,7 @@
 mod disk_probe;
 
 use std::fs::File;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -52,6 +53,10 @@ pub(crate) struct HealthState {
     /// At most one fault per component, with causes before their effects.
     pub(crate) faults: Vec<NodeFault>,
     pub(crate) needs_restart: bool,
+    /// The time for which the data disk has counted as hung or failing, which lets healing take the node out.
+    pub(crate) disk_failed_for: Option<Duration>,
+    /// The time since [`move_progress`] last changed.
+    pub(crate) moves_idle_for: Duration,
 }
 
 impl HealthState {
@@ -68,6 +73,14 @@ impl HealthState {
         if !self.has_fault(component) {
             self.faults.push(NodeFault { component, description, duration });
         }
+    }
+
+    /// Adds the fault of a disk that hangs or fails, as opposed to one that is slow.
+    fn add_disk_failure(&mut self, component: NodeComponent, description: String, duration: Duration) {
+        if component == NodeComponent::DataDisk {
+            self.disk_failed_for = self.disk_failed_for.max(Some(duration.saturating_sub(STALL_MIN)));
+        }
+        self.add(component, description, duration);
     }
 
     /// Adds a write stall, unless a fault of the disk is its cause.
@@ -167,6 +180,7 @@ pub(crate) struct HealthCheck {
     read_errors: StallTimer,
     thread_restart: StallTimer,
     database_restart: StallTimer,
+    moves: StallTimer,
 }
 
 impl HealthCheck {
@@ -207,6 +221,8 @@ impl HealthCheck {
         let threads = self.thread_restart.time_while(is_stalled(NodeComponent::Threads));
         let database = self.database_restart.time_while(is_stalled(NodeComponent::DataDisk));
         state.needs_restart = threads >= THREAD_RESTART_AFTER || database >= DATABASE_RESTART_AFTER;
+        self.moves.sample(Some(move_progress(shared)));
+        state.moves_idle_for = self.moves.elapsed;
         state
     }
 
@@ -222,7 +238,7 @@ impl HealthCheck {
         for WatchedDisk { component, name, probe, stalled, failing } in &mut self.disks {
             let probe = probe.state();
             if let Some(time) = stalled.sample(probe.running) {
-                state.add(*component, format!("{name} has not responded"), time);
+                state.add_disk_failure(*component, format!("{name} has not responded"), time);
             }
             if *component == NodeComponent::DataDisk && stalled.elapsed >= TICK {
                 self.slow_disk_for = STALL_MIN;
@@ -231,7 +247,7 @@ impl HealthCheck {
             if let Some(error) = probe.error
                 && time >= FAILURE_MIN
             {
-                state.add(*component, format!("{name} has failed with \"{error}\""), time);
+                state.add_disk_failure(*component, format!("{name} has failed with \"{error}\""), time);
             }
         }
     }
@@ -240,7 +256,8 @@ impl HealthCheck {
     fn check_table_files(&mut self, shared: &NodeShared, state: &mut HealthState) {
         let time = self.table_files.time_while(shared.storage_stats.io.are_tables_unreadable.load(Ordering::Relaxed));
         if time >= FAILURE_MIN {
-            state.add(NodeComponent::DataDisk, "the data disk has failed to read most table files".to_owned(), time);
+            let description = "the data disk has failed to read most table files".to_owned();
+            state.add_disk_failure(NodeComponent::DataDisk, description, time);
         }
     }
 
@@ -253,10 +270,14 @@ impl HealthCheck {
             [("an fsync", &io.fsyncs, false), ("a read", &io.reads, false), ("a write", &io.writes, is_write_stall)];
         for ((operation, progress, is_held_back), timer) in kinds.into_iter().zip(&mut self.database) {
             let Some(time) = timer.sample(progress.finished_if_busy()) else { continue };
+            let description = format!("the data disk has not responded to {operation}");
             if is_held_back {
                 state.add_write_stall(time);
+            } else if self.slow_disk_for.is_zero() {
+                state.add_disk_failure(NodeComponent::DataDisk, description, time);
             } else {
-                state.add(NodeComponent::DataDisk, format!("the data disk has not responded to {operation}"), time);
+                // One operation can span many slow fsyncs, so only the probe shows whether the disk hangs.
+                state.add(NodeComponent::DataDisk, description, time);
             }
         }
         let time = self.writes_paused.time_while(io.write_limit() == Some(0));
@@ -326,6 +347,19 @@ impl HealthCheck {
     }
 }
 
+/// Returns a number that changes with the layout, and whenever a move or a transfer on this node advances.
+fn move_progress(shared: &NodeShared) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    let moves = shared.moves();
+    moves.layout.hash(&mut hasher);
+    shared.cached_reports().for_each(|(_, report)| report.counters.transfer_received_items.hash(&mut hasher));
+    for copy in moves.copies.iter().filter(|copy| copy.is_moving) {
+        // A learner also grows by exchanges. Any other copy grows by the writes of clients.
+        (copy.partition, &copy.role, (copy.role == "learner").then_some(copy.bytes)).hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
 fn is_fd_exhaustion(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
@@ -343,6 +377,7 @@ mod tests {
             let mut state = HealthState::default();
             check.explain_stall("the control thread", STALL_MIN, &mut state);
             assert_eq!(state.faults.iter().map(|fault| fault.component).collect::<Vec<_>>(), [component]);
+            assert_eq!(state.disk_failed_for, None, "a slow disk must not take the node out");
         }
     }
 

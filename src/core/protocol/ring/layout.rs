@@ -85,20 +85,9 @@ impl Layout {
     pub fn next_with_replicas(
         &self,
         replicas: u8,
-        layout_nodes: Vec<LayoutNode>,
-        leaving: Vec<NodeId>,
-        author: &str,
-    ) -> Result<Self, LayoutError> {
-        self.plan_next(replicas, layout_nodes, leaving, author, Priority::FairShares)
-    }
-
-    fn plan_next(
-        &self,
-        replicas: u8,
         mut layout_nodes: Vec<LayoutNode>,
         mut leaving: Vec<NodeId>,
         author: &str,
-        priority: Priority,
     ) -> Result<Self, LayoutError> {
         layout_nodes.sort();
         leaving.sort();
@@ -107,7 +96,7 @@ impl Layout {
         }
         let parameters = RingParameters { replicas, ..self.parameters() };
         parameters.validate()?;
-        let owners = plan_owners(self, &layout_nodes, replicas, priority);
+        let owners = replan_with_replicas(self, &layout_nodes, replicas);
         let mut healing = self.record.healing.clone();
         healing.out.retain(|node, _| !leaving.contains(node) && layout_nodes.iter().all(|member| member.node != *node));
         self.successor(
@@ -141,29 +130,33 @@ impl Layout {
         Self::from(LayoutRecord { number: self.record.parent.number() + 1, ..self.record })
     }
 
-    /// Plans the next automatic layout. Fails if the minor part of the number would overflow.
-    pub fn next_automatic(&self, layout_nodes: Vec<LayoutNode>, healing: HealingState) -> Result<Self, LayoutError> {
-        let has_return = layout_nodes.iter().any(|member| !self.nodes.contains(&member.node));
-        let priority = if has_return { Priority::FairShares } else { Priority::FewMoves };
-        let replicas = self.parameters().replicas;
-        let next = self.plan_next(replicas, layout_nodes, self.leaving().to_vec(), HEALING_AUTHOR, priority)?;
-        self.automatic_successor(LayoutRecord { healing, ..next.record })
+    /// Returns the next automatic layout, with `owners` as [`replan`] returns them for the sorted `nodes`. Fails if it
+    /// is invalid, or if the minor part of the number would overflow.
+    pub fn next_automatic(
+        &self,
+        nodes: Vec<LayoutNode>,
+        owners: Vec<u16>,
+        healing: HealingState,
+    ) -> Result<Self, LayoutError> {
+        if self.id.minor() + 1 == MAJOR_STEP {
+            return Err(LayoutError::TooManyAutomatic);
+        }
+        let record = LayoutRecord {
+            number: self.id.major() * MAJOR_STEP + self.id.minor() + 1,
+            parent: self.id,
+            nodes,
+            owners,
+            author: HEALING_AUTHOR.to_owned(),
+            healing,
+            ..self.record.clone()
+        };
+        record.validate()?;
+        Ok(Self::from(record))
     }
 
     /// Returns the next automatic layout, in which only the healing state differs.
     pub(super) fn with_healing(&self, healing: HealingState) -> Result<Self, LayoutError> {
-        self.automatic_successor(LayoutRecord { healing, ..self.record.clone() })
-    }
-
-    /// Returns `record` as the layout with the next minor number; see [`LayoutId`].
-    fn automatic_successor(&self, record: LayoutRecord) -> Result<Self, LayoutError> {
-        if self.id.minor() + 1 == MAJOR_STEP {
-            return Err(LayoutError::TooManyAutomatic);
-        }
-        let number = self.id.major() * MAJOR_STEP + self.id.minor() + 1;
-        let record = LayoutRecord { number, parent: self.id, author: HEALING_AUTHOR.to_owned(), ..record };
-        record.validate()?;
-        Ok(Self::from(record))
+        self.next_automatic(self.record.nodes.clone(), self.record.owners.clone(), healing)
     }
 
     /// Returns `record` as the layout with the next major number; see [`LayoutId`].
@@ -360,19 +353,19 @@ pub fn replan(current: &Layout, layout_nodes: &[LayoutNode]) -> Vec<u16> {
 /// Panics if `layout_nodes` is empty or `replicas` is 0.
 #[must_use]
 pub fn replan_with_replicas(current: &Layout, layout_nodes: &[LayoutNode], replicas: u8) -> Vec<u16> {
-    plan_owners(current, layout_nodes, replicas, Priority::FairShares)
-}
-
-fn plan_owners(current: &Layout, layout_nodes: &[LayoutNode], replicas: u8, priority: Priority) -> Vec<u16> {
     assert!(replicas > 0, "a partition needs at least one replica");
     assert!(!layout_nodes.is_empty(), "a layout needs at least one node");
+    let before: Vec<_> = current.partitions().map(|at| indices_in(layout_nodes, current.owners(at))).collect();
+    rearrange(&before, layout_nodes, RingParameters { replicas, ..current.parameters() }, Priority::FairShares)
+}
+
+/// Returns the indices in the sorted `layout_nodes` of those `owners` that it has.
+pub(super) fn indices_in(layout_nodes: &[LayoutNode], owners: impl Iterator<Item = NodeId>) -> Vec<u16> {
     let index_of = |node: NodeId| {
         let at = layout_nodes.binary_search_by_key(&node, |layout_node| layout_node.node).ok()?;
         u16::try_from(at).ok()
     };
-    let before: Vec<Vec<u16>> =
-        current.partitions().map(|at| current.owners(at).filter_map(index_of).collect()).collect();
-    rearrange(&before, layout_nodes, RingParameters { replicas, ..current.parameters() }, priority)
+    owners.filter_map(index_of).collect()
 }
 
 #[cfg(test)]

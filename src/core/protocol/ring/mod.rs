@@ -31,7 +31,9 @@ mod tables;
 
 pub use announcer::AddressAnnouncer;
 pub use hash::{KeyHash, partition_of};
-pub use healing::{DiskUsage, HealingGuard, HealingInput, HealingReport, HealingState, OutNode, OutStage, PollHistory};
+pub use healing::{
+    DiskUsage, DownCause, HealingGuard, HealingInput, HealingReport, HealingState, OutNode, OutStage, PollHistory,
+};
 pub use layout::{Layout, replan, replan_with_replicas};
 pub use layout_record::{DEFAULT_WEIGHT, LayoutError, LayoutId, LayoutNode, RingParameters};
 pub use member_registry::{MemberRegistry, RegistryError, Removal, RemovedBy};

@@ -30,6 +30,16 @@ pub(super) fn rearrange(
     parameters: RingParameters,
     priority: Priority,
 ) -> Vec<u16> {
+    order_owners(assign(before, layout_nodes, parameters, priority), before, layout_nodes.len())
+}
+
+/// Returns the new owners of each partition like [`rearrange`], in no particular order.
+pub(super) fn assign(
+    before: &[Vec<u16>],
+    layout_nodes: &[LayoutNode],
+    parameters: RingParameters,
+    priority: Priority,
+) -> Vec<Vec<u16>> {
     let zones = zones_of(layout_nodes);
     let size = usize::from(parameters.replicas).min(layout_nodes.len());
     let shares = shares(layout_nodes, &zones, parameters.partitions, size);
@@ -37,7 +47,7 @@ pub(super) fn rearrange(
     let kept: Vec<_> = before.iter().map(|owners| rule.keep(owners, size)).collect();
     let missing: usize = kept.iter().map(|owners| size - owners.len()).sum();
     let mut slack = 0;
-    let mut assignment = loop {
+    loop {
         let widen = |share: &FairShare| {
             let margin = (share.max * slack).div_ceil(100);
             FairShare { min: share.min.saturating_sub(margin), max: share.max + margin }
@@ -48,15 +58,20 @@ pub(super) fn rearrange(
             |(after, before): (&Vec<u16>, &Vec<u16>)| after.iter().filter(|owner| !before.contains(owner)).count();
         let moved: usize = assignment.iter().zip(before).map(gained).sum();
         if priority == Priority::FairShares || moved <= missing + missing / 10 || slack == SLACK_PERCENT_MAX {
-            break assignment;
+            return assignment;
         }
         slack += SLACK_PERCENT_STEP;
-    };
+    }
+}
+
+/// Concatenates the owners of all partitions, in the order in which they are tried as coordinators.
+pub(super) fn order_owners(mut assignment: Vec<Vec<u16>>, before: &[Vec<u16>], nodes: usize) -> Vec<u16> {
     for (owners, before) in assignment.iter_mut().zip(before) {
         // Owners that already have the data stay first, in their previous order.
         owners.sort_by_key(|node| (before.iter().position(|other| other == node).unwrap_or(usize::MAX), *node));
     }
-    balance_primaries(&mut assignment, layout_nodes.len(), size);
+    let size = assignment.first().map_or(1, Vec::len);
+    balance_primaries(&mut assignment, nodes, size);
     assignment.concat()
 }
 
@@ -77,17 +92,17 @@ fn balance_primaries(assignment: &mut [Vec<u16>], nodes: usize, size: usize) {
 
 /// The placement rule that spreads a partition's owners evenly over the zones, whatever the weights are.
 #[derive(Clone)]
-struct ZoneSpread {
+pub(super) struct ZoneSpread {
     zones: Vec<usize>,
     copies: ZoneCopies,
 }
 
 impl ZoneSpread {
-    fn new(zones: Vec<usize>, size: usize) -> Self {
+    pub(super) fn new(zones: Vec<usize>, size: usize) -> Self {
         Self { copies: ZoneCopies::new(&zones, size), zones }
     }
 
-    fn can_join(&self, others: &(impl Iterator<Item = u16> + Clone), node: u16) -> bool {
+    pub(super) fn can_join(&self, others: &(impl Iterator<Item = u16> + Clone), node: u16) -> bool {
         let ZoneCopies { base, fuller_zones } = self.copies;
         let zone_of = |node: u16| self.zones[usize::from(node)];
         let in_zone_of = |node: u16| others.clone().filter(|other| zone_of(*other) == zone_of(node)).count();

@@ -160,6 +160,10 @@ pub struct NodeHealth {
     pub disk_used: Option<u64>,
     /// The time of the report by the node's corrected clock, in Unix milliseconds.
     pub reported_at_ms: u64,
+    /// The time for which the data disk has counted as hung or failing. A disk that is only slow has none.
+    pub disk_failed_for: Option<Duration>,
+    /// The time since the node's layout last changed, or one of its moves or transfers advanced.
+    pub moves_idle_for: Duration,
     /// The peers with a node certificate that the node keeps rejecting.
     pub rejected_peers: Vec<RejectedPeer>,
     /// The number of recent attempts for which `rejected_peers` had no room.
@@ -357,7 +361,7 @@ status_sections! {
         38: down_for, 39: has_seeds, 40: failed_shard_links, 41: derived_shards, 42: s3_certificate_expires_in,
         43: dynamodb_certificate_expires_in, 44: dynamodb_plain_http, 45: client_certificates, 46: member_for,
         47: feed, 48: chunks, 49: corrupt_column_families, 50: replicas, 51: faults, 52: performance,
-        53: has_stale_seeds, 54: disk_used, 55: reported_at_ms,
+        53: has_stale_seeds, 54: disk_used, 55: reported_at_ms, 56: disk_failed_for, 57: moves_idle_for,
         58: rejected_peers, 59: unlisted_rejections,
     }
 }

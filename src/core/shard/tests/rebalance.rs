@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::{Layout, LayoutNode, ReplicaConfig, ReplicaRole};
+use quorate_protocol::ring::{
+    DownCause, HealingState, Layout, LayoutNode, OutNode, ReplicaConfig, ReplicaRole, replan,
+};
 use quorate_protocol::types::{Address, Consistency, Durability, NodeId, PartitionId};
 use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest};
 
@@ -137,6 +139,43 @@ fn move_completes_with_one_owner_unreachable() {
 
 /// Regression test. A node is added while a member stays down. Processes that had never connected to that member did
 /// not proceed without it, and the member never replied to the new node's epoch check.
+#[test]
+fn move_does_not_wait_for_an_out_node_whose_links_are_up() {
+    let mut cluster = three_owners_of(4);
+    cluster.drop_filter = Box::new(|packet| packet.from == 2 || packet.to == 2);
+    let before = cluster.views[0].layout.clone();
+    let nodes = [1, 2, 4].map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 });
+    let mut healing = HealingState::default();
+    healing.out.insert(NodeId::new(3), OutNode { since_ms: 0, copies: 8, cause: DownCause::Disk });
+    let layout = before.next_automatic(nodes.to_vec(), replan(&before, &nodes), healing).unwrap();
+    for at in [0, 1, 3] {
+        apply_layout(&mut cluster, at, &layout);
+    }
+    finish_rebalance(&mut cluster);
+    assert!(layout.partitions().all(|partition| owners(&cluster, 3, partition) == [0, 1, 3]));
+}
+
+/// Regression test: the former learner finished its transfer, only to drop the copy.
+#[test]
+fn canceled_move_copies_nothing_more() {
+    let mut cluster = three_owners_of(4);
+    for id in 1..=40 {
+        cluster.put(0, &put_request(&address(&format!("k{id}")), id, "v", &Bytes::new())).unwrap_put();
+    }
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::PageReply));
+    change_layout(&mut cluster, &[0, 1, 3]);
+    cluster.advance(Duration::from_millis(10));
+    cluster.deliver_all();
+    assert!(!cluster.nodes[3].disk.partitions.is_empty());
+
+    cluster.drop_filter = Box::new(|_| false);
+    change_layout(&mut cluster, &[0, 1, 2]);
+    finish_rebalance(&mut cluster);
+    let counters = shard(&cluster, 3).counters();
+    assert_eq!((counters.transfer_received_items, counters.exchange_items_fetched), (0, 0));
+    assert!(cluster.nodes[3].disk.partitions.is_empty());
+}
+
 #[test]
 fn node_is_added_while_a_member_is_down() {
     let mut cluster = three_owners_of(4);

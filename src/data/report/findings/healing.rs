@@ -19,6 +19,8 @@ use crate::units;
 const OUT_TIME_MAX: Duration = Duration::from_hours(3 * 24);
 /// The time for a few polls. A decision can also wait another `heal_after` for a second node that is down.
 const DECISION_TIME_MAX: Duration = Duration::from_mins(2);
+/// The time without progress on any node after which a rebuild counts as blocked. It exceeds the timeouts of a move.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of nodes that a summary names.
 const NAMES_MAX: usize = 4;
 
@@ -34,18 +36,30 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
         let health = &status.health;
         let can_serve = is_admitted(status) && !health.is_unhealthy() && !health.replicas.is_stopping;
         let copies = moves.copies.iter().filter(|copy| copy.role != "not_owner");
+        let sets = health.replicas.moving_sets.iter();
+        // A node with an empty disk is verified once it has copied the partitions that it still owns.
+        let started_ms = health.reported_at_ms.saturating_sub(status.uptime_s.saturating_mul(1_000));
+        let out = placement.layout.healing().out.get(&status.node);
+        let has_new_disk = status.generation.as_u64() == 1 && out.is_some_and(|out| out.since_ms < started_ms);
         HealingReport {
             layout: moves.layout,
             down_for: health.down_for.iter().copied().collect(),
+            failed_shard_links: health.failed_shard_links.iter().copied().collect(),
+            disk_failed_for: health.disk_failed_for,
             serving_for: if can_serve { health.member_for } else { None },
             is_moving: copies.clone().any(|copy| copy.is_moving),
+            current_sets: sets.filter_map(|(partition, sets)| Some((*partition, sets.first()?.clone()))).collect(),
+            has_lost_data: has_new_disk || status.unverified || copies.clone().any(|copy| copy.unverified),
             copies: copies.map(|copy| (copy.partition, copy.bytes)).collect(),
             disks: disks(status, percent(stored.saturating_sub(chunks)), percent(chunks)).unwrap_or_default(),
             purge: status.purge.as_ref().map(|purge| purge.status.clone()).unwrap_or_default(),
         }
     };
-    // While a change of the setting spreads, the most cautious value applies.
+    // While a change of the setting spreads, the most cautious value applies. A failed disk cannot store the change.
+    let has_disk = |status: &&NodeStatus| status.health.disk_failed_for.is_none();
+    let is_any_working = statuses().any(|status| has_disk(&status));
     let heal_after = statuses()
+        .filter(|status| has_disk(status) || !is_any_working)
         .try_fold(Duration::ZERO, |longest, status| Some(longest.max(status.settings.effective?.heal_after()?)));
     let mut times: Vec<_> = statuses().map(|status| status.health.reported_at_ms).collect();
     times.sort_unstable();
@@ -82,16 +96,26 @@ fn disks(status: &NodeStatus, data_percent: u64, chunk_percent: u64) -> Option<V
     Some(vec![data, DiskUsage { used: chunks.used, free, reserve: chunks.reserve, share_percent: chunk_percent }])
 }
 
-/// Adds the findings about healing, and lowers `node_down` in `found` for the nodes that need no immediate action.
+/// Adds the findings about healing, and lowers those in `found` about the nodes that need no immediate action.
 pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     let Some(((roster, _), input)) = observation.cluster.zip(healing_input(observation)) else { return };
     let down = input.down();
     let statuses = || reporting(observation).map(|(status, _)| status);
+    let downtime =
+        |node| input.reports.get(&node).map_or_else(|| down_for(statuses(), node), |own| own.disk_failed_for);
+    // An observer whose disk hangs never adopts the decision.
+    let is_outdated = input.reports.values().any(|report| report.layout > input.layout.id());
     if !down.is_empty() {
         match input.check_down().and(input.wait()) {
             // The decider may see another cluster than this observer does, or fail to commit.
-            Ok(wait) if down.iter().any(|node| down_for(statuses(), *node) > Some(2 * wait + DECISION_TIME_MAX)) => {
-                let summary = format!("the decision to rebuild the copies of {} is overdue", names(roster, &down));
+            Ok(wait)
+                if down.iter().any(|node| downtime(*node) > Some(2 * wait + DECISION_TIME_MAX)) && !is_outdated =>
+            {
+                let summary = format!(
+                    "the decision to rebuild the copies of {} is overdue, unless other nodes have returned within {}",
+                    names(roster, &down),
+                    units::age(wait)
+                );
                 found.push(Finding::new(FindingKind::HealingBlocked, summary));
             }
             Ok(wait) => {
@@ -100,7 +124,7 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
                     units::age(wait)
                 );
                 for node in &down {
-                    lower_node_down(observation, found, *node, &effect);
+                    lower(observation, found, *node, &[FindingKind::NodeDown], &effect);
                 }
             }
             Err(guard) => {
@@ -122,18 +146,18 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
         let Some((&node, out)) = member.node.and_then(|node| input.layout.healing().out.get_key_value(&node)) else {
             continue;
         };
-        lower_node_down(observation, found, node, "it is out, so its partitions are assigned to the other nodes");
+        let kinds = [FindingKind::NodeDown, FindingKind::NodeUnhealthy, FindingKind::NodeIsolated];
+        lower(observation, found, node, &kinds, "it is out, so its partitions are assigned to the other nodes");
         found.extend(
             about_out_node(observation, &input, roster, node, *out).into_iter().map(|finding| finding.about(member)),
         );
     }
 }
 
-fn lower_node_down(observation: &Observation<'_>, found: &mut [Finding], node: NodeId, effect: &str) {
+/// Turns the findings of these `kinds` about `node` into warnings.
+fn lower(observation: &Observation<'_>, found: &mut [Finding], node: NodeId, kinds: &[FindingKind], effect: &str) {
     let Some(member) = observation.members.iter().find(|member| member.node == Some(node)) else { return };
-    for finding in
-        found.iter_mut().filter(|finding| finding.kind == FindingKind::NodeDown && finding.node == member.name)
-    {
+    for finding in found.iter_mut().filter(|finding| kinds.contains(&finding.kind) && finding.node == member.name) {
         finding.severity = Severity::Warning;
         effect.clone_into(&mut finding.effect);
         finding.stop = None;
@@ -171,38 +195,37 @@ fn about_out_node(
 ) -> Vec<Finding> {
     let name = roster.name_of(node);
     let since = format_time(WallTime::from_millis(out.since_ms)).replace('T', " ");
-    let subject = format!("{name} is out since {since:.16} UTC");
-    if input.reports.contains_key(&node) {
-        return vec![match input.check_return(node).and(input.return_wait(node)) {
-            Ok(wait) => {
-                let when = format!("once it has been ready for {} and nothing moves", units::age(wait));
-                Finding::new(FindingKind::NodeReturning, format!("{subject}, and takes its share back {when}"))
-            }
-            Err(guard) => {
-                let summary = format!("{subject}, and cannot take its share back: {}", describe(input, roster, &guard));
-                Finding { severity: Severity::Warning, ..Finding::new(FindingKind::NodeReturning, summary) }
-                    .with_remedies(&["end that cause, or run `quorate cluster change --add NAME=ADDR`"])
-            }
-        }];
-    }
+    let subject = format!("{name} is out since {since:.16} UTC, because {}", out.cause);
     let missing = missing_copies(observation, input, node);
-    let rebuilt = out.copies.saturating_sub(missing.len() as u64);
-    let removal = format!("only if it will never return, run `quorate cluster change --remove {name} --dead`");
-    let summary = format!("{subject}; {rebuilt} of {} rebuilt", plural(out.copies, "copy"));
-    let mut absent = Finding::new(FindingKind::NodeOut, summary).with_stop(node, removal);
-    if Duration::from_millis(input.now.as_millis().saturating_sub(out.since_ms)) >= OUT_TIME_MAX {
-        absent.severity = Severity::Critical;
-    }
+    let presence = if input.reports.contains_key(&node) && input.down_cause(node).is_none() {
+        returning(input, roster, node, &subject)
+    } else {
+        let rebuilt = out.copies.saturating_sub(missing.len() as u64);
+        let removal = format!("only if it will never return, run `quorate cluster change --remove {name} --dead`");
+        let summary = format!("{subject}; {rebuilt} of {} rebuilt", plural(out.copies, "copy"));
+        let mut absent = Finding::new(FindingKind::NodeOut, summary);
+        if input.reports.contains_key(&node) {
+            absent = absent.with_remedies(&["repair its disk or its shard ports; it takes its share back by itself"]);
+        }
+        if Duration::from_millis(input.now.as_millis().saturating_sub(out.since_ms)) >= OUT_TIME_MAX {
+            absent.severity = Severity::Critical;
+        }
+        absent.with_stop(node, removal)
+    };
     if missing.is_empty() {
-        return vec![absent];
+        return vec![presence];
     }
+    let idle = reporting(observation).filter(|(status, _)| !input.layout.is_out(status.node));
+    let idle_for = idle.map(|(status, _)| status.health.moves_idle_for).min().unwrap_or_default();
     let corrupt = reporting(observation).find_map(|(status, _)| {
         Some((&status.name, status.health.replicas.corrupt_partitions.intersection(&missing).next()?))
     });
     let copies = format!("{} of {name}", plural(missing.len(), "copy"));
     let stage = if input.layout.is_paused() {
         Finding::new(FindingKind::HealingBlocked, format!("cannot rebuild {copies}: rebalancing is paused"))
-    } else if let stuck @ 1.. = missing.iter().filter(|partition| lacks_sources(observation, **partition)).count() {
+    } else if let stuck @ 1.. =
+        missing.iter().filter(|partition| lacks_sources(observation, input, **partition)).count()
+    {
         let summary = format!("cannot rebuild {stuck} of {copies}: another owner is down or unverified");
         Finding::new(FindingKind::HealingBlocked, summary).with_remedies(&[
             "start the nodes that are down with their old disks, which can have the only copies of writes",
@@ -216,10 +239,33 @@ fn about_out_node(
                  `quorate cluster losses` then names the item"
             ),
         ])
+    } else if idle_for >= IDLE_TIME_MAX {
+        let summary = format!("cannot rebuild {copies}: nothing has moved for {}", units::age(idle_for));
+        Finding::new(FindingKind::HealingBlocked, summary).with_remedies(&[
+            "resolve the findings about the other nodes; `quorate cluster progress` shows what the moves wait for",
+        ])
     } else {
         Finding::new(FindingKind::Healing, format!("rebuilding {copies}; `quorate cluster progress` shows the moves"))
     };
-    vec![absent, stage]
+    vec![presence, stage]
+}
+
+/// Describes an out node that is no longer down.
+fn returning(input: &HealingInput, roster: &Roster, node: NodeId, subject: &str) -> Finding {
+    match input.check_return(node).and(input.return_wait(node)) {
+        Ok(wait) => {
+            let when = match input.cancels_rebuild(node) {
+                true => "as soon as it is ready".to_owned(),
+                false => format!("once it has been ready for {} and nothing moves", units::age(wait)),
+            };
+            Finding::new(FindingKind::NodeReturning, format!("{subject}; it takes its share back {when}"))
+        }
+        Err(guard) => {
+            let summary = format!("{subject}; it cannot take its share back: {}", describe(input, roster, &guard));
+            Finding { severity: Severity::Warning, ..Finding::new(FindingKind::NodeReturning, summary) }
+                .with_remedies(&["end that cause, or run `quorate cluster change --add NAME=ADDR`"])
+        }
+    }
 }
 
 /// Returns the partitions that still count on `node`, and those whose new owners have not even begun to copy them.
@@ -237,12 +283,15 @@ fn missing_copies(observation: &Observation<'_>, input: &HealingInput, node: Nod
     missing
 }
 
-/// Returns whether the verified owners that respond are no majority of a moving partition's current replica set.
-fn lacks_sources(observation: &Observation<'_>, partition: PartitionId) -> bool {
-    let statuses = || reporting(observation).map(|(status, _)| status);
+/// Returns whether the verified owners that are not down are no majority of a moving partition's current replica set.
+fn lacks_sources(observation: &Observation<'_>, input: &HealingInput, partition: PartitionId) -> bool {
+    let statuses =
+        || reporting(observation).map(|(status, _)| status).filter(|status| status.health.disk_failed_for.is_none());
     let is_source = |node: &&NodeId| {
-        statuses()
-            .any(|status| status.node == **node && !status.health.replicas.recovering_partitions.contains(&partition))
+        input.down_cause(**node).is_none()
+            && statuses().any(|status| {
+                status.node == **node && !status.health.replicas.recovering_partitions.contains(&partition)
+            })
     };
     statuses().any(|status| {
         let current = status.health.replicas.moving_sets.get(&partition).and_then(|sets| sets.first());

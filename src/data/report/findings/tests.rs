@@ -1,7 +1,7 @@
 //! Tests of the findings that depend on long times, large clusters or moves. `tests/it/findings.rs` has the others.
 
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::ring::{Member, OutNode, OutStage, RingParameters};
+use quorate_protocol::ring::{DownCause, Member, OutNode, OutStage, RingParameters, replan};
 use quorate_protocol::settings::{ClusterSettings, Setting};
 use quorate_protocol::types::{PartitionId, WallTime};
 use quorate_protocol::wire::{
@@ -489,21 +489,30 @@ fn stale_seeds_name_their_node() {
 }
 
 #[test]
-fn out_node_is_critical_only_after_three_days_or_if_a_repair_needs_it() {
+fn out_node_is_critical_only_after_three_days_or_if_its_rebuild_is_blocked() {
     let mut sample = Sample::new("-----", 3);
     let first = sample.layout.clone();
     let dead = NodeId::new(5);
     let copies = first.owned_by(dead).count() as u64;
     let mut state = first.healing().clone();
-    state.out.insert(dead, OutNode { since_ms: 0, copies, stage: OutStage::Awaited });
-    sample.layout = first.next_automatic(first.layout_nodes()[..4].to_vec(), state).unwrap();
-    sample.stop(5);
+    state.out.insert(dead, OutNode { since_ms: 0, copies, cause: DownCause::Disk, stage: OutStage::Awaited });
+    let nodes = &first.layout_nodes()[..4];
+    sample.layout = first.next_automatic(nodes.to_vec(), replan(&first, nodes), state).unwrap();
+    sample.status(5).health.disk_failed_for = Some(Duration::ZERO);
     assert_eq!(
         sample.summaries(FindingKind::NodeOut),
-        [format!("n5 is out since 1970-01-01 00:00 UTC; 0 of {copies} copies rebuilt")]
+        [format!("n5 is out since 1970-01-01 00:00 UTC, because {}; 0 of {copies} copies rebuilt", DownCause::Disk)]
     );
+    sample.stop(5);
     assert_eq!(sample.findings(FindingKind::Healing).len(), 1);
     assert!(findings(&sample.observation()).iter().all(|finding| finding.severity < Severity::Critical));
+
+    for node in 1..5 {
+        assert_eq!(sample.findings(FindingKind::Healing).len(), 1);
+        sample.status(node).health.moves_idle_for = Duration::from_mins(1);
+    }
+    assert_eq!(sample.findings(FindingKind::Healing), []);
+    assert!(sample.summaries(FindingKind::HealingBlocked)[0].contains("nothing has moved for"));
 
     sample.status(1).health.replicas.corrupt_partitions.extend(first.owned_by(dead));
     assert!(sample.findings(FindingKind::HealingBlocked)[0].remedies[1].contains("--remove n5 --dead"));

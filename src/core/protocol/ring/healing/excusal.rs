@@ -4,9 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{HealingGuard, HealingInput};
+use super::{HealingGuard, HealingInput, PollHistory};
 use crate::ring::Layout;
-use crate::types::NodeId;
+use crate::types::{Instant, NodeId};
 
 /// The part that an out node has in purging.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ impl HealingInput {
     }
 
     /// Returns a layout with the same owners if the stage of an out node has changed.
-    pub(super) fn restage(&self) -> Result<Option<Layout>, HealingGuard> {
+    pub(super) fn restage(&self, history: &PollHistory, now: Instant) -> Result<Option<Layout>, HealingGuard> {
         // A node that reaches few others would keep undoing the decisions of those that reach most.
         let answering = self.counted_members().filter(|member| self.reports.contains_key(member));
         if 2 * answering.count() <= self.counted_members().count() {
@@ -46,7 +46,7 @@ impl HealingInput {
         }
         let mut state = self.layout.healing().clone();
         for (node, out) in &mut state.out {
-            out.stage = self.next_stage(*node, out.stage);
+            out.stage = self.next_stage(*node, out.stage, self.is_due(*node, history, now));
         }
         if state == *self.layout.healing() {
             return Ok(None);
@@ -54,7 +54,7 @@ impl HealingInput {
         self.layout.with_healing(state).map(Some).map_err(HealingGuard::Layout)
     }
 
-    fn next_stage(&self, node: NodeId, stage: OutStage) -> OutStage {
+    fn next_stage(&self, node: NodeId, stage: OutStage, is_due: bool) -> OutStage {
         if !self.is_member(node) {
             return stage;
         }
@@ -65,9 +65,8 @@ impl HealingInput {
         let serving = owners.filter(|report| report.serving_for.is_some());
         let verdicts = serving.map(|report| report.purge.excused.is_written_off(node));
         let Some(is_written_off) = verdicts.reduce(|all, one| all && one) else { return stage };
-        // The wait also applies to a node that was written off before, which may only be restarting.
-        let is_due = self.wait().is_ok_and(|wait| self.downtime(node) >= wait);
         match stage {
+            // This includes a node that was written off before, and may only be restarting.
             OutStage::Awaited if !is_due => OutStage::Awaited,
             _ if is_written_off => OutStage::WrittenOff,
             _ if self.write_quorum < 2 => OutStage::Awaited,
@@ -78,7 +77,7 @@ impl HealingInput {
 
     /// Returns whether nothing keeps `node` from serving once it has caught up.
     fn is_able(&self, node: NodeId) -> bool {
-        self.reports.contains_key(&node)
+        self.reports.contains_key(&node) && self.down_cause(node).is_none()
     }
 
     /// Returns the members of which a majority or a quarter is counted: those that are not written off.

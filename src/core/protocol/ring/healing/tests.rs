@@ -3,6 +3,7 @@ use crate::ring::{ClusterMetadata, MemberRegistry, RingParameters, Roster, Scatt
 
 const WAIT: Duration = Duration::from_mins(15);
 const DISK: DiskUsage = DiskUsage { used: 3_000, free: 7_000, reserve: 100, share_percent: 100 };
+const FULL_DISK: DiskUsage = DiskUsage { used: 8_800, free: 1_200, ..DISK };
 
 /// Returns a healthy cluster with a node for each character of `zones`. A space is a node without a zone.
 fn cluster(zones: &str, replicas: u8) -> HealingInput {
@@ -34,10 +35,9 @@ impl HealingInput {
             layout: self.layout.id(),
             down_for: down.iter().map(|id| (NodeId::new(*id), WAIT)).collect(),
             serving_for: Some(Duration::MAX),
-            is_moving: false,
             copies: self.layout.owned_by(node).map(|partition| (partition, 100)).collect(),
             disks: vec![DISK],
-            purge: PurgeStatus::default(),
+            ..HealingReport::default()
         };
         let up = self.members.iter().filter(|member| !down.contains(&member.id.as_u128()));
         self.reports = up.map(|member| (member.id, report(member.id))).collect();
@@ -61,6 +61,37 @@ impl HealingInput {
         Self { layout: self.after(time).unwrap().unwrap(), ..self }.with_down(&[])
     }
 
+    /// Commits the decision, and returns the reports from just after it, when no partition has moved yet.
+    fn rebuilding(&self) -> Self {
+        let next = Self { layout: self.after(WAIT).unwrap().unwrap(), ..self.clone() };
+        let mut reports = Self { layout: self.layout.clone(), ..next.clone() }.with_down(&[]).reports;
+        for (node, report) in &mut reports {
+            let moving = self.layout.partitions().filter(|at| self.layout.owners(*at).ne(next.layout.owners(*at)));
+            report.current_sets = moving.map(|at| (at, self.layout.owners(at).collect())).collect();
+            report
+                .copies
+                .extend(next.layout.owned_by(*node).filter(|at| !self.layout.is_owner(*at, *node)).map(|at| (at, 0)));
+            report.layout = next.layout.id();
+            report.is_moving = true;
+        }
+        Self { reports, ..next }
+    }
+
+    fn with_failed_disk(&self, id: u128, time: Duration) -> Self {
+        self.with_report(id, |report| {
+            report.disk_failed_for = Some(time);
+            report.serving_for = None;
+        })
+    }
+
+    fn with_disk(&self, id: u128, disk: DiskUsage) -> Self {
+        self.with_report(id, |report| report.disks = vec![disk])
+    }
+
+    fn owned_by(&self, id: u128) -> BTreeSet<PartitionId> {
+        self.layout.owned_by(NodeId::new(id)).collect()
+    }
+
     fn out(&self) -> Vec<u128> {
         self.layout.healing().out.keys().map(|node| node.as_u128()).collect()
     }
@@ -78,6 +109,116 @@ fn node_goes_out_once_a_majority_has_waited_and_none_reaches_it() {
     assert_eq!(due.with_report(1, restart).with_report(2, restart).after(WAIT), Ok(None));
     assert_eq!(due.with_report(1, restart).committed(WAIT).out(), [5]);
     assert_eq!(cluster("        ", 3).with_down(&[2, 7]).committed(WAIT).out(), [2, 7]);
+}
+
+#[test]
+fn node_goes_out_for_a_lasting_disk_failure_but_for_no_other_fault() {
+    let healthy = cluster("     ", 3);
+    assert_eq!(healthy.with_report(1, |report| report.serving_for = None).after(2 * WAIT), Ok(None));
+    assert_eq!(healthy.with_disk(1, DiskUsage { free: 0, ..DISK }).after(2 * WAIT), Ok(None));
+    assert_eq!(healthy.with_failed_disk(1, WAIT / 2).after(2 * WAIT), Ok(None));
+    let hung = healthy.with_failed_disk(1, WAIT);
+    assert_eq!(hung.with_failed_disk(2, Duration::ZERO).after(WAIT), Err(HealingGuard::TooManyAbsent(2)));
+    assert_eq!(hung.committed(WAIT).layout.healing().out[&NodeId::new(1)].cause, DownCause::Disk);
+}
+
+#[test]
+fn node_without_shard_links_in_either_direction_goes_out_unless_it_is_stalled() {
+    let healthy = cluster("     ", 3);
+    let cut =
+        |input: HealingInput, id| input.with_report(id, |report| report.failed_shard_links = [NodeId::new(1)].into());
+    let outbound = healthy.with_report(1, |report| report.failed_shard_links = [2, 3, 4].map(NodeId::new).into());
+    assert_eq!([2, 3].into_iter().fold(healthy.clone(), cut).after(WAIT), Ok(None));
+    for unlinked in [[2, 3, 4].into_iter().fold(healthy, cut), outbound] {
+        assert_eq!(unlinked.after(WAIT / 2), Ok(None));
+        for stalled in [1, 2] {
+            assert_eq!(unlinked.with_report(stalled, |report| report.serving_for = None).after(WAIT), Ok(None));
+        }
+        let layout = unlinked.after(WAIT).unwrap().unwrap();
+        assert_eq!(layout.healing().out[&NodeId::new(1)].cause, DownCause::ShardLinks);
+        assert!(HealingInput { layout, ..unlinked }.ready().is_empty());
+    }
+}
+
+#[test]
+fn out_node_with_a_hung_disk_blocks_neither_a_rebuild_nor_a_return() {
+    let hang = |input: HealingInput| {
+        input.with_failed_disk(1, WAIT).with_report(1, |report| {
+            report.layout = LayoutId::default();
+            report.is_moving = true;
+        })
+    };
+    let first = hang(cluster("        ", 3)).committed(WAIT);
+    let second = hang(first.with_down(&[8])).committed(WAIT);
+    assert_eq!(second.out(), [1, 8]);
+    assert_eq!(hang(second).committed(WAIT).out(), [1]);
+}
+
+#[test]
+fn wait_restarts_after_a_wide_outage_but_not_after_a_missed_poll() {
+    for zones in ["aabbcc", "aabbbccc"] {
+        let late = cluster(zones, 3).with_down(&[1]);
+        let is_due_after = |first: &HealingInput, time| {
+            let mut history = PollHistory::default();
+            drop(first.decide(&mut history, Instant::default()));
+            late.decide(&mut history, Instant::default().after(time)).unwrap().is_some()
+        };
+        let lost_zone = late.clone().with_down(&[1, 2]);
+        assert!(!is_due_after(&lost_zone, WAIT / 2) && is_due_after(&lost_zone, WAIT));
+        let mut missed = late.clone();
+        missed.reports.retain(|node, _| node.as_u128() > 3);
+        assert!(is_due_after(&missed, WAIT / 2));
+    }
+}
+
+#[test]
+fn receivers_get_no_more_than_fits_and_the_forecast_agrees() {
+    let with_room = |copies: u64| DiskUsage { used: 8_000 - 100 * copies, free: 2_000 + 100 * copies, ..DISK };
+    for zones in ["       ", "aaabbbccc"] {
+        let before = cluster(zones, 3).with_down(&[1]);
+        let unready = before.with_report(2, |report| report.serving_for = None);
+        let tight = before.with_disk(2, with_room(2)).with_disk(4, FULL_DISK);
+        for (input, gained) in [(before.with_disk(2, FULL_DISK), 0), (unready, 0), (tight, 2)] {
+            assert_eq!(input.forecast(&input.down()), Ok(()));
+            let after = input.committed(WAIT);
+            assert_eq!(after.owned_by(2).difference(&before.owned_by(2)).count(), gained, "{zones}");
+            if zones.starts_with('a') {
+                assert_eq!(after.owned_by(2).len() + after.owned_by(3).len(), 64, "zone a has one copy of each");
+            }
+            let even = after.committed(WAIT);
+            assert!(even.owned_by(2).len().abs_diff(even.owned_by(3).len()) <= 1, "the return evens out the shares");
+        }
+    }
+    let no_plan = cluster("aaabbbccc", 3).with_down(&[1]).with_disk(2, with_room(9)).with_disk(3, with_room(9));
+    assert!(matches!(no_plan.after(WAIT), Err(HealingGuard::DiskSpace(_))));
+    assert!(matches!(no_plan.forecast(&no_plan.down()), Err(HealingGuard::DiskSpace(_))));
+}
+
+#[test]
+fn receiver_that_fills_up_is_relieved_a_limited_number_of_times() {
+    let before = cluster("aaabbbccc", 3);
+    let mut input = before.clone().with_down(&[1]).rebuilding();
+    input.reports.remove(&NodeId::new(1));
+    assert_eq!(input.after(WAIT), Ok(None));
+    assert_eq!(input.with_disk(2, FULL_DISK).with_disk(3, FULL_DISK).after(WAIT), Ok(None));
+    for full in [2, 3].into_iter().cycle().take(DIVERSIONS_MAX.into()) {
+        input.layout = input.with_disk(full, FULL_DISK).after(WAIT).unwrap().unwrap();
+        assert_eq!(input.owned_by(full), before.owned_by(full));
+        assert_eq!(input.with_disk(full, FULL_DISK).after(WAIT), Ok(None));
+    }
+    assert_eq!(input.with_disk(2, FULL_DISK).after(WAIT), Ok(None));
+}
+
+#[test]
+fn first_return_with_the_old_data_cancels_the_rebuild_at_once() {
+    let before = cluster("     ", 3);
+    let rebuilding = before.clone().with_down(&[5]).rebuilding();
+    assert_eq!(rebuilding.with_report(5, |report| report.has_lost_data = true).after(WAIT), Ok(None));
+    assert_eq!(rebuilding.with_failed_disk(5, Duration::ZERO).after(WAIT), Ok(None));
+    let back = rebuilding.committed(Duration::ZERO);
+    assert!(back.layout.is_automatic() && back.out().is_empty());
+    assert!(back.layout.partitions().all(|at| back.layout.owners(at).eq(before.layout.owners(at))));
+    assert_eq!(back.with_down(&[5]).rebuilding().after(4 * WAIT), Ok(None));
 }
 
 #[test]
