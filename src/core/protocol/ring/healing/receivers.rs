@@ -41,7 +41,7 @@ impl<'a> Receivers<'a> {
             }
         }
         let receiver = |member: &'a LayoutNode| {
-            let report = input.reports.get(&member.node).filter(|_| !input.cannot_serve(member.node));
+            let report = if input.cannot_serve(member.node) { None } else { input.reports.get(&member.node) };
             Receiver { member, report, copies: 0, incoming: 0 }
         };
         let replicas = usize::from(input.layout.parameters().replicas).min(nodes.len());
