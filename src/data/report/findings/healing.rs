@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_model::json::format_time;
-use quorate_protocol::ring::{DiskUsage, HealingGuard, HealingInput, HealingReport, OutNode, Roster};
+use quorate_protocol::purge::WRITE_OFF_EPOCHS;
+use quorate_protocol::ring::{DiskUsage, HealingGuard, HealingInput, HealingReport, OutNode, OutStage, Roster};
 use quorate_protocol::types::{NodeId, PartitionId, WallTime, plural};
 use quorate_protocol::wire::{NodeMoves, NodeStatus};
 
@@ -15,7 +16,9 @@ use super::{Finding, FindingKind, Observation, Severity};
 use crate::member_status::down_for;
 use crate::units;
 
-/// The time after which an absent out node is critical. It outlasts a weekend.
+/// The time after which an out node is critical if only a person can let purging continue without it.
+const BLOCKED_TIME_MAX: Duration = Duration::from_hours(1);
+/// The time after which any out node that is not written off is critical. It outlasts a weekend.
 const OUT_TIME_MAX: Duration = Duration::from_hours(3 * 24);
 /// The time for a few polls. A decision can also wait another `heal_after` for a second node that is down.
 const DECISION_TIME_MAX: Duration = Duration::from_mins(2);
@@ -68,7 +71,7 @@ pub fn healing_input(observation: &Observation<'_>) -> Option<HealingInput> {
         members: roster.members().to_vec(),
         reports: reporting(observation).map(|(status, moves)| (status.node, report(status, moves))).collect(),
         heal_after,
-        write_quorum: statuses().filter_map(|status| Some(status.settings.effective?.write_quorum())).min()?,
+        write_quorum: placement.write_quorum,
         now: WallTime::from_millis(*times.get(times.len() / 2)?),
     })
 }
@@ -148,6 +151,9 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
         };
         let kinds = [FindingKind::NodeDown, FindingKind::NodeUnhealthy, FindingKind::NodeIsolated];
         lower(observation, found, node, &kinds, "it is out, so its partitions are assigned to the other nodes");
+        let effect =
+            "it is out, and keeps its data but serves nothing while two other members are down or may lack data";
+        lower(observation, found, node, &[FindingKind::NodeNotAdmitted], effect);
         found.extend(
             about_out_node(observation, &input, roster, node, *out).into_iter().map(|finding| finding.about(member)),
         );
@@ -201,16 +207,7 @@ fn about_out_node(
         returning(input, roster, node, &subject)
     } else {
         let rebuilt = out.copies.saturating_sub(missing.len() as u64);
-        let removal = format!("only if it will never return, run `quorate cluster change --remove {name} --dead`");
-        let summary = format!("{subject}; {rebuilt} of {} rebuilt", plural(out.copies, "copy"));
-        let mut absent = Finding::new(FindingKind::NodeOut, summary);
-        if input.reports.contains_key(&node) {
-            absent = absent.with_remedies(&["repair its disk or its shard ports; it takes its share back by itself"]);
-        }
-        if Duration::from_millis(input.now.as_millis().saturating_sub(out.since_ms)) >= OUT_TIME_MAX {
-            absent.severity = Severity::Critical;
-        }
-        absent.with_stop(node, removal)
+        absent(input, roster, node, out, &format!("{subject}; {rebuilt} of {} rebuilt", plural(out.copies, "copy")))
     };
     if missing.is_empty() {
         return vec![presence];
@@ -248,6 +245,39 @@ fn about_out_node(
         Finding::new(FindingKind::Healing, format!("rebuilding {copies}; `quorate cluster progress` shows the moves"))
     };
     vec![presence, stage]
+}
+
+/// Describes an out node that is still down, and its part in purging.
+fn absent(input: &HealingInput, roster: &Roster, node: NodeId, out: OutNode, subject: &str) -> Finding {
+    let out_for = Duration::from_millis(input.now.as_millis().saturating_sub(out.since_ms));
+    let mut removal = format!("quorate cluster change --remove {} --dead", roster.name_of(node));
+    let (purging, is_critical) = match (out.stage, input.check_excusal(node)) {
+        (OutStage::WrittenOff, _) => ("it is written off".to_owned(), false),
+        (_, Err(guard)) => {
+            if matches!(guard, HealingGuard::SecondAbsent(_)) {
+                removal.push_str(" --accept-loss");
+            }
+            (format!("purging waits for it: {}", describe(input, roster, &guard)), out_for >= BLOCKED_TIME_MAX)
+        }
+        (OutStage::Awaited, Ok(())) => ("purging waits for it until nothing moves".to_owned(), out_for >= OUT_TIME_MAX),
+        (OutStage::Excused, Ok(())) => {
+            let missed = input.reports.values().map(|report| report.purge.excused.missed_by(node)).max();
+            let epochs = plural(WRITE_OFF_EPOCHS.saturating_sub(missed.unwrap_or_default()), "more purge epoch");
+            (format!("it is excused from purging, and can return with its data for {epochs}"), out_for >= OUT_TIME_MAX)
+        }
+    };
+    let mut finding = Finding::new(FindingKind::NodeOut, format!("{subject}; {purging}"));
+    if input.reports.contains_key(&node) {
+        finding = finding.with_remedies(&["repair its disk or its shard ports; it takes its share back by itself"]);
+    }
+    if out.stage == OutStage::WrittenOff {
+        "the cluster purges and heals without it; on its return, it discards its outdated data"
+            .clone_into(&mut finding.effect);
+    }
+    if is_critical {
+        finding.severity = Severity::Critical;
+    }
+    finding.with_stop(node, format!("only if it will never return, run `{removal}`"))
 }
 
 /// Describes an out node that is no longer down.

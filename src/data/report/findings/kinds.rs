@@ -90,9 +90,10 @@ kinds! {
     HealingBlocked = "healing_blocked", Critical, "runbook.md#healing",
         "the missing copies are not rebuilt, so another failure can make their partitions unavailable",
         ["bring back the nodes that are down, or end the cause that is named; see src/docs/operate/runbook.md#healing"];
-    /// An out node is absent. It is critical after three days.
+    /// An out node is absent. Until it is written off, it is critical after an hour if purging needs a person, and after
+    /// three days in any case.
     NodeOut = "node_out", Warning, "runbook.md#healing",
-        "until it returns or is removed, no tombstone is purged, and it counts toward the quarter that may be absent",
+        "until it returns or is written off, no tombstone is purged, and it counts toward the quarter that may be absent",
         ["start it with its old disk; it takes its share back by itself"];
     /// The data disk of a member hangs or fails, a thread is stalled, or no file descriptor is left.
     NodeUnhealthy = "node_unhealthy", Critical, "runbook.md#unhealthy-node",
@@ -109,7 +110,7 @@ kinds! {
     NodeIsolated = "node_isolated", Critical, "runbook.md#node-down",
         "requests that the node coordinates for those partitions can fail, although it responds",
         ["repair the links that link_down reports; until then, send requests to other nodes"];
-    /// A node with an empty or restored directory waits for other members.
+    /// A node with an empty, restored or outdated directory waits for other members.
     NodeNotAdmitted = "node_not_admitted", Critical, "runbook.md#restored-disk",
         "the node rejects requests until it reaches up to three members that kept their disks, or all members",
         ["start the members that are down"];

@@ -260,7 +260,7 @@ pub(super) fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     // A node that has just been added is admitted once it has connected.
     let is_new = status.health.member_for.is_some_and(|time| time < CONNECT_GRACE);
     if !is_new && status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
-        add(FindingKind::NodeNotAdmitted, format!("{name} has an empty or restored data directory"));
+        add(FindingKind::NodeNotAdmitted, format!("{name} has an empty, restored or outdated data directory"));
     }
     if status.health.has_stale_seeds {
         add(FindingKind::StaleSeeds, format!("no seed of {name} is the address of another member"));

@@ -501,7 +501,10 @@ fn out_node_is_critical_only_after_three_days_or_if_its_rebuild_is_blocked() {
     sample.status(5).health.disk_failed_for = Some(Duration::ZERO);
     assert_eq!(
         sample.summaries(FindingKind::NodeOut),
-        [format!("n5 is out since 1970-01-01 00:00 UTC, because {}; 0 of {copies} copies rebuilt", DownCause::Disk)]
+        [format!(
+            "n5 is out since 1970-01-01 00:00 UTC, because its data disk hung or failed; 0 of {copies} copies rebuilt; \
+             purging waits for it until nothing moves"
+        )]
     );
     sample.stop(5);
     assert_eq!(sample.findings(FindingKind::Healing).len(), 1);
@@ -546,4 +549,25 @@ fn rejected_peers_are_merged_and_bounded_with_clones_first() {
     assert_eq!(severities, [&[Severity::Critical][..], &[Severity::Warning; 16]].concat());
     assert!(found[0].summary.contains("of n3, at 10.0.0.9:7400 (rejected by n1, n2)"), "{found:?}");
     assert_eq!(found[16].summary, "the members report 15 more rejected peers, and had no room to record 8 attempts");
+}
+
+#[test]
+fn out_node_that_only_a_person_can_write_off_pages_after_an_hour_with_the_command() {
+    let node_out = |stage, minutes: u64| {
+        let mut sample = Sample::new("------", 3);
+        let mut state = sample.layout.healing().clone();
+        state.out.insert(NodeId::new(6), OutNode { since_ms: 0, copies: 0, cause: DownCause::Unreachable, stage });
+        let nodes = sample.layout.layout_nodes()[..5].to_vec();
+        sample.layout = sample.layout.next_automatic(nodes.clone(), replan(&sample.layout, &nodes), state).unwrap();
+        (1..5).for_each(|node| sample.status(node).health.reported_at_ms = minutes * 60_000);
+        sample.stop(5);
+        sample.stop(6);
+        sample.findings(FindingKind::NodeOut).remove(0)
+    };
+    let blocked = node_out(OutStage::Excused, 60);
+    assert!(blocked.summary.contains("purging waits for it: n5 is absent too"), "{blocked:?}");
+    assert_eq!(blocked.severity, Severity::Critical);
+    assert!(blocked.remedies.iter().any(|remedy| remedy.contains("--remove n6 --dead --accept-loss")), "{blocked:?}");
+    assert_eq!(node_out(OutStage::Excused, 59).severity, Severity::Warning);
+    assert_eq!(node_out(OutStage::WrittenOff, 1_000_000).severity, Severity::Warning);
 }

@@ -21,9 +21,11 @@ pub enum OutStage {
 }
 
 impl HealingInput {
-    /// Checks that the out node `node` is excused if it stays down, once nothing moves.
+    /// Checks that the out node `node` will be written off if it stays down, once nothing moves.
     pub fn check_excusal(&self, node: NodeId) -> Result<(), HealingGuard> {
-        self.wait()?;
+        if self.layout.excused().all(|excused| excused != node) {
+            self.wait()?;
+        }
         if self.write_quorum < 2 {
             return Err(HealingGuard::SingleCopyWrites);
         }

@@ -1,4 +1,5 @@
 use super::*;
+use crate::purge::{ExcusedMembers, WRITE_OFF_EPOCHS};
 use crate::ring::{ClusterMetadata, MemberRegistry, RingParameters, Roster, Scatter};
 
 const WAIT: Duration = Duration::from_mins(15);
@@ -22,7 +23,8 @@ fn cluster(zones: &str, replicas: u8) -> HealingInput {
         members,
         reports: BTreeMap::new(),
         heal_after: Some(WAIT),
-        write_quorum: 2,
+        // No node is excused, so that the only decisions are those on owners.
+        write_quorum: 1,
         now: WallTime::default(),
     }
     .with_down(&[])
@@ -90,6 +92,11 @@ impl HealingInput {
 
     fn owned_by(&self, id: u128) -> BTreeSet<PartitionId> {
         self.layout.owned_by(NodeId::new(id)).collect()
+    }
+
+    /// Returns the stage to which the next decision moves the out node `id`, if there is a decision.
+    fn next_stage_of(&self, id: u128) -> Option<OutStage> {
+        Some(self.after(WAIT).ok()??.healing().out.get(&NodeId::new(id))?.stage)
     }
 
     fn out(&self) -> Vec<u128> {
@@ -331,4 +338,58 @@ fn out_nodes_are_encoded_in_the_metadata() {
     let metadata = ClusterMetadata::initial(&Roster::new(first.members).unwrap(), first.layout).unwrap();
     let metadata = metadata.next(MemberRegistry::default(), five_with_one_out().layout).unwrap();
     assert_eq!(ClusterMetadata::from_record(&metadata.to_record()).as_ref(), Ok(&metadata));
+}
+
+#[test]
+fn out_node_is_excused_only_at_rest_while_all_others_have_their_copies() {
+    let out = HealingInput { write_quorum: 2, ..five_with_one_out() };
+    let dead = out.clone().with_down(&[5]);
+    assert_eq!(dead.next_stage_of(5), Some(OutStage::Excused));
+    assert_eq!(out.with_failed_disk(5, WAIT).next_stage_of(5), Some(OutStage::Excused));
+    for blocked in [
+        HealingInput { write_quorum: 1, ..dead.clone() },
+        HealingInput { heal_after: None, ..dead.clone() },
+        dead.with_report(1, |report| report.is_moving = true),
+        dead.with_report(1, |report| report.purge.has_lost_disk = true),
+        dead.with_failed_disk(1, Duration::ZERO),
+        out.with_down(&[4, 5]),
+    ] {
+        assert_eq!(blocked.next_stage_of(5), None);
+    }
+}
+
+#[test]
+fn excused_node_is_awaited_again_once_a_majority_sees_that_it_can_serve() {
+    let back = HealingInput { write_quorum: 2, ..five_with_one_out() }.with_down(&[5]).committed(WAIT);
+    let suspended = back.with_report(5, |report| report.serving_for = None);
+    assert_eq!(suspended.next_stage_of(5), Some(OutStage::Awaited));
+    assert_eq!(suspended.clone().with_down(&[1, 2, 3]).next_stage_of(5), None);
+    assert_eq!(suspended.with_failed_disk(5, WAIT).next_stage_of(5), None);
+    let unlinked = suspended.with_report(5, |report| report.failed_shard_links = (1..5).map(NodeId::new).collect());
+    assert_eq!(unlinked.next_stage_of(5), None);
+}
+
+#[test]
+fn six_nodes_heal_a_further_death_after_each_write_off() {
+    let mut input = HealingInput { write_quorum: 2, ..cluster("      ", 3) };
+    let mut dead = Vec::new();
+    for id in [6, 5, 4] {
+        let step = |input: HealingInput, dead: &[u128], missed| {
+            let mut input = input.with_down(dead);
+            for report in input.reports.values_mut() {
+                let skipped: Vec<_> = dead.iter().copied().map(NodeId::new).collect();
+                let earlier = &skipped[..skipped.len() - 1];
+                let list = (0..WRITE_OFF_EPOCHS).fold(ExcusedMembers::default(), |list, _| list.next(earlier));
+                report.purge.excused = (0..missed).fold(list, |list, _| list.next(&skipped));
+            }
+            input.committed(WAIT)
+        };
+        dead.push(id);
+        input = step(step(input, &dead, 0), &dead, 0);
+        assert!(input.layout.excused().any(|node| node == NodeId::new(id)));
+        assert!(input.clone().with_down(&[&dead[..], &[1]].concat()).check_down().is_err());
+        input = step(input, &dead, WRITE_OFF_EPOCHS);
+        assert!(input.layout.is_written_off(NodeId::new(id)));
+    }
+    assert_eq!(input.layout.nodes().len(), 3);
 }
