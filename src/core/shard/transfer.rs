@@ -37,9 +37,13 @@ const TRANSFERS_MIN: usize = 2;
 const TRANSFERS_MAX: usize = 16;
 /// Base pause between two pages of items when a partition is copied to this node while background work is throttled.
 const PAGE_INTERVAL: Duration = Duration::from_millis(2);
-/// Time that a partition transfer waits for a page of items before requesting it from the next owner, in
+/// Bounds on the time that a partition transfer waits for a page of items before requesting it from the next owner, in
 /// addition to the time that the link needs.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
+const PAGE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+/// That time as a multiple of the latest wait for a page. On a slow link, a page that is given up still arrives, and
+/// delays the next ones further: I36 (congestion is not failure).
+const PAGE_TIMEOUT_FACTOR: u32 = 4;
 /// Number of failed requests for one page of items after which a partition transfer leaves the rest to anti-entropy.
 const ATTEMPTS_MAX: usize = 4;
 /// Delay before a partition transfer retries after a request for items failed or no owner was reachable.
@@ -94,6 +98,8 @@ pub(crate) struct PartitionTransfer {
     rpcs: BTreeMap<u64, PartitionId>,
     incoming: TicketTable<IncomingItem>,
     wake_at: Option<Instant>,
+    /// The time after which the latest page has arrived or timed out.
+    last_wait: Duration,
 }
 
 impl PartitionTransfer {
@@ -171,6 +177,7 @@ impl PartitionTransfer {
                     continue;
                 }
                 // The request timed out.
+                self.last_wait = waited;
                 transfer.switch_source();
                 transfer.detour_until = now.after(DETOUR_TIME);
                 transfer.attempts += 1;
@@ -223,7 +230,10 @@ impl PartitionTransfer {
         let link = cx.env().peers.latency.link(PeerIndex::new(*peer));
         let link_time = link.min_rtt.saturating_add(link.transfer_time(PAGE_RECORD_BYTES));
         transfer.pending_peer = Some(PeerIndex::new(*peer));
-        transfer.wake_at = cx.now().instant.after(PAGE_TIMEOUT + link_time.min(PAGE_TIMEOUT));
+        let timeout = (self.last_wait * PAGE_TIMEOUT_FACTOR).clamp(PAGE_TIMEOUT, PAGE_TIMEOUT_MAX);
+        let deadline = cx.now().instant.after(timeout + link_time.min(PAGE_TIMEOUT));
+        transfer.wake_at = deadline;
+        self.wake_by(deadline);
     }
 
     /// Handles an owner's response to a partition transfer's request for a page of items. `frame` is `None` if the
@@ -253,6 +263,7 @@ impl PartitionTransfer {
             return self.wake_by(now.after(RETRY_DELAY));
         };
         transfer.attempts = 0;
+        self.last_wait = now.since(transfer.requested_at);
         // Keys must be strictly ascending, or the transfer might never end.
         let is_ascending = reply.items.first().is_none_or(|(key, _)| *key > transfer.after)
             && reply.items.windows(2).all(|pair| matches!(pair, [a, b] if a.0 < b.0));

@@ -51,7 +51,13 @@ fn anti_entropy_sends_no_items_during_partition_transfer() {
 
 #[test]
 fn page_arriving_after_its_retry_does_not_end_transfer() {
-    assert_eq!(restore(|page| if page == 2 { 35 } else { 10 }).0, ITEMS);
+    assert_eq!(restore(|page| if page == 2 { 45 } else { 10 }).0, ITEMS);
+}
+
+/// Regression test: on a slow link, every page was given up after three seconds and requested again.
+#[test]
+fn i36_transfer_waits_longer_for_pages_after_a_slow_one() {
+    assert_eq!(restore(|_| 50).0, ITEMS);
 }
 
 #[test]
