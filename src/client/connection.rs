@@ -321,20 +321,28 @@ impl NodeConnection {
         Ok(PendingRequest { call, deadline, budget, packets_received, bytes, departure })
     }
 
-    /// Sends a request and waits for the reply until `deadline`.
+    /// Sends a request and waits for the reply for `timeout`. The wait is renewed until `deadline` for as long as the
+    /// connection receives packets, which may be those of the reply: I36 (congestion is not failure).
     pub(crate) async fn call(
         &self,
         kind: Kind,
         layout: LayoutId,
         body: &impl Body,
+        timeout: Duration,
         deadline: Instant,
     ) -> Result<Frame, CallError> {
-        let PendingRequest { call, budget, .. } = self.start_call(kind.into(), layout, body, deadline)?;
-        if let Ok(reply) = tokio::time::timeout_at(deadline, call).await {
-            return reply;
+        let started = Instant::now();
+        let PendingRequest { mut call, budget, .. } = self.start_call(kind.into(), layout, body, deadline)?;
+        loop {
+            let packets = self.packets();
+            if let Ok(reply) = tokio::time::timeout_at(deadline.min(Instant::now() + timeout), &mut call).await {
+                return reply;
+            }
+            if deadline <= Instant::now() || self.packets() == packets {
+                self.mark_suspect();
+                return Err(CallError::TimedOut(started.elapsed().min(budget)));
+            }
         }
-        self.mark_suspect();
-        Err(CallError::TimedOut(budget))
     }
 
     /// Sends a long poll and waits for its reply. The wait says nothing about the node, so it affects neither the

@@ -80,7 +80,8 @@ async fn query_replica(
     deadline: Instant,
 ) -> Result<ReplicaReport, String> {
     let connection = wait_for_connection(node, changed, partition, deadline).await?;
-    let frame = connection.call(Kind::Inspect, map.layout_id(), request, deadline).await;
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let frame = connection.call(Kind::Inspect, map.layout_id(), request, timeout, deadline).await;
     ReplicaReport::decode(frame.map_err(|error| error.to_string())?)
 }
 

@@ -22,6 +22,8 @@ use crate::watch::{call_error, wait_for_route};
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which [`Snapshot::release`] waits for the holders.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
+/// The longest wait for a read of a pin on a link that delivers. A repeated read would queue behind the first reply.
+const READ_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// A snapshot of the cluster, whose pins are renewed until this is dropped.
 pub struct Snapshot {
@@ -102,7 +104,9 @@ pub(crate) async fn call(
 ) -> Result<Bytes, ClientError> {
     let timeout = shared.timeouts.request;
     let route = wait_for_route(shared, Kind::Snapshot, node, partition, timeout).await?;
-    let reply = route.connection.call(Kind::Snapshot, shared.map().layout_id(), request, Instant::now() + timeout);
+    let is_read = matches!(request, SnapshotRequest::Pin { action: PinAction::Scan { .. } | PinAction::Read(_), .. });
+    let deadline = Instant::now() + if is_read { timeout.max(READ_TIME_MAX) } else { timeout };
+    let reply = route.connection.call(Kind::Snapshot, shared.map().layout_id(), request, timeout, deadline);
     let frame = reply.await.map_err(|error| call_error(Kind::Snapshot, &route, timeout, error))?;
     let is_scan = matches!(request, SnapshotRequest::Pin { action: PinAction::Scan { .. }, .. });
     if frame.kind() != Some(if is_scan { Kind::ScanReply } else { Kind::SnapshotReply }) {

@@ -1,9 +1,10 @@
 //! Tests of scan pagination and failover.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
-use quorate_protocol::types::{Address, TableName};
-use quorate_protocol::wire::FailureCode;
+use quorate_protocol::types::{Address, PartitionId, TableName};
+use quorate_protocol::wire::{FailureCode, PinAction, PinAddress, PinToken, SnapshotRequest};
 
 use crate::test_util::*;
 use crate::*;
@@ -93,4 +94,24 @@ async fn partition_scan_lists_the_entries_of_that_partition_in_scan_order() {
         assert!(entry.address == address && entry.hash.is_some() && entry.bytes > 0 && entry.live, "{entry:?}");
     }
     assert_eq!(scan.next_entry().await.unwrap(), None);
+}
+
+/// Regression test: on a slow link, a backup repeated its reads while their replies were still arriving. Here, the only
+/// packets are the acknowledgment of the request and the keep-alives.
+#[tokio::test]
+async fn i36_read_of_a_pin_waits_until_its_connection_is_silent() {
+    let cluster = FakeCluster::start().await;
+    let timeout = Duration::from_secs(1);
+    let mut options = cluster.options();
+    options.timeouts.request = timeout;
+    let client = within("a view", Client::connect(options)).await.unwrap();
+    let pin = PinAddress { node: cluster.nodes[1].id, partition: PartitionId::new(1), token: PinToken(1) };
+    let connection = || client.0.map().node(pin.node).unwrap().connection(pin.partition);
+    wait_until("the shard is connected", || connection().is_some_and(|connection| connection.is_up())).await;
+    cluster.nodes[1].set_behavior(Behavior::Unresponsive);
+    let request = SnapshotRequest::Pin { pin, action: PinAction::Read(Vec::new()) };
+    let started = Instant::now();
+    let reply = within("the timeout", crate::snapshot::call(&client.0, pin.node, pin.partition, &request)).await;
+    assert!(matches!(reply, Err(ClientError::NoResponse { .. })), "{reply:?}");
+    assert!(started.elapsed() >= 2 * timeout);
 }

@@ -51,7 +51,7 @@ async fn unanswered_polls_are_limited_and_do_not_count_against_their_node() {
     // This call has the same stream, so it follows every poll that was sent.
     node.set_behavior(Behavior::Rejects(FailureCode::BadInput));
     let request = GetRequest { address: address("k"), consistency: Consistency::strict(1) };
-    let reply = connection.call(Kind::Get, cluster.layout().id(), &request, Instant::now() + TIMEOUT).await;
+    let reply = connection.call(Kind::Get, cluster.layout().id(), &request, TIMEOUT, Instant::now() + TIMEOUT).await;
     assert!(matches!(reply, Err(CallError::Rejected(_))), "{reply:?}");
     let polls = cluster.take_requests(Kind::Changes);
     assert_eq!(polls.len(), 1 + LONG_POLLS_MAX);
