@@ -77,6 +77,13 @@ impl Handoff {
     /// Sends as many queued hints to `peer` as may be in flight, and reads more hints from disk when the queue is
     /// empty.
     fn deliver(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
+        let now = cx.now().instant;
+        if cx.env().throttle.is_suspended(now) {
+            if let Some(target) = cx.hint_target_mut(peer) {
+                target.wake_at.get_or_insert(now.after(RETRY_BACKOFF.0));
+            }
+            return;
+        }
         loop {
             if cx.local().hints().target(peer).is_none_or(|target| target.is_window_full(cx.env(), peer)) {
                 return;

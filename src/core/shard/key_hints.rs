@@ -377,7 +377,9 @@ impl Target {
     }
 
     fn may_send(&self, cx: &ShardContext<'_>) -> bool {
-        self.paused_until <= cx.now().instant && self.sent_bytes < self.window(cx.env()).bytes
+        let now = cx.now().instant;
+        let is_paused = now < self.paused_until || cx.env().throttle.is_suspended(now);
+        !is_paused && self.sent_bytes < self.window(cx.env()).bytes
     }
 
     /// Continues the pass until the window is full or the next page has to be read.

@@ -403,11 +403,12 @@ pub(crate) fn is_canceled(cx: &ShardContext<'_>, partition: PartitionId) -> bool
         && !cx.is_unverified(partition)
 }
 
-/// Returns whether the transfer of `partition` must wait, because all sources are down, or its move is paused or
-/// canceled.
+/// Returns whether the transfer of `partition` must wait, because all sources are down, or its move is suspended,
+/// paused or canceled.
 fn is_blocked(cx: &ShardContext<'_>, partition: PartitionId) -> bool {
     let env = cx.env();
     let mut sources = env.remaining_owners(partition).peekable();
     let all_down = sources.peek().is_some() && !sources.any(|peer| env.peers.is_up(PeerIndex::new(peer)));
-    all_down || is_canceled(cx, partition) || env.view.layout.is_paused() && env.role(partition) == ReplicaRole::Learner
+    let is_paused = env.view.layout.is_paused() && env.role(partition) == ReplicaRole::Learner;
+    all_down || is_paused || is_canceled(cx, partition) || env.throttle.is_suspended(cx.now().instant)
 }

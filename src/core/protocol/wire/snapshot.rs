@@ -134,6 +134,8 @@ pub enum HoldStep {
     Release(PinToken),
     /// Ends the silence and the pin of the attempt.
     Cancel,
+    /// Suspends moves and repairs for a while, so that the next attempt finds the links free.
+    Suspend,
 }
 
 /// A shard's reply to a [`HoldRequest`].

@@ -117,7 +117,7 @@ struct RunningExchange {
     has_read_error: bool,
     /// Whether a lost item was skipped without a placeholder, so that the exchange cannot count as catching up.
     has_skipped_loss: bool,
-    /// Whether the exchange was ended in order to wait for a bulk repair or for more urgent exchanges.
+    /// Whether the exchange was ended in order to wait for a bulk repair, a snapshot or more urgent exchanges.
     is_deferred: bool,
     /// The time before which the exchange lists no items, unless it is awaited. See [`RECONNECT_DELAY`].
     list_after: Instant,
@@ -496,6 +496,7 @@ impl AntiEntropy {
                     let rpc_id = cx.send_rpc(pair, Kind::Diff, &request);
                     self.rpcs.insert(rpc_id, rpc);
                 }
+                ExchangeStep::Sync(_) if is_suspended(cx, pair) => self.defer_exchange(cx, exchange_id),
                 ExchangeStep::Sync(difference) => {
                     running.count_difference(cx);
                     self.sync_item(cx, exchange_id, pair, difference);
@@ -698,8 +699,7 @@ impl AntiEntropy {
                     cx.pass_vote_check(running.pair);
                 }
                 if is_deferred || is_passed {
-                    running.is_deferred = true;
-                    return self.fail_exchange(cx, exchange);
+                    return self.defer_exchange(cx, exchange);
                 }
                 running.peer_unverified |= reply.unverified;
                 running.peer_votes = running.peer_votes.max(reply.votes);
@@ -830,6 +830,14 @@ impl AntiEntropy {
         self.finish_item(cx, exchange_id, at.key, result);
     }
 
+    /// Ends an exchange that is to be repeated soon, without counting it as failed.
+    fn defer_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
+        if let Some(running) = self.running.get_mut(&exchange_id) {
+            running.is_deferred = true;
+            self.fail_exchange(cx, exchange_id);
+        }
+    }
+
     fn fail_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64) {
         if let Some(running) = self.running.get_mut(&exchange_id) {
             running.exchange.fail();
@@ -920,12 +928,19 @@ impl AntiEntropy {
 
 /// Returns whether anti-entropy with a peer can start: the peer is up, and this node's copy of the partition is ready
 /// to be compared.
-fn can_start(cx: &ShardContext<'_>, ExchangePair { partition, peer }: ExchangePair) -> bool {
+fn can_start(cx: &ShardContext<'_>, pair: ExchangePair) -> bool {
+    let ExchangePair { partition, peer } = pair;
     !cx.env().stopping
+        && !is_suspended(cx, pair)
         && cx.env().peers.is_up(PeerIndex::new(peer))
         && cx.local().trees().is_ready(partition)
         && (!cx.local().readiness().is_transferring(partition) || is_canceled(cx, partition))
         && !cx.local().due_rows().is_purging(cx.now().instant, partition)
+}
+
+/// Returns whether the exchanges of `pair` wait for a snapshot. Those that a copy needs to serve again do not.
+fn is_suspended(cx: &ShardContext<'_>, pair: ExchangePair) -> bool {
+    cx.env().throttle.is_suspended(cx.now().instant) && !cx.is_unverified(pair.partition) && !cx.vote_check_awaits(pair)
 }
 
 /// Returns whether this node is handing over its copy of `partition` in order to drop it.

@@ -16,9 +16,13 @@
 //! drops immediately to a lower p99 and rises slowly toward a higher one. Latency that throttling does not improve
 //! therefore does not suppress background work forever.
 //!
+//! Moves, exchanges and hints can also be *suspended*, because a snapshot needs links without a queue. They then send
+//! no further items.
+//!
 //! # Invariants
 //!
 //! - The share is between 1/16 and 1, so repair never starves.
+//! - Suspensions take at most a minute at a time, and a quarter of the time in the long run.
 //! - Without client requests, the share returns to 1 within eight seconds.
 //! - The share is a deterministic function of the inputs.
 
@@ -46,6 +50,12 @@ const SHARE_MIN: u32 = 1;
 /// Time that fully throttled background work takes to return to full speed while client latency is acceptable.
 #[cfg(test)]
 const RECOVERY: Duration = Duration::from_secs(8);
+/// The duration of a suspension. It outlasts the time between two attempts of a backup, each of which renews it.
+const SUSPENSION: Duration = Duration::from_secs(15);
+/// The time that pays for one unit of suspended time.
+const SUSPENSION_COST: u32 = 4;
+/// The most unpaid time. It allows one minute without interruption.
+const SUSPENSION_DEBT_MAX: Duration = Duration::from_secs(195);
 /// Number of latency buckets: four per power of two, from 64 us to over a minute.
 const BUCKETS: usize = 84;
 
@@ -60,6 +70,9 @@ pub(crate) struct Throttle {
     window_end: Instant,
     counts: [u32; BUCKETS],
     samples: u32,
+    suspended_until: Instant,
+    /// The time at which all suspensions so far are paid for.
+    paid_at: Instant,
     /// The rate limit for partition transfers, which is adjusted at the end of each window.
     pub(crate) transfer_rate: TransferRate,
 }
@@ -72,6 +85,8 @@ impl Default for Throttle {
             window_end: Instant::from_nanos(0),
             counts: [0; BUCKETS],
             samples: 0,
+            suspended_until: Instant::default(),
+            paid_at: Instant::default(),
             transfer_rate: TransferRate::default(),
         }
     }
@@ -141,6 +156,22 @@ impl Throttle {
     /// Returns whether background work is being slowed down to protect client latency.
     pub(crate) fn is_throttled(&self) -> bool {
         self.share < SHARE_MAX
+    }
+
+    /// Suspends moves and repairs for [`SUSPENSION`], unless that has happened too often.
+    pub(crate) fn suspend(&mut self, now: Instant) {
+        let until = now.after(SUSPENSION);
+        let added = until.since(self.suspended_until.max(now));
+        let paid_at = self.paid_at.max(now).after(added * SUSPENSION_COST);
+        if paid_at.since(now) <= SUSPENSION_DEBT_MAX {
+            self.suspended_until = until;
+            self.paid_at = paid_at;
+        }
+    }
+
+    /// Returns whether moves and repairs must send no further items.
+    pub(crate) fn is_suspended(&self, now: Instant) -> bool {
+        now < self.suspended_until
     }
 
     /// Returns an upper bound for the 99th percentile latency of the current window, or `None` if there are too few
@@ -257,6 +288,20 @@ mod tests {
         assert!(throttle.transfer_rate.record_sent(1 << 20) > Duration::ZERO);
         throttle.advance(Instant::from_nanos(4_000_000_000));
         assert!(!throttle.transfer_rate.is_limited());
+    }
+
+    #[test]
+    fn endless_suspensions_take_one_minute_and_then_a_quarter_of_the_time() {
+        let mut throttle = Throttle::default();
+        let suspend = |second: u64| {
+            let now = Instant::from_nanos(second * 1_000_000_000);
+            throttle.suspend(now);
+            throttle.is_suspended(now)
+        };
+        let seconds: Vec<bool> = (0..3_660).map(suspend).collect();
+        assert_eq!(seconds.iter().position(|is_suspended| !is_suspended), Some(60));
+        let later = seconds[60..].iter().filter(|is_suspended| **is_suspended).count();
+        assert!((885..=915).contains(&later), "{later}");
     }
 
     #[test]

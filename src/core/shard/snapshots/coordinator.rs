@@ -8,6 +8,9 @@
 //!
 //! Each round needs a quorum of every partition. It ends when all shards have replied, or shortly after it has those.
 //! The coordinator reaches the shards of its own node like those of a peer.
+//!
+//! A hold is too short for a link that moves or repairs saturate. An attempt that was slow and has failed therefore
+//! ends with `Suspend`, and the queues drain while the client retries.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +24,7 @@ use quorate_protocol::wire::{
 };
 use rand_core::Rng as _;
 
-use super::hold_timeout;
+use super::{HOLD_TIMEOUT, hold_timeout};
 use crate::env::{Correlation, InjectedBug, Output, RETRY_AFTER, ShardEnv, Source};
 use crate::local::ShardContext;
 
@@ -63,6 +66,7 @@ struct Attempt {
     source: Source,
     correlation: u64,
     class: SnapshotClass,
+    started_at: Instant,
     round: Round,
     ends_at: Instant,
     /// The ID of the latest request to a shard.
@@ -110,6 +114,10 @@ impl Coverage {
     }
 }
 
+fn members_up(env: &ShardEnv) -> Vec<PeerIndex> {
+    env.view.others().filter(|peer| env.peers.is_up(*peer)).chain([env.view.my_index()]).collect()
+}
+
 fn partition_count(view: &View) -> usize {
     view.layout.parameters().partitions as usize
 }
@@ -131,7 +139,7 @@ impl SnapshotCoordinator {
         if self.attempts.iter().any(|attempt| attempt.class == class) {
             return Err(Failure::overloaded("this shard is already taking a snapshot; retry", RETRY_AFTER));
         }
-        let ends_at = cx.now().instant.after(ROUND_TIMEOUT);
+        let now = cx.now().instant;
         let env = cx.env_mut();
         self.started = self.started.wrapping_add(1);
         let mut attempt = Attempt {
@@ -139,8 +147,9 @@ impl SnapshotCoordinator {
             source,
             correlation,
             class,
+            started_at: now,
             round: Round::Survey,
-            ends_at,
+            ends_at: now.after(ROUND_TIMEOUT),
             last_call: u64::from(self.started) << CALL_BITS,
             awaited: BTreeMap::new(),
             agreed: BTreeSet::new(),
@@ -150,8 +159,7 @@ impl SnapshotCoordinator {
             refusals: BTreeMap::new(),
             pause: Duration::ZERO,
         };
-        let peers: Vec<_> = env.view.others().filter(|peer| env.peers.is_up(*peer)).collect();
-        for peer in peers.into_iter().chain([env.view.my_index()]) {
+        for peer in members_up(env) {
             attempt.call(env, MemberShard { peer, shard: 0 }, HoldStep::Survey(class));
         }
         self.attempts.push(attempt);
@@ -192,6 +200,9 @@ impl SnapshotCoordinator {
             }
             if !attempt.coverage.is_complete(&env.view) {
                 attempt.fail(env);
+                if now.since(attempt.started_at) >= HOLD_TIMEOUT {
+                    attempt.suspend_moves(env);
+                }
             } else if attempt.round == Round::Release {
                 attempt.finish(env);
             } else {
@@ -206,7 +217,7 @@ impl SnapshotCoordinator {
 impl Attempt {
     fn call(&mut self, env: &mut ShardEnv, to: MemberShard, step: HoldStep) {
         self.last_call += 1;
-        if step != HoldStep::Cancel {
+        if !matches!(step, HoldStep::Cancel | HoldStep::Suspend) {
             self.awaited.insert(self.last_call, to);
         }
         let correlation = Correlation::snapshot(self.last_call);
@@ -279,6 +290,15 @@ impl Attempt {
         let others: Vec<_> = self.holds.keys().filter(|shard| !self.agreed.contains(shard)).copied().collect();
         for shard in others {
             self.call(env, shard, HoldStep::Cancel);
+        }
+    }
+
+    /// Sends `Suspend` to all shards. A member that has not replied is taken to have as many as this node.
+    fn suspend_moves(&mut self, env: &mut ShardEnv) {
+        for peer in members_up(env) {
+            for shard in 0..self.shard_counts.get(&peer).copied().unwrap_or(env.config.shards) {
+                self.call(env, MemberShard { peer, shard }, HoldStep::Suspend);
+            }
         }
     }
 

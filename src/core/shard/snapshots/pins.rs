@@ -130,6 +130,11 @@ impl Pins {
                 self.remove(cx, id);
                 Err("its hold was canceled")
             }
+            (HoldStep::Suspend, _) => {
+                let now = cx.now().instant;
+                cx.env_mut().throttle.suspend(now);
+                Err("the attempt has failed")
+            }
             (HoldStep::Release(_) | HoldStep::Cancel, _) => Err("its hold timed out"),
         };
         let outcome = outcome.unwrap_or_else(|reason| HoldOutcome::Refused(reason.to_owned()));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, CHUNKS_TABLE, Durability, PartitionId};
+use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{
     ClusterSnapshot, Failure, FailureCode, HoldRequest, HoldStep, Kind, PIN_LEASE, PinAction, PinAddress, PinnedRecord,
@@ -162,6 +162,86 @@ fn i44_moved_partition_stays_for_ten_minutes() {
     assert!(seconds >= 600, "{seconds}");
     assert_eq!(read(&mut cluster, pin, &address("k")), Err(FailureCode::Conflict));
     finish_rebalance(&mut cluster);
+}
+
+/// Writes 5 MB, which keep the link of `run_slow_link` busy for about a minute.
+fn fill(cluster: &mut TestCluster) {
+    let value = "v".repeat(9_000);
+    for id in 1..600 {
+        let mut request = put_request(&address(&format!("k{id}")), id, &value, &Bytes::new());
+        request.consistency = Consistency::sloppy(0);
+        cluster.put(0, &request).unwrap_put();
+    }
+}
+
+/// Runs the cluster while all frames share one link of 100 kB/s, and returns the number of bytes delivered.
+fn run_slow_link(cluster: &mut TestCluster, seconds: usize) -> usize {
+    let mut delivered = 0;
+    let mut credit = 0;
+    for _ in 0..seconds * 50 {
+        cluster.advance(Duration::from_millis(20));
+        credit = if cluster.network.is_empty() { 0 } else { credit + 2_000 };
+        while let Some(packet) = cluster.network.pop_front_if(|packet| packet.frame.body.len() <= credit) {
+            credit -= packet.frame.body.len();
+            delivered += packet.frame.body.len();
+            cluster.deliver(packet);
+        }
+    }
+    delivered
+}
+
+/// Retries a snapshot as a backup does, while background work saturates the link both before and afterward.
+fn assert_snapshot_on_saturated_link(cluster: &mut TestCluster) {
+    let attempt = |cluster: &mut TestCluster| {
+        let request = SnapshotRequest::Take(SnapshotClass::Admin);
+        let id = cluster.send_request(0, Kind::Snapshot, encode_control(&request).into());
+        run_slow_link(cluster, 5);
+        matches!(cluster.responses.remove(&id), Some(Response::Snapshot(_)))
+    };
+    run_slow_link(cluster, 6);
+    assert!(!attempt(cluster), "the link is not saturated");
+    assert!((0..5).any(|_| attempt(cluster)), "no attempt has succeeded");
+    assert!(run_slow_link(cluster, 30) > 1_000_000, "the work had finished, or has not resumed");
+}
+
+/// Regression test: every attempt timed out for as long as the move lasted.
+#[test]
+fn snapshot_is_taken_while_a_move_saturates_the_link() {
+    let mut cluster = three_owners_of(4);
+    fill(&mut cluster);
+    cluster.crash(2);
+    change_layout(&mut cluster, &[0, 1, 3]);
+    assert_snapshot_on_saturated_link(&mut cluster);
+    assert!(!shard(&cluster, 3).moves().is_empty());
+    finish_rebalance(&mut cluster);
+}
+
+/// The node that returns is repaired by exchanges, by key hints, and by the hints of a fallback.
+#[test]
+fn snapshot_is_taken_while_repairs_saturate_the_link() {
+    for (nodes, hint_bytes_max) in [(3, 0), (3, 1 << 30), (4, 1 << 30)] {
+        let mut cluster = three_owners_of(nodes);
+        cluster.hint_bytes_max = hint_bytes_max;
+        for at in 0..usize::from(nodes) {
+            cluster.crash(at);
+            cluster.boot(at, false);
+        }
+        cluster.crash(2);
+        fill(&mut cluster);
+        cluster.boot(2, false);
+        assert_snapshot_on_saturated_link(&mut cluster);
+        let delivered: u64 = (0..usize::from(nodes)).map(|at| shard(&cluster, at).counters().hints_delivered).sum();
+        assert_eq!(delivered > 0, nodes == 4);
+    }
+}
+
+#[test]
+fn attempt_that_fails_at_once_suspends_nothing() {
+    let mut cluster = three_nodes(Durability::Os);
+    cluster.crash(1);
+    cluster.crash(2);
+    take(&mut cluster, SnapshotClass::Admin).unwrap_err();
+    assert!(!shard(&cluster, 0).env.throttle.is_suspended(cluster.now.instant));
 }
 
 /// Regression test: a backup read around an unreadable copy, which then stayed so until the next scrub.
