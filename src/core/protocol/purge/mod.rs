@@ -24,7 +24,7 @@
 //!
 //! 9. **One at a time.** All excused members but one are *written off*: they have missed [`WRITE_OFF_EPOCHS`].
 //!    A member that has just lost its disk counts as that one.
-//! 10. **Suspension.** A member enters no epoch that excuses it, and counts no report that does.
+//! 10. **Withdrawal.** A member enters no epoch that excuses it, and counts no report that does.
 //! 11. **Disturbance.** The first epochs without a member are disturbed.
 //! 12. **Reinstatement.** A member returns with its data only until it is written off, and then with an empty disk.
 //! 13. **Witnesses.** Admission needs several members that do not excuse the node, and their knowledge spreads.

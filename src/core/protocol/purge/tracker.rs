@@ -429,7 +429,7 @@ impl PurgeTracker {
         if gossip.joinable >= self.record.state.epoch && !gossip.admitted && !self.excusable.contains(&from) {
             excused.reinstate(from);
         }
-        // A later epoch is about to replace the list, or to suspend this node.
+        // A later epoch is about to replace the list, or to excuse this node.
         let is_following = gossip.admitted && gossip.state.epoch > self.record.state.epoch;
         if excused != self.record.excused && !is_following {
             self.record.excused = excused;
@@ -453,7 +453,7 @@ impl PurgeTracker {
         }
         let mut excused = self.merged_with_all(&theirs.excused);
         if excused.reinstate(self.config.me) && !self.may_enter_while_excused() {
-            return self.suspend(now);
+            return self.withdraw(now);
         }
         if theirs.state.epoch > self.joinable() {
             self.stale = Some((theirs.state.epoch, now));

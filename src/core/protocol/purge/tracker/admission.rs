@@ -64,7 +64,7 @@ impl PurgeTracker {
     }
 
     /// Takes this node out of replication, because an epoch has begun without it.
-    pub(super) fn suspend(&mut self, now: Instant) {
+    pub(super) fn withdraw(&mut self, now: Instant) {
         self.record.admitted = false;
         self.report = Err(PurgeBlocker::NotAdmitted);
         self.outputs.push_back(PurgeOutput::Apply(None));

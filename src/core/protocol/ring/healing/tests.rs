@@ -361,11 +361,11 @@ fn out_node_is_excused_only_at_rest_while_all_others_have_their_copies() {
 #[test]
 fn excused_node_is_awaited_again_once_a_majority_sees_that_it_can_serve() {
     let back = HealingInput { write_quorum: 2, ..five_with_one_out() }.with_down(&[5]).committed(WAIT);
-    let suspended = back.with_report(5, |report| report.serving_for = None);
-    assert_eq!(suspended.next_stage_of(5), Some(OutStage::Awaited));
-    assert_eq!(suspended.clone().with_down(&[1, 2, 3]).next_stage_of(5), None);
-    assert_eq!(suspended.with_failed_disk(5, WAIT).next_stage_of(5), None);
-    let unlinked = suspended.with_report(5, |report| report.failed_shard_links = (1..5).map(NodeId::new).collect());
+    let excused = back.with_report(5, |report| report.serving_for = None);
+    assert_eq!(excused.next_stage_of(5), Some(OutStage::Awaited));
+    assert_eq!(excused.clone().with_down(&[1, 2, 3]).next_stage_of(5), None);
+    assert_eq!(excused.with_failed_disk(5, WAIT).next_stage_of(5), None);
+    let unlinked = excused.with_report(5, |report| report.failed_shard_links = (1..5).map(NodeId::new).collect());
     assert_eq!(unlinked.next_stage_of(5), None);
 }
 
