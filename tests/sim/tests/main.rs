@@ -884,7 +884,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::UnlinkPinnedFile), &[Checker::Pins], 0, 60),
     (SimBug::Shard(InjectedBug::MajorityOfReplicationFactor), &[Checker::AckedWrites], 9, 200),
     (SimBug::Shard(InjectedBug::ShrinkWithoutCatchUp), &[Checker::AckedWrites], 26, 200),
-    (SimBug::Shard(InjectedBug::OutMeansDead), &[Checker::AckedWrites], 18, 200),
+    (SimBug::Shard(InjectedBug::OutMeansDead), &[Checker::AckedWrites], 19, 200),
     (SimBug::MergeOutNodes, &[Checker::Healing], 5, 200),
     (SimBug::NumberLayoutsAlike, &[Checker::Healing], 5, 200),
     (SimBug::Shard(InjectedBug::DropPinnedPartition), &[Checker::Pins], 0, 60),

@@ -273,7 +273,7 @@ impl PurgeTracker {
     }
 
     /// Sets the members without whose reports an epoch may end: those that healing has marked in the newest layout.
-    /// Safety does not depend on the members agreeing on this set, or on its being right.
+    /// Safety does not depend on the members agreeing on this set, or on those nodes being dead.
     pub fn set_excusable(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         self.excusable = nodes.into_iter().collect();
     }
