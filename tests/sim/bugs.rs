@@ -213,7 +213,19 @@ impl SimBug {
 
     /// Returns all bugs that can be injected.
     pub fn all() -> impl Iterator<Item = Self> {
-        let purge_bugs = [PurgeBug::AdmitStaleDisk, PurgeBug::SkipAdmission, PurgeBug::IgnoreDisturbances];
+        let purge_bugs = [
+            PurgeBug::AdmitStaleDisk,
+            PurgeBug::SkipAdmission,
+            PurgeBug::IgnoreDisturbances,
+            PurgeBug::ExcuseSeveral,
+            PurgeBug::EnterWhileExcused,
+            PurgeBug::AdvanceWhileExcused,
+            PurgeBug::ExcuseQuietly,
+            PurgeBug::DiscardBeforeWriteOff,
+            PurgeBug::ReturnAfterWriteOff,
+            PurgeBug::AdmitByOneMember,
+            PurgeBug::KeepOwnExcused,
+        ];
         let join_bugs = [
             JoinBug::MatchReceiptByBytes,
             JoinBug::KeepNewerDuplicates,

@@ -31,6 +31,7 @@ use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
 use crate::healing::Healing;
 use crate::input::{ShardInput, SimShardId};
+use crate::long_outages::LongOutage;
 use crate::network::{ControlMessage, Delivery, LinkId, SimNetwork};
 use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
 use crate::options::{Fault, SimOptions};
@@ -42,6 +43,7 @@ use crate::upgrades::Upgrade;
 use crate::workload::feed::requests::FeedRequests;
 use crate::workload::registers::attempts::RegisterRequests;
 use crate::workload::sessions::{VALUE_BYTES_LIMIT, Workload};
+use crate::write_offs::WriteOffHistory;
 
 /// The maximum drift of a wall clock, in microseconds per second. It adds to the clock's offset.
 const DRIFT_US: u64 = 200;
@@ -79,6 +81,8 @@ pub(crate) struct SimCluster {
     pub(crate) addresses: Vec<NodeAddress>,
     pub(crate) upgrade: Upgrade,
     pub(crate) healing: Healing,
+    pub(crate) long_outage: Option<LongOutage>,
+    pub(crate) write_offs: WriteOffHistory,
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
     pub(crate) register_requests: RegisterRequests,
@@ -158,6 +162,8 @@ impl SimCluster {
             nodes,
             upgrade: Upgrade::new(seed),
             healing: Healing::default(),
+            long_outage: None,
+            write_offs: WriteOffHistory::default(),
             network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), wan, seed),
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),

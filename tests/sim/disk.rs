@@ -370,10 +370,23 @@ impl SimDisk {
     pub(crate) fn bootstrap(&mut self, layout: &Layout, me: NodeId) {
         self.created_partitions = layout.owned_by(me).collect();
         for partition in layout.partitions() {
-            let record: Bytes = ReplicaConfig::new(ReplicaSet::of(layout, partition)).to_record().into();
-            for image in [&mut self.committed, &mut self.durable] {
-                image.entry(partition).or_default().insert(replica_config_key(partition), record.clone());
-            }
+            self.put_replica_config(partition, &ReplicaConfig::new(ReplicaSet::of(layout, partition)));
+        }
+    }
+
+    /// Drops all partitions and hints and resets the replica configurations, as a written-off node does at its start.
+    pub(crate) fn discard_items(&mut self, layout: &Layout, me: NodeId) {
+        for partition in layout.partitions() {
+            self.drop_partition(partition);
+            self.retain(partition, |key| key[0] != KeyKind::Hint as u8 && key[0] != KeyKind::KeyHint as u8);
+            self.put_replica_config(partition, &ReplicaConfig::unknown(layout, partition, me));
+        }
+    }
+
+    fn put_replica_config(&mut self, partition: PartitionId, config: &ReplicaConfig) {
+        let record: Bytes = config.to_record().into();
+        for image in [&mut self.committed, &mut self.durable] {
+            image.entry(partition).or_default().insert(replica_config_key(partition), record.clone());
         }
     }
 

@@ -209,7 +209,7 @@ fn answers(sim: &SimCluster, decider: u16, other: u16) -> bool {
     node.running && node.paused_until <= sim.now && is_linked
 }
 
-fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
+pub(crate) fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
     let report = |at: u16| {
         let node = &sim.nodes[usize::from(at)];
         let shards = || node.shards.iter().flat_map(|state| &state.shard);
@@ -248,7 +248,7 @@ fn poll(sim: &SimCluster, decider: u16) -> HealingInput {
         members: node.view.registry.members().cloned().collect(),
         reports: answering.map(|other| (node_id(other), report(other))).collect(),
         heal_after: Some(HEAL_AFTER),
-        write_quorum: 1,
+        write_quorum: node.view.write_quorum,
         now: node.clocks(sim.now).wall_time,
     }
 }
@@ -272,7 +272,7 @@ pub(crate) fn merge(sim: &mut SimCluster, ours: &ClusterMetadata, theirs: &Clust
         merged = merged.next(MemberRegistry::default(), layout).expect("the layout contains only members");
     }
     let winner = merged.layout();
-    if 4 * winner.healing().out.len() > sim.options.nodes.into() {
+    if crate::write_offs::has_too_many_out(sim, winner) {
         sim.report_violation(Checker::Healing, format!("layout {} has over a quarter of the nodes out", winner.id()));
     }
     if let Some(lost) = layouts.iter().find(|layout| changes_in(sim, layout) > changes_in(sim, winner)) {

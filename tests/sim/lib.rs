@@ -39,6 +39,7 @@
 //! | `sites` | Links between sites with distance, rate and queues, and the scenarios that measure their cost |
 //! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
 //! | `bad_blocks`, `remedies` | Unreadable records, and an operator who obeys the stop check |
+//! | `healing`, `long_outages`, `write_offs` | Out nodes, their return at every stage, and their write-off |
 //! | `workload` | Simulated clients and administrators |
 //! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
 //! | [`checkers`] | The oracle and the other invariant checkers |
@@ -71,6 +72,7 @@ mod gossip;
 mod healing;
 mod input;
 mod links;
+mod long_outages;
 mod lost_votes;
 mod nemesis;
 mod network;
@@ -91,11 +93,13 @@ mod strict_tables;
 mod trace;
 mod upgrades;
 mod workload;
+mod write_offs;
 
 pub use bugs::SimBug;
 pub use checkers::excuses::Excuse;
 pub use checkers::violation::{Checker, Violation};
 pub use chunk_files::FileOptions;
+pub use long_outages::OutageStage;
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };

@@ -19,8 +19,8 @@ use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
 use crate::{
-    addresses, bad_blocks, cloned_node, degraded, healing, links, lost_votes, pauses, process, purge, recheck_script,
-    sites, upgrades,
+    addresses, bad_blocks, cloned_node, degraded, healing, links, long_outages, lost_votes, pauses, process, purge,
+    recheck_script, sites, upgrades,
 };
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -61,6 +61,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
                 | Fault::ChangeShards
                 | Fault::LoseSite
                 | Fault::Outage
+                | Fault::LongOutage
         ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -152,6 +153,7 @@ pub(crate) fn inject_fault(
         Fault::ChangeLayout => admins.change_layout(sim, node_idx),
         Fault::ChangeReplicas => admins.change_replicas(sim, node_idx),
         Fault::Outage => healing::start_outage(sim, admins, node_idx),
+        Fault::LongOutage => long_outages::start(sim, node_idx, other),
         Fault::ChangeTable => admins.change_table(sim, node_idx),
         Fault::ChangeAddress => addresses::change(sim, node_idx, duration_ns),
         Fault::RollBack => upgrades::roll_back(sim, node_idx, duration_ns),
@@ -354,6 +356,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     // The slowest clock sets the cut. Later timestamps may have to wait for longer than a run lasts.
     let clocks = sim.nodes.iter().map(|node| Hlc::at(node.clocks(sim.now).wall_time));
     sim.required_horizon = clocks.min().unwrap_or_default();
+    long_outages::heal(sim);
     sim.network.disable_faults();
     sites::heal(sim);
     bad_blocks::revert(sim);

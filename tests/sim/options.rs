@@ -401,15 +401,17 @@ pub enum Fault {
     ChangeSiteLink,
     /// Records become unreadable on several nodes, for a while or for good. See `bad_blocks`.
     BadBlocks,
-    /// A node is down or cut off for seconds. Only runs with this fault heal.
+    /// A node is down or cut off for seconds. Only runs with outages heal.
     Outage,
     /// An administrator changes the replication factor.
     ChangeReplicas,
+    /// Like `Outage`, but it can last until the node is written off. See `long_outages`.
+    LongOutage,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 46] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -455,6 +457,7 @@ impl Fault {
         Self::BadBlocks,
         Self::Outage,
         Self::ChangeReplicas,
+        Self::LongOutage,
     ];
 }
 
@@ -613,6 +616,7 @@ impl SimOptions {
         }
         if has_healing {
             healing::add_faults(&mut options);
+            crate::long_outages::adjust_options(&mut options);
         }
         healing::adjust_options(&mut options);
         if !overrides.models {
@@ -707,16 +711,12 @@ impl SimOptions {
     /// Returns whether partitions can move between nodes during the run.
     #[must_use]
     pub fn has_rebalancing(&self) -> bool {
-        self.nemesis.kinds.iter().any(|kind| {
-            matches!(
-                kind,
-                Fault::ChangeLayout | Fault::ShrinkCluster | Fault::AcceptLoss | Fault::Outage | Fault::ChangeReplicas
-            )
-        })
+        let changes = [Fault::ChangeLayout, Fault::ShrinkCluster, Fault::AcceptLoss, Fault::ChangeReplicas];
+        self.has_healing() || self.nemesis.kinds.iter().any(|kind| changes.contains(kind))
     }
 
     pub(crate) fn has_healing(&self) -> bool {
-        self.nemesis.kinds.contains(&Fault::Outage)
+        self.nemesis.kinds.iter().any(|kind| matches!(kind, Fault::Outage | Fault::LongOutage))
     }
 
     pub(crate) fn changes_replicas(&self) -> bool {
@@ -911,7 +911,8 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::ChangeSiteLink
         | Fault::BadBlocks
         | Fault::Outage
-        | Fault::ChangeReplicas => false,
+        | Fault::ChangeReplicas
+        | Fault::LongOutage => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

@@ -25,7 +25,7 @@ use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
-use crate::{chunk_files, epoch, gossip, links, purge, trace};
+use crate::{chunk_files, epoch, gossip, links, long_outages, purge, trace, write_offs};
 
 /// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
 /// same limit.
@@ -40,10 +40,10 @@ pub(crate) fn handle_read_done(sim: &mut SimCluster, shard_id: SimShardId, read:
     sim.push_input(shard_id, input);
 }
 
-/// Starts a node's process from the contents of its disk, unless the node is running or removed.
+/// Starts a node's process from the contents of its disk, unless the node is running, removed or kept down.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
-    if sim.nodes[at].running || sim.nodes[at].removed {
+    if sim.nodes[at].running || sim.nodes[at].removed || long_outages::keeps_down(sim, node_idx) {
         return;
     }
     sim.log(|| format!("n{} starts", node_idx + 1));
@@ -62,6 +62,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let tracker = node.epoch_tracker.as_ref().filter(|_| !trust);
     let verification = tracker.map_or(Verification::Verified, EpochTracker::verification);
     let generation = node.disk.open();
+    write_offs::complete_discard(node);
     sim.feed_history.record_start(node_idx, sim.now);
     node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
     node.disk.key_hint_errors = key_hint_errors(&sim.options);

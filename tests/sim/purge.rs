@@ -1,4 +1,4 @@
-//! Runs each node's `PurgeTracker`. The counterpart of `server::cluster::purge`.
+//! Runs each node's `PurgeTracker`. The counterpart of `server::node::purge`.
 //!
 //! Every epoch costs an exchange per pair of replicas. After the load, nodes therefore report only for as long as
 //! something is left to purge or a node is an epoch behind, which also lets the final check see an idle cluster.
@@ -18,8 +18,8 @@ use crate::cluster::{RunPhase, SimCluster};
 use crate::disk::DiskImage;
 use crate::event::{MS, SimEvent};
 use crate::input::ShardInput;
-use crate::node::SimNode;
-use crate::{degraded, process};
+use crate::node::{SimNode, node_id};
+use crate::{degraded, long_outages, process, write_offs};
 
 /// The interval at which simulated nodes poll their purge progress after the client workload has ended.
 const HEAL_TICK_NS: u64 = 100 * MS;
@@ -85,6 +85,7 @@ pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
 
 /// Lets every node that is not paused report its progress in the current purge epoch, and schedules the next such poll.
 pub(crate) fn tick(sim: &mut SimCluster) {
+    long_outages::poll(sim);
     // A node that missed the start of an epoch cannot complete an exchange until a peer's tick repeats the gossip.
     let lags = |node: &SimNode| {
         node.shards.iter().flat_map(|state| &state.shard).any(|shard| shard.purge_progress().epoch < sim.purge.epoch)
@@ -95,6 +96,7 @@ pub(crate) fn tick(sim: &mut SimCluster) {
     let (is_active, interval) = match sim.phase {
         RunPhase::Load => (true, sim.options.purge_tick_ms * MS),
         RunPhase::Heal => (sim.nodes.iter().any(has_work), HEAL_TICK_NS),
+        RunPhase::Death if sim.write_offs.purge_goal.is_some() => (true, HEAL_TICK_NS),
         _ => return,
     };
     sim.events.push(sim.now + interval, SimEvent::PurgeTick);
@@ -111,24 +113,32 @@ pub(crate) fn tick(sim: &mut SimCluster) {
     }
 }
 
-/// Executes the actions that a simulated node's `PurgeTracker` has requested.
+/// Passes the excusable members to a simulated node's `PurgeTracker`, and executes the actions that it has requested.
 pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
+    let wrongly_marked = long_outages::wrongly_marked(sim).map(node_id);
+    let excusable: Vec<_> = sim.nodes[at].view.layout.excused().chain(wrongly_marked).collect();
     let Some(tracker) = &mut sim.nodes[at].purge_tracker else { return };
+    tracker.set_excusable(excusable);
     for output in tracker.drain().collect::<Vec<_>>() {
         match output {
             PurgeOutput::Persist(record) => sim.nodes[at].disk.boot_record.purge_record = Some(record),
             PurgeOutput::Apply(state) => {
                 sim.trace(|| Some(format!("n{} applies {state:?}", node_idx + 1)));
+                match state {
+                    Some(state) => write_offs::check_purge_state(sim, node_idx, state),
+                    None => sim.stats.suspensions += 1,
+                }
                 sim.push_input_all(node_idx, || ShardInput::Purge(state));
                 sim.proposals.reads.horizons.insert(node_idx, state.unwrap_or_default().horizon);
                 deletes::handle_purge_state(sim, node_idx, state.unwrap_or_default());
             }
+            PurgeOutput::Send(..) if long_outages::loses_reports(sim, node_idx) => {}
             PurgeOutput::Send(to, gossip) => {
                 sim.send_control_request(node_idx, to, Kind::PurgeGossip, encode_control(&gossip));
             }
             PurgeOutput::Stop(stale) => return empty_stale_disk(sim, node_idx, &stale),
-            PurgeOutput::Discard => unreachable!("no member is excusable"),
+            PurgeOutput::Discard => return write_offs::restart(sim, node_idx),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use crate::checkers::excuses::Excuse;
 use crate::checkers::violation::Violation;
+use crate::long_outages::OutageStage;
 use crate::options::{Overrides, SimOptions};
 use crate::sites::script::SiteStats;
 use crate::workload::coverage::RequestCoverage;
@@ -24,6 +25,16 @@ pub struct SimStats {
     pub replica_changes: u64,
     /// The number of nodes that died for good, and whose copies were rebuilt.
     pub healed_deaths: u64,
+    /// The number of those without which the purge horizon then advanced.
+    pub purges_without_dead: u64,
+    /// The number of long outages that ended at each of [`OutageStage::ALL`].
+    pub outage_ends: [u64; OutageStage::ALL.len()],
+    /// The number of times that a running node stopped serving, because it was excused or its disk was too old.
+    pub suspensions: u64,
+    /// The number of times that a written-off node discarded its data.
+    pub discards: u64,
+    /// The number of acknowledged writes whose last copy was among that data, within the documented limit.
+    pub written_off_writes: u64,
     /// The number of changes to table settings.
     pub tables: u64,
     /// The number of data frames sent between nodes.
@@ -316,6 +327,11 @@ impl SimStats {
         self.automatic_layouts += run.automatic_layouts;
         self.replica_changes += run.replica_changes;
         self.healed_deaths += run.healed_deaths;
+        self.purges_without_dead += run.purges_without_dead;
+        self.outage_ends.iter_mut().zip(run.outage_ends).for_each(|(total, ends)| *total += ends);
+        self.suspensions += run.suspensions;
+        self.discards += run.discards;
+        self.written_off_writes += run.written_off_writes;
         self.tables += run.tables;
         self.frames += run.frames;
         self.bytes += run.bytes;

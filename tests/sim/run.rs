@@ -8,7 +8,7 @@
 //!   PowerLoss  all nodes lose power and restart (only some seeds, with `sync` durability)
 //!   Check      every item is read through several nodes, then the disks are inspected
 //!   Probe      a minority is impaired, and the majority must serve every kind of request (only some seeds)
-//!   Death      instead of that, a node dies for good and must be healed (only seeds that heal)
+//!   Death      instead of that, a node dies for good and must be healed and excused (only seeds that heal)
 //! ```
 
 use quorate_protocol::version::JoinBug;
@@ -35,7 +35,7 @@ use crate::workload::ordered::OrderedScanner;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
-use crate::{addresses, gossip, healing, links, nemesis, process, purge, upgrades};
+use crate::{addresses, gossip, healing, links, nemesis, process, purge, upgrades, write_offs};
 
 /// The maximum duration of the simulated client workload. A run with a slow network or long process pauses can reach
 /// this limit.
@@ -285,7 +285,7 @@ impl Simulation {
                 let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
                 let done = done && !objects::is_object_load_active(sim) && !is_busy;
                 let done = done && self.feed_workload.finish_load(sim) && self.site_script.poll(sim, &mut self.admins);
-                if !done && sim.now < LOAD_NS_MAX {
+                if (!done || sim.long_outage.is_some()) && sim.now < LOAD_NS_MAX {
                     50 * MS
                 } else {
                     sim.phase = RunPhase::Heal;
@@ -363,7 +363,7 @@ impl Simulation {
                 0
             }
             RunPhase::Death => {
-                if healing::is_settled(sim) {
+                if write_offs::has_purged_without_dead(sim) {
                     disk_state::check_acked_writes(sim);
                     sim.phase = RunPhase::Done;
                 }

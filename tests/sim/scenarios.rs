@@ -99,6 +99,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_purging(options, &[Fault::LoseDisk, Fault::LosePurgeGossip, Fault::Replay, Fault::Replay]);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 500);
         }
+        SimBug::Purge(bug) => crate::long_outages::expose(options, bug),
         // An owner misses a move, and then asks for votes under the old replica configuration.
         SimBug::Shard(InjectedBug::IgnoreConfigMismatch) if overrides.registers => {
             shard_scenario(options, InjectedBug::SkipRecheck);

@@ -120,6 +120,7 @@ pub enum Checker {
     /// Checker 37: a pin keeps its chunk files and its partitions, and every object in it has its bytes.
     Pins,
     /// Checker 38: healing keeps to its guards, overrides no administrator, and rebuilds a dead node's copies.
+    /// Purging then resumes, and gives up no disk before its write-off.
     Healing,
 }
 

@@ -13,7 +13,7 @@ use std::{fmt, process, thread};
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_protocol::types::plural;
-use quorate_sim::{Excuse, Model, Overrides, RunReport, SimStats, run as run_seed};
+use quorate_sim::{Excuse, Model, OutageStage, Overrides, RunReport, SimStats, run as run_seed};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{COMMIT, output};
@@ -132,6 +132,12 @@ impl fmt::Display for SwarmSummary {
         writeln!(f, "change feed checker: {:?}", stats.feed)?;
         writeln!(f, "snapshot checkers: {:?}", stats.backups)?;
         writeln!(f, "sites: {:?}", stats.sites)?;
+        let ends = OutageStage::ALL.map(|stage| format!("{stage:?} {}", stats.outage_ends[stage as usize])).join(", ");
+        writeln!(
+            f,
+            "healing: deaths {} ({} with purging), suspensions {}, discards {}, writes given up {}; returns: {ends}",
+            stats.healed_deaths, stats.purges_without_dead, stats.suspensions, stats.discards, stats.written_off_writes
+        )?;
         let excuses = Excuse::ALL.map(|excuse| format!("{excuse:?} {}", stats.excuses[excuse as usize])).join(", ");
         writeln!(f, "retries over HTTP: {}; excused results: {excuses}", stats.http_retries)?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {

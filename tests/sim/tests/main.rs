@@ -885,8 +885,17 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::MajorityOfReplicationFactor), &[Checker::AckedWrites], 9, 200),
     (SimBug::Shard(InjectedBug::ShrinkWithoutCatchUp), &[Checker::AckedWrites], 26, 200),
     (SimBug::Shard(InjectedBug::OutMeansDead), &[Checker::AckedWrites], 19, 200),
-    (SimBug::MergeOutNodes, &[Checker::Healing], 5, 200),
+    (SimBug::MergeOutNodes, &[Checker::Healing], 6, 200),
     (SimBug::NumberLayoutsAlike, &[Checker::Healing], 5, 200),
+    // I45 (write-offs are safe).
+    (SimBug::Purge(PurgeBug::ExcuseSeveral), &[Checker::Healing], 14, 200),
+    (SimBug::Purge(PurgeBug::EnterWhileExcused), &[Checker::Healing], 9, 200),
+    (SimBug::Purge(PurgeBug::AdvanceWhileExcused), &[Checker::Healing], 14, 200),
+    (SimBug::Purge(PurgeBug::ExcuseQuietly), &[Checker::Deletes, Checker::Healing], 7, 200),
+    (SimBug::Purge(PurgeBug::DiscardBeforeWriteOff), &[Checker::Healing], 0, 200),
+    (SimBug::Purge(PurgeBug::ReturnAfterWriteOff), &[Checker::Deletes], 1, 200),
+    (SimBug::Purge(PurgeBug::AdmitByOneMember), &[Checker::Healing], 11, 200),
+    (SimBug::Purge(PurgeBug::KeepOwnExcused), &[Checker::Healing], 41, 200),
     (SimBug::Shard(InjectedBug::DropPinnedPartition), &[Checker::Pins], 0, 60),
     // Liveness.
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
@@ -1132,6 +1141,20 @@ fn i10_h14_healing_and_changes_of_n_cause_no_violation() {
         stats.add(&report.stats);
     }
     assert!(stats.automatic_layouts > 10 && stats.replica_changes > 10 && stats.healed_deaths > 2, "{stats:?}");
+}
+
+#[test]
+#[ignore = "check"]
+fn i45_out_nodes_return_at_every_stage_without_a_violation() {
+    // The scenario of this bug has only long outages.
+    let bug = Some(SimBug::Purge(PurgeBug::ReturnAfterWriteOff));
+    let overrides = Overrides { bug, control: true, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..12).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    assert!(!stats.outage_ends.contains(&0) && stats.discards > 5 && stats.purges_without_dead > 5, "{stats:?}");
 }
 
 #[test]

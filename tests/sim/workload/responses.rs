@@ -200,16 +200,18 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
 }
 
 fn handle_failure(sim: &mut SimCluster, id: u64, failure: &Failure) {
-    let Some(node) = sim.workload.operations.get(&id).map(|operation| operation.node + 1) else { return };
+    let Some(operation) = sim.workload.operations.get(&id) else { return };
+    let node = operation.node + 1;
+    let was_excused = crate::write_offs::was_left_behind(sim, operation.node, operation.sent_at);
     sim.log(|| format!("operation {id} failed at n{node}: {}", failure.message));
     sim.stats.failures += 1;
     let is_unexpected = matches!(
         failure.code,
         FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialized | FailureCode::Unsupported
     );
-    // A node with a replaced disk can be so far behind that the frame fence rejects what it forwards.
+    // A node that is excused or has a replaced disk can be so far behind that the frame fence rejects what it forwards.
     let is_intact = sim.nodes.get(usize::from(node - 1)).is_some_and(|node| !node.is_degraded());
-    if is_unexpected || failure.code == FailureCode::Stale && is_intact {
+    if is_unexpected || failure.code == FailureCode::Stale && is_intact && !was_excused {
         let message = format!("operation {id} is valid but was rejected: {}", failure.message);
         sim.report_violation(Checker::Termination, message);
     }
