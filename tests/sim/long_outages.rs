@@ -120,7 +120,9 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, other: u16) {
     // The later stages are chosen more often, because many outages end before they reach them.
     let last_stage = OutageStage::ALL[rng.index(OutageStage::ALL.len()).max(rng.index(OutageStage::ALL.len()))];
     let nodes = if other != node_idx && rng.chance(150_000) { vec![node_idx, other] } else { vec![node_idx] };
-    let has_wrong_marks = kind == LostReports || rng.chance(if nodes.len() > 1 { 700_000 } else { 200_000 });
+    let wants_wrong_marks = kind == LostReports || rng.chance(if nodes.len() > 1 { 700_000 } else { 200_000 });
+    // No exchange waits for a sole owner, so a wrong mark would write it off with the only copy (seed 1799071237231).
+    let has_wrong_marks = wants_wrong_marks && !sim.options.nemesis.kinds.contains(&Fault::ShrinkCluster);
     // Healing leaves a node with lost reports in the layout, where it holds up the next epoch.
     let deadline = sim.now + if kind == LostReports { OUTAGE_NS_MAX / 8 } else { OUTAGE_NS_MAX };
     let mut cuts = cuts_around(sim, &nodes);
