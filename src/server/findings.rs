@@ -140,7 +140,8 @@ fn is_connecting(shared: &NodeShared, view: &View) -> bool {
 fn is_cut_off(shared: &NodeShared) -> bool {
     let Some((view, gossip)) = shared.view().zip(shared.gossip()) else { return true };
     let down = gossip.down_for();
-    2 * counted_members(&view).filter(|node| down.iter().any(|(down, _)| down == node)).count() >= counted_members(&view).count()
+    2 * counted_members(&view).filter(|node| down.iter().any(|(down, _)| down == node)).count()
+        >= counted_members(&view).count()
 }
 
 /// Returns the members that are not written off.

@@ -218,6 +218,7 @@ impl SimBug {
             PurgeBug::SkipAdmission,
             PurgeBug::IgnoreDisturbances,
             PurgeBug::ExcuseSeveral,
+            PurgeBug::ExcuseAfterLoss,
             PurgeBug::EnterWhileExcused,
             PurgeBug::AdvanceWhileExcused,
             PurgeBug::ExcuseQuietly,

@@ -166,6 +166,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
             }
             EpochOutput::SetVerification(verification, reason) => {
                 sim.log(|| format!("n{} is {} {reason:?}", node_idx + 1, verification.as_str()));
+                crate::write_offs::report_lost_disk(sim, node_idx);
                 if sim.options.bug != Some(SimBug::TrustLostDisk) {
                     sim.push_input_all(node_idx, || ShardInput::Verification(verification));
                 }

@@ -103,7 +103,9 @@ pub(crate) fn expose(options: &mut SimOptions, bug: PurgeBug) {
     options.nodes = if bug == PurgeBug::ExcuseSeveral { 8 } else { 6 };
     options.initial_nodes = options.nodes;
     options.shards = vec![1; options.nodes.into()];
-    with_faults(options, &[Fault::LongOutage], Durability::Os);
+    let loss = (bug == PurgeBug::ExcuseAfterLoss).then_some(Fault::LoseDisk);
+    let kinds: Vec<_> = [Fault::LongOutage].into_iter().chain(loss).collect();
+    with_faults(options, &kinds, Durability::Os);
     hasten_epochs(options);
     options.nemesis.clock_skew_ms_max = 0;
     options.load.operations = 800;

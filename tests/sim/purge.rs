@@ -75,6 +75,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, origin: DiskOrigin) {
         tracker.inject_bug(bug);
     }
     node.purge_tracker = Some(tracker);
+    write_offs::report_lost_disk(sim, node_idx);
     drain_outputs(sim, node_idx);
 }
 
@@ -127,7 +128,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
                 sim.trace(|| Some(format!("n{} applies {state:?}", node_idx + 1)));
                 match state {
                     Some(state) => write_offs::check_purge_state(sim, node_idx, state),
-                    None => sim.stats.suspensions += 1,
+                    None => sim.stats.withdrawals += 1,
                 }
                 sim.push_input_all(node_idx, || ShardInput::Purge(state));
                 sim.proposals.reads.horizons.insert(node_idx, state.unwrap_or_default().horizon);

@@ -30,7 +30,7 @@ pub struct SimStats {
     /// The number of long outages that ended at each of [`OutageStage::ALL`].
     pub outage_ends: [u64; OutageStage::ALL.len()],
     /// The number of times that a running node stopped serving, because it was excused or its disk was too old.
-    pub suspensions: u64,
+    pub withdrawals: u64,
     /// The number of times that a written-off node discarded its data.
     pub discards: u64,
     /// The number of acknowledged writes whose last copy was among that data, within the documented limit.
@@ -329,7 +329,7 @@ impl SimStats {
         self.healed_deaths += run.healed_deaths;
         self.purges_without_dead += run.purges_without_dead;
         self.outage_ends.iter_mut().zip(run.outage_ends).for_each(|(total, ends)| *total += ends);
-        self.suspensions += run.suspensions;
+        self.withdrawals += run.withdrawals;
         self.discards += run.discards;
         self.written_off_writes += run.written_off_writes;
         self.tables += run.tables;

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState, PurgeTracker, WRITE_OFF_EPOCHS};
 use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{Hlc, Instant, NodeId};
@@ -29,10 +30,31 @@ pub(crate) struct WriteOffHistory {
     last_epochs: BTreeMap<u16, PurgeEpoch>,
     /// The time at which each node last entered an epoch after it had been left behind.
     returned_at: BTreeMap<u16, u64>,
+    /// The nodes that have learned of the loss of their previous disk.
+    lost_disks: BTreeMap<u16, LostDisk>,
     /// The out nodes that a layout has shown as written off, each with the time at which it went out.
     written_off: BTreeSet<(NodeId, u64)>,
     /// The cut that the horizon must pass while a node stays dead, and the deadline for that.
     pub(crate) purge_goal: Option<(Hlc, u64)>,
+}
+
+/// The moment at which a node learned that it had lost its previous disk.
+#[derive(Debug, Clone, Copy)]
+struct LostDisk {
+    at: u64,
+    /// The node's epoch, or `PurgeEpoch::NONE` until it is admitted.
+    epoch: PurgeEpoch,
+}
+
+/// Tells a node's purge tracker if the node is known to have lost its disk.
+pub(crate) fn report_lost_disk(sim: &mut SimCluster, node_idx: u16) {
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    if let Some(tracker) = &mut node.purge_tracker
+        && node.epoch_tracker.as_ref().is_some_and(|epochs| epochs.verification() == Verification::Lost)
+    {
+        tracker.handle_lost_disk();
+        sim.write_offs.lost_disks.insert(node_idx, LostDisk { at: sim.now, epoch: node.purge_epoch });
+    }
 }
 
 /// Returns the number of epochs by which a node has stayed behind `epoch`.
@@ -62,6 +84,9 @@ pub(crate) fn check_purge_state(sim: &mut SimCluster, node_idx: u16, state: Purg
     }
     if let Some(fault) = broken_rule(sim, node_idx, state) {
         sim.report_violation(Checker::Healing, format!("n{} enters epoch {}, but {fault}", node_idx + 1, state.epoch));
+    }
+    if let Some(lost) = sim.write_offs.lost_disks.get_mut(&node_idx).filter(|lost| lost.epoch == PurgeEpoch::NONE) {
+        lost.epoch = state.epoch;
     }
     let identity = sim.identity(node_idx);
     if lag(sim, identity, sim.purge.epoch) > 1 {
@@ -94,6 +119,18 @@ fn broken_rule(sim: &SimCluster, node_idx: u16, state: PurgeState) -> Option<Str
     let excused: Vec<u16> = (0..sim.options.nodes).filter(is_member).filter(may_return).collect();
     if excused.len() > 1 && state.epoch > sim.purge.epoch {
         return Some(format!("the nodes {excused:?} (0-based) are both left behind and not written off"));
+    }
+    // A node may have reported the epoch of its loss before it learned of that, but not the next one.
+    let has_reported_loss = |(at, lost): (&u16, &LostDisk)| {
+        lost.epoch.as_u32() + 2 == state.epoch.as_u32()
+            && lag(sim, *at, state.epoch) == 1
+            && sim.nodes[usize::from(*at)].degraded_at <= Some(lost.at)
+    };
+    if let Some(needed) = excused.iter().find(|at| lag(sim, **at, state.epoch) <= 3)
+        && state.epoch > sim.purge.epoch
+        && sim.write_offs.lost_disks.iter().any(has_reported_loss)
+    {
+        return Some(format!("n{} is left behind although another node has just lost its disk", needed + 1));
     }
     (!excused.is_empty() && state.horizon > sim.purge.horizon)
         .then(|| format!("its horizon has advanced while {excused:?} (0-based) may return with its data"))
@@ -134,10 +171,13 @@ pub(crate) fn complete_discard(node: &mut SimNode) {
 }
 
 /// Withdraws the acknowledgments that the documented limit of a write-off excludes: it is the loss of one disk. A write
-/// may therefore go with the node only if W was 1, or if a fault has destroyed data on another disk too.
+/// may therefore go with the node only if W was 1, or if data on another disk was corrupted or lost without
+/// notice.
 fn give_up_last_copies(sim: &mut SimCluster, node_idx: u16) {
     let others = || (0..).zip(&sim.nodes).filter(|(at, _)| *at != node_idx).map(|(_, node)| node);
-    let has_second_loss = others().any(SimNode::is_degraded);
+    let has_second_loss = (0..)
+        .zip(&sim.nodes)
+        .any(|(at, node)| at != node_idx && node.degraded_at > sim.write_offs.lost_disks.get(&at).map(|lost| lost.at));
     let mut lost = Vec::new();
     for (write, item, dot, copies) in sim.oracle.acknowledged() {
         if (copies.len() == 1 || has_second_loss)

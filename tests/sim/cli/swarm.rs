@@ -135,8 +135,8 @@ impl fmt::Display for SwarmSummary {
         let ends = OutageStage::ALL.map(|stage| format!("{stage:?} {}", stats.outage_ends[stage as usize])).join(", ");
         writeln!(
             f,
-            "healing: deaths {} ({} with purging), suspensions {}, discards {}, writes given up {}; returns: {ends}",
-            stats.healed_deaths, stats.purges_without_dead, stats.suspensions, stats.discards, stats.written_off_writes
+            "healing: deaths {} ({} with purging), withdrawals {}, discards {}, writes given up {}; returns: {ends}",
+            stats.healed_deaths, stats.purges_without_dead, stats.withdrawals, stats.discards, stats.written_off_writes
         )?;
         let excuses = Excuse::ALL.map(|excuse| format!("{excuse:?} {}", stats.excuses[excuse as usize])).join(", ");
         writeln!(f, "retries over HTTP: {}; excused results: {excuses}", stats.http_retries)?;

@@ -889,6 +889,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::NumberLayoutsAlike, &[Checker::Healing], 5, 200),
     // I45 (write-offs are safe).
     (SimBug::Purge(PurgeBug::ExcuseSeveral), &[Checker::Healing], 14, 200),
+    (SimBug::Purge(PurgeBug::ExcuseAfterLoss), &[Checker::Healing, Checker::AckedWrites], 0, 200),
     (SimBug::Purge(PurgeBug::EnterWhileExcused), &[Checker::Healing], 9, 200),
     (SimBug::Purge(PurgeBug::AdvanceWhileExcused), &[Checker::Healing], 14, 200),
     (SimBug::Purge(PurgeBug::ExcuseQuietly), &[Checker::Deletes, Checker::Healing], 7, 200),
