@@ -232,7 +232,7 @@ impl Store {
         self.database.sync().map(|_| ()).map_err(failed)
     }
 
-    /// Durably deletes all partitions with their chunk files, and all hints. After a crash, any part of them may remain.
+    /// Durably deletes all partitions with their chunk files, and all hints. A crash can leave any part of them.
     ///
     /// # Panics
     /// Panics if a [`ShardHandle`] exists.

@@ -511,8 +511,12 @@ impl PurgeTracker {
     fn next_quiet_cuts(&self, cut: Hlc, is_disturbed: bool, skipped: &[NodeId]) -> Vec<Hlc> {
         let extended = [&self.record.quiet_cuts[..], &[cut]].concat();
         #[cfg(feature = "fault-injection")]
-        if self.has_bug(PurgeBug::IgnoreDisturbances) || self.has_bug(PurgeBug::ExcuseQuietly) && !is_disturbed {
+        if self.has_bug(PurgeBug::IgnoreDisturbances) {
             return extended;
+        }
+        #[cfg(feature = "fault-injection")]
+        if self.has_bug(PurgeBug::ExcuseQuietly) {
+            return if is_disturbed { Vec::new() } else { extended };
         }
         // The disturbances of an excused member are unknown, and some members learn of its return an epoch late.
         let is_newly_excused = |node: &NodeId| self.record.excused.missed_by(*node) < DISTURBED_EPOCHS;

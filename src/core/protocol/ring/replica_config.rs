@@ -234,6 +234,10 @@ impl ReplicaConfig {
         }
         let read = postcard::take_from_bytes::<(u8, Self)>(record).map_err(|_| ReplicaConfigError::Malformed)?;
         let ((_, config), []) = read else { return Err(ReplicaConfigError::Malformed) };
+        // The placeholder of the only node in a layout names no node to query.
+        if !config.is_known() && config.current.owners.is_empty() && config.pending.is_empty() {
+            return Ok(config);
+        }
         if let Some(replica_set) = config.replica_sets().find(|replica_set| !replica_set.is_valid()) {
             return Err(ReplicaConfigError::InvalidReplicaSet(replica_set.layout));
         }

@@ -90,10 +90,10 @@ kinds! {
     HealingBlocked = "healing_blocked", Critical, "runbook.md#healing",
         "the missing copies are not rebuilt, so another failure can make their partitions unavailable",
         ["bring back the nodes that are down, or end the cause that is named; see src/docs/operate/runbook.md#healing"];
-    /// An out node is absent. Until it is written off, it is critical after an hour if purging needs a person, and after
-    /// three days in any case.
+    /// An out node is absent. Until it is written off, it is critical after an hour if purging needs a person, and
+    /// after three days in any case.
     NodeOut = "node_out", Warning, "runbook.md#healing",
-        "until it returns or is written off, no tombstone is purged, and it counts toward the quarter that may be absent",
+        "until it is written off, no tombstone is purged, and it counts toward the quarter that may be absent",
         ["start it with its old disk; it takes its share back by itself"];
     /// The data disk of a member hangs or fails, a thread is stalled, or no file descriptor is left.
     NodeUnhealthy = "node_unhealthy", Critical, "runbook.md#unhealthy-node",

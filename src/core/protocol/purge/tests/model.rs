@@ -4,9 +4,9 @@
 //! There is one partition with three owners, among four to seven members. Each item is written once and deleted at most
 //! once, by any two members that reach each other. Every write can be replayed to any member at any later time.
 //!
-//! The adversary stops, pauses and isolates members, drops or delays messages in one direction, and replaces disks with empty or
-//! old ones. It commits layouts on any member, and these may let any member be excused. It prefers to strike just after
-//! a member was excused, reinstated or admitted. The model checks these properties:
+//! The adversary stops, pauses and isolates members, drops or delays messages in one direction, and replaces disks with
+//! empty or old ones. It commits layouts on any member, and these may let any member be excused. It prefers to strike
+//! just after a member was excused, reinstated or admitted. The model checks these properties:
 //!
 //! 1. Once the horizon has passed a tombstone, no member whose frames are accepted holds the value.
 //! 2. Some disk has each acknowledged write at all times, and in the end all owners do.
@@ -17,8 +17,8 @@
 //! # Limitations
 //!
 //! A move is atomic among a majority of the owners, which `ring::ownership` has its own model for. After the first, a
-//! disk is replaced only if the other owners have its items. The members do not change. The search is not exhaustive, so each injected
-//! bug must fail to show that it goes deep enough.
+//! disk is replaced only if the other owners have its items. The members do not change. The search is not exhaustive,
+//! so each injected bug must fail to show that it goes deep enough.
 
 use core::ops::Range;
 use core::time::Duration;

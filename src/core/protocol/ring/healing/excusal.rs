@@ -30,8 +30,10 @@ impl HealingInput {
             return Err(HealingGuard::SingleCopyWrites);
         }
         for other in self.counted_members().filter(|other| *other != node) {
-            let report = self.reports.get(&other).filter(|_| self.is_able(other));
-            let purge = &report.ok_or(HealingGuard::SecondAbsent(other))?.purge;
+            if !self.is_able(other) {
+                return Err(HealingGuard::SecondAbsent(other));
+            }
+            let purge = &self.reports[&other].purge;
             if purge.has_lost_disk && purge.excused.has_unrepaired_writes(node) {
                 return Err(HealingGuard::LostDisk(other));
             }

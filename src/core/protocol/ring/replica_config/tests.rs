@@ -129,6 +129,13 @@ fn placeholder_of_a_sole_replacement_node_lists_the_leaving_node() {
     assert!(!config.is_known() && ReplicaConfig::from_record(&config.to_record()) == Ok(config));
 }
 
+/// Regression test: the node could not start again after it had stored this placeholder.
+#[test]
+fn placeholder_of_the_only_node_in_a_layout_is_decoded() {
+    let config = ReplicaConfig::new(ReplicaSet { layout: LayoutId::default(), owners: Vec::new() });
+    assert_eq!(ReplicaConfig::from_record(&config.to_record()), Ok(config));
+}
+
 #[test]
 fn golden_bytes_pin_the_record() {
     let config = ReplicaConfig::new(replica_set(1, 0)).with_pending(replica_set(2, 0)).unwrap();
