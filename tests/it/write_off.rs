@@ -87,7 +87,9 @@ struct CheckedCluster {
 impl CheckedCluster {
     fn start(disk: &SmallDisk) -> Self {
         let mut cluster = TestCluster::prepare(ClusterOptions { nodes: NAMES.len(), ..ClusterOptions::SMALL });
+        let seed = cluster.address(0).to_string();
         for (name, node) in NAMES.iter().zip(&mut cluster.nodes) {
+            node.set_env("QUORATE_SEEDS", seed.clone());
             node.set_env("QUORATE_DATA_DIR", path_string(&disk.path(name)));
         }
         cluster.set_purge_after("2s");

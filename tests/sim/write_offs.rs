@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState, PurgeTracker, WRITE_OFF_EPOCHS};
 use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{Hlc, Instant, NodeId};
@@ -32,6 +31,8 @@ pub(crate) struct WriteOffHistory {
     returned_at: BTreeMap<u16, u64>,
     /// The nodes that have learned of the loss of their previous disk.
     lost_disks: BTreeMap<u16, LostDisk>,
+    /// The epoch in which each node last returned after a write-off.
+    refilled_in: BTreeMap<u16, PurgeEpoch>,
     /// The out nodes that a layout has shown as written off, each with the time at which it went out.
     written_off: BTreeSet<(NodeId, u64)>,
     /// The cut that the horizon must pass while a node stays dead, and the deadline for that.
@@ -50,7 +51,7 @@ struct LostDisk {
 pub(crate) fn report_lost_disk(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[usize::from(node_idx)];
     if let Some(tracker) = &mut node.purge_tracker
-        && node.epoch_tracker.as_ref().is_some_and(|epochs| epochs.verification() == Verification::Lost)
+        && node.epoch_tracker.as_ref().is_some_and(|epochs| epochs.verification().has_lost_writes())
     {
         tracker.handle_lost_disk();
         sim.write_offs.lost_disks.insert(node_idx, LostDisk { at: sim.now, epoch: node.purge_epoch });
@@ -88,6 +89,10 @@ pub(crate) fn check_purge_state(sim: &mut SimCluster, node_idx: u16, state: Purg
     if let Some(lost) = sim.write_offs.lost_disks.get_mut(&node_idx).filter(|lost| lost.epoch == PurgeEpoch::NONE) {
         lost.epoch = state.epoch;
     }
+    // The disk of a node that was written off held nothing that is needed.
+    if lag(sim, node_idx, state.epoch) >= WRITE_OFF_LAG {
+        sim.write_offs.refilled_in.insert(node_idx, state.epoch);
+    }
     let identity = sim.identity(node_idx);
     if lag(sim, identity, sim.purge.epoch) > 1 {
         sim.write_offs.returned_at.insert(identity, sim.now);
@@ -124,6 +129,7 @@ fn broken_rule(sim: &SimCluster, node_idx: u16, state: PurgeState) -> Option<Str
     let has_reported_loss = |(at, lost): (&u16, &LostDisk)| {
         lost.epoch.as_u32() + 2 == state.epoch.as_u32()
             && lag(sim, *at, state.epoch) == 1
+            && sim.write_offs.refilled_in.get(at).is_none_or(|epoch| epoch.as_u32() + 2 < lost.epoch.as_u32())
             && sim.nodes[usize::from(*at)].degraded_at <= Some(lost.at)
     };
     if let Some(needed) = excused.iter().find(|at| lag(sim, **at, state.epoch) <= 3)

@@ -51,7 +51,7 @@ use crate::state::NodeShared;
 use crate::{backups, entropy};
 
 /// Options for starting a node.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct NodeOptions {
     /// The node's configuration.
     pub config: ServerConfig,

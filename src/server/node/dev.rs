@@ -286,12 +286,8 @@ impl DevRunner<'_> {
             self.nodes.iter().filter(|(_, node)| node.is_finished()).map(|(number, _)| *number).collect();
         for number in &finished {
             let Some(node) = self.nodes.remove(number) else { continue };
-            match node.join() {
-                Ok(()) => self.remove_node_files(*number)?,
-                // It starts again below.
-                Err(NodeError::WrittenOff) => {}
-                Err(source) => return Err(DevError::node(node_name(*number), source)),
-            }
+            node.join().map_err(|source| DevError::node(node_name(*number), source))?;
+            self.remove_node_files(*number)?;
         }
         let added = node_numbers(&self.certs)?.iter().any(|number| !self.nodes.contains_key(number));
         if added {

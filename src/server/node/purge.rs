@@ -61,19 +61,17 @@ impl ControlPlane {
 
     /// Passes the time and the shards' progress to the `PurgeTracker`.
     pub(super) async fn tick_purge(&mut self) -> Result<(), NodeError> {
+        let verification = self.shared.verification();
+        if verification.has_lost_writes() {
+            self.update_purge(|tracker, _| tracker.handle_lost_disk()).await?;
+        }
         let shards = self.shared.inboxes.iter().map(|inbox| inbox.status_cache().purge_progress());
         let Some(shards) = shards.collect::<Option<Vec<_>>>() else { return Ok(()) };
         let wall_time = self.shared.clock.now().wall_time;
-        let verification = self.shared.verification();
         // After a majority loss, an outdated directory can hold the last copy of items.
         let is_complete = self.shared.cached_reports().all(|(_, report)| report.replicas.majority_losses.is_empty());
-        self.update_purge(|tracker, now| {
-            if verification == Verification::Lost {
-                tracker.handle_lost_disk();
-            }
-            tracker.handle_tick(now, wall_time, &shards, verification == Verification::Verified && is_complete);
-        })
-        .await
+        let verified = verification == Verification::Verified && is_complete;
+        self.update_purge(|tracker, now| tracker.handle_tick(now, wall_time, &shards, verified)).await
     }
 
     /// Applies `input` to the `PurgeTracker` and executes the actions that it requests, in order. Does nothing before

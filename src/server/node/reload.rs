@@ -55,15 +55,13 @@ impl ConfigReloader {
     }
 
     /// Registers a component that can apply changes to `fields`, such as `log.level`, without a restart. The callback
-    /// runs on every reload, even if the fields are unchanged, because a file that they name may have changed. It
-    /// replaces an earlier one with the same name.
+    /// runs on every reload, even if the fields are unchanged, because a file that they name may have changed.
     pub fn subscribe(
         &mut self,
         name: &'static str,
         fields: &'static [&'static str],
         callback: impl FnMut(&ServerConfig) -> ReloadResult + 'static,
     ) {
-        self.subscribers.retain(|subscriber| subscriber.name != name);
         self.subscribers.push(ReloadSubscriber { name, fields, callback: Box::new(callback) });
     }
 

@@ -51,18 +51,15 @@ pub fn run(
     options: NodeOptions,
     mut signals: Signals,
     mut reloader: ConfigReloader,
-    ready: impl Fn(&Node),
+    ready: impl FnOnce(&Node),
 ) -> Result<(), NodeError> {
     let supervisor = Supervisor::from_env()?;
     let options = NodeOptions { phase_reporter: supervisor.phase_reporter(), ..options };
-    let mut result = run_supervised(options.clone(), &mut signals, &mut reloader, &ready, &supervisor);
-    // No supervisor is needed for this restart, which ends all requests from before the write-off.
-    while matches!(result, Err(NodeError::WrittenOff)) && !signals.stop.has_arrived {
-        tracing::warn!("this node was written off while it was out; restarting to discard its outdated data");
-        result = run_supervised(options.clone(), &mut signals, &mut reloader, &ready, &supervisor);
-    }
-    // The supervisor's thread ends with the last phase reporter.
-    drop(options);
+    let result = match run_supervised(options, &mut signals, &mut reloader, ready, &supervisor) {
+        // The caller would start the node again.
+        Err(NodeError::WrittenOff) if signals.stop.has_arrived => Ok(()),
+        result => result,
+    };
     if let Err(error) = &result {
         supervisor.failed(error);
     }

@@ -1,6 +1,9 @@
 //! `quorate server`: runs one node in the foreground, under systemd or in a container.
 
+use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -48,12 +51,25 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     log::start_queues()?;
     match run_node(args, signals) {
         Ok(()) => output::print_queued("stopped\n"),
+        Err(error) if matches!(error.downcast_ref(), Some(NodeError::WrittenOff)) => {
+            return Err(error.context(format!("failed to restart: {}", restart())));
+        }
         Err(error) if args.detailed_exit_codes && exit_code_for(&error) == 1 && is_permanent(&error) => {
             return Err(error.context(PermanentError));
         }
         Err(error) => return Err(error),
     }
     Ok(())
+}
+
+/// Replaces this process with a new one that has the same ID, so that no supervisor is needed. That ends every request
+/// and connection from before a write-off. Returns only if it fails, as after the binary was replaced.
+fn restart() -> io::Error {
+    tracing::warn!("this node was written off while it was out; restarting to discard its outdated data");
+    quorate_server::log_queue::flush();
+    // The operator has accepted a loss for the first start only.
+    let args = std::env::args_os().skip(1).filter(|arg| arg != "--accept-loss");
+    std::env::current_exe().map_or_else(|error| error, |binary| Command::new(binary).args(args).exec())
 }
 
 /// Returns whether every start fails with this error until an operator acts.

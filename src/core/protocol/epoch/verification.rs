@@ -22,6 +22,12 @@ pub enum Verification {
 }
 
 impl Verification {
+    /// Returns whether there is evidence that the disk has lost writes, rather than a lack of confirmation.
+    #[must_use]
+    pub const fn has_lost_writes(self) -> bool {
+        matches!(self, Self::Unsynced | Self::Lost)
+    }
+
     /// Returns the string under which this state is stored on disk.
     #[must_use]
     pub const fn as_str(self) -> &'static str {

@@ -149,6 +149,8 @@ struct PurgeRecord {
     joinable: PurgeEpoch,
     /// The number of epochs in which the node has yet to report the loss of its previous disk.
     loss_epochs: u8,
+    /// Whether the node has returned after a write-off, and has yet to finish an epoch. Its old disk is not missed.
+    was_written_off: bool,
     /// Whether the data is to be dropped, or may already be incomplete for that reason.
     is_discarding: bool,
 }
@@ -291,7 +293,8 @@ impl PurgeTracker {
 
     /// Records that this node's disk is known to lack writes that it had stored.
     pub fn handle_lost_disk(&mut self) {
-        if std::mem::replace(&mut self.record.loss_epochs, LOSS_EPOCHS) != LOSS_EPOCHS {
+        if !self.record.was_written_off && self.record.loss_epochs < LOSS_EPOCHS {
+            self.record.loss_epochs = LOSS_EPOCHS;
             self.persist();
         }
     }
@@ -568,9 +571,18 @@ impl PurgeTracker {
         }
         let has_reported = self.report.is_ok();
         let loss_epochs = self.record.loss_epochs.saturating_sub(has_reported.into());
+        let was_written_off = self.record.was_written_off && !has_reported;
         self.config.accept_loss &= !has_reported;
-        self.record =
-            PurgeRecord { state, quiet_cuts, excused, admitted: true, joinable, loss_epochs, is_discarding: false };
+        self.record = PurgeRecord {
+            state,
+            quiet_cuts,
+            excused,
+            admitted: true,
+            joinable,
+            loss_epochs,
+            was_written_off,
+            is_discarding: false,
+        };
         self.entered_at = now;
         self.report = Err(PurgeBlocker::Pending);
         self.persist();

@@ -87,6 +87,8 @@ pub struct OutNode {
     pub cause: DownCause,
     /// The node's part in purging.
     pub stage: OutStage,
+    /// The number of times that it has been awaited again after it was excused.
+    pub reinstatements: u8,
 }
 
 /// A series of returns of one node, each within [`RETURN_MEMORY`] of the previous one.
@@ -205,6 +207,8 @@ pub enum HealingGuard {
 pub struct PollHistory {
     /// The time since which each out node has been ready in every poll.
     ready_since: BTreeMap<NodeId, Instant>,
+    /// The time since which each out node has answered every poll, and has not been down.
+    able_since: BTreeMap<NodeId, Instant>,
     /// The time since which each node has lacked its shard links in every poll.
     unlinked_since: BTreeMap<NodeId, Instant>,
     /// A leaky bucket for each member: its downtime minus its uptime, between zero and `heal_after`.
@@ -218,6 +222,7 @@ impl PollHistory {
     /// Records that another member polls now. The downtimes stay, because that member may be the one that flaps.
     pub fn interrupt(&mut self) {
         self.ready_since.clear();
+        self.able_since.clear();
         self.unlinked_since.clear();
     }
 
@@ -231,6 +236,8 @@ impl PollHistory {
     fn record(&mut self, input: &HealingInput, now: Instant) {
         let ready_since = |node| (node, self.ready_since.get(&node).copied().unwrap_or(now));
         self.ready_since = input.ready().into_iter().map(ready_since).collect();
+        let able = input.layout.healing().out.keys().copied().filter(|node| input.is_able(*node));
+        self.able_since = able.map(|node| (node, self.able_since.get(&node).copied().unwrap_or(now))).collect();
         let members = || input.members.iter().map(|member| member.id);
         let unlinked = members().filter(|node| input.down_cause(*node) == Some(DownCause::ShardLinks));
         let unlinked_since = |node| (node, self.unlinked_since.get(&node).copied().unwrap_or(now));
@@ -593,7 +600,9 @@ impl HealingInput {
         for &node in failed {
             let copies = self.layout.owned_by(node).count() as u64;
             let cause = self.down_cause(node).expect("only a node that is down goes out");
-            state.out.insert(node, OutNode { since_ms: now_ms, copies, cause, stage: OutStage::Awaited });
+            state
+                .out
+                .insert(node, OutNode { since_ms: now_ms, copies, cause, stage: OutStage::Awaited, reinstatements: 0 });
         }
         state.diversions =
             if failed.is_empty() && returning.is_empty() { state.diversions.saturating_add(1) } else { 0 };

@@ -495,7 +495,10 @@ fn out_node_is_critical_only_after_three_days_or_if_its_rebuild_is_blocked() {
     let dead = NodeId::new(5);
     let copies = first.owned_by(dead).count() as u64;
     let mut state = first.healing().clone();
-    state.out.insert(dead, OutNode { since_ms: 0, copies, cause: DownCause::Disk, stage: OutStage::Awaited });
+    state.out.insert(
+        dead,
+        OutNode { since_ms: 0, copies, cause: DownCause::Disk, stage: OutStage::Awaited, reinstatements: 0 },
+    );
     let nodes = &first.layout_nodes()[..4];
     sample.layout = first.next_automatic(nodes.to_vec(), replan(&first, nodes), state).unwrap();
     sample.status(5).health.disk_failed_for = Some(Duration::ZERO);
@@ -556,7 +559,10 @@ fn out_node_that_only_a_person_can_write_off_pages_after_an_hour_with_the_comman
     let node_out = |stage, minutes: u64| {
         let mut sample = Sample::new("------", 3);
         let mut state = sample.layout.healing().clone();
-        state.out.insert(NodeId::new(6), OutNode { since_ms: 0, copies: 0, cause: DownCause::Unreachable, stage });
+        state.out.insert(
+            NodeId::new(6),
+            OutNode { since_ms: 0, copies: 0, cause: DownCause::Unreachable, stage, reinstatements: 0 },
+        );
         let nodes = sample.layout.layout_nodes()[..5].to_vec();
         sample.layout = sample.layout.next_automatic(nodes.clone(), replan(&sample.layout, &nodes), state).unwrap();
         (1..5).for_each(|node| sample.status(node).health.reported_at_ms = minutes * 60_000);

@@ -172,3 +172,15 @@ fn restored_members_are_admitted_without_one_that_is_written_off() {
     cluster.run(2);
     assert_eq!(cluster.state(), state);
 }
+
+#[test]
+fn new_disk_of_a_written_off_member_does_not_hold_up_the_next_write_off() {
+    let mut cluster = Cluster::with_dead_node(WRITE_OFF_EPOCHS);
+    cluster.nodes[3].tracker = None;
+    cluster.restore(DEAD, None);
+    cluster.input(DEAD, |tracker, _| tracker.handle_lost_disk());
+    cluster.settle();
+    cluster.mark(&[3]);
+    cluster.run(WRITE_OFF_EPOCHS + 2);
+    assert!(cluster.status().excused.is_written_off(id(3)));
+}

@@ -114,6 +114,13 @@ impl PurgeTracker {
 
     /// Keeps the data for as long as the node can return with it, and otherwise discards it once that is safe.
     fn wait_while_excused(&mut self, now: Instant, newest: &PurgeGossip) {
+        let is_written_off = self.merged_with_all(&newest.excused).is_written_off(self.config.me)
+            && self.verified_members(now, newest.state.epoch).len() >= WITNESSES_MIN;
+        if is_written_off && !self.record.was_written_off {
+            self.record.was_written_off = true;
+            self.record.loss_epochs = 0;
+            self.persist();
+        }
         if self.is_horizon_waiting(&newest.excused) && newest.state.epoch >= self.joinable() {
             self.record.joinable = newest.state.epoch.plus(1);
             self.persist();

@@ -2,11 +2,13 @@
 //!
 //! The stage in the layout only permits and reports. The rules that make it safe are in [`crate::purge`].
 
+use core::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
-use super::{HealingGuard, HealingInput, PollHistory};
+use super::{HealingGuard, HealingInput, PollHistory, RETURN_MEMORY};
 use crate::ring::Layout;
-use crate::types::{Instant, NodeId};
+use crate::types::{Instant, NodeId, backoff};
 
 /// The part that an out node has in purging.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,7 +52,14 @@ impl HealingInput {
         }
         let mut state = self.layout.healing().clone();
         for (node, out) in &mut state.out {
-            out.stage = self.next_stage(*node, out.stage, self.is_due(*node, history, now));
+            let Some(able_since) = history.able_since.get(node) else {
+                out.stage = self.stage_while_down(*node, out.stage, self.is_due(*node, history, now));
+                continue;
+            };
+            if out.stage != OutStage::Awaited && now.since(*able_since) >= self.reinstatement_wait(out.reinstatements) {
+                out.stage = OutStage::Awaited;
+                out.reinstatements = out.reinstatements.saturating_add(1);
+            }
         }
         if state == *self.layout.healing() {
             return Ok(None);
@@ -58,12 +67,16 @@ impl HealingInput {
         self.layout.with_healing(state).map(Some).map_err(HealingGuard::Layout)
     }
 
-    fn next_stage(&self, node: NodeId, stage: OutStage, is_due: bool) -> OutStage {
+    /// Returns the time for which an excused node must be able to serve before it is awaited again. Only the first time
+    /// is immediate. A node that flaps would otherwise never be written off, and would use up the layout numbers.
+    fn reinstatement_wait(&self, earlier: u8) -> Duration {
+        let wait = self.heal_after.unwrap_or_default();
+        earlier.checked_sub(1).map_or(Duration::ZERO, |doublings| backoff(wait, doublings.into(), wait + RETURN_MEMORY))
+    }
+
+    fn stage_while_down(&self, node: NodeId, stage: OutStage, is_due: bool) -> OutStage {
         if !self.is_member(node) {
             return stage;
-        }
-        if self.is_able(node) {
-            return OutStage::Awaited;
         }
         let owners = self.layout.nodes().iter().filter_map(|owner| self.reports.get(owner));
         let serving = owners.filter(|report| report.serving_for.is_some());
@@ -80,7 +93,7 @@ impl HealingInput {
     }
 
     /// Returns whether nothing keeps `node` from serving once it has caught up.
-    fn is_able(&self, node: NodeId) -> bool {
+    pub(super) fn is_able(&self, node: NodeId) -> bool {
         self.reports.contains_key(&node) && self.down_cause(node).is_none()
     }
 

@@ -370,6 +370,18 @@ fn excused_node_is_awaited_again_once_a_majority_sees_that_it_can_serve() {
 }
 
 #[test]
+fn excused_node_that_flaps_waits_longer_each_time_to_be_awaited_again() {
+    let mut input = HealingInput { write_quorum: 2, ..five_with_one_out() };
+    input = input.with_down(&[5]).committed(WAIT).committed(Duration::ZERO);
+    for wait in [WAIT, 2 * WAIT] {
+        input = input.with_down(&[5]).committed(WAIT).with_report(5, |report| report.serving_for = None);
+        assert_eq!(input.after(wait / 2), Ok(None));
+        input = input.committed(wait);
+        assert_eq!(input.layout.excused().count(), 0);
+    }
+}
+
+#[test]
 fn six_nodes_heal_a_further_death_after_each_write_off() {
     let mut input = HealingInput { write_quorum: 2, ..cluster("      ", 3) };
     let mut dead = Vec::new();
