@@ -63,13 +63,15 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
 }
 
 /// Replaces this process with a new one that has the same ID, so that no supervisor is needed. That ends every request
-/// and connection from before a write-off. Returns only if it fails, as after the binary was replaced.
+/// and connection from before a write-off. Returns only if it fails.
 fn restart() -> io::Error {
     tracing::warn!("this node was written off while it was out; restarting to discard its outdated data");
     quorate_server::log_queue::flush();
     // The operator has accepted a loss for the first start only.
     let args = std::env::args_os().skip(1).filter(|arg| arg != "--accept-loss");
-    std::env::current_exe().map_or_else(|error| error, |binary| Command::new(binary).args(args).exec())
+    // The link also works after an upgrade has replaced the file, but the process is then named `exe`.
+    let binary = std::env::current_exe().ok().filter(|path| path.exists());
+    Command::new(binary.unwrap_or_else(|| "/proc/self/exe".into())).args(args).exec()
 }
 
 /// Returns whether every start fails with this error until an operator acts.

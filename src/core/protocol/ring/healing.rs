@@ -91,6 +91,14 @@ pub struct OutNode {
     pub reinstatements: u8,
 }
 
+impl OutNode {
+    /// Returns the record of a node that has just gone out.
+    #[must_use]
+    pub const fn new(since_ms: u64, copies: u64, cause: DownCause) -> Self {
+        Self { since_ms, copies, cause, stage: OutStage::Awaited, reinstatements: 0 }
+    }
+}
+
 /// A series of returns of one node, each within [`RETURN_MEMORY`] of the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Returns {
@@ -600,9 +608,7 @@ impl HealingInput {
         for &node in failed {
             let copies = self.layout.owned_by(node).count() as u64;
             let cause = self.down_cause(node).expect("only a node that is down goes out");
-            state
-                .out
-                .insert(node, OutNode { since_ms: now_ms, copies, cause, stage: OutStage::Awaited, reinstatements: 0 });
+            state.out.insert(node, OutNode::new(now_ms, copies, cause));
         }
         state.diversions =
             if failed.is_empty() && returning.is_empty() { state.diversions.saturating_add(1) } else { 0 };

@@ -665,7 +665,12 @@ fn administrative_messages_are_pinned() {
         encode_control(&wire::NodeMoves { layout: LayoutId::new(1, 2), copies: vec![copy] }),
         encode_control(&[wire::CompactRequest::Start, wire::CompactRequest::Progress]),
         encode_control(&progress),
-        encode_control(&PurgeReport { members: 2, wall_time: WallTime::from_millis(3), disturbed: true }),
+        encode_control(&PurgeReport {
+            members: 2,
+            wall_time: WallTime::from_millis(3),
+            disturbed: true,
+            has_lost_disk: true,
+        }),
         encode_control(&wire::NodeDetails {
             settings: vec![(name(), name())],
             round_trips: vec![(name(), timeout)],

@@ -146,7 +146,7 @@ fn move_does_not_wait_for_an_out_node_whose_links_are_up() {
     let before = cluster.views[0].layout.clone();
     let nodes = [1, 2, 4].map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 });
     let mut healing = HealingState::default();
-    healing.out.insert(NodeId::new(3), OutNode { since_ms: 0, copies: 8, cause: DownCause::Disk });
+    healing.out.insert(NodeId::new(3), OutNode::new(0, 8, DownCause::Disk));
     let layout = before.next_automatic(nodes.to_vec(), replan(&before, &nodes), healing).unwrap();
     for at in [0, 1, 3] {
         apply_layout(&mut cluster, at, &layout);

@@ -151,8 +151,12 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
         };
         let kinds = [FindingKind::NodeDown, FindingKind::NodeUnhealthy, FindingKind::NodeIsolated];
         lower(observation, found, node, &kinds, "it is out, so its partitions are assigned to the other nodes");
-        let effect =
-            "it is out, and keeps its data but serves nothing while two other members are down or may lack data";
+        if input.down_cause(node).is_some() {
+            // These follow from the cause for which it is out, and their remedies would blame the other nodes.
+            let consequences = [FindingKind::NodeNotAdmitted, FindingKind::LinkDown];
+            found.retain(|finding| finding.node != member.name || !consequences.contains(&finding.kind));
+        }
+        let effect = "it serves nothing until it is reinstated; see src/docs/operate/runbook.md#write-off";
         lower(observation, found, node, &[FindingKind::NodeNotAdmitted], effect);
         found.extend(
             about_out_node(observation, &input, roster, node, *out).into_iter().map(|finding| finding.about(member)),

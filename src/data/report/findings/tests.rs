@@ -466,8 +466,9 @@ fn broken_links_of_an_out_node_prevent_a_stop_only_while_it_is_in_a_replica_set(
     let first = sample.layout.clone();
     let out = NodeId::new(5);
     let mut state = first.healing().clone();
-    state.out.insert(out, OutNode { since_ms: 0, copies: 0 });
-    sample.layout = first.next_automatic(first.layout_nodes()[..4].to_vec(), state).unwrap();
+    state.out.insert(out, OutNode::new(0, 0, DownCause::ShardLinks));
+    let nodes = &first.layout_nodes()[..4];
+    sample.layout = first.next_automatic(nodes.to_vec(), replan(&first, nodes), state).unwrap();
     for node in 1..5 {
         let copy = sample.copies(node)[0].clone();
         let owned = sample.layout.owned_by(NodeId::new(node));
@@ -495,10 +496,7 @@ fn out_node_is_critical_only_after_three_days_or_if_its_rebuild_is_blocked() {
     let dead = NodeId::new(5);
     let copies = first.owned_by(dead).count() as u64;
     let mut state = first.healing().clone();
-    state.out.insert(
-        dead,
-        OutNode { since_ms: 0, copies, cause: DownCause::Disk, stage: OutStage::Awaited, reinstatements: 0 },
-    );
+    state.out.insert(dead, OutNode::new(0, copies, DownCause::Disk));
     let nodes = &first.layout_nodes()[..4];
     sample.layout = first.next_automatic(nodes.to_vec(), replan(&first, nodes), state).unwrap();
     sample.status(5).health.disk_failed_for = Some(Duration::ZERO);
@@ -559,10 +557,7 @@ fn out_node_that_only_a_person_can_write_off_pages_after_an_hour_with_the_comman
     let node_out = |stage, minutes: u64| {
         let mut sample = Sample::new("------", 3);
         let mut state = sample.layout.healing().clone();
-        state.out.insert(
-            NodeId::new(6),
-            OutNode { since_ms: 0, copies: 0, cause: DownCause::Unreachable, stage, reinstatements: 0 },
-        );
+        state.out.insert(NodeId::new(6), OutNode { stage, ..OutNode::new(0, 0, DownCause::Unreachable) });
         let nodes = sample.layout.layout_nodes()[..5].to_vec();
         sample.layout = sample.layout.next_automatic(nodes.clone(), replan(&sample.layout, &nodes), state).unwrap();
         (1..5).for_each(|node| sample.status(node).health.reported_at_ms = minutes * 60_000);

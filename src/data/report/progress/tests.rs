@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::ring::{
-    Layout, LayoutNode, Member, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster,
+    DownCause, Layout, LayoutNode, Member, MemberRegistry, OutNode, Removal, RemovedBy, RingParameters, Roster, replan,
 };
 use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 
@@ -74,8 +74,9 @@ fn out_node_is_rebuilt_once_no_partition_can_count_on_it() {
     let before = metadata.layout();
     let out = NodeId::new(4);
     let mut state = before.healing().clone();
-    state.out.insert(out, OutNode { since_ms: 0, copies: 3 });
-    let layout = before.next_automatic(before.layout_nodes()[..3].to_vec(), state).unwrap();
+    state.out.insert(out, OutNode::new(0, 3, DownCause::Disk));
+    let nodes = &before.layout_nodes()[..3];
+    let layout = before.next_automatic(nodes.to_vec(), replan(before, nodes), state).unwrap();
     assert!(rebuilt_nodes(&layout, &reports_for(before, 1..4)).is_empty(), "the moves have not begun");
 
     let mut reports = reports_for(&layout, 1..4);

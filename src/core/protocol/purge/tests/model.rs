@@ -85,6 +85,7 @@ impl Disk {
     }
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Default)]
 struct Member {
     disk: Disk,

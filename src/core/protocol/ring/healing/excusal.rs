@@ -25,9 +25,7 @@ pub enum OutStage {
 impl HealingInput {
     /// Checks that the out node `node` will be written off if it stays down, once nothing moves.
     pub fn check_excusal(&self, node: NodeId) -> Result<(), HealingGuard> {
-        if self.layout.excused().all(|excused| excused != node) {
-            self.wait()?;
-        }
+        self.wait()?;
         if self.write_quorum < 2 {
             return Err(HealingGuard::SingleCopyWrites);
         }
@@ -86,7 +84,7 @@ impl HealingInput {
             // This includes a node that was written off before, and may only be restarting.
             OutStage::Awaited if !is_due => OutStage::Awaited,
             _ if is_written_off => OutStage::WrittenOff,
-            _ if self.write_quorum < 2 => OutStage::Awaited,
+            _ if self.write_quorum < 2 || self.wait().is_err() => OutStage::Awaited,
             OutStage::Awaited if !self.is_at_rest() || self.check_excusal(node).is_err() => OutStage::Awaited,
             _ => OutStage::Excused,
         }

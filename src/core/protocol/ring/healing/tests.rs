@@ -369,6 +369,13 @@ fn excused_node_is_awaited_again_once_a_majority_sees_that_it_can_serve() {
     assert_eq!(unlinked.next_stage_of(5), None);
 }
 
+/// Regression test: the node was written off although the operator had turned healing off.
+#[test]
+fn turning_healing_off_stops_a_write_off() {
+    let excused = HealingInput { write_quorum: 2, ..five_with_one_out() }.with_down(&[5]).committed(WAIT);
+    assert_eq!(HealingInput { heal_after: None, ..excused }.with_down(&[5]).next_stage_of(5), Some(OutStage::Awaited));
+}
+
 #[test]
 fn excused_node_that_flaps_waits_longer_each_time_to_be_awaited_again() {
     let mut input = HealingInput { write_quorum: 2, ..five_with_one_out() };
