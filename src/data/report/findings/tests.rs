@@ -62,6 +62,13 @@ impl Sample {
         &mut self.reports.get_mut(&NodeId::new(node)).unwrap().moves.as_mut().unwrap().copies
     }
 
+    /// Lets all nodes report the default settings, which turn healing on.
+    fn with_settings(mut self) -> Self {
+        let effective = ClusterSettings::default().effective(self.layout.parameters().replicas);
+        (1..=self.members.len()).for_each(|node| self.status(node).settings.effective = Some(effective));
+        self
+    }
+
     fn stop(&mut self, node: usize) {
         self.members[node - 1].status = Err("timed out".to_owned());
         self.reports.remove(&self.members[node - 1].node.unwrap());
@@ -491,7 +498,7 @@ fn stale_seeds_name_their_node() {
 
 #[test]
 fn out_node_is_critical_only_after_three_days_or_if_its_rebuild_is_blocked() {
-    let mut sample = Sample::new("-----", 3);
+    let mut sample = Sample::new("-----", 3).with_settings();
     let first = sample.layout.clone();
     let dead = NodeId::new(5);
     let copies = first.owned_by(dead).count() as u64;
@@ -555,7 +562,7 @@ fn rejected_peers_are_merged_and_bounded_with_clones_first() {
 #[test]
 fn out_node_that_only_a_person_can_write_off_pages_after_an_hour_with_the_command() {
     let node_out = |stage, minutes: u64| {
-        let mut sample = Sample::new("------", 3);
+        let mut sample = Sample::new("------", 3).with_settings();
         let mut state = sample.layout.healing().clone();
         state.out.insert(NodeId::new(6), OutNode { stage, ..OutNode::new(0, 0, DownCause::Unreachable) });
         let nodes = sample.layout.layout_nodes()[..5].to_vec();
