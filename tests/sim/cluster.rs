@@ -111,6 +111,8 @@ pub(crate) struct SimCluster {
     pub(crate) declared_dead: Option<u16>,
     /// The last time that any node received new cluster metadata.
     pub(crate) metadata_changed_at: u64,
+    /// The time at which the latest suspension of moves and repairs ends.
+    pub(crate) moves_resume_at: u64,
     /// The random stream that decides whether a process shuts down cleanly or is killed.
     pub(crate) clean_stop_rng: SimRng,
     pub(crate) gossip_rng: SimRng,
@@ -188,6 +190,7 @@ impl SimCluster {
             ttl_rng: SimRng::new(seed, "ends"),
             declared_dead: None,
             metadata_changed_at: 0,
+            moves_resume_at: 0,
             clean_stop_rng: SimRng::new(seed, "clean stops"),
             gossip_rng: SimRng::new(seed, "gossip"),
             cloned_node: None,

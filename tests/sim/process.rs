@@ -10,7 +10,7 @@ use quorate_protocol::replica::{Batch, KeyKind, Mutation, Placeholder};
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{Durability, Instant};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, Kind};
+use quorate_protocol::wire::{Frame, HoldRequest, HoldStep, Kind, decode_control};
 use quorate_shard::{FeedConfig, HOLD_MAX, Now, Output, Shard, ShardConfig, Source, SourceId};
 
 use crate::bugs::SimBug;
@@ -30,6 +30,8 @@ use crate::{chunk_files, epoch, gossip, links, long_outages, purge, trace, write
 /// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
 /// same limit.
 const INPUTS_PER_TURN: usize = 512;
+/// The time for which a suspension may hold back moves and repairs.
+const SUSPENSION_NS: u64 = 15_000_000_000;
 /// The lease of a pin. It is short, so that pins expire within a run.
 pub(crate) const PIN_LEASE: Duration = Duration::from_secs(2);
 
@@ -291,6 +293,9 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 *last_source_id += 1;
                 let id = *last_source_id;
                 let at = request_deadline(arrived, &frame);
+                if is_suspension(&frame) {
+                    sim.moves_resume_at = sim.now + SUSPENSION_NS;
+                }
                 sim.proposals.record_request(shard_id.node, &frame, at);
                 waiting.insert(id, (requester, at));
                 if at < u64::MAX {
@@ -332,6 +337,12 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
         }
     }
     shard.handle_tick(now, &mut shard_disk);
+}
+
+/// Returns whether `frame` suspends moves and repairs after a slow attempt at a snapshot.
+fn is_suspension(frame: &Frame) -> bool {
+    frame.kind() == Some(Kind::Hold)
+        && decode_control::<HoldRequest>(&frame.body, "hold").is_ok_and(|request| request.step == HoldStep::Suspend)
 }
 
 /// Commits a write batch to a simulated disk and reports it to the checkers. Returns its sequence number, or `None` if

@@ -295,8 +295,8 @@ impl Simulation {
                     DRAIN_NS + budget * MS
                 }
             }
-            // The pins of a stalled backup keep files and partitions.
-            RunPhase::Heal if self.backup_workload.is_running() => {
+            // The pins of a stalled backup keep files and partitions, and a suspension holds back transfers.
+            RunPhase::Heal if self.backup_workload.is_running() || sim.now < sim.moves_resume_at => {
                 self.heal_deadline += 100 * MS;
                 100 * MS
             }
