@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
-use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError, share_get};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::replica::ScanOrder;
@@ -267,6 +267,11 @@ impl RegisterStore for NodeItemStore {
             self.next_timeout(request.address.table().as_bytes()),
         ))
         .await
+    }
+
+    async fn get_shared(&self, address: Address) -> Result<GetReply, Failure> {
+        let timeout = self.next_timeout(address.table().as_bytes());
+        share_get(&self.with_timeout(timeout).with_shared_timeout(), address, timeout / 2).await
     }
 
     async fn guess(&self, address: &Address) -> Option<GetReply> {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::merkle::item_hash;
 use quorate_protocol::register::RegisterState;
-use quorate_protocol::replica::{ItemKey, ScanOrder};
+use quorate_protocol::replica::{ItemKey, ScanOrder, stripe_position};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Consistency, Hlc, PartitionId, WallTime};
 use quorate_protocol::version::Siblings;
@@ -179,35 +179,41 @@ impl SnapshotReader {
         Ok(items.pop().expect("a read returns one item for each address").reply)
     }
 
-    /// Lists a page of a plain ascending range. Every item in it needs a get.
+    /// Lists a page of an ascending range without groups. Every item in it needs a get.
+    ///
+    /// A stripe range must start at the position of an item, or directly after one, with a zero byte appended.
     pub async fn range<S: PinStore>(&self, store: &S, request: RangeRequest) -> Result<RangeReply, S::Error> {
-        let RangeRequest { first, after_first, until, limit, .. } = &request;
-        if request.reverse || request.grouping.is_some() || request.stripe_from.is_some() {
-            let message = "a snapshot supports only ascending ranges within one key";
+        let RangeRequest { first, after_first, until, limit, stripe_from, .. } = &request;
+        let from = request.lower_bound();
+        let at_bound = request.address_of(from.clone());
+        let cursor = at_bound.clone().or_else(|| request.address_of(from.slice_ref(from.strip_suffix(&[0])?)));
+        let (Some(cursor), false, None) = (cursor, request.reverse, &request.grouping) else {
+            let message = "a snapshot supports only ascending ranges that start at an item and have no grouping";
             return Err(S::local_error(Failure::new(FailureCode::BadInput, message)));
-        }
-        let scan = ScanRequest {
-            partition: self.order.partition(first),
-            limit: *limit,
-            table: first.table().as_bytes().clone(),
-            after: self.key_of(first).as_bytes().clone(),
-            use_quorum: true,
         };
-        let page = self.scan(store, scan).await?;
-        let is_in_range =
-            |address: &Address| address.key() == first.key() && (until.is_empty() || address.sort() < until);
-        let mut reply = RangeReply { end: !page.more, last_sort_key: first.sort().clone(), items: Vec::new() };
+        let hash = |address: &Address| KeyHash::of(address, self.order.hash_seed);
+        let after = ItemKey::new(&cursor, hash(first)).as_bytes().clone();
+        let partition = self.order.partition(first);
+        let table = first.table().as_bytes().clone();
+        let page = self.scan(store, ScanRequest { partition, limit: *limit, table, after, use_quorum: true }).await?;
+        let name_in_range = |address: &Address| {
+            let name = match stripe_from {
+                Some(_) if hash(address) == hash(first) => stripe_position(address.key(), address.sort()),
+                None if address.key() == first.key() => address.sort().clone(),
+                _ => return None,
+            };
+            (until.is_empty() || name < until).then_some(name)
+        };
+        let mut reply = RangeReply { end: !page.more, last_sort_key: from.clone(), items: Vec::new() };
         // The cursor of a scan is exclusive.
-        if !after_first && is_in_range(first) {
-            reply.items.push((first.sort().clone(), None));
+        if !after_first && let Some(address) = at_bound {
+            reply.items.extend(name_in_range(&address).map(|name| (name, None)));
         }
         for item in page.items {
             let Some((_, address)) = ItemKey::parse(&item.key) else { continue };
-            if !is_in_range(&address) {
-                return Ok(RangeReply { end: true, ..reply });
-            }
-            reply.last_sort_key = address.sort().clone();
-            reply.items.extend(item.live.then(|| (address.sort().clone(), None)));
+            let Some(name) = name_in_range(&address) else { return Ok(RangeReply { end: true, ..reply }) };
+            reply.last_sort_key = name.clone();
+            reply.items.extend(item.live.then_some((name, None)));
         }
         Ok(reply)
     }

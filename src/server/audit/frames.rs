@@ -189,7 +189,7 @@ fn bucket_actions(frame: &Frame) -> Option<Vec<Action>> {
         Change::Delete => "bucket.delete",
         Change::Resolve => return Some(Vec::new()),
     };
-    Some(vec![Action::new(name, String::from_utf8_lossy(request.address.sort()))])
+    Some(vec![Action::new(name, String::from_utf8_lossy(request.address.key()))])
 }
 
 /// Describes a write to a bucket's configuration.

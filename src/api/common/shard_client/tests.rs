@@ -1,8 +1,9 @@
 //! Tests of the retry policies and the table check, through the item store.
 
-use futures_util::FutureExt as _;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_model::item_store::{ItemStore as _, QuorumOptions, TimedItemStore as _};
-use quorate_model::registers;
+use quorate_model::registers::{self, RegisterStore as _};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Expiry, Strictness};
@@ -100,6 +101,15 @@ async fn growing_timeout_applies_only_to_linearizable_requests() {
     assert_eq!(node.last_request().timeout, NodeItemStore::INITIAL_TIMEOUT);
     put(&store, "t", "x".into()).await.unwrap();
     assert_eq!(node.last_request().timeout, PERSISTENT_ATTEMPT_TIMEOUT);
+}
+
+#[tokio::test]
+async fn callers_behind_a_hung_get_share_the_next() {
+    let (node, store) = open(RetryPolicy::Persistent, TableOwner::ObjectStore);
+    node.script(ScriptedReply::Hang);
+    let gets: FuturesUnordered<_> = (0..16).map(|_| store.get_shared(address("t.cas"))).collect();
+    assert!(gets.take(15).all(async |reply| reply.is_ok()).await);
+    assert!(node.submitted() < 16);
 }
 
 #[tokio::test]

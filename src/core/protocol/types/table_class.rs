@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use super::limits::{DYNAMODB_VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
 
-/// The table that stores the creation time of every bucket, under a single key.
-pub const BUCKETS_TABLE: &str = "quorate.buckets.cas";
+/// The table that stores the creation time of every bucket. It is ordered, so that a listing reads one range per stripe
+/// however many partitions there are.
+pub const BUCKETS_TABLE: &str = "quorate.buckets~16.cas";
 /// The table of bucket configurations.
 pub const BUCKET_CONFIGS_TABLE: &str = "quorate.bucket-config.cas";
 /// The table of object manifests and of uploads in progress.

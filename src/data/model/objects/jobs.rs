@@ -162,23 +162,25 @@ impl<S: SpawningStore + ScanStore> Context<S> {
         Some(JobSpec::new(kind, bucket.as_str(), 0, owners, task))
     }
 
-    /// Starts and ends the jobs of all buckets, except those that measure quotas.
+    /// Starts and ends the jobs of all buckets, except those that measure quotas. A listing that fails in part starts
+    /// the jobs of the buckets that it has found, and ends none.
     async fn list(&self, schedule: &ScheduleRef<Task>) -> Result<Duration, StoreError<S>> {
-        let buckets = self.objects.gc_buckets().await?;
-        let configured = self.objects.configured_buckets().await?;
+        let (buckets, listed) = self.objects.gc_buckets().await;
+        let configured = self.objects.configured_buckets().await;
+        let is_complete = listed.is_ok() && configured.is_ok();
         let mut wanted = vec![JobSpec::new(&DELETED_BUCKETS, "", 0, JobOwners::Members, Task::DeletedBuckets)];
         for bucket in &buckets {
             wanted.extend(self.job(&GC, bucket, Task::Gc(GcCursor::default())));
             wanted.extend(self.job(&USAGE, bucket, Task::Measure(None)));
         }
-        for bucket in &configured {
+        for bucket in configured.iter().flatten() {
             wanted.extend(self.job(&LIFECYCLE, bucket, Task::Lifecycle(LifecycleCursor::default())));
         }
-        let is_listed = |key: &JobKey| *key.kind != LISTING && *key.kind != QUOTA && key.id != NEW_RULES;
+        let is_listed = |key: &JobKey| is_complete && *key.kind != LISTING && *key.kind != QUOTA && key.id != NEW_RULES;
         schedule.with(|schedule| schedule.replace(is_listed, wanted, self.objects.items.instant()));
         let is_first = |bucket: &BucketName| self.owners(bucket).and_then(|owners| self.host.rank(owners)) == Some(0);
-        self.host.usage().retain(|bucket, _| buckets.contains(bucket) && is_first(bucket));
-        Ok(LISTING_PAUSE / self.speed)
+        self.host.usage().retain(|bucket, _| (buckets.contains(bucket) || !is_complete) && is_first(bucket));
+        listed.and(configured).map(|_| LISTING_PAUSE / self.speed)
     }
 
     /// Measures the next page of a bucket. A standby does so only if the first owner's measurements have stopped.

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_protocol::types::{Address, BackupRule, TableClass, TableOwner};
 
-use super::buckets::BUCKETS_KEY;
+use super::buckets::bucket_at;
 use super::names::BucketName;
 use super::read::object_at;
 use super::upload::is_upload_key;
@@ -48,7 +48,7 @@ pub fn require_known(address: &Address) -> Result<(), UnknownItem> {
         | BackupRule::Omit
         | BackupRule::DynamoDbCatalog
         | BackupRule::DynamoDbItems => true,
-        BackupRule::Buckets => address.key() == BUCKETS_KEY && is_bucket(address.sort()),
+        BackupRule::Buckets => bucket_at(address).is_some(),
         BackupRule::Objects if is_upload_key(address.sort()) => is_bucket(address.key()),
         BackupRule::Objects => object_at(address).is_some(),
         BackupRule::Fail => false,
@@ -76,8 +76,8 @@ mod tests {
             ("quorate", "k", "\0", true),
             ("quorate.audit", "k", "", true),
             ("quorate.future", "k", "", false),
-            ("quorate.buckets.cas", "all", "photos", true),
-            ("quorate.buckets.cas", "other", "photos", false),
+            ("quorate.buckets~16.cas", "photos", "", true),
+            ("quorate.buckets~16.cas", "all", "photos", false),
             ("quorate.bucket-config.cas", "all", "photos\0versioning", false),
             ("quorate.objects.cas", "photos", "cat", true),
             ("quorate.objects.cas", "photos", "", false),

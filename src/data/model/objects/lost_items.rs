@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, CHUNKS_TABLE, OBJECTS_TABLE, PARTS_TABLE};
+use quorate_protocol::types::{Address, BUCKETS_TABLE, CHUNKS_TABLE, OBJECTS_TABLE, PARTS_TABLE};
 use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest};
 
-use super::buckets::bucket_address;
+use super::buckets::{bucket_at, bucket_ranges};
 use super::manifest::{Manifest, ManifestContent, PartList};
 use super::names::BucketName;
 use super::store::{ObjectStore, StoreError, successor, with_sort_key};
@@ -90,11 +90,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         if affected.is_finished() {
             return affected;
         }
-        let buckets = self.sort_keys(bucket_address(Bytes::new()), lost).await.unwrap_or_else(|error| {
-            affected.errors.push(format!("cannot list the buckets: {error}"));
-            Vec::new()
-        });
-        for bucket in buckets.iter().filter_map(|name| BucketName::new(str::from_utf8(name).ok()?).ok()) {
+        let (mut buckets, listed) = self.possible_buckets(bucket_ranges()).await;
+        buckets.extend(lost.iter().filter(|address| address.table().as_str() == BUCKETS_TABLE).filter_map(bucket_at));
+        affected.errors.extend(listed.err().map(|error| format!("cannot list all buckets: {error}")));
+        for bucket in buckets {
             if let Err(error) = self.search_bucket(&bucket, lost, &mut affected).await {
                 affected.errors.push(format!("cannot list bucket {bucket}: {error}"));
             }

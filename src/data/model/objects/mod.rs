@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   table                     key           sort key           value
-//!   quorate.buckets.cas       all           bucket             creation time
+//!   quorate.buckets~16.cas    bucket                           creation time
 //!   quorate.bucket-config.cas all           bucket             public access, CORS rules, lifecycle rules
 //!   quorate.objects.cas       bucket        name               manifest: size, ETag, labels, location of the bytes
 //!                             bucket        00 name 00 upload  an upload in progress

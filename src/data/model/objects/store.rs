@@ -38,8 +38,8 @@ pub(super) type StoreError<I> = ObjectError<<I as ItemStore>::Error>;
 /// The result of a decided write to a linearizable item. If the condition failed, `Err` holds the item's current state.
 pub(super) type CasResult = Result<(), GetReply>;
 
-/// The sort key and the error of each item that a collector has skipped because it cannot be read.
-pub(super) type SkippedItems<I> = Vec<(Bytes, StoreError<I>)>;
+/// The address and the error of each item that a collector has skipped because it cannot be read.
+pub(super) type SkippedItems<I> = Vec<(Address, StoreError<I>)>;
 
 impl<I: RegisterStore> ObjectStore<I> {
     /// Creates an object store on top of `items`, with the default GC grace periods.
@@ -163,11 +163,11 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<(Vec<(Bytes, GetReply)>, Option<Bytes>), StoreError<I>> {
         let request = RangeRequest { consistency: QuorumOptions::MAJORITY.read(), ..request };
         let on_unreadable = |sort, error| {
-            let Some(skipped) = &mut skipped else { return Err(error) };
-            skipped.push((sort, store_error(error)));
+            let Some((skipped, address)) = skipped.as_mut().zip(request.address_of(sort)) else { return Err(error) };
+            skipped.push((address, store_error(error)));
             Ok(())
         };
-        let page = read_page_with(&self.items, request, on_unreadable).await.map_err(store_error)?;
+        let page = read_page_with(&self.items, request.clone(), on_unreadable).await.map_err(store_error)?;
         Ok((page.items, page.last_key.and_then(|last_key| successor(&last_key))))
     }
 
@@ -176,7 +176,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.read_all_skipping(range, None).await
     }
 
-    /// Reads all pages of a range with [`Self::read_page_skipping`].
+    /// Reads all pages of a key or a stripe with [`Self::read_page_skipping`].
     pub(super) async fn read_all_skipping(
         &self,
         range: RangeRequest,
@@ -187,10 +187,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         loop {
             let (items, rest) = self.read_page_skipping(range.clone(), skipped.as_deref_mut()).await?;
             for (sort, found) in items {
-                all.push((with_sort_key(&range.first, sort)?, found));
+                all.push((range.address_of(sort).ok_or(record::FormatError::Malformed { what: "sort key" })?, found));
             }
             let Some(next) = rest else { return Ok(all) };
-            range.first = with_sort_key(&range.first, next)?;
+            match &mut range.stripe_from {
+                Some(from) => *from = next,
+                None => range.first = with_sort_key(&range.first, next)?,
+            }
         }
     }
 

@@ -10,6 +10,7 @@ mod lock;
 mod outcome;
 mod queue;
 mod recent_deletes;
+mod shared_gets;
 #[cfg(feature = "test-util")]
 pub mod test_util;
 #[cfg(test)]
@@ -33,10 +34,12 @@ pub use self::outcome::{describe_outcome, outcome_name};
 use self::queue::UpdateQueues;
 pub use self::queue::{UpdateBatch, UpdateDeadlines, UpdateQueue, join_queue};
 pub use self::recent_deletes::RecentDeletes;
+use self::shared_gets::SharedGets;
+pub use self::shared_gets::share_get;
 pub use self::update::{Edit, UpdateResult, update};
 use crate::chunk_window::ChunkWindows;
 use crate::expiry::kept_expiry;
-use crate::item_store::{Attempt, ItemStore, TimedItemStore};
+use crate::item_store::{Attempt, ItemStore, QuorumOptions, TimedItemStore};
 
 /// Maximum number of write IDs that one write tries. The second is normally in range.
 const WRITE_IDS_MAX: usize = 4;
@@ -51,6 +54,12 @@ pub trait RegisterStore: ItemStore {
         request: &UpdateRequest,
         attempt: Attempt,
     ) -> impl Future<Output = Result<UpdateReply, WriteError<Self::Error>>> + Send;
+
+    /// Reads a linearizable item that many concurrent requests need. A node implements this with [`share_get`]. By
+    /// default, it is a plain get.
+    fn get_shared(&self, address: Address) -> impl Future<Output = Result<GetReply, Self::Error>> + Send {
+        self.get(QuorumOptions::MAJORITY.get(address))
+    }
 
     /// Waits until an item may have changed, and returns `true`. Returns `false` if no owner has held the request, in
     /// which case the caller pauses by itself. Only nodes may send it, so that is the default.
@@ -87,7 +96,7 @@ pub trait RegisterStore: ItemStore {
     }
 
     /// Identifies the client for which this store works, so that the clients of a node get equal turns at writing
-    /// object chunks. By default, there is only one.
+    /// object chunks, and share no gets. By default, there is only one.
     fn client_id(&self) -> u64 {
         0
     }
@@ -105,11 +114,12 @@ pub trait SpawningStore: RegisterStore + TimedItemStore {
     fn report_queue_wait(&self, _address: &Address, _ahead: usize, _since: Instant) {}
 }
 
-/// The state that all writers of linearizable items in one client or node share.
+/// The state that all users of linearizable items in one client or node share.
 #[derive(Debug, Default)]
 pub struct RegisterSession {
     callers: CallerPool,
     updates: UpdateQueues,
+    pub(crate) shared_gets: SharedGets,
     pub(crate) chunk_windows: ChunkWindows,
 }
 

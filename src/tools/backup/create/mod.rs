@@ -21,7 +21,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Snapshot, TableName};
 use quorate_dynamodb::CommittedTransactions;
 use quorate_dynamodb::tables::{TableDefinition, TableStatus, list_table_names, read_definition};
-use quorate_model::objects::{BucketName, ObjectError};
+use quorate_model::objects::ObjectError;
 use quorate_protocol::ring::Tables;
 use quorate_protocol::settings::KEYWORD;
 use quorate_protocol::types::{TableOwner, plural};
@@ -339,8 +339,7 @@ impl<'a> BackupJob<'a> {
         let buckets = match source.read_item(async |reader| Ok(reader.objects.buckets().await?)).await {
             Err(BackupError::Unreadable(_)) => {
                 let (buckets, skipped) = source.retry(async || Ok(objects.readable_buckets().await?)).await?;
-                let parse = |name: &[u8]| BucketName::new(str::from_utf8(name).ok()?).ok();
-                unreadable.extend(skipped.into_iter().filter_map(|(name, error)| Some((parse(&name)?, error.into()))));
+                unreadable.extend(skipped.into_iter().map(|(name, error)| (name, error.into())));
                 buckets
             }
             buckets => buckets?,

@@ -200,7 +200,7 @@ impl Losses {
             return (format!("DynamoDB table {}, {part}", table.name), names);
         }
         let text = match address.table().as_str() {
-            BUCKETS_TABLE => format!("the record of bucket {sort}"),
+            BUCKETS_TABLE => format!("the record of bucket {key}"),
             BUCKET_CONFIGS_TABLE => format!("the configuration of bucket {sort}"),
             DYNAMODB_CATALOG_TABLE if address.sort().is_empty() => format!("the definition of DynamoDB table {key}"),
             CHUNKS_TABLE | PARTS_TABLE if !self.errors.is_empty() => {

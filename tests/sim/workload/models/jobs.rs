@@ -311,8 +311,8 @@ async fn create_work(store: SimItemStore, work: Arc<Work>) {
 async fn watch_work(store: SimItemStore, work: Arc<Work>) {
     let request = || json!({"TableName": work.tables[0]});
     loop {
-        let buckets = ObjectStore::new(store.clone()).gc_buckets().await;
-        work.finish_if(buckets.is_ok_and(|buckets| !buckets.contains(&work.buckets[2])), "deleted bucket");
+        let (buckets, listed) = ObjectStore::new(store.clone()).gc_buckets().await;
+        work.finish_if(listed.is_ok() && !buckets.contains(&work.buckets[2]), "deleted bucket");
         let table = call(&store, Operation::DescribeTable, request()).await["Table"].take();
         work.finish_if(table["GlobalSecondaryIndexes"][0]["IndexStatus"] == "ACTIVE", "backfill");
         let stream = call(&store, Operation::DescribeStream, json!({"StreamArn": table["LatestStreamArn"]})).await;

@@ -94,7 +94,7 @@ fn long_keys_end_a_scrub_page() {
 
 #[test]
 fn scan_of_all_tables_skips_only_those_of_the_nodes() {
-    let keys = ["a", "quorate.audit", "quorate.backups", "quorate.buckets.cas", "quorate.future", "z"]
+    let keys = ["a", "quorate.audit", "quorate.backups", "quorate.buckets~16.cas", "quorate.future", "z"]
         .map(|table| key(table, 1, 1));
     let mut rows = BTreeMap::new();
     write_rows(&mut rows, &keys.clone().map(|key| ListedItem::of(key, &[0])));

@@ -14,7 +14,7 @@ use quorate_protocol::wire::{GetReply, RangeRequest};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::LifecycleRule;
-use super::{BUCKETS_KEY, bucket_address};
+use super::{CONFIGS_KEY, bucket_address};
 use crate::objects::error::ObjectError;
 use crate::objects::invocation::TargetWrite;
 use crate::objects::names::BucketName;
@@ -162,7 +162,7 @@ impl fmt::Display for PublicReadPolicy {
 }
 
 fn config_address(name: Bytes) -> Address {
-    Address::new(BUCKET_CONFIGS_TABLE.into(), BUCKETS_KEY.into(), name).expect("a bucket name fits in a sort key")
+    Address::new(BUCKET_CONFIGS_TABLE.into(), CONFIGS_KEY.into(), name).expect("a bucket name fits in a sort key")
 }
 
 impl BucketName {
@@ -182,7 +182,7 @@ impl BucketName {
 impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the generation of a bucket, or `None` if the bucket does not exist.
     pub async fn bucket_generation(&self, name: &BucketName) -> Result<Option<BucketGeneration>, StoreError<I>> {
-        let found = self.read(bucket_address(name.to_key())).await?;
+        let found = self.read_record(name).await?;
         Ok(found.versions.first().map(|version| BucketGeneration(version.write_time())))
     }
 
@@ -225,7 +225,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the buckets that may have a configuration. All others have the default.
     pub async fn configured_buckets(&self) -> Result<BTreeSet<BucketName>, StoreError<I>> {
         let range = RangeRequest { without_values: true, ..RangeRequest::from(config_address(Bytes::new())) };
-        self.possible_buckets(range).await
+        let (buckets, result) = self.possible_buckets(vec![range]).await;
+        result.map(|()| buckets)
     }
 
     /// Returns the enabled lifecycle rules of a bucket. Removes the configuration if it belongs to a deleted bucket.

@@ -1,13 +1,18 @@
 //! Creating, listing and deleting buckets.
 //!
+//! Every put reads its bucket's record, so the records have their own keys, and are spread over the stripes of an
+//! ordered table. A listing needs all stripes. Nothing is deleted because a listing lacks a bucket.
+//!
 //! Object GC must still visit a deleted bucket, so the bucket's record is first copied to the GC table. Nodes accept
 //! that write and the delete even on a full disk.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, BUCKETS_TABLE, OBJECT_GC_TABLE, WallTime};
+use quorate_protocol::replica::stripe_position;
+use quorate_protocol::types::{Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, OBJECT_GC_TABLE, TableName, WallTime};
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 
 use super::error::ObjectError;
@@ -16,14 +21,15 @@ use super::invocation::{Target, TargetWrite};
 use super::listing::decode_object;
 use super::names::BucketName;
 use super::record::{self, FormatError};
-use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, with_sort_key};
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, store_error, with_sort_key};
 use super::upload::{Upload, first_manifest_address};
 use crate::registers::RegisterStore;
 
 pub(super) mod config;
 pub(super) mod lifecycle;
 
-pub(super) const BUCKETS_KEY: &str = "all";
+/// The key of all configurations. Nodes cache them, so it gets few reads.
+const CONFIGS_KEY: &str = "all";
 /// The key of the deleted buckets in the GC table. It is not a valid bucket name.
 const DELETED_KEY: &str = "_deleted";
 const BUCKET_RECORD: &str = "bucket record";
@@ -38,11 +44,34 @@ pub struct ListedBucket {
 }
 
 pub(super) fn bucket_address(name: Bytes) -> Address {
-    Address::new(BUCKETS_TABLE.into(), BUCKETS_KEY.into(), name).expect("a bucket name fits in a sort key")
+    Address::new(BUCKETS_TABLE.into(), name, Bytes::new()).expect("a bucket name fits in a key")
+}
+
+/// Returns the ranges that together have all bucket records.
+pub(super) fn bucket_ranges() -> Vec<RangeRequest> {
+    let table = TableName::new(BUCKETS_TABLE.into()).expect("the table name is valid");
+    let lowest = stripe_position(&[0], &[]);
+    let range = |stripe| RangeRequest { stripe_from: Some(lowest.clone()), ..RangeRequest::from(stripe) };
+    table.stripe_addresses().map(range).collect()
+}
+
+/// Returns the bucket whose record, configuration or copy in the GC table is at `address`.
+pub(super) fn bucket_at(address: &Address) -> Option<BucketName> {
+    let name = match address.table().as_str() {
+        BUCKETS_TABLE if address.sort().is_empty() => address.key(),
+        BUCKET_CONFIGS_TABLE if address.key() == CONFIGS_KEY => address.sort(),
+        OBJECT_GC_TABLE if address.key() == DELETED_KEY => address.sort(),
+        _ => return None,
+    };
+    BucketName::new(str::from_utf8(name).ok()?).ok()
 }
 
 fn deleted_bucket_address(name: Bytes) -> Address {
     Address::new(OBJECT_GC_TABLE.into(), DELETED_KEY.into(), name).expect("a bucket name fits in a sort key")
+}
+
+fn deleted_bucket_range() -> RangeRequest {
+    RangeRequest::from(deleted_bucket_address(Bytes::new()))
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
@@ -65,9 +94,13 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Returns the creation time of a bucket, or fails with [`ObjectError::NoSuchBucket`].
     pub async fn find_bucket(&self, name: &BucketName) -> Result<WallTime, StoreError<I>> {
-        let address = bucket_address(name.to_key());
-        let found = self.read(address.clone()).await?;
-        self.creation_time(&address, &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
+        let found = self.read_record(name).await?;
+        self.creation_time(&name.record_address(), &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
+    }
+
+    /// Reads a bucket's record, together with the concurrent requests for it.
+    async fn read_record(&self, name: &BucketName) -> Result<GetReply, StoreError<I>> {
+        self.items.get_shared(name.record_address()).await.map_err(store_error)
     }
 
     /// Deletes an empty bucket and aborts its uploads. If an object is put into it concurrently, object GC
@@ -148,44 +181,67 @@ impl<I: RegisterStore> ObjectStore<I> {
     ///
     /// Ignores failures. The object is stored, so an error would misreport the outcome of a conditional put.
     pub(super) async fn keep_bucket(&self, name: &BucketName, created: WallTime) {
-        if self.read(bucket_address(name.to_key())).await.is_ok_and(|found| found.versions.is_empty()) {
+        if self.read_record(name).await.is_ok_and(|found| found.versions.is_empty()) {
             let value = record::encode(&created.as_millis());
             drop(self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await);
         }
     }
 
-    /// Lists all buckets in name order.
+    /// Lists all buckets in name order. Fails unless every stripe and every record can be read.
     pub async fn buckets(&self) -> Result<Vec<ListedBucket>, StoreError<I>> {
-        Ok(self.read_buckets(bucket_address(Bytes::new()), None).await?.into_iter().map(|(bucket, _)| bucket).collect())
+        let stripes = try_join_all(bucket_ranges().into_iter().map(|range| self.read_buckets(range, None))).await?;
+        let mut buckets: Vec<_> = stripes.into_iter().flatten().map(|(bucket, _)| bucket).collect();
+        buckets.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(buckets)
     }
 
-    /// Lists the buckets whose records can be read. Also returns the name and the error of each other bucket.
-    pub async fn readable_buckets(&self) -> Result<(Vec<ListedBucket>, Vec<(Bytes, StoreError<I>)>), StoreError<I>> {
+    /// Returns the buckets whose records can be read, and the error of each other bucket. Fails unless every stripe can
+    /// be read.
+    pub async fn readable_buckets(
+        &self,
+    ) -> Result<(Vec<ListedBucket>, BTreeMap<BucketName, StoreError<I>>), StoreError<I>> {
+        let mut buckets = Vec::new();
         let mut skipped = Vec::new();
-        let buckets = self.read_buckets(bucket_address(Bytes::new()), Some(&mut skipped)).await?;
-        Ok((buckets.into_iter().map(|(bucket, _)| bucket).collect(), skipped))
+        for range in bucket_ranges() {
+            buckets.extend(self.read_buckets(range, Some(&mut skipped)).await?.into_iter().map(|(bucket, _)| bucket));
+        }
+        buckets.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok((buckets, skipped.into_iter().filter_map(|(address, error)| Some((bucket_at(&address)?, error))).collect()))
     }
 
     /// Returns the buckets that garbage collection must visit, including deleted ones that are not yet cleaned up.
-    pub async fn gc_buckets(&self) -> Result<BTreeSet<BucketName>, StoreError<I>> {
-        let live = self.possible_buckets(RangeRequest::from(bucket_address(Bytes::new()))).await?;
-        let deleted = self.possible_buckets(RangeRequest::from(deleted_bucket_address(Bytes::new()))).await?;
-        Ok(&live | &deleted)
+    /// If the result beside them is an error, there may be more.
+    pub async fn gc_buckets(&self) -> (BTreeSet<BucketName>, Result<(), StoreError<I>>) {
+        let (live, live_result) = self.possible_buckets(bucket_ranges()).await;
+        let (deleted, deleted_result) = self.possible_buckets(vec![deleted_bucket_range()]).await;
+        (&live | &deleted, live_result.and(deleted_result))
     }
 
-    /// Returns the buckets whose names are the sort keys in `range`. An item that cannot be read may exist.
-    async fn possible_buckets(&self, range: RangeRequest) -> Result<BTreeSet<BucketName>, StoreError<I>> {
-        let mut skipped = Vec::new();
-        let items = self.read_all_skipping(range, Some(&mut skipped)).await?;
-        let names = items.iter().map(|(address, _)| address.sort()).chain(skipped.iter().map(|(sort, _)| sort));
-        Ok(names.filter_map(|name| BucketName::new(str::from_utf8(name).ok()?).ok()).collect())
+    /// Returns the buckets that may have an item in `ranges`, and the error of a range that cannot be read. An item
+    /// that cannot be read may exist.
+    pub(super) async fn possible_buckets(
+        &self,
+        ranges: Vec<RangeRequest>,
+    ) -> (BTreeSet<BucketName>, Result<(), StoreError<I>>) {
+        let read = |range| async move {
+            let mut skipped = Vec::new();
+            let items = self.read_all_skipping(range, Some(&mut skipped)).await?;
+            let addresses = items.iter().map(|(address, _)| address).chain(skipped.iter().map(|(address, _)| address));
+            Ok::<Vec<_>, StoreError<I>>(addresses.filter_map(bucket_at).collect())
+        };
+        let mut buckets = BTreeSet::new();
+        let mut result = Ok(());
+        for found in join_all(ranges.into_iter().map(read)).await {
+            result = result.and(found.map(|names| buckets.extend(names)));
+        }
+        (buckets, result)
     }
 
     /// Removes the records of deleted buckets that have no data left. Restores a deleted bucket if a concurrent put has
     /// added an object to it. The failure of one bucket is returned after the others have been handled.
     pub async fn collect_deleted_buckets(&self) -> Result<(), StoreError<I>> {
         let mut skipped = Vec::new();
-        let buckets = self.read_buckets(deleted_bucket_address(Bytes::new()), Some(&mut skipped)).await?;
+        let buckets = self.read_buckets(deleted_bucket_range(), Some(&mut skipped)).await?;
         let mut result = skipped.pop().map_or(Ok(()), |(_, error)| Err(error));
         for (bucket, token) in buckets {
             result = result.and(self.collect_deleted_bucket(bucket, token).await);
@@ -219,17 +275,17 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.has_items(first_manifest_address(bucket)).await
     }
 
-    /// Reads the bucket records from `first` on, each with its context token.
+    /// Reads the bucket records in `range`, each with its context token.
     async fn read_buckets(
         &self,
-        first: Address,
+        range: RangeRequest,
         skipped: Option<&mut SkippedItems<I>>,
     ) -> Result<Vec<(ListedBucket, Bytes)>, StoreError<I>> {
         let decode = |(address, found): (Address, GetReply)| {
-            let name = str::from_utf8(address.sort()).ok().and_then(|name| BucketName::new(name).ok());
-            let name = self.skip_undecodable(&address, name.ok_or(FormatError::Malformed { what: "bucket name" }))?;
+            let name = bucket_at(&address).ok_or(FormatError::Malformed { what: "bucket name" });
+            let name = self.skip_undecodable(&address, name)?;
             Some((ListedBucket { name, created: self.creation_time(&address, &found)? }, found.token))
         };
-        Ok(self.read_all_skipping(RangeRequest::from(first), skipped).await?.into_iter().filter_map(decode).collect())
+        Ok(self.read_all_skipping(range, skipped).await?.into_iter().filter_map(decode).collect())
     }
 }

@@ -1,7 +1,6 @@
 //! An in-memory item store without replication, but with real contexts and registers, and with delayed writes.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -9,6 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use quorate_protocol::register::{Ballot, CallerReceipt, Change, Evaluation, ProposalId, RegisterClock, RegisterState};
+use quorate_protocol::replica::stripe_position;
+use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::version::{
@@ -18,11 +19,14 @@ use quorate_protocol::wire::{
     Decision, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies,
     UpdateReply, UpdateRequest, WriteMode,
 };
+use tokio::sync::oneshot;
 
 use crate::item_store::{Attempt, ItemStore};
 use crate::objects::CHUNK_BYTES;
-use crate::registers::{RegisterSession, RegisterStore, WriteError};
+use crate::registers::{RegisterSession, RegisterStore, WriteError, share_get};
 
+/// The time for which a caller waits for a shared get.
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [5; 16]), previous: None };
 
 /// An error from the in-memory item store.
@@ -68,6 +72,10 @@ struct MemoryState {
     undecodable: Vec<Address>,
     /// The item whose gets fail, and which ranges leave to a get.
     unreadable: Option<Address>,
+    /// The key or stripe whose ranges fail.
+    unavailable: Option<KeyHash>,
+    /// The gets that have read their items and wait to reply, if replies are held. Dropping one fails it.
+    held_replies: Option<Vec<oneshot::Sender<()>>>,
 }
 
 /// A link that all requests cross, except for reads of one copy.
@@ -167,6 +175,15 @@ impl MemoryStore {
         self.state().unreadable = address;
     }
 
+    pub(super) fn set_unavailable(&self, hash: KeyHash) {
+        self.state().unavailable = Some(hash);
+    }
+
+    /// Holds the replies of later gets, and returns those that were held since the previous call.
+    pub(super) fn hold_replies(&self) -> Vec<oneshot::Sender<()>> {
+        self.state().held_replies.replace(Vec::new()).unwrap_or_default()
+    }
+
     pub(super) fn live_addresses(&self) -> Vec<Address> {
         self.state().items.iter().filter(|(_, item)| !item.is_deleted()).map(|(address, _)| address.clone()).collect()
     }
@@ -250,6 +267,10 @@ impl RegisterStore for MemoryStore {
         Ok(UpdateReply::Decided(state.update(request)))
     }
 
+    async fn get_shared(&self, address: Address) -> Result<GetReply, MemoryError> {
+        share_get(self, address, PATIENCE).await
+    }
+
     fn session(&self) -> &RegisterSession {
         &self.1
     }
@@ -258,6 +279,10 @@ impl RegisterStore for MemoryStore {
         assert_eq!(failure.code, FailureCode::TimedOut, "{failure}");
         MemoryError::Unavailable
     }
+}
+
+pub(super) fn key_hash(address: &Address) -> KeyHash {
+    KeyHash::of(address, 0)
 }
 
 fn get_reply(address: &Address, item: &Siblings) -> GetReply {
@@ -274,12 +299,14 @@ impl ItemStore for MemoryStore {
     async fn get(&self, request: GetRequest) -> Result<GetReply, MemoryError> {
         self.cross_link(0, (request.consistency.required > 1).into()).await;
         self.wait().await;
-        let state = self.state();
-        if state.unreadable.as_ref() == Some(&request.address) {
+        if self.state().unreadable.as_ref() == Some(&request.address) {
             return Err(MemoryError::Unavailable);
         }
         let nothing = Siblings::default();
-        Ok(get_reply(&request.address, state.items.get(&request.address).unwrap_or(&nothing)))
+        let reply = get_reply(&request.address, self.state().items.get(&request.address).unwrap_or(&nothing));
+        let (release, released) = oneshot::channel();
+        let is_held = self.state().held_replies.as_mut().map(|held| held.push(release)).is_some();
+        if is_held && released.await.is_err() { Err(MemoryError::Unavailable) } else { Ok(reply) }
     }
 
     async fn put_encoded(&self, request: PutRequest, body: Bytes) -> Result<PutReply, MemoryError> {
@@ -332,14 +359,21 @@ impl ItemStore for MemoryStore {
         self.wait().await;
         let state = &mut *self.state();
         let (first, mut items, mut last_key) = (&request.first, Vec::new(), Bytes::new());
-        let all = state.items.range((Bound::Included(first.clone()), Bound::Unbounded));
+        if state.unavailable == Some(key_hash(first)) {
+            return Err(MemoryError::Unavailable);
+        }
+        let name_of = |address: &Address| match request.stripe_from {
+            Some(_) => stripe_position(address.key(), address.sort()),
+            None => address.sort().clone(),
+        };
         let within = |address: &Address| {
-            let same = address.table() == first.table() && address.key() == first.key();
-            same && (request.until.is_empty() || *address.sort() < request.until)
+            let name = name_of(address);
+            let same = key_hash(address) == key_hash(first) && address.table() == first.table();
+            same && name >= request.lower_bound() && (request.until.is_empty() || name < request.until)
         };
         state.range_reads += 1;
         let (mut scanned, mut returned_group) = (0, None);
-        for (address, item) in all.take_while(|(address, _)| within(address)) {
+        for (address, item) in state.items.iter().filter(|(address, _)| within(address)) {
             if returned_group.is_some_and(|prefix| address.sort().starts_with(prefix)) {
                 continue;
             }
@@ -347,7 +381,7 @@ impl ItemStore for MemoryStore {
                 return Ok(RangeReply { end: false, last_sort_key: last_key, items });
             }
             scanned += 1;
-            last_key = address.sort().clone();
+            last_key = name_of(address);
             state.tombstones_scanned += usize::from(item.is_deleted());
             let reply = get_reply(address, item);
             // Simulate disagreeing replicas in about a third of the range reads.

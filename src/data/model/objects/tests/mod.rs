@@ -8,6 +8,7 @@ mod memory;
 mod omitted_parts;
 mod races;
 mod restore;
+mod shared_gets;
 mod tags;
 mod undecodable;
 
@@ -451,7 +452,7 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
     poll_once(fixture.objects.delete(&fixture.bucket, &object_name("late"), ALWAYS)).unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
-    assert_eq!(poll_once(fixture.objects.gc_buckets()).unwrap().len(), 0);
+    assert_eq!(poll_once(fixture.objects.gc_buckets()).0.len(), 0);
 }
 
 #[test]

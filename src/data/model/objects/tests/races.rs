@@ -173,7 +173,7 @@ fn objects_uploads_and_buckets_are_deleted_on_a_full_disk() {
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     for buckets in [1, 0] {
         poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
-        assert_eq!(poll_once(fixture.objects.gc_buckets()).unwrap().len(), buckets);
+        assert_eq!(poll_once(fixture.objects.gc_buckets()).0.len(), buckets);
         assert_eq!(fixture.collect_all(), 0);
     }
 }

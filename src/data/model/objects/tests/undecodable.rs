@@ -73,7 +73,7 @@ fn bucket_deletion_removes_malformed_manifests_but_names_a_newer_one() {
     delete(&fixture, ALWAYS).unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
-    assert!(poll_once(fixture.objects.gc_buckets()).unwrap().is_empty());
+    assert!(poll_once(fixture.objects.gc_buckets()).0.is_empty());
 }
 
 #[test]
@@ -81,8 +81,8 @@ fn undecodable_bucket_upload_and_part_records_break_no_listing() {
     for value in [MALFORMED, NEWER] {
         let fixture @ Fixture { objects, bucket, .. } = &Fixture::new();
         let name = &object_name("a");
-        for sort in ["photos", "Invalid name"] {
-            overwrite(fixture, Address::new("quorate.buckets.cas".into(), "all".into(), sort.into()).unwrap(), value);
+        for key in ["photos", "Invalid name"] {
+            overwrite(fixture, buckets::bucket_address(key.into()), value);
         }
         let id = poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), None)).unwrap();
         overwrite(fixture, upload::upload_address(bucket, name, 0), value);
@@ -153,7 +153,7 @@ fn any_unreadable_item_costs_no_live_chunk_and_holds_up_one_upload_at_most() {
             fixture.memory.set_unreadable(unreadable);
             for _ in 0..3 {
                 fixture.memory.advance(IDLE_WRITER_MS);
-                for bucket in poll_once(fixture.objects.gc_buckets()).unwrap() {
+                for bucket in poll_once(fixture.objects.gc_buckets()).0 {
                     drop(poll_once(fixture.objects.collect_garbage(&bucket)));
                 }
             }
@@ -173,8 +173,28 @@ fn unreadable_deleted_bucket_is_kept_and_holds_up_no_other() {
         poll_once(objects.create_bucket(name)).unwrap();
         poll_once(objects.delete_bucket(name)).unwrap();
     }
-    memory.set_unreadable(Address::new("quorate.buckets.cas".into(), "all".into(), "aaa".into()).ok());
+    memory.set_unreadable(Some(names[0].record_address()));
     poll_once(objects.collect_deleted_buckets()).unwrap_err();
-    let left = poll_once(objects.gc_buckets()).unwrap();
+    let (left, _) = poll_once(objects.gc_buckets());
     assert_eq!(names.map(|name| left.contains(&name)), [true, false]);
+}
+
+#[test]
+fn unavailable_stripe_fails_listings_and_hides_only_its_own_buckets_from_gc() {
+    let Fixture { objects, memory, bucket } = &Fixture::new();
+    let mut names: Vec<_> = (10..58).map(|number| BucketName::new(&format!("bucket-{number}")).unwrap()).collect();
+    for name in &names {
+        poll_once(objects.create_bucket(name)).unwrap();
+    }
+    names.push(bucket.clone());
+    memory.limit_pages(2);
+    assert!(poll_once(objects.buckets()).unwrap().iter().map(|listed| &listed.name).eq(&names));
+    let stripe = memory::key_hash(&bucket.record_address());
+    memory.set_unavailable(stripe);
+    poll_once(objects.buckets()).unwrap_err();
+    poll_once(objects.readable_buckets()).unwrap_err();
+    assert_eq!(poll_once(objects.affected_objects(&[extent::chunk_address(1, 0)].into())).errors.len(), 1);
+    let (found, listed) = poll_once(objects.gc_buckets());
+    names.retain(|name| memory::key_hash(&name.record_address()) != stripe);
+    assert!(listed.is_err() && found.len() > 36 && found.iter().eq(&names), "{found:?}");
 }
