@@ -210,7 +210,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Returns the buckets that garbage collection must visit, including deleted ones that are not yet cleaned up.
-    /// If the result beside them is an error, there may be more.
+    /// If the second value is an error, there may be more.
     pub async fn gc_buckets(&self) -> (BTreeSet<BucketName>, Result<(), StoreError<I>>) {
         let (live, live_result) = self.possible_buckets(bucket_ranges()).await;
         let (deleted, deleted_result) = self.possible_buckets(vec![deleted_bucket_range()]).await;
