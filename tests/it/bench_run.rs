@@ -176,6 +176,8 @@ fn healthy_cluster_passes_verification_and_resource_usage_is_reported() {
         assert!(process.cpu_us > 0 && process.memory_bytes > 1 << 20, "{process:?}");
         assert!(process.memory_peak_bytes >= process.memory_bytes, "{process:?}");
     }
+    // The number is 0 on a tmpfs.
+    assert!(run.written_bytes().is_some(), "{:?}", run.processes);
     assert!(output.text().contains("durability os"), "{output}");
 
     // With `--keep`, a run adopts the existing values, sequence numbers and inserted keys, and inserts after them.

@@ -11,8 +11,8 @@
 //!    inconclusive.
 //!
 //! The variance of each side is estimated from its repetitions or, for a single run, from its per-second samples. CPU
-//! time is measured once per run, so comparing it requires repetitions. If repetitions vary by 2%, three per side
-//! detect a difference of 25%, five detect 10%, and ten detect 5%.
+//! time and bytes written are measured once per run, so comparing them requires repetitions. If repetitions vary by 2%,
+//! three per side detect a difference of 25%, five detect 10%, and ten detect 5%.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +34,8 @@ pub const MIN_EFFECT_SINGLE_RUN: f64 = 0.10;
 pub const MIN_EFFECT_ERRORS: f64 = 0.001;
 /// Fraction of the machine's CPU that other processes may use before a comparison becomes inconclusive.
 pub const BACKGROUND_LOAD_MAX: f64 = 0.10;
+/// Fewest bytes written per operation that are compared. A run of reads has only the noise of background writes.
+const WRITTEN_BYTES_MIN: f64 = 20.0;
 
 /// A quantity by which benchmark runs are compared, such as throughput or p99 latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +52,8 @@ pub enum Metric {
     ServerCpu,
     /// Load generator CPU time per operation in microseconds.
     ClientCpu,
+    /// Bytes that the servers wrote to disk per operation.
+    Written,
     /// Fraction of operations that failed.
     Errors,
 }
@@ -263,8 +267,16 @@ impl MetricComparison {
 
 impl Metric {
     /// All metrics, in display order.
-    pub const ALL: [Self; 7] =
-        [Self::Rate, Self::Median, Self::P99, Self::P999, Self::ServerCpu, Self::ClientCpu, Self::Errors];
+    pub const ALL: [Self; 8] = [
+        Self::Rate,
+        Self::Median,
+        Self::P99,
+        Self::P999,
+        Self::ServerCpu,
+        Self::ClientCpu,
+        Self::Written,
+        Self::Errors,
+    ];
 
     /// Returns the metric's display name, including its unit.
     #[must_use]
@@ -276,6 +288,7 @@ impl Metric {
             Self::P999 => "p99.9, ms",
             Self::ServerCpu => "server CPU/op, us",
             Self::ClientCpu => "client CPU/op, us",
+            Self::Written => "written/op, B",
             Self::Errors => "errors, %",
         }
     }
@@ -284,7 +297,7 @@ impl Metric {
     #[must_use]
     pub fn format(self, value: f64) -> String {
         match self {
-            Self::Rate => format!("{value:.0}"),
+            Self::Rate | Self::Written => format!("{value:.0}"),
             Self::Median | Self::P99 | Self::P999 => format!("{:.2}", value / 1000.0),
             Self::ServerCpu | Self::ClientCpu => format!("{value:.1}"),
             Self::Errors => format!("{:.3}", value * 100.0),
@@ -311,6 +324,7 @@ impl Metric {
             Self::P999 => Some(all.latency.quantile(0.999) as f64),
             Self::ServerCpu => measured(true),
             Self::ClientCpu => measured(false),
+            Self::Written => run.written_bytes().filter(|bytes| *bytes >= WRITTEN_BYTES_MIN),
             Self::Errors => Some(all.errors.values().sum::<u64>() as f64 / all.count as f64),
         }
     }
@@ -324,7 +338,7 @@ impl Metric {
             Self::Median => Some(second.p50_us as f64),
             Self::P99 => Some(second.p99_us as f64),
             Self::Errors => Some(second.errors as f64 / (second.operations as f64).max(1.0)),
-            Self::P999 | Self::ServerCpu | Self::ClientCpu => None,
+            Self::P999 | Self::ServerCpu | Self::ClientCpu | Self::Written => None,
         });
         values.collect()
     }

@@ -56,6 +56,7 @@ pub(crate) fn run(name: &str, rates: &[f64], p99s_us: &[f64]) -> RunReport {
         name: name.to_owned(),
         is_server: name != "client",
         cpu_us,
+        written_bytes: Some(count * 500),
         memory_bytes: 60 << 20,
         memory_peak_bytes: 70 << 20,
     };

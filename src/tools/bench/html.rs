@@ -106,7 +106,8 @@ fn write_footer(page: &mut HtmlPage, report: &Report) {
             String::from("A closed loop sends the next request when a reply arrives, so its latencies are those of ");
         footnote.push_str("a saturated cluster");
     }
-    write!(footnote, ". They include failed requests. CPU time covers local processes only.").unwrap_or_default();
+    write!(footnote, ". They include failed requests. CPU time and bytes cover local processes only.")
+        .unwrap_or_default();
     page.line(&format!("<footer><p>{}</p></footer>", escape(&footnote)));
     page.line("</body>");
     page.line("</html>");

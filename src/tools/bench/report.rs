@@ -120,7 +120,7 @@ pub struct OpStats {
 #[serde(transparent)]
 pub struct LatencyDistribution(pub Vec<(u64, u64)>);
 
-/// The CPU and memory usage of one process during a benchmark run.
+/// The CPU time, disk writes and memory of one process during a benchmark run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessStats {
     /// The node's name, or `client` for the load generator.
@@ -129,6 +129,8 @@ pub struct ProcessStats {
     pub is_server: bool,
     /// User and system CPU time during the measurement, in microseconds.
     pub cpu_us: u64,
+    /// Bytes written to disk during the measurement, in whole pages. Unknown for the process of another user.
+    pub written_bytes: Option<u64>,
     /// Resident memory at the end of the run, in bytes.
     pub memory_bytes: u64,
     /// Peak resident memory since the process started, in bytes.
@@ -299,6 +301,15 @@ impl RunReport {
         let used: u64 = self.processes.iter().filter(|p| p.is_server == servers).map(|p| p.cpu_us).sum();
         let count = self.operations.get(ALL_OPERATIONS).map_or(0, |all| all.count);
         used as f64 / (count as f64).max(1.0)
+    }
+
+    /// Returns the bytes that the servers wrote to disk per operation, unless that is unknown for any of them.
+    #[must_use]
+    pub fn written_bytes(&self) -> Option<f64> {
+        let mut servers = self.processes.iter().filter(|process| process.is_server).peekable();
+        servers.peek()?;
+        let written: Option<f64> = servers.map(|server| Some(server.written_bytes? as f64)).sum();
+        Some(written? / self.all().ok()?.count.max(1) as f64)
     }
 }
 

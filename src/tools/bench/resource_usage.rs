@@ -1,10 +1,15 @@
-//! CPU and memory usage of processes during a benchmark run, read from Linux's `/proc`.
+//! CPU time, memory and disk writes of processes during a benchmark run, read from Linux's `/proc`.
 //!
 //! `stat` counts user and system time in 10 ms ticks and includes threads that have exited. `schedstat` counts
 //! nanoseconds, but only for live threads. The nanoseconds are used unless the ticks show that exited threads did
 //! significant work.
+//!
+//! The bytes written are `write_bytes` of `io`, the pages that a process has made dirty. A page counts again if it
+//! changes after its writeback, as the end of a log does after each fsync, because the disk writes it again too. The
+//! file system's journal is not included. `wchar` would miss those pages, and include TCP traffic.
 
 use std::collections::BTreeMap;
+use std::ops::Add;
 
 use procfs::ProcResult;
 
@@ -40,6 +45,7 @@ struct UsageSample {
     threads: BTreeMap<i32, u64>,
     memory_bytes: u64,
     memory_peak_bytes: u64,
+    written_bytes: Option<u64>,
 }
 
 impl UsageTracker {
@@ -98,12 +104,15 @@ impl UsageTracker {
                 name: monitored.name.clone(),
                 is_server: monitored.is_server,
                 cpu_us: first.cpu_us_until(last),
+                written_bytes: last.written_bytes.map(|bytes| bytes.saturating_sub(first.written_bytes.unwrap_or(0))),
                 memory_bytes: last.memory_bytes,
                 memory_peak_bytes: last.memory_peak_bytes,
             };
             match processes.iter_mut().find(|process| process.name == used.name) {
                 Some(earlier) => {
                     earlier.cpu_us += used.cpu_us;
+                    earlier.written_bytes =
+                        earlier.written_bytes.into_iter().chain(used.written_bytes).reduce(Add::add);
                     earlier.memory_bytes = used.memory_bytes;
                     earlier.memory_peak_bytes = earlier.memory_peak_bytes.max(used.memory_peak_bytes);
                 }
@@ -127,7 +136,7 @@ impl UsageSample {
         Ok(sample)
     }
 
-    /// Reads the CPU and memory usage of a process without per-thread times, which takes only two small file reads.
+    /// Reads the CPU and memory usage of a process without per-thread times, which takes only three small file reads.
     fn read_summary(pid: u32) -> ProcResult<Self> {
         let process = process(pid)?;
         let stat = process.stat()?;
@@ -137,6 +146,7 @@ impl UsageSample {
             threads: BTreeMap::new(),
             memory_bytes: status.vmrss.unwrap_or_default() * 1024,
             memory_peak_bytes: status.vmhwm.unwrap_or_default() * 1024,
+            written_bytes: process.io().ok().map(|io| io.write_bytes),
         })
     }
 

@@ -17,7 +17,7 @@ use crate::MIB;
 use crate::cluster::{Servers, Usage};
 
 /// The time limit of a write while data is loaded, which must outlast a write stall.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Open-loop requests beyond this number wait in the load generator. The wait counts toward their latency.
 const IN_FLIGHT_MAX: usize = 512;
 

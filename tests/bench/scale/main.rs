@@ -55,7 +55,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Measures a slow node, repair, disk space, large data and linearizable tables. Needs 10 GiB of disk space.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Scenarios to run. Defaults to all but etcd, backup, many-items and many-bytes.
+    /// Scenarios to run. Defaults to all but etcd, backup, quiet-inserts, many-items and many-bytes.
     scenarios: Vec<Scenario>,
     /// Factor for data sizes, request rates and the duration of rounds. The targets apply to a factor of 1.
     #[arg(long, default_value_t = 1.0)]
@@ -129,6 +129,10 @@ enum Scenario {
     AntiEntropyWide,
     /// Write amplification of large objects.
     Objects,
+    /// Bytes written per small insert at full speed, without and with a TTL.
+    Inserts,
+    /// Like inserts, at 1,000 per second. Takes 80 minutes.
+    QuietInserts,
     /// Bytes read per get as filters and indexes outgrow the block cache.
     ColdReads,
     /// Speed and memory of backup and restore, and their effect on requests. Needs 25 GiB of disk space.
@@ -141,7 +145,7 @@ enum Scenario {
 
 impl Scenario {
     const fn is_default(self) -> bool {
-        !matches!(self, Self::Etcd | Self::Backup | Self::ManyItems | Self::ManyBytes)
+        !matches!(self, Self::Etcd | Self::Backup | Self::QuietInserts | Self::ManyItems | Self::ManyBytes)
     }
 }
 
@@ -195,6 +199,8 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::AntiEntropy => repair::missed_writes(options, Keys::Distinct("repair"), Hints::Disabled).await,
             Scenario::AntiEntropyWide => repair::missed_writes(options, Keys::Wide("repair"), Hints::Disabled).await,
             Scenario::Objects => storage::write_amplification(options).await,
+            Scenario::Inserts => storage::saturated_inserts(options).await,
+            Scenario::QuietInserts => storage::quiet_inserts(options).await,
             Scenario::ColdReads => storage::cold_reads(options).await,
             Scenario::ManyItems => large_node::growth(options, 50_000_000, 104).await,
             Scenario::ManyBytes => large_node::growth(options, 2_500_000, 8_000).await,

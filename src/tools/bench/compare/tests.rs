@@ -61,7 +61,9 @@ fn lower_throughput_and_higher_latency_are_worse() {
         let wanted = match line.metric {
             Metric::Rate | Metric::Median | Metric::P99 => Verdict::Worse,
             Metric::Errors => Verdict::Same,
-            Metric::P999 | Metric::ServerCpu | Metric::ClientCpu => Verdict::Inconclusive("repeat the runs"),
+            Metric::P999 | Metric::ServerCpu | Metric::ClientCpu | Metric::Written => {
+                Verdict::Inconclusive("repeat the runs")
+            }
         };
         assert_eq!(line.verdict, wanted, "{line:?}");
     }

@@ -23,8 +23,9 @@ pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
         "verified",
         "servers us/op",
         "clients us/op",
+        "written B/op",
     ];
-    let caption = "Successful operations per second, latency, and CPU time per operation.";
+    let caption = "Successful operations per second, latency, and CPU time and bytes written to disk per operation.";
     let rows = report.runs.iter().map(|run| (!run.invalid.is_empty(), row(run)));
     table(page, caption, &columns, rows);
 }
@@ -46,6 +47,7 @@ fn row(run: &RunReport) -> Vec<String> {
     cells.push(run.verification.map_or("-", verdict).to_owned());
     cells.push(or_dash(servers > 0.0, format_compact(servers)));
     cells.push(or_dash(clients > 0.0, format_compact(clients)));
+    cells.push(run.written_bytes().map_or_else(|| "-".to_owned(), format_compact));
     cells
 }
 

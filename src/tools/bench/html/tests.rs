@@ -87,6 +87,7 @@ fn untrusted_strings_in_report_are_escaped() {
         name: hostile.to_owned(),
         is_server: true,
         cpu_us: 900_000,
+        written_bytes: None,
         memory_bytes: 0,
         memory_peak_bytes: 0,
     });

@@ -64,6 +64,7 @@ fn sample_totals(latencies: [&[u64]; 2], errors: u64) -> RunTotals {
             name: "client".to_owned(),
             is_server: false,
             cpu_us: 300_000,
+            written_bytes: None,
             memory_bytes: 1,
             memory_peak_bytes: 1,
         }],

@@ -17,7 +17,7 @@ use super::target::{BenchTarget, TargetArgs};
 /// Run a workload and measure throughput, latency and resource usage.
 ///
 /// The target is the cluster in the client profile, the servers at --endpoint or, with --local, a temporary three-node
-/// cluster. All keys are written first. CPU and memory usage are measured for nodes on this machine.
+/// cluster. All keys are written first. CPU time, memory and disk writes are measured for nodes on this machine.
 ///
 /// With --rate, latency is measured from each request's intended send time, so a stall affects every request that was
 /// due during it. Without --rate, a fixed number of requests is kept in flight, and the latencies do not reflect a

@@ -4,6 +4,7 @@
 //!   get=50,put=50 1024 B, 64 in flight: 10 s after 2 s of warmup
 //!
 //!     41234 operations/s, no errors; CPU per operation 31.2 us: servers 23.9 us, client 7.3 us
+//!     the servers wrote 2160 B to disk per operation
 //!
 //!                     per s   errors       p50       p90       p99     p99.9    p99.99       max
 //!     get           20617.3        0    712 us   1.31 ms   3.12 ms   5.20 ms   8.01 ms   9.33 ms
@@ -85,9 +86,10 @@ fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
     std::iter::once(header).chain(rows).collect()
 }
 
-/// Formats a table with the throughput, latency and CPU cost of each benchmark run.
+/// Formats a table with the throughput, latency, CPU cost and disk writes of each benchmark run.
 pub(super) fn render_run_table(report: &Report) -> String {
-    let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client"].map(str::to_owned);
+    let header =
+        ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "written"].map(str::to_owned);
     let rows = report.runs.iter().map(|run| {
         let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
         let errors: u64 = all.errors.values().sum();
@@ -102,6 +104,7 @@ pub(super) fn render_run_table(report: &Report) -> String {
             at(0.999),
             format!("{:.1} us", run.cpu_us(true)),
             format!("{:.1} us", run.cpu_us(false)),
+            run.written_bytes().map_or_else(|| "-".to_owned(), |bytes| format!("{bytes:.0} B")),
         ]
     });
     let rows: Vec<Vec<String>> = std::iter::once(header.to_vec()).chain(rows).collect();
@@ -136,6 +139,9 @@ fn render_run(run: &RunReport) -> String {
     }
     line(String::new());
     line(format!("  {}", summary(run)));
+    if let Some(bytes) = run.written_bytes() {
+        line(format!("  the servers wrote {bytes:.0} B to disk per operation"));
+    }
     line(String::new());
     grid(&latency_rows(run)).into_iter().for_each(&mut line);
     if run.settings.pace != Pacing::Closed {

@@ -27,6 +27,7 @@ fn report(pace: Pacing) -> Report {
         name: name.to_owned(),
         is_server,
         cpu_us: 20_000,
+        written_bytes: Some(1_500_000),
         memory_bytes: 90 << 20,
         memory_peak_bytes: 100 << 20,
     };
@@ -98,6 +99,7 @@ put 1024 B, 64 in flight: 1 s after 2 s of warmup
   invalid: values are not what was acknowledged
 
   998 operations/s, 2 errors; CPU per operation 40.0 us: servers 20.0 us, client 20.0 us
+  the servers wrote 1500 B to disk per operation
 
           per s  errors     p50     p90     p99    p99.9   p99.99      max
   put    1000.0       2  712 us  712 us  712 us  7.12 ms  7.12 ms  7.12 ms
