@@ -144,6 +144,11 @@ impl Database {
         &self.seek_points
     }
 
+    /// Fits the block cache to the present partitions and files.
+    pub(crate) fn resize_block_cache(&self) {
+        self.family_options.block_cache.resize(self);
+    }
+
     /// Returns the queue of requests for the fsync thread.
     pub(crate) fn sync_queue(&self) -> &SyncQueue {
         &self.sync_queue

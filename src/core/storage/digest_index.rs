@@ -55,6 +55,15 @@ impl WrittenBuckets {
         }
     }
 
+    /// Returns the approximate memory of the map.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // The nodes of the map are at least half full.
+        let entry_bytes = 2 * size_of::<(Vec<u8>, Option<Vec<u64>>)>();
+        let hash_bytes = |hashes: &Vec<u64>| hashes.capacity() * size_of::<u64>();
+        tables.iter().map(|(prefix, hashes)| entry_bytes + prefix.len() + hashes.as_ref().map_or(0, hash_bytes)).sum()
+    }
+
     /// Returns the key prefixes of a table's buckets in descending order, or `None` if they are unknown.
     fn of_table(&self, table_prefix: &[u8]) -> Option<Vec<Vec<u8>>> {
         let tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -110,6 +110,9 @@ impl Flusher {
                 if round % (ROUNDS_PER_SAMPLE * sampling_factor(database.families().len())) == 1 {
                     database_stats = sample(&database);
                 }
+                if round % ROUNDS_PER_CACHE_RESIZE == 1 {
+                    database.resize_block_cache();
+                }
                 // The health check learns from this sample that the chunk disk has stalled.
                 if round % ROUNDS_PER_SAMPLE == 1 {
                     let mut stats = database_stats.clone();
@@ -277,6 +280,8 @@ const ROUNDS_PER_WAL_COUNT: u32 = 4;
 const ROUNDS_PER_WATERMARK_SYNC: u32 = 4;
 /// Ticks between two samples of the storage stats (two seconds).
 const ROUNDS_PER_SAMPLE: u32 = 8;
+/// Ticks between two adjustments of the block cache's capacity (ten seconds).
+const ROUNDS_PER_CACHE_RESIZE: u32 = 40;
 /// Number of column families that can be visited at that interval with a thousandth of a core.
 const FAMILIES_PER_SAMPLE: usize = 128;
 /// The highest [`sampling_factor`], with which every scrape at the usual 15 seconds still gets a new sample.

@@ -70,6 +70,7 @@
 //! | `meta_backup` | The records of `meta` in memory, their backup, and the rebuild of a corrupt `meta` |
 //! | `feed` | The `feed` column family |
 //! | `shard`, `callbacks` | A shard's access to storage, and its completion callbacks |
+//! | `block_cache` | The block cache, less the memory of partitions and files |
 //! | `cf_writer` | Writes to one column family, and trimming of recent-writes logs |
 //! | `item_cache` | The per-shard cache of recently used items |
 //! | `job_pool`, `read_pool` | Threads for work that may block on the disk, and the reads that they run |
@@ -89,6 +90,7 @@
 
 mod bit_errors;
 mod blob_file;
+mod block_cache;
 mod boot;
 mod callbacks;
 mod cf_writer;

@@ -155,7 +155,7 @@ pub(crate) fn open_database(
     // Create missing column families in bulk at open. Creating them one by one makes RocksDB rewrite and reparse the
     // options of all of them each time (rocksdb #5117).
     replay_wal_strictly(tuning, path, &names)?;
-    let family_options = tuning.cf_options();
+    let family_options = tuning.cf_options(&names);
     let descriptor = |name: &CfName| ColumnFamilyDescriptor::new(name.to_string(), family_options.get(*name).clone());
     let descriptors: Vec<_> = names.iter().map(descriptor).collect();
     let db =
@@ -320,7 +320,7 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
     if !has_files(path, "log")? {
         return Ok(());
     }
-    let family_options = tuning.cf_options();
+    let family_options = tuning.cf_options(names);
     let descriptors = names.iter().map(|name| {
         let mut family = family_options.get(*name).clone();
         family.set_disable_auto_compactions(true);

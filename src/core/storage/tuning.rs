@@ -16,11 +16,13 @@ use rocksdb::{
 };
 
 use crate::blob_file::BLOB_COMPRESSION;
+use crate::block_cache::BlockCache;
 use crate::column_family::CfName;
 use crate::options::StoreOptions;
 
 /// The RocksDB options for partition column families and for the `feed`, `meta` and `hints` column families.
 pub(crate) struct CfOptions {
+    pub(crate) block_cache: BlockCache,
     partitions: Options,
     feed: Options,
     others: Options,
@@ -40,6 +42,7 @@ impl CfOptions {
 /// A factory for RocksDB options, which owns the block cache and write buffer budget that column families share.
 pub(crate) struct Tuning {
     cache: Cache,
+    block_cache_bytes: usize,
     buffers: WriteBufferManager,
     write_buffer_bytes: usize,
     compaction_threads: u16,
@@ -52,6 +55,7 @@ impl Tuning {
             // HyperClockCache is lock-free, which matters because shards and the read pool share it. 0 sizes its table
             // automatically.
             cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0),
+            block_cache_bytes: options.block_cache_bytes,
             // At the budget, flush the oldest memtable without stalling writes. A stall would stop every shard.
             buffers: WriteBufferManager::new_write_buffer_manager(options.write_buffer_bytes, false),
             write_buffer_bytes: options.write_buffer_bytes,
@@ -101,16 +105,30 @@ impl Tuning {
         options.set_bytes_per_sync(MIB);
     }
 
-    /// Returns the options for all kinds of column family.
-    pub(crate) fn cf_options(&self) -> CfOptions {
+    /// Returns the options for all kinds of column family in a database that has the column families `names`.
+    pub(crate) fn cf_options(&self, names: &[CfName]) -> CfOptions {
+        let count = names.iter().filter(|name| matches!(name, CfName::Partition(_))).count();
         let others = self.base_cf_options(Options::default());
-        let mut partitions = self.base_cf_options(hash_memtable_options(self.memtable_bytes()));
+        let mut partitions = self.partition_options(count);
         // With RocksDB's default of four files, 64 MiB of new objects rewrite the entire last level. Eight full
         // memtables are the 128 MiB at which level 0 is compacted for its size anyway, and far below the 20 files that
         // slow writes down. The cost is that a lookup checks up to four more filters.
         partitions.set_level_zero_file_num_compaction_trigger(8);
         self.set_blob_files(&mut partitions);
-        CfOptions { partitions, feed: self.feed_options(), others }
+        let block_cache = BlockCache::new(self.cache.clone(), self.block_cache_bytes);
+        CfOptions { block_cache, partitions, feed: self.feed_options(), others }
+    }
+
+    /// Returns the basic options for each of `count` partitions.
+    ///
+    /// An empty memtable already has its hash buckets, which take 1/256 of its limit. Many partitions get a lower
+    /// limit, so that these take at most an eighth of the write buffers. RocksDB would otherwise flush without pause.
+    fn partition_options(&self, count: usize) -> Options {
+        let limit = (self.write_buffer_bytes / count.max(1) * 32).clamp(MEMTABLE_BYTES_MIN, self.memtable_bytes());
+        let mut options = self.base_cf_options(hash_memtable_options(limit));
+        options.set_write_buffer_size(limit);
+        options.set_arena_block_size(limit / 256);
+        options
     }
 
     /// Returns the options for the feed logs, which are appended to and read in order.

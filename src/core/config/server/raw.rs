@@ -246,7 +246,7 @@ section! {
         memory: Bytes = Example "\"4 GiB\"",
 
         /// Size of the RocksDB block cache, at least 8 MiB. Defaults to 1/4 of memory. A larger cache avoids more disk
-        /// reads.
+        /// reads. Beyond about 100 partitions, the memory of partitions and table files is taken from it.
         block_cache: Bytes = Example "\"1 GiB\"",
 
         /// Size of the cache of recently used items, at least 1 MiB. Defaults to 1/32 of memory. A hit cuts the cost of

@@ -57,3 +57,29 @@ fn filters_larger_than_the_cache_are_reported_and_read_in_small_blocks() {
     // Pinning the filters would also avoid reads, but without a bound on memory.
     assert!(crate::sampling::sample(&store.database).cache_bytes < exact * 3 / 4);
 }
+
+/// Regression test: the hash buckets of 1,024 empty memtables exceeded the write buffers, and no limit covered the
+/// other memory of partitions.
+#[test]
+fn many_partitions_fit_the_write_buffers_and_shrink_the_block_cache() {
+    const CACHE_BYTES: u64 = 256 << 20;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let defaults = options(temp_dir.path(), Durability::Os);
+    let store = Store::open(StoreOptions { block_cache_bytes: 256 << 20, write_buffer_bytes: 64 << 20, ..defaults });
+    let store = store.unwrap();
+    let resized = |store: &Store| {
+        store.database.resize_block_cache();
+        crate::sampling::sample(&store.database)
+    };
+    assert_eq!(resized(&store).cache_capacity_bytes, CACHE_BYTES);
+
+    let store = store.create_partitions(&(0..1_024).map(PartitionId::new).collect::<Vec<_>>()).unwrap();
+    let rows = (0..1_024).map(|partition| put(partition, &item_key("t", 1, b""), &[1; 3_000])).collect();
+    store.shard_handle(callbacks().0).storage().commit(&batch(rows)).unwrap();
+    let stats = resized(&store);
+    assert!(stats.memtable_bytes < 20 << 20, "{}", stats.memtable_bytes);
+    assert!((CACHE_BYTES / 4..CACHE_BYTES / 2).contains(&stats.cache_capacity_bytes), "{}", stats.cache_capacity_bytes);
+
+    store.database.drop_family(CfName::Partition(ZERO)).unwrap();
+    assert!(resized(&store).cache_capacity_bytes > stats.cache_capacity_bytes);
+}
