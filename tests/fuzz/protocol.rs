@@ -11,9 +11,11 @@ use quorate_protocol::membership::{MemberIds, Membership, MembershipConfig};
 use quorate_protocol::merkle::{MerkleTree, PartitionUsage};
 use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::register::Revision;
-use quorate_protocol::replica::{DigestCodec, DigestKey, DueIndex, ItemKey, KeysCursor, RecentWrites, decode_verified};
+use quorate_protocol::replica::{
+    DigestCodec, DigestKey, DueIndex, ItemKey, KeysCursor, RecentWrites, RecentWritesLogs, decode_verified,
+};
 use quorate_protocol::ring::{ClusterMetadata, Layout, MemberRegistry, ReplicaConfig, Tables};
-use quorate_protocol::types::{Address, BootGeneration, HostPort, Instant, NodeId, WallTime};
+use quorate_protocol::types::{Address, BootGeneration, HostPort, Instant, NodeId, PartitionId, WallTime};
 use quorate_protocol::version::{
     CausalContext, ItemHeader, Siblings, SingleValue, TokenKey, TokenKeys, has_no_live_value,
 };
@@ -165,7 +167,7 @@ fn decode_storage_rows(input: &Bytes) {
     black_box(DigestKey::parse(input).map(|key| DigestCodec::default().decode(key, key.suffix)));
 
     let log = [(1, input.clone())];
-    drop(RecentWrites::load(&log, FRAME_BYTES_MAX));
+    drop(RecentWritesLogs::new(1024).load(PartitionId::new(0), &log));
     black_box(RecentWrites::deltas_after(&log, 0));
     let checkpoint = [input, &xxh3_64(input).to_be_bytes()[..]].concat();
     if let Some((tree, metadata)) = MerkleTree::from_record(&checkpoint) {

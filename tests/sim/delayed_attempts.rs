@@ -29,7 +29,7 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
 /// Makes the clients use HTTP, and adds faults that outlast their timeouts.
 pub(crate) fn add_http_clients(options: &mut SimOptions) {
     let mut rng = SimRng::new(options.seed, "HTTP options");
-    options.log_bytes_max = rng.pick(&[200, options.log_bytes_max]);
+    options.log_bytes_max = rng.pick(&[2_000, options.log_bytes_max]);
     options.partitions = 8;
     let load = &mut options.load;
     load.http = Some(HttpOptions::generate(&mut rng));
@@ -53,8 +53,8 @@ pub(crate) fn add_http_clients(options: &mut SimOptions) {
 
 /// Makes attempts of strict overwrites arrive after the replicas have dropped those writes from their logs.
 fn delay_strict_overwrites(options: &mut SimOptions, rng: &mut SimRng) {
-    // Enough for a few entries. A server's log is overrun in the same way by a second of heavy load.
-    options.log_bytes_max = rng.pick(&[200, 600]);
+    // Enough for a few entries per partition. A server's log is overrun in the same way by a second of heavy load.
+    options.log_bytes_max = rng.pick(&[2_000, 6_000]);
     options.partitions = 8;
     let load = &mut options.load;
     (load.sloppy, load.reused_ids, load.overwrite) = (0, 0, 1_000_000);

@@ -11,9 +11,6 @@
 //! Lookups of item headers hit the cache at random. The cache may still hold the intact header of a corrupt record
 //! whose value can no longer be read.
 //!
-//! Odd-numbered partitions delete trimmed recent-writes log entries in groups, as the real store does, so a restarted
-//! process finds some of those entries again.
-//!
 //! A pin is a copy of the committed data. It shares the faults of the live records, and ends with its process.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
@@ -37,9 +34,6 @@ use crate::bugs::SimBug;
 use crate::chunk_files::SimFiles;
 use crate::input::ShardInput;
 use crate::rng::SimRng;
-
-/// The number of trimmed recent-writes log entries that are deleted together.
-const LOG_TRIM_BATCH: u64 = 16;
 
 /// The page limits of index listings and scrubs in odd-numbered partitions. No run has enough items to fill real pages.
 const SHORT_PAGE_ITEMS: usize = 8;
@@ -234,16 +228,13 @@ impl SimDisk {
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
         let mut mutations = Vec::with_capacity(batch.mutations.len());
         for Mutation { partition, key, value } in batch.mutations {
-            match log_entry_sequence(&key).filter(|_| value.is_none() && partition.as_u16() % 2 == 1) {
-                None => mutations.push(Mutation { partition, key, value: value.as_ref().map(copy) }),
-                Some(trimmed) if trimmed % LOG_TRIM_BATCH == 0 => {
-                    let log =
-                        self.committed.get(&partition).into_iter().flat_map(|map| rows_of_kind(map, KeyKind::LogEntry));
-                    let old = log.map(|(old, _)| old).take_while(|old| **old <= key);
-                    mutations.extend(old.map(|old| Mutation { partition, key: old.clone(), value: None }));
-                }
-                Some(_) => {}
+            if value.is_none() && log_entry_sequence(&key).is_some() {
+                let log =
+                    self.committed.get(&partition).into_iter().flat_map(|map| rows_of_kind(map, KeyKind::LogEntry));
+                let earlier = log.map(|(old, _)| old).take_while(|old| **old < key);
+                mutations.extend(earlier.map(|old| Mutation { partition, key: old.clone(), value: None }));
             }
+            mutations.push(Mutation { partition, key, value: value.as_ref().map(copy) });
         }
         let feed_mutation =
             |id: FeedRowId, value| Mutation { partition: FEED_PARTITION, key: id.to_key().to_vec().into(), value };

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use quorate_protocol::membership::MembershipConfig;
-use quorate_protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
+use quorate_protocol::replica::RETRY_WINDOW_MS;
 use quorate_protocol::types::Durability;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 
@@ -23,6 +23,9 @@ use crate::workload::http::HttpOptions;
 use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
 use crate::{delayed_attempts, healing};
+
+/// Memory for recent-writes logs that no run fills.
+pub(crate) const AMPLE_LOG_BYTES: usize = 64 << 20;
 
 /// User-supplied settings that override the simulation options derived from the seed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -92,7 +95,7 @@ pub struct SimOptions {
     pub durability: Durability,
     /// The maximum size of the hints that a shard stores for one target node, in bytes.
     pub hint_bytes_max: u64,
-    /// The maximum size of a partition's recent-writes log, in bytes.
+    /// The memory of a shard's recent-writes logs, in bytes.
     pub log_bytes_max: usize,
     /// The interval at which nodes try to report that they have completed a purge epoch, in milliseconds. No epoch can
     /// be shorter.
@@ -562,7 +565,7 @@ impl SimOptions {
             durability,
             hint_bytes_max: rng.pick(&[3_000, 1_000_000, 1_000_000_000]),
             // Options that were added later use their own streams, so that existing seeds keep their other draws.
-            log_bytes_max: SimRng::new(seed, "change logs").pick(&[2_000, 20_000, LOG_BYTES_MAX, LOG_BYTES_MAX]),
+            log_bytes_max: SimRng::new(seed, "change logs").pick(&[10_000, 100_000, AMPLE_LOG_BYTES, AMPLE_LOG_BYTES]),
             purge_tick_ms: SimRng::new(seed, "purge epochs").pick(&[200, 1_000, 5_000]),
             absent_ms: SimRng::new(seed, "absence").pick(&[0, 500, 60_000]),
             load: random_load(&mut rng, seed),
@@ -696,11 +699,11 @@ impl SimOptions {
     /// Returns whether the simulation guarantees that a read quorum has a record of every acknowledged write, and that
     /// every strict-quorum read either hears from R replicas or times out.
     ///
-    /// This requires that no fault is injected and no replica trims its recent-writes log. Frames may still be delayed
+    /// This requires that no fault is injected and no recent-writes log evicts an entry. Frames may still be delayed
     /// or lost.
     #[must_use]
     pub(crate) fn quorums_remember_writes(&self) -> bool {
-        let trimmed = self.log_bytes_max < LOG_BYTES_MAX || 2 * self.nemesis.clock_skew_ms_max >= RETRY_WINDOW_MS;
+        let trimmed = self.log_bytes_max < AMPLE_LOG_BYTES || 2 * self.nemesis.clock_skew_ms_max >= RETRY_WINDOW_MS;
         let fails = self.network.stream_full > 0 || self.network.garbage > 0 || !self.nemesis.kinds.is_empty();
         // A link between sites can be too slow for a quorum.
         let fails = fails || self.sites.count > 0;

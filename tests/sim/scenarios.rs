@@ -6,7 +6,6 @@
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
-use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
 use quorate_protocol::version::JoinBug;
 use quorate_shard::InjectedBug;
@@ -14,7 +13,7 @@ use quorate_shard::InjectedBug;
 use crate::bugs::SimBug;
 use crate::chunk_files::FileOptions;
 use crate::delayed_attempts::add_http_clients;
-use crate::options::{Fault, Overrides, SimOptions};
+use crate::options::{AMPLE_LOG_BYTES, Fault, Overrides, SimOptions};
 use crate::sites::options::{self as sites, SiteScenario};
 use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
@@ -315,7 +314,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_faults(options, &[], options.durability);
             options.gossip.disable_faults();
             (options.network.stream_full, options.network.garbage, options.network.loss) = (0, 0, 50_000);
-            (options.log_bytes_max, options.nemesis.clock_skew_ms_max) = (LOG_BYTES_MAX, 50);
+            (options.log_bytes_max, options.nemesis.clock_skew_ms_max) = (AMPLE_LOG_BYTES, 50);
             (options.load.keys, options.load.blind_writers, options.load.late_retries) = (10, 4, 500_000);
             (options.load.overwrite, options.load.sloppy, options.load.retries_need_log) = (1_000_000, 0, true);
         }
@@ -368,7 +367,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::OmitReceipts | InjectedBug::AcceptFirstAttemptReply => {
             with_stragglers(options, &[], 200_000);
             (options.nodes, options.initial_nodes, options.shards) = (6, 6, vec![1; 6]);
-            (options.log_bytes_max, options.partitions, options.nemesis.clock_skew_ms_max) = (200, 8, 0);
+            (options.log_bytes_max, options.partitions, options.nemesis.clock_skew_ms_max) = (2_000, 8, 0);
             let load = &mut options.load;
             (load.keys, load.blind_writers, load.overwrite, load.think_us_max) = (3, 20, 1_000_000, 100_000);
             (load.attempts_max, load.late_retries, load.batch_max) = (1, 0, 1);
@@ -786,7 +785,7 @@ fn with_http_clients(options: &mut SimOptions, kinds: &[Fault], nodes: u16) {
     (options.nodes, options.initial_nodes, options.shards) = (nodes, nodes, vec![1; nodes.into()]);
     with_faults(options, kinds, Durability::Os);
     (options.network.latency_us_min, options.network.latency_us_max, options.disk.read_us_max) = (100, 1_000, 200);
-    (options.nemesis.clock_skew_ms_max, options.purge_tick_ms, options.log_bytes_max) = (0, 5_000, 200);
+    (options.nemesis.clock_skew_ms_max, options.purge_tick_ms, options.log_bytes_max) = (0, 5_000, 2_000);
     let load = &mut options.load;
     load.http = Some(HttpOptions { id_styles: vec![IdStyle::Marked], clock_error_ms_max: 0, bursts: 0 });
     (load.late_retries, load.reused_ids, load.expiring, load.batch_max) = (0, 0, 0, 1);

@@ -100,6 +100,8 @@ pub struct MemoryPlan {
     pub shard_request_bytes: usize,
     /// The bytes in each shard's inbox, from the network and from the disk each. A turn holds as many again.
     pub inbox_bytes: usize,
+    /// The bytes of the recent-writes logs of each shard, however many partitions it has.
+    pub recent_writes_bytes: usize,
     /// The bytes by which one large request may exceed its pool.
     pub overdraft_bytes: usize,
     memory: usize,
@@ -152,7 +154,7 @@ impl PlanInput {
         self.divide(self.memory.saturating_sub(self.divide(0).total()))
     }
 
-    /// Gives each part its minimum and its percentage of `spare`. The percentages add up to 80. The rest is for memory
+    /// Gives each part its minimum and its percentage of `spare`. The percentages add up to 84. The rest is for memory
     /// that the allocator has yet to return, for socket buffers and for the page cache.
     fn divide(self, spare: usize) -> MemoryPlan {
         let Self { shards, listeners, .. } = self;
@@ -192,6 +194,7 @@ impl PlanInput {
                 (128 * MIB / shards).max(16 * MIB),
             ),
             inbox_bytes: limit("inboxes of shards", 2, 4 * shards, 2 * MIB, 32 * MIB),
+            recent_writes_bytes: limit("recent-writes logs", 4, shards, 4 * MIB, 1024 * MIB / shards),
             connections: limit(
                 "HTTP connections",
                 14,
@@ -309,6 +312,7 @@ mod tests {
             + pools
             + plan.overdraft_bytes
             + work
+            + input.shards * plan.recent_writes_bytes
             + sessions
             + handshakes
             + connections

@@ -207,7 +207,7 @@ impl Shard {
     ) -> Result<(), ReadError> {
         // The creation may have been requested twice, so the partition may already be in use.
         if !self.local.has_partition(partition) {
-            self.local.add_partition(&self.env, partition, storage)?;
+            self.local.add_partition(partition, storage)?;
         }
         self.with_context(now, storage, |dispatcher, cx| dispatcher.rebalancer.handle_created(cx, partition));
         Ok(())

@@ -13,7 +13,6 @@ use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::purge::{DiskOrigin, PurgeTracker};
-use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::ring::{AddressAnnouncer, MemberRegistry};
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
@@ -411,7 +410,7 @@ impl ControlPlane {
                     verification,
                     hint_bytes_max: self.shared.config.storage.hint_bytes_max.as_bytes()
                         / u64::from(self.shared.config.shard_count()),
-                    log_bytes_max: LOG_BYTES_MAX,
+                    log_bytes_max: self.shared.memory.plan().recent_writes_bytes,
                     absent_after: ABSENT_AFTER,
                     accept_loss: self.accept_loss,
                     unclean_start: self.unclean_start,

@@ -36,7 +36,7 @@ pub use listing::{
     scan_quorum,
 };
 pub use page::{PageBuilder, RangePage, RangeRow};
-pub use recent_writes::{LOG_BYTES_MAX, RETRY_WINDOW_MS, RecentWrites, log_entry_key, log_entry_sequence};
+pub use recent_writes::{RETRY_WINDOW_MS, RecentWrites, RecentWritesLogs, log_entry_key, log_entry_sequence};
 pub use storage::{
     Batch, HEADER_THRESHOLD_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
     PartitionImage, PinId, PinnedRead, RANGE_ROWS_MAX, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,

@@ -228,8 +228,7 @@ pub const RANGE_ROWS_MAX: usize = 4096;
 /// A partition's committed metadata, loaded at startup: recent-writes log, Merkle tree and transfer progress.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PartitionImage {
-    /// The recent-writes log entries in ascending order. Recently trimmed entries may reappear, because the storage may
-    /// defer deleting the oldest entries until it has many.
+    /// The recent-writes log entries in ascending order.
     pub log: Vec<(u64, Bytes)>,
     /// The checkpoint of the Merkle tree, if there is one. It is empty if it cannot be read.
     pub tree: Option<Bytes>,
@@ -250,7 +249,7 @@ pub struct Mutation {
     pub partition: PartitionId,
     /// A storage key of any kind.
     pub key: Bytes,
-    /// The new value, or `None` to delete the key.
+    /// The new value, or `None` to delete the key. Deleting a recent-writes log entry also deletes all earlier ones.
     pub value: Option<Bytes>,
 }
 

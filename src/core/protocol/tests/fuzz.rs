@@ -26,7 +26,9 @@ use quorate_protocol::purge::{
 use quorate_protocol::register::{
     Ballot, Change, Condition, Outcome, ProposalId, RegisterClock, RegisterState, Revision,
 };
-use quorate_protocol::replica::{DueIndex, FeedRow, FeedRowHeader, FeedRowId, FeedState, ItemKey, RecentWrites};
+use quorate_protocol::replica::{
+    DueIndex, FeedRow, FeedRowHeader, FeedRowId, FeedState, ItemKey, RecentWrites, RecentWritesLogs,
+};
 use quorate_protocol::ring::{
     ClusterMetadata, KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings,
 };
@@ -465,7 +467,7 @@ fn records_tokens_and_keys() {
         drop(CausalContext::from_token(bytes, &address(), &keys()));
         drop(DueIndex::parse_row(bytes));
         drop(RecentWrites::deltas_after(&[(1, bytes.clone())], 0));
-        drop(RecentWrites::load(&[(1, bytes.clone())], BYTES_MAX));
+        drop(RecentWritesLogs::new(BYTES_MAX).load(PartitionId::new(0), &[(1, bytes.clone())]));
         if let Some(key) = ItemKey::from_bytes(bytes.clone()) {
             assert!(key.parts().is_some());
         }

@@ -95,8 +95,7 @@ pub struct ShardConfig {
     /// Maximum bytes of hints that this shard stores for one target node. The same limit applies separately to key
     /// hints, so that they never displace a hint that could count toward W.
     pub hint_bytes_max: u64,
-    /// Approximate maximum size of one partition's recent-writes log, in bytes. Only the simulator uses a value other
-    /// than [`quorate_protocol::replica::LOG_BYTES_MAX`].
+    /// The memory of the recent-writes logs of all partitions of this shard, in bytes.
     pub log_bytes_max: usize,
     /// Time after which a partition move may proceed without an unreachable replica, provided that enough other
     /// replicas take part. Safety does not depend on this duration. Only the simulator uses a value other than

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ItemSummary, MerkleTree, TreeMetadata};
-use quorate_protocol::replica::{Batch, ItemPage, KeyKind, Mutation, PartitionImage, RecentWrites};
+use quorate_protocol::replica::{Batch, ItemPage, KeyKind, Mutation, PartitionImage, RecentWrites, RecentWritesLogs};
 use quorate_protocol::types::{Instant, PartitionId};
 
 use crate::env::{Now, Throttle};
@@ -166,14 +166,9 @@ impl MerkleTrees {
     }
 
     /// Replaces or deletes the outdated checkpoints in `batch`, into which `logs` must already have been flushed.
-    pub(super) fn write_checkpoints(
-        &mut self,
-        logs: &BTreeMap<PartitionId, RecentWrites>,
-        bits: u32,
-        batch: &mut Batch,
-    ) {
+    pub(super) fn write_checkpoints(&mut self, logs: &RecentWritesLogs, bits: u32, batch: &mut Batch) {
         while let Some(partition) = self.outdated.pop_first() {
-            let Some(log) = logs.get(&partition) else { continue };
+            let Some(log) = logs.get(partition) else { continue };
             let metadata = TreeMetadata {
                 partition: partition.as_u16(),
                 partition_bits: u8::try_from(bits).unwrap_or(u8::MAX),

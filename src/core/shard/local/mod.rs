@@ -139,7 +139,7 @@ impl ShardContext<'_> {
         }
         self.forget_damage(ItemRef::new(partition, key));
         self.assign_files(ItemRef::new(partition, key), before, &mut stored);
-        let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");
+        let log = self.local.logs.get_mut(partition).expect("an item is stored only in a local partition");
         for version in stored.item.versions().iter().filter(|version| !is_register && is_unknown(version.dot)) {
             log.record(key, version);
         }
@@ -170,7 +170,7 @@ impl ShardContext<'_> {
     /// Applies the change of an item to the Merkle tree, and logs the delta.
     fn update_tree(&mut self, at: ItemRef<'_>, old: Option<ItemSummary>, new: Option<ItemSummary>) {
         let bits = self.env.view.layout.partition_bits();
-        let log = self.local.partitions.get_mut(&at.partition).expect("an item is stored only in a local partition");
+        let log = self.local.logs.get_mut(at.partition).expect("an item is stored only in a local partition");
         self.local.trees.update(at.partition, at.key.as_bytes(), bits, old, new);
         log.record_delta(TreeDelta::new(at.key.as_bytes(), bits, old, new));
         self.local.items.dirty_partitions.insert(at.partition);
@@ -554,7 +554,7 @@ impl ShardContext<'_> {
         for version in
             theirs.versions().iter().filter(|version| version.hlc <= newest && ours.version(version.dot).is_none())
         {
-            if let Some(log) = self.local.partitions.get_mut(&partition)
+            if let Some(log) = self.local.logs.get_mut(partition)
                 && log.uses_of(version.origin.write_id, key).next().is_none()
             {
                 log.record(key, version);
@@ -570,7 +570,7 @@ impl ShardContext<'_> {
         ItemRef { partition, key }: ItemRef<'_>,
         write_id: WriteId,
     ) -> impl Iterator<Item = (Dot, RequestFingerprint)> {
-        self.local.partitions.get(&partition).into_iter().flat_map(move |log| log.uses_of(write_id, key))
+        self.local.logs.get(partition).into_iter().flat_map(move |log| log.uses_of(write_id, key))
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
-    Batch, DigestCodec, DotIssuer, HintId, ItemKey, KeyKind, Mutation, ReadError, RecentWrites, Storage,
+    Batch, DigestCodec, DotIssuer, HintId, ItemKey, KeyKind, Mutation, ReadError, RecentWritesLogs, Storage,
     TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
 };
 use quorate_protocol::ring::RemovedBy;
@@ -39,8 +39,8 @@ use crate::env::{InjectedBug, Now, ShardEnv};
 /// The shard state that concerns stored data: uncommitted writes, recent-writes logs, Merkle trees and hints.
 #[derive(Debug)]
 pub(crate) struct LocalState {
-    /// The partitions that are stored here, with their recent-writes logs.
-    pub(super) partitions: BTreeMap<PartitionId, RecentWrites>,
+    /// The recent-writes log of every partition that is stored here.
+    pub(super) logs: RecentWritesLogs,
     /// The generators of dots for new versions. Each partition has one generator for its items, keyed by `None`, and
     /// one per purge epoch for its hints. An item's hints from different epochs are stored separately, so they must not
     /// share an actor ID.
@@ -84,7 +84,7 @@ impl LocalState {
     /// # Errors
     /// Fails if the stored state of a partition cannot be read.
     pub(crate) fn load(env: &mut ShardEnv, boot: u64, storage: &mut dyn Storage) -> Result<Self, ReadError> {
-        let mut partitions = BTreeMap::new();
+        let mut logs = RecentWritesLogs::new(env.config.log_bytes_max);
         let mut trees = MerkleTrees::default();
         let mut readiness = PartitionReadiness::default();
         let mut lost = BTreeSet::new();
@@ -98,12 +98,12 @@ impl LocalState {
                 let image = storage.load(partition)?;
                 let is_recovered = trees.recover(partition, &image, env.view.layout.partition_bits());
                 env.counters.merkle_trees_loaded += u64::from(is_recovered);
-                let log = RecentWrites::load(&image.log, env.config.log_bytes_max)?;
+                logs.load(partition, &image.log)?;
                 let cursor = image.transfer_progress;
                 scrubs.add_partition(partition, image.scrub_progress);
                 repairs.load(partition, &image.lost_items);
                 votes.load(partition, image.vote_state.as_deref());
-                let is_lost = env.config.verification != Verification::Verified && log.last() == 0;
+                let is_lost = env.config.verification != Verification::Verified && image.log.is_empty();
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
                 // A new owner finishes its transfer before its promotion, so an unfinished one indicates data loss.
                 let is_current_owner = env.replica_config(partition).current().owners().contains(&env.view.me);
@@ -122,12 +122,11 @@ impl LocalState {
                     None if is_lost || is_future_owner() => readiness.start_transfer(partition),
                     None => {}
                 }
-                partitions.insert(partition, log);
                 due_rows.add_partition(partition);
             }
         }
         let mut local = Self {
-            partitions,
+            logs,
             issuers: BTreeMap::new(),
             proposers: BTreeMap::new(),
             peer_proposers: BTreeMap::new(),
@@ -274,25 +273,19 @@ impl LocalState {
 
     /// Returns the partitions that are stored here, in order.
     pub(crate) fn partitions(&self) -> impl ExactSizeIterator<Item = PartitionId> {
-        self.partitions.keys().copied()
+        self.logs.partitions()
     }
 
     pub(crate) fn has_partition(&self, partition: PartitionId) -> bool {
-        self.partitions.contains_key(&partition)
+        self.logs.get(partition).is_some()
     }
 
     /// Adds a partition whose storage was just created, and schedules its transfer.
     ///
     /// # Errors
     /// Fails if the stored state of the partition cannot be read.
-    pub(crate) fn add_partition(
-        &mut self,
-        env: &ShardEnv,
-        partition: PartitionId,
-        storage: &mut dyn Storage,
-    ) -> Result<(), ReadError> {
-        let log = RecentWrites::load(&storage.load(partition)?.log, env.config.log_bytes_max)?;
-        self.partitions.insert(partition, log);
+    pub(crate) fn add_partition(&mut self, partition: PartitionId, storage: &mut dyn Storage) -> Result<(), ReadError> {
+        self.logs.load(partition, &storage.load(partition)?.log)?;
         self.readiness.start_transfer(partition);
         self.scrubs.add_partition(partition, None);
         self.due_rows.add_partition(partition);
@@ -304,7 +297,7 @@ impl LocalState {
     /// Discards the in-memory state of a partition whose storage is being deleted.
     pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
         // The deltas of this turn are discarded with the log, and the process may crash before the storage is deleted.
-        if self.partitions.remove(&partition).is_some() {
+        if self.logs.remove(partition) {
             self.batch.mutations.push(checkpoint_mutation(partition, None));
         }
         self.trees.remove(partition);
@@ -393,8 +386,8 @@ impl LocalState {
     pub(crate) fn mark_all_unverified(&mut self, env: &ShardEnv) {
         self.proposers.clear();
         // A partition without other owners stays unverified, because no node can supply the missing writes.
-        let with_owners = |&partition| (partition, env.remaining_owners(partition).collect());
-        self.readiness.mark_all_unverified(self.partitions.keys().map(with_owners));
+        let with_owners = |partition| (partition, env.remaining_owners(partition).collect());
+        self.readiness.mark_all_unverified(self.logs.partitions().map(with_owners));
         if env.config.verification == Verification::Lost {
             for partition in self.partitions().collect::<Vec<_>>() {
                 self.mark_votes_lost(env, partition);
@@ -444,7 +437,7 @@ impl LocalState {
     }
 
     pub(crate) fn pairs(&self, env: &ShardEnv) -> Vec<ExchangePair> {
-        self.partitions.keys().flat_map(|partition| pairs_of(env, *partition)).collect()
+        self.partitions().flat_map(|partition| pairs_of(env, partition)).collect()
     }
 
     /// Cancels the anti-entropy exchanges that the move of `partition` awaits, and those whose results are not durable
@@ -474,8 +467,8 @@ impl LocalState {
 
     /// Queues a build of every missing Merkle tree.
     pub(crate) fn schedule_tree_builds(&mut self) {
-        for partition in self.partitions.keys() {
-            self.trees.schedule_build(*partition);
+        for partition in self.logs.partitions() {
+            self.trees.schedule_build(partition);
         }
     }
 
@@ -495,18 +488,16 @@ impl LocalState {
     /// Removes and returns the write batch for the shard's next commit, including recent-writes log entries and
     /// checkpoints.
     pub(crate) fn take_batch(&mut self, now: Now, env: &ShardEnv) -> Batch {
-        for partition in std::mem::take(&mut self.items.dirty_partitions) {
-            if let Some(log) = self.partitions.get_mut(&partition) {
-                log.flush_into(partition, now.wall_time, &mut self.batch);
-                self.trees.handle_log_flush(partition, log);
-            }
-        }
+        let written = std::mem::take(&mut self.items.dirty_partitions);
+        self.logs.flush_into(written, now.wall_time, &mut self.batch, |partition, log| {
+            self.trees.handle_log_flush(partition, log);
+        });
         let mut batch = std::mem::take(&mut self.batch);
         self.empty_scans.invalidate(env, &batch.mutations);
         self.runs.invalidate(env, &batch.mutations);
         batch.feed = self.feed.take_writes(now.instant, env, self.disk_level);
         self.durability.turn_waiters.extend(batch.feed.rows.last().map(|(id, _)| Waiter::FeedRows(id.sequence)));
-        self.trees.write_checkpoints(&self.partitions, env.view.layout.partition_bits(), &mut batch);
+        self.trees.write_checkpoints(&self.logs, env.view.layout.partition_bits(), &mut batch);
         batch
     }
 

@@ -31,7 +31,7 @@
 //! A late attempt is executed as a new write in two cases:
 //!
 //! - The first attempt was stored but never acknowledged, has been replaced, and has left the recent-writes logs. They
-//!   keep at most 15 minutes and about 10,000 writes per partition, and do not move with it.
+//!   keep at most 15 minutes and 11,000 writes per partition, as memory allows, and do not move with it.
 //! - The write's receipt has been purged, or has been evicted and the ID was supplied by the caller. An evicted ID that
 //!   Quorate generated is rejected with `FailureCode::OutcomeUnknown` instead.
 

@@ -14,7 +14,7 @@ use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::purge::{
     DiskOrigin, PurgeBug, PurgeConfig, PurgeOutput, PurgeState, PurgeTracker, QUIET_EPOCHS, StaleDisk,
 };
-use quorate_protocol::replica::{ItemKey, LOG_BYTES_MAX};
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, Member, RingParameters, Roster, partition_of};
 use quorate_protocol::types::limits::{BULK_FRAME_BYTES, HLC_AHEAD_MAX};
 use quorate_protocol::types::{
@@ -95,6 +95,7 @@ pub(crate) struct TestCluster {
     pub(super) unclean_start: bool,
     /// The `hint_bytes_max` setting for nodes that start from now on.
     pub(super) hint_bytes_max: u64,
+    pub(super) log_bytes_max: usize,
     /// The bug that new purge trackers are started with.
     pub(super) purge_bug: Option<PurgeBug>,
     /// The settings of the feed log for nodes that start from now on.
@@ -150,6 +151,7 @@ impl TestCluster {
             purge_bug: None,
             feed: FeedConfig { retention: Duration::from_hours(24), bytes_max: 1 << 30, is_new_disk: true },
             durability,
+            log_bytes_max: 16 << 20,
             next_request: 0,
             boots: 0,
         };
@@ -187,7 +189,7 @@ impl TestCluster {
             durability,
             verification,
             hint_bytes_max: self.hint_bytes_max,
-            log_bytes_max: LOG_BYTES_MAX,
+            log_bytes_max: self.log_bytes_max,
             absent_after: ABSENT_AFTER,
             accept_loss: self.accept_loss,
             unclean_start: self.unclean_start,

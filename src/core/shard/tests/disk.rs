@@ -6,9 +6,9 @@ use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
     Batch, Damage, DigestRange, FeedRange, FeedRowId, FeedSeek, FileJob, HintPage, HintRange, ItemKey, ItemPage,
-    ItemRange, KeyRange, Lookup, MapCursor, MemoryChunkDir, PartitionImage, PinId, PinnedRead, Placeholder, RangePage,
-    ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix,
-    is_in_hints_family, replica_config_key, verified_header,
+    ItemRange, KeyKind, KeyRange, Lookup, MapCursor, MemoryChunkDir, PartitionImage, PinId, PinnedRead, Placeholder,
+    RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow,
+    hint_prefix, is_in_hints_family, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
@@ -78,6 +78,9 @@ impl TestDisk {
             self.bad_blocks.remove(&key);
             match &mutation.value {
                 Some(value) => drop(self.items.insert(key, value.clone())),
+                None if mutation.key[0] == KeyKind::LogEntry as u8 => {
+                    self.items.retain(|other, _| *other > key || other.0 != key.0 || other.1[0] != key.1[0]);
+                }
                 None => drop(self.items.remove(&key)),
             }
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{MerkleTree, TreeMetadata};
-use quorate_protocol::replica::{KeyKind, RETRY_WINDOW_MS, log_entry_key};
+use quorate_protocol::replica::{KeyKind, log_entry_key};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Durability, PartitionId};
 
@@ -66,22 +66,26 @@ fn checkpoint_sequence(rows: &Rows, partition: PartitionId) -> u64 {
 
 #[test]
 fn i15_trees_are_recovered_after_a_crash_while_the_log_is_trimmed() {
-    let (mut cluster, k) = (three_nodes(), address("k0"));
+    let mut cluster = three_nodes();
+    cluster.log_bytes_max = 2_000;
+    // The writes to the second partition evict and trim the log of the first while that is idle.
+    let keys = ["k0", "k1", "k2", "k3"].map(address);
+    let other = keys.iter().find(|key| partition(&cluster, key) != partition(&cluster, &keys[0])).unwrap();
     let mut checkpoints = Vec::new();
-    for id in 100..112 {
-        cluster.advance(Duration::from_millis(RETRY_WINDOW_MS / 3 + 1));
-        cluster.deliver_all();
-        put(&mut cluster, id, &k);
+    for id in 100..160 {
+        cluster.advance(Duration::from_millis(10));
+        put(&mut cluster, id, if id < 115 { &keys[0] } else { other });
         let before = trees(&cluster, 1);
         cluster.crash(1);
-        checkpoints.push(checkpoint_sequence(&cluster.nodes[1].disk.items, partition(&cluster, &k)));
+        checkpoints.push(checkpoint_sequence(&cluster.nodes[1].disk.items, partition(&cluster, &keys[0])));
         cluster.boot(1, false);
         assert_eq!(loaded_and_built(&cluster, 1), (PARTITIONS, 0));
         assert_eq!(trees(&cluster, 1), before);
     }
     assert_eq!(shard(&cluster, 1).usage().live_items, 50);
+    assert!(checkpoints[14] < checkpoints[59], "expected a checkpoint of the idle partition: {checkpoints:?}");
     checkpoints.dedup();
-    assert!((3..=5).contains(&checkpoints.len()), "expected a checkpoint per length of the log: {checkpoints:?}");
+    assert!(checkpoints.len() <= 5, "expected a checkpoint per length of the log: {checkpoints:?}");
 }
 
 fn flip_bit(record: &mut Bytes) {

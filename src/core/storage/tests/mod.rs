@@ -9,7 +9,6 @@ mod durable;
 mod feed;
 mod flipped_bits;
 mod item_cache;
-mod log_trim;
 mod model;
 mod range;
 mod reads;

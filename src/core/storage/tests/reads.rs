@@ -327,7 +327,7 @@ fn oversized_memtable_batch(from: u64) -> Batch {
 }
 
 #[test]
-fn load_returns_the_recent_writes_log_in_sequence_order() {
+fn load_returns_the_untrimmed_recent_writes_log_in_sequence_order() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
@@ -345,6 +345,8 @@ fn load_returns_the_recent_writes_log_in_sequence_order() {
     let image = storage.load(ZERO).unwrap();
     let log = [(1, &b"a"[..]), (255, b"b"), (256, b"c")].map(|(n, entry)| (n, Bytes::from_static(entry)));
     assert_eq!(image.log, log);
+    storage.commit(&batch(vec![log_mutation(255, None)])).unwrap();
+    assert_eq!(storage.load(ZERO), Ok(PartitionImage { log: log[2..].to_vec(), ..image }));
     storage.commit(&batch(vec![record(vec![3, 1], b"short")])).unwrap();
     assert!(storage.load(ZERO).is_err(), "a malformed recent-writes log key must be an error");
 }
