@@ -50,6 +50,11 @@ impl fmt::Display for CfName {
     }
 }
 
+/// Returns the number of partitions among `names`.
+pub(crate) fn count_partitions(names: &[CfName]) -> usize {
+    names.iter().filter(|name| matches!(name, CfName::Partition(_))).count()
+}
+
 /// Returns the column family that stores the row `key` of `partition`.
 pub(crate) fn family_of(partition: PartitionId, key: &[u8]) -> CfName {
     if is_in_hints_family(key) { CfName::Hints } else { CfName::Partition(partition) }
@@ -63,8 +68,9 @@ pub(crate) struct ColumnFamily {
     /// The time of the first write since the last memtable flush, in ticks of the flusher thread, or 0 if there was
     /// none.
     first_unflushed: AtomicU32,
-    /// The number of memtable entries that scans have sorted since the last flush was requested.
+    /// The number of memtable entries that scans have sorted recently, and since the last flush was requested.
     sorted_entries: AtomicU64,
+    base_level: AtomicU64,
     written_buckets: WrittenBuckets,
     space: SpaceTracker,
     salvage: SalvageState,
@@ -73,12 +79,13 @@ pub(crate) struct ColumnFamily {
 }
 
 impl ColumnFamily {
-    pub(crate) fn new(name: CfName) -> Self {
+    pub(crate) fn new(name: CfName, base_level: u64) -> Self {
         Self {
             name,
             text: name.to_string(),
             first_unflushed: AtomicU32::new(0),
             sorted_entries: AtomicU64::new(0),
+            base_level: AtomicU64::new(base_level),
             written_buckets: WrittenBuckets::default(),
             space: SpaceTracker::default(),
             salvage: SalvageState::default(),
@@ -118,6 +125,16 @@ impl ColumnFamily {
         self.compactions_disabled.store(disabled, Ordering::Relaxed);
     }
 
+    /// Returns the size limit of a partition's base level in bytes.
+    pub(crate) fn base_level(&self) -> u64 {
+        self.base_level.load(Ordering::Relaxed)
+    }
+
+    /// Records the value of RocksDB's option `max_bytes_for_level_base`.
+    pub(crate) fn set_base_level(&self, bytes: u64) {
+        self.base_level.store(bytes, Ordering::Relaxed);
+    }
+
     pub(crate) fn space(&self) -> &SpaceTracker {
         &self.space
     }
@@ -147,6 +164,11 @@ impl ColumnFamily {
     /// Adds `entries` to the number of memtable entries that scans have sorted, and returns the new total.
     pub(crate) fn add_sorted_entries(&self, entries: u64) -> u64 {
         self.sorted_entries.fetch_add(entries, Ordering::Relaxed) + entries
+    }
+
+    /// Subtracts `entries` from the number of memtable entries that scans have sorted.
+    pub(crate) fn forget_sorted_entries(&self, entries: u64) {
+        self.sorted_entries.update(Ordering::Relaxed, Ordering::Relaxed, |sorted| sorted.saturating_sub(entries));
     }
 
     /// Marks the column family as flushed. Call this *before* the flush starts, so that a concurrent write marks it

@@ -1,4 +1,5 @@
-//! The compactor thread, which frees the disk space of deleted, overwritten and expired data.
+//! The compactor thread, which frees the disk space of deleted, overwritten and expired data, and keeps reads from
+//! stepping over it.
 //!
 //! RocksDB compacts a level when it has grown. A delete adds a few bytes however much it removes, so an idle or full
 //! node would keep its obsolete data forever. The compactor instead compacts a column family once a certain share of
@@ -17,6 +18,10 @@
 //! Blob files are collected if 1/n of their bytes is known to be garbage. The work is thus proportional to the bytes
 //! that clients replace, and a wrong estimate costs one merge. The exception is the collection of tiny blob files.
 //!
+//! The spans that reads report (see `deleted_spans`) free next to nothing, so their compactions have a budget of time.
+//! It grows by the time that reads lose on deletions, but by at least a hundredth and at most a tenth of the time that
+//! passes.
+//!
 //! # Free space
 //!
 //! A compaction deletes its inputs only after writing its output, and filling the disk would stop the node. Both phases
@@ -26,6 +31,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -40,10 +46,10 @@ use crate::database::{Database, DiskFailure};
 use crate::flusher::{flush, oldest_unflushed};
 use crate::sampling::{disk_stats, wal_bytes};
 use crate::space::{
-    BlobUsage, PinnedBytes, REPLACED_BYTES_MIN, SpaceUsage, blob_usage, live_table_bytes, oldest_pin, scale,
-    write_with_replaced,
+    BlobUsage, PinnedBytes, REPLACED_BYTES_MIN, SpaceChange, SpaceUsage, blob_usage, live_table_bytes, oldest_pin,
+    scale, write_with_replaced,
 };
-use crate::tuning::COMPACTION_BYTES_MAX;
+use crate::tuning::{BASE_LEVEL_BYTES_MIN, COMPACTION_BYTES_MAX};
 
 /// Interval at which the compactor checks the free space and the administrator's requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,10 +64,16 @@ const PAUSE_FACTOR: u32 = 30;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Average size below which a column family's blob files are combined. Every flush creates a blob file, so a slow
-/// writer would otherwise accumulate one per minute.
-const TINY_BLOB_FILE_BYTES: u64 = 128 * 1024;
+/// writer would otherwise accumulate one per hour. Larger files would include those of full memtables on small nodes.
+const TINY_BLOB_FILE_BYTES: u64 = 512 * 1024;
 /// The number of blob files that a column family may have regardless of their size.
-pub(crate) const TINY_BLOB_FILES_MAX: u64 = 64;
+pub(crate) const TINY_BLOB_FILES_MAX: u64 = 16;
+/// Maximum time that the compactor saves up for the compaction of spans. It covers one purge in a few hundred small
+/// partitions.
+const SPAN_BUDGET_MAX: Duration = Duration::from_secs(12);
+/// Maximum number of base levels that one pass resizes. Each change makes RocksDB store the options of all column
+/// families.
+const RESIZES_PER_PASS: usize = 16;
 
 /// The situation in which a column family is considered for compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -241,12 +253,33 @@ pub(crate) struct Compactor<F> {
     last_replaced: BTreeMap<CfName, u64>,
     /// The time of the failure and the retry delay of each column family whose last compaction failed.
     failures: BTreeMap<CfName, (Instant, Duration)>,
+    /// The deleted bytes of all column families in the previous pass.
+    last_deleted: u64,
+    /// The deleted bytes that the write-ahead log may still hold.
+    logged_deleted: u64,
+    /// The time for the compaction of spans that has been used and not yet earned again.
+    pub(crate) span_debt: Duration,
+    /// The time up to which `span_debt` has been lowered by what was earned.
+    span_debt_updated: Instant,
+    /// The oldest pin during the last compaction of a span in each column family.
+    span_pins: BTreeMap<CfName, Option<u64>>,
 }
 
 impl<F: Fn() -> u64> Compactor<F> {
     pub(crate) fn new(database: Arc<Database>, control: Arc<CompactionControl>, free_space: F) -> Self {
-        let (stopping, last_replaced, failures) = Default::default();
-        Self { database, control, free_space, stopping, last_replaced, failures }
+        Self {
+            database,
+            control,
+            free_space,
+            stopping: Arc::default(),
+            last_replaced: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            last_deleted: 0,
+            logged_deleted: 0,
+            span_debt: Duration::ZERO,
+            span_debt_updated: Instant::now(),
+            span_pins: BTreeMap::new(),
+        }
     }
 
     fn run(mut self) {
@@ -258,7 +291,9 @@ impl<F: Fn() -> u64> Compactor<F> {
                 self.automatic_pass();
                 last_pass = Instant::now();
             }
-            thread::park_timeout(POLL_INTERVAL);
+            // Spans tend to come in many partitions at once, so the next one follows after a pause as long as this one.
+            let used = self.compact_next_span(Instant::now());
+            thread::park_timeout(used.map_or(POLL_INTERVAL, |used| used.min(POLL_INTERVAL)));
         }
     }
 
@@ -281,9 +316,28 @@ impl<F: Fn() -> u64> Compactor<F> {
         (free / 2 < reserve).then_some(Trigger::Prompt)
     }
 
+    /// Measures `family`, after lowering its replaced bytes by those that automatic compactions have removed.
+    fn measure(&self, family: &Arc<ColumnFamily>) -> SpaceUsage {
+        let mut usage = SpaceUsage::measure(&self.database, family);
+        let removed = family.space().overestimate(&usage);
+        // The database reports a failure to the shards.
+        if removed >= REPLACED_BYTES_MIN && self.subtract_replaced(family, removed).is_ok() {
+            usage.replaced -= removed;
+        }
+        usage
+    }
+
+    fn subtract_replaced(&self, family: &Arc<ColumnFamily>, bytes: u64) -> Result<(), CompactError> {
+        let change = SpaceChange { replaced: 0_i64.saturating_sub_unsigned(bytes), deleted: 0 };
+        let _gate = self.database.swap_gate().begin_write(|name| name == CfName::Hints);
+        write_with_replaced(&self.database, WriteBatch::default(), &WriteOptions::default(), &[(family, change)])
+            .map(drop)
+            .map_err(|DiskFailure(message)| CompactError::Storage(message))
+    }
+
     /// Returns all column families, those with the largest obsolete share first, since they make room for the others.
     fn candidates(&self) -> Vec<(Arc<ColumnFamily>, SpaceUsage)> {
-        let measure = |family: &Arc<ColumnFamily>| (Arc::clone(family), SpaceUsage::measure(&self.database, family));
+        let measure = |family: &Arc<ColumnFamily>| (Arc::clone(family), self.measure(family));
         let mut families: Vec<_> = self.database.families().iter().map(measure).collect();
         families.sort_by_key(|(_, usage)| Reverse(scale(u64::MAX, usage.obsolete(), usage.stored())));
         families
@@ -292,35 +346,105 @@ impl<F: Fn() -> u64> Compactor<F> {
     /// Compacts the column families that have enough obsolete bytes.
     pub(crate) fn automatic_pass(&mut self) {
         let was_full = self.disk_trigger() == Some(Trigger::DiskFull);
-        for (family, mut usage) in self.candidates() {
+        let candidates = self.candidates();
+        let is_log_obsolete = self.is_log_obsolete(&candidates);
+        if !was_full {
+            self.resize_base_levels(&candidates);
+        }
+        for (family, mut usage) in candidates {
             if self.is_stopping() || self.control.manual().requested {
                 return;
             }
             usage.replaced = usage.replaced.saturating_sub(family.space().pinned().kept_by(oldest_pin(&self.database)));
             let is_idle = self.last_replaced.insert(family.name(), usage.replaced) == Some(usage.replaced);
             let trigger = self.disk_trigger().unwrap_or(if is_idle { Trigger::Prompt } else { Trigger::Busy });
-            let failure = self.failures.get(&family.name()).copied();
-            if !trigger.is_due(&usage) || failure.is_some_and(|(at, delay)| at.elapsed() < delay) {
+            if !trigger.is_due(&usage) {
                 continue;
             }
-            let started = Instant::now();
-            match self.compact(&family, trigger) {
-                Ok(()) | Err(CompactError::Stopping) => drop(self.failures.remove(&family.name())),
-                Err(error) => {
-                    tracing::warn!(family = family.as_str(), %error, "cannot free the space of obsolete data");
-                    // Checking the free space is cheap, and an operator may be waiting for the result.
-                    let failure = failure.filter(|_| !matches!(error, CompactError::NoSpace { .. }));
-                    let delay = failure.map_or(RETRY_DELAY_MIN, |(_, delay)| RETRY_DELAY_MAX.min(delay * 2));
-                    self.failures.insert(family.name(), (Instant::now(), delay));
-                }
-            }
+            let elapsed = self.attempt(&family, |compactor| compactor.compact(&family, trigger));
             if self.disk_trigger().is_none() && !self.is_stopping() {
-                thread::park_timeout(POLL_INTERVAL.min(started.elapsed() * PAUSE_FACTOR));
+                self.compact_next_span(Instant::now());
+                thread::park_timeout(POLL_INTERVAL.min(elapsed * PAUSE_FACTOR));
             }
         }
-        if was_full && wal_bytes(&self.database) > self.disk_reserve() / 8 {
+        if is_log_obsolete || was_full && wal_bytes(&self.database) > self.disk_reserve() / 8 {
+            self.logged_deleted = 0;
             self.shrink_wal();
         }
+    }
+
+    /// Runs a compaction of `family`, unless one has failed recently. Returns the time that it took.
+    fn attempt(&mut self, family: &ColumnFamily, compact: impl FnOnce(&Self) -> Result<(), CompactError>) -> Duration {
+        let failure = self.failures.get(&family.name()).copied();
+        if failure.is_some_and(|(at, delay)| at.elapsed() < delay) {
+            return Duration::ZERO;
+        }
+        let started = Instant::now();
+        match compact(self) {
+            Ok(()) | Err(CompactError::Stopping) => drop(self.failures.remove(&family.name())),
+            Err(error) => {
+                tracing::warn!(family = family.as_str(), %error, "cannot compact obsolete data");
+                let delay = match (error, failure) {
+                    // Checking the free space is cheap, and an operator may be waiting for the result.
+                    (CompactError::NoSpace { .. }, _) | (_, None) => RETRY_DELAY_MIN,
+                    (_, Some((_, delay))) => RETRY_DELAY_MAX.min(delay * 2),
+                };
+                self.failures.insert(family.name(), (Instant::now(), delay));
+            }
+        }
+        started.elapsed()
+    }
+
+    /// Returns whether a bulk delete has ended, and a third of the write-ahead log may be values that it deleted.
+    ///
+    /// Such a log would otherwise stay for an hour. Steady deletes seem to end only after 100 passes, or 50 minutes.
+    fn is_log_obsolete(&mut self, families: &[(Arc<ColumnFamily>, SpaceUsage)]) -> bool {
+        let items = families.iter().filter(|(family, _)| family.name() != CfName::Feed);
+        let total = items.fold(0, |total, (_, usage)| usage.deleted.saturating_add(total));
+        let deleted = total.saturating_sub(std::mem::replace(&mut self.last_deleted, total));
+        let log_bytes = wal_bytes(&self.database);
+        self.logged_deleted = self.logged_deleted.saturating_add(deleted).min(log_bytes);
+        let worthwhile = (log_bytes / 3).max(self.database.tuning().write_buffer_bytes() / 16);
+        self.logged_deleted >= worthwhile && deleted <= self.logged_deleted / 100
+    }
+
+    /// Adapts the base levels to the number of partitions, which changes when the node joins or the cluster is resized.
+    fn resize_base_levels(&self, families: &[(Arc<ColumnFamily>, SpaceUsage)]) {
+        let bytes = self.database.tuning().base_level_bytes(self.database.partitions().len());
+        let needs_resize = |(family, usage): &&(Arc<ColumnFamily>, SpaceUsage)| {
+            let is_far_off = bytes.abs_diff(family.base_level()) > bytes.min(family.base_level()) / 2;
+            // The size makes no difference to a partition that is nearly empty.
+            matches!(family.name(), CfName::Partition(_)) && is_far_off && usage.tables > BASE_LEVEL_BYTES_MIN
+        };
+        for (family, _) in families.iter().filter(needs_resize).take(RESIZES_PER_PASS) {
+            match self.set_options(family, &[("max_bytes_for_level_base", &bytes.to_string())]) {
+                Ok(()) => family.set_base_level(bytes),
+                Err(error) => tracing::warn!(family = family.as_str(), %error, "failed to resize the base level"),
+            }
+        }
+    }
+
+    /// Compacts the span in which reads have passed the most deletions, if the budget allows. Returns the time used.
+    pub(crate) fn compact_next_span(&mut self, now: Instant) -> Option<Duration> {
+        let database = Arc::clone(&self.database);
+        let elapsed = now.duration_since(std::mem::replace(&mut self.span_debt_updated, now));
+        let earned = database.deleted_spans().take_read_time().clamp(elapsed / 100, elapsed / 10);
+        self.span_debt = self.span_debt.saturating_sub(earned);
+        if self.span_debt >= SPAN_BUDGET_MAX || self.is_stopping() {
+            return None;
+        }
+        let span = database.deleted_spans().take_costliest()?;
+        let family = database.family(span.family)?;
+        let pin = oldest_pin(&database);
+        // A pin keeps all later deletions, so a second compaction under it would be in vain.
+        if self.span_pins.insert(span.family, pin) == Some(pin) && pin.is_some() {
+            return Some(Duration::ZERO);
+        }
+        let last_level = BottommostLevelCompaction::ForceOptimized;
+        let used = self.attempt(&family, |compactor| compactor.rewrite(&family, Some(&span.keys), 0, last_level));
+        self.span_debt += used;
+        database.deleted_spans().forget(&span);
+        Some(used)
     }
 
     /// Compacts all column families, regardless of the estimates.
@@ -360,6 +484,8 @@ impl<F: Fn() -> u64> Compactor<F> {
         let result = self
             .merge(family, 0, BottommostLevelCompaction::ForceOptimized)
             .and_then(|()| self.collect_blobs(family, trigger));
+        // The growth of the files is measured from here.
+        self.measure(family);
         if self.database.family(family.name()).is_none() {
             // The partition has moved to another node in the meantime.
             return Ok(());
@@ -375,10 +501,35 @@ impl<F: Fn() -> u64> Compactor<F> {
         if needed <= free { Ok(()) } else { Err(CompactError::NoSpace { needed, free }) }
     }
 
-    /// Flushes `family` and rewrites all of its table files. `blob_bytes` is the size of the blobs that this will copy.
+    /// Flushes `family`, rewrites all of its table files, and resets its counts. `blob_bytes` is the size of the blobs
+    /// that this will copy.
     fn merge(
         &self,
         family: &Arc<ColumnFamily>,
+        blob_bytes: u64,
+        last_level: BottommostLevelCompaction,
+    ) -> Result<(), CompactError> {
+        let usage = SpaceUsage::measure(&self.database, family);
+        let before = self.database.db().latest_sequence_number();
+        let pin = oldest_pin(&self.database);
+        self.rewrite(family, None, blob_bytes, last_level)?;
+        // Under a pin, only the bytes from before it are surely freed. The others stay counted until it has ended.
+        let earlier = family.space().pinned();
+        let freed = if pin.is_none() {
+            family.space().finish_merge(usage.deleted);
+            usage.replaced
+        } else {
+            usage.replaced.min(earlier.bytes - earlier.kept_by(pin))
+        };
+        family.space().set_pinned(PinnedBytes { bytes: usage.replaced - freed, before });
+        if freed > 0 { self.subtract_replaced(family, freed) } else { Ok(()) }
+    }
+
+    /// Compacts the rows of `family` that are within `keys`, or all of them, into the last level, if there is room.
+    fn rewrite(
+        &self,
+        family: &ColumnFamily,
+        keys: Option<&Range<Vec<u8>>>,
         blob_bytes: u64,
         last_level: BottommostLevelCompaction,
     ) -> Result<(), CompactError> {
@@ -401,27 +552,11 @@ impl<F: Fn() -> u64> Compactor<F> {
         // RocksDB's C API discards the result of a compaction, but a failure counts as a background error.
         let errors = || database.db().property_int_value(BACKGROUND_ERRORS).ok().flatten();
         let errors_before = errors();
-        let before = database.db().latest_sequence_number();
-        let pin = oldest_pin(database);
-        database.db().compact_range_cf_opt(&handle, None::<&[u8]>, None::<&[u8]>, &options);
+        database.db().compact_range_cf_opt(&handle, keys.map(|keys| &keys.start), keys.map(|keys| &keys.end), &options);
         if self.is_stopping() {
             return Err(CompactError::Stopping);
         }
-        if errors() != errors_before {
-            return Err(CompactError::Incomplete);
-        }
-        // Under a pin, only the bytes from before it are surely freed. The others stay counted until it has ended.
-        let earlier = family.space().pinned();
-        let freed =
-            if pin.is_none() { usage.replaced } else { usage.replaced.min(earlier.bytes - earlier.kept_by(pin)) };
-        family.space().set_pinned(PinnedBytes { bytes: usage.replaced - freed, before });
-        if freed > 0 {
-            let change = (family, 0_i64.saturating_sub_unsigned(freed));
-            let _gate = database.swap_gate().begin_write(|name| name == CfName::Hints);
-            write_with_replaced(database, WriteBatch::default(), &WriteOptions::default(), &[change])
-                .map_err(|DiskFailure(message)| CompactError::Storage(message))?;
-        }
-        Ok(())
+        if errors() == errors_before { Ok(()) } else { Err(CompactError::Incomplete) }
     }
 
     fn collect_blobs(&self, family: &Arc<ColumnFamily>, trigger: Trigger) -> Result<(), CompactError> {

@@ -28,7 +28,9 @@ use rocksdb::{
     ReadOptions, WriteBatch, WriteOptions,
 };
 
-use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY};
+use crate::block_cache::BlockCache;
+use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY, count_partitions};
+use crate::deleted_spans::DeletedSpans;
 use crate::directory::mark_unsynced;
 use crate::meta_backup::MetaCache;
 use crate::range::SeekPoints;
@@ -37,7 +39,7 @@ use crate::salvage::gate::SwapGate;
 use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
-use crate::tuning::CfOptions;
+use crate::tuning::{CfOptions, Tuning};
 
 /// The function that fsyncs the write-ahead log. Tests replace it to simulate a failing disk.
 pub(crate) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
@@ -60,7 +62,9 @@ self_cell::self_cell!(
 pub(crate) struct Database {
     open: OpenDb,
     swap_gate: SwapGate,
+    tuning: Tuning,
     family_options: CfOptions,
+    block_cache: BlockCache,
     sync: SyncFn,
     watermark: SyncWatermark,
     meta_cache: MetaCache,
@@ -77,6 +81,7 @@ pub(crate) struct Database {
     corrupt_families: Mutex<BTreeSet<CfName>>,
     bad_sectors: BadSectors,
     seek_points: SeekPoints,
+    deleted_spans: DeletedSpans,
     stats: Arc<SharedStats>,
 }
 
@@ -89,18 +94,22 @@ impl Database {
     pub(crate) fn new(
         db: DB,
         names: Vec<CfName>,
+        tuning: &Tuning,
         family_options: CfOptions,
         sync: SyncFn,
         watermark: SyncWatermark,
         stats: Arc<SharedStats>,
     ) -> Self {
         stats.set_corrupt_families(0);
+        let base_level = tuning.base_level_bytes(count_partitions(&names));
         Self {
             open: OpenDb::new(db, |db| {
-                RwLock::new(names.into_iter().map(|name| (name, open_family(db, name))).collect())
+                RwLock::new(names.into_iter().map(|name| (name, open_family(db, name, base_level))).collect())
             }),
             swap_gate: SwapGate::default(),
+            tuning: tuning.clone(),
             family_options,
+            block_cache: tuning.block_cache(),
             sync,
             watermark,
             meta_cache: MetaCache::default(),
@@ -112,6 +121,7 @@ impl Database {
             corrupt_families: Mutex::default(),
             bad_sectors: BadSectors::default(),
             seek_points: SeekPoints::new(),
+            deleted_spans: DeletedSpans::default(),
             stats,
         }
     }
@@ -134,9 +144,18 @@ impl Database {
         &self.meta_cache
     }
 
-    /// Returns the RocksDB options for the column family `name`.
+    /// Returns the RocksDB options with which column families of the kind of `name` were opened.
     pub(crate) fn family_options(&self, name: CfName) -> &Options {
         self.family_options.get(name)
+    }
+
+    pub(crate) fn tuning(&self) -> &Tuning {
+        &self.tuning
+    }
+
+    /// Returns the spans in which reads have stepped over RocksDB deletions.
+    pub(crate) fn deleted_spans(&self) -> &DeletedSpans {
+        &self.deleted_spans
     }
 
     /// Returns the positions that recent reverse range reads have found.
@@ -146,7 +165,7 @@ impl Database {
 
     /// Fits the block cache to the present partitions and files.
     pub(crate) fn resize_block_cache(&self) {
-        self.family_options.block_cache.resize(self);
+        self.block_cache.resize(self);
     }
 
     /// Returns the queue of requests for the fsync thread.
@@ -172,8 +191,8 @@ impl Database {
         self.db().raw_iterator_cf_opt(handle, options)
     }
 
-    /// Returns an iterator over all rows of a column family in key order. Any iteration across keys must use this,
-    /// because other iterators see only one bucket of a partition's hash memtable (see `tuning`).
+    /// Returns an iterator over all rows of a column family in key order. Any iteration across buckets must use this,
+    /// because other iterators see only the bucket of a partition's hash memtable that they seek (see `tuning`).
     pub(crate) fn iter_total_order(
         &self,
         handle: &impl AsColumnFamilyRef,
@@ -223,9 +242,10 @@ impl Database {
         if self.family(name).is_some() {
             self.drop_from_disk(name)?;
         }
-        self.db().create_cf(name.to_string(), self.family_options.get(name)).map_err(failed)?;
+        let partitions = self.partitions().len() + 1;
+        self.db().create_cf(name.to_string(), self.tuning.cf_options(partitions).get(name)).map_err(failed)?;
         self.open.with_dependent(|db, all| {
-            let (family, handle) = open_family(db, name);
+            let (family, handle) = open_family(db, name, self.tuning.base_level_bytes(partitions));
             if !files.is_empty() {
                 let mut options = IngestExternalFileOptions::default();
                 options.set_move_files(true);
@@ -442,8 +462,8 @@ impl std::fmt::Debug for Database {
     }
 }
 
-fn open_family(db: &DB, name: CfName) -> OpenFamily<'_> {
-    let family = ColumnFamily::new(name);
+fn open_family(db: &DB, name: CfName, base_level: u64) -> OpenFamily<'_> {
+    let family = ColumnFamily::new(name, base_level);
     let handle = db.cf_handle(family.as_str()).expect("the column family was just opened or created");
     (Arc::new(family), handle)
 }

@@ -22,6 +22,7 @@ use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::deleted_spans::DeletionCounter;
 use crate::scan::{iter_partition, missing_partition};
 
 /// Maximum number of buckets remembered per table and partition. Reading that many items from a quorum costs more than
@@ -114,12 +115,17 @@ impl RowCursor for Cursor<'_> {
     }
 }
 
-/// Returns the options for a read that ends with the rows that start with `prefix`, and evicts no cached blocks.
-fn read_options(mut prefix: Vec<u8>) -> ReadOptions {
+/// Returns the first key after all that start with `prefix`.
+fn prefix_end(mut prefix: Vec<u8>) -> Vec<u8> {
     *prefix.last_mut().expect("a prefix ends with a kind or a terminator") += 1;
+    prefix
+}
+
+/// Returns the options for a read that ends with the rows that start with `prefix`, and evicts no cached blocks.
+fn read_options(prefix: Vec<u8>) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
-    options.set_iterate_upper_bound(prefix);
+    options.set_iterate_upper_bound(prefix_end(prefix));
     options
 }
 
@@ -133,15 +139,24 @@ pub(crate) fn read_scan_page(
     let name = CfName::Partition(partition);
     let (family, handle) = database.resolve(name).ok_or_else(|| missing_partition(partition))?;
     let mut options = read_options(range.prefix());
+    // The scan of a small table is mostly the seek in each file of level 0, and every scan repeats the first one.
+    options.fill_cache(range.after.is_none());
     if let Some(snapshot) = snapshot {
         options.set_snapshot(snapshot);
     }
+    let deletions = DeletionCounter::start();
     let mut cursor = match family.written_buckets().of_table(&range.prefix()).filter(|_| !range.table.is_empty()) {
         // Index rows have no prefix filters, so this iterator sees all of them that are in table files.
         Some(buckets) => Cursor { iter: database.db().raw_iterator_cf_opt(&handle, options), buckets },
         None => Cursor { iter: iter_partition(database, partition, options)?, buckets: Vec::new() },
     };
     let mut page = range.read(&mut cursor);
+    // No compaction would change what a snapshot sees.
+    if snapshot.is_none() {
+        database.deleted_spans().report(name, &deletions, page.items.len(), || {
+            range.first_row()..cursor.iter.key().map_or_else(|| prefix_end(range.prefix()), <[u8]>::to_vec)
+        });
+    }
     let records = || Cursor { iter: database.iter_prefix(&handle, ReadOptions::default()), buckets: Vec::new() };
     range.add_tombstones(&mut page, records);
     cursor.finish(database, partition, page)

@@ -1,7 +1,7 @@
 //! The `feed` column family, which holds the feed logs of all shards.
 //!
 //! It is created when the node joins a cluster. Trimming writes range tombstones, and counts the rows
-//! as replaced, so that the compactor frees their space.
+//! as deleted, so that the compactor frees their space.
 //!
 //! # Corruption
 //!
@@ -25,7 +25,7 @@ pub(crate) fn write_feed(writer: &mut CfWriter<'_>, changes: &FeedWrites, batch:
     for (id, record) in &changes.rows {
         batch.put_cf(&writer.handle, id.to_key(), record);
     }
-    writer.add_replaced(usize::try_from(changes.deleted_bytes).unwrap_or(usize::MAX));
+    writer.add_deleted(usize::try_from(changes.deleted_bytes).unwrap_or(usize::MAX));
 }
 
 /// Replaces the column family with an empty one if it is corrupt. That must have been recorded durably.

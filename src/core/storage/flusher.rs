@@ -5,10 +5,14 @@
 //! just enough to keep the memtables below their budget, at ticks of random length. While one node flushes, the others
 //! can therefore usually form a quorum.
 //!
-//! It also flushes old memtables, so that RocksDB can delete write-ahead log files. A log file is kept until every
-//! column family has flushed its writes in that file. Every flush of *any* column family starts a new log file, so one
-//! idle column family can pin them all: 1.37 million files in one report (rocksdb #14169). RocksDB's own limit on the
-//! log size reacts late, and then flushes all column families of the oldest file together.
+//! It also flushes the oldest memtables when the write-ahead log grows too long. A log file is kept until every column
+//! family has flushed its writes in that file. Every flush of *any* column family starts a new log file, so one idle
+//! column family can pin them all: 1.37 million files in one report (rocksdb #14169). RocksDB's own limit on the log
+//! size reacts late, and then flushes all column families of the oldest file together.
+//!
+//! Flushes thus follow the amount of data, and a quiet node writes table files as large as those of a busy one. Smaller
+//! ones would make each compaction rewrite as much old data for less new data. Only after an hour is a memtable flushed
+//! for its age, which limits the writes that a corrupt log can take with it.
 //!
 //! Between ticks, the thread creates and drops the column families of moving partitions. Each such call takes tens of
 //! milliseconds, which is too long for a shard. The tasks run in request order, so a partition that returns to this
@@ -30,7 +34,8 @@ use crate::chunks::ChunkStore;
 use crate::column_family::{CfName, ColumnFamily};
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::{Database, DiskFailure};
-use crate::sampling::{level_0_files, sample, wal_file_count};
+use crate::sampling::{level_0_files, sample, wal_file_sizes};
+use crate::scan::SORTED_ENTRIES_PER_TICK;
 use crate::tuning::{LEVEL_0_SLOWDOWN_FILES, MEMTABLES_MAX};
 
 /// A handle to the background thread that flushes old memtables and creates and drops column families.
@@ -74,11 +79,7 @@ impl FlusherTask {
 }
 
 impl Flusher {
-    pub(crate) fn spawn(
-        database: Arc<Database>,
-        chunks: Arc<ChunkStore>,
-        write_buffer_bytes: usize,
-    ) -> Result<Self, std::io::Error> {
+    pub(crate) fn spawn(database: Arc<Database>, chunks: Arc<ChunkStore>) -> Result<Self, std::io::Error> {
         let (tasks, task_rx) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
@@ -104,8 +105,7 @@ impl Flusher {
                     // The database reports a failure to the shards.
                     drop(database.sync_watermark());
                 }
-                let previous = std::mem::replace(&mut sequence, database.db().latest_sequence_number());
-                flush_round(&database, round, (sequence != previous).then_some(write_buffer_bytes));
+                flush_round(&database, round, &mut sequence);
                 monitor.tick(&database, round);
                 if round % (ROUNDS_PER_SAMPLE * sampling_factor(database.families().len())) == 1 {
                     database_stats = sample(&database);
@@ -157,37 +157,44 @@ fn sampling_factor(families: usize) -> u32 {
     u32::try_from(families / FAMILIES_PER_SAMPLE).unwrap_or(u32::MAX).clamp(1, SAMPLING_FACTOR_MAX)
 }
 
-/// Starts the memtable flushes for one tick of the flusher thread. `budget` is the size of the write buffers, or
-/// `None` if no memtable has grown since the last tick.
-pub(crate) fn flush_round(database: &Database, round: u32, budget: Option<usize>) {
+/// Starts the memtable flushes for one tick of the flusher thread. `checked` is RocksDB's sequence number at which the
+/// log was last found within its limits. An idle node measures nothing.
+pub(crate) fn flush_round(database: &Database, round: u32, checked: &mut u64) {
     // A flush creates files, and the database's path may now lead to another directory.
     if database.check_failure().is_err() {
         return;
     }
-    let families = database.families().len();
-    let now = database.tick();
     let unflushed = oldest_unflushed(database);
-    let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
-    let age = unflushed.first().and_then(|family| family.unflushed_since()).map_or(0, |since| now.wrapping_sub(since));
-    // Counting log files reads the directory, so do it only once per second.
-    let count = if round.is_multiple_of(ROUNDS_PER_WAL_COUNT) && wal_file_count(database) > families + WAL_FILES_SLACK {
-        FLUSHES_PER_TICK_MAX
-    } else {
-        // A column family that has missed all its turns waits no longer.
-        let is_due = age >= FLUSH_AGE_TICKS && is_turn_of_old_writes(round, families) || age >= 3 * FLUSH_AGE_TICKS;
-        let sizes = || unflushed.iter().map(size).collect::<Vec<_>>();
-        budget.map_or(0, |budget| flushes_for_budget(&sizes(), budget as u64)).max(usize::from(is_due))
-    };
+    for family in &unflushed {
+        family.forget_sorted_entries(SORTED_ENTRIES_PER_TICK);
+    }
+    let since = unflushed.first().and_then(|family| family.unflushed_since());
+    let is_old = since.is_some_and(|since| database.tick().wrapping_sub(since) >= FLUSH_AGE_TICKS);
+    let is_log_round = round.is_multiple_of(ROUNDS_PER_WAL_CHECK);
+    // Column families tend to become old together, so they take turns.
+    let mut count = usize::from(is_old && is_log_round);
+    let sequence = database.db().latest_sequence_number();
+    if sequence != *checked {
+        let budget = database.tuning().write_buffer_bytes();
+        let size = |family: &Arc<ColumnFamily>| database.int_property(family.name(), CUR_SIZE_ACTIVE_MEM_TABLE);
+        count = count.max(flushes_for_budget(&unflushed.iter().map(size).collect::<Vec<_>>(), budget));
+        if is_log_round && is_log_too_long(database, budget) {
+            count = FLUSHES_PER_TICK_MAX;
+        } else if is_log_round && count == 0 {
+            *checked = sequence;
+        }
+    }
     for family in unflushed.iter().take(count) {
         flush(database, family, false);
     }
 }
 
-/// Returns whether `round` may flush a column family for its age. The turns of all `families` are spread over
-/// [`FLUSH_AGE_TICKS`], because they tend to become old together.
-fn is_turn_of_old_writes(round: u32, families: usize) -> bool {
-    let interval = FLUSH_AGE_TICKS / u32::try_from(families).unwrap_or(u32::MAX).max(1);
-    round.is_multiple_of(interval.max(1))
+/// Returns whether the write-ahead log has too many files, or is too large for write buffers of `budget` bytes.
+///
+/// Under an even load, the log stays a little above `budget`. RocksDB starts its own flushes at twice that size.
+fn is_log_too_long(database: &Database, budget: u64) -> bool {
+    let sizes = wal_file_sizes(database);
+    sizes.len() > database.families().len() + WAL_FILES_SLACK || sizes.iter().sum::<u64>() > budget + budget / 2
 }
 
 /// Returns how many of the memtables with these `sizes` must be flushed, in order, to leave a quarter of `budget` free.
@@ -216,7 +223,8 @@ fn would_stall(database: &Database, family: &ColumnFamily) -> bool {
     let name = family.name();
     let active = database.int_property(name, NUM_ENTRIES_ACTIVE_MEM_TABLE).min(1);
     let waiting = database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
-    let lacks_compaction = family.limits_level_0() && level_0_files(database, name) + 1 >= LEVEL_0_SLOWDOWN_FILES;
+    let lacks_compaction =
+        family.limits_level_0() && level_0_files(database, name) + 1 >= LEVEL_0_SLOWDOWN_FILES.into();
     lacks_compaction || active + waiting >= u64::from(MEMTABLES_MAX) - 1
 }
 
@@ -270,11 +278,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Mean period of the coarse clock that schedules memtable flushes. Commits read it instead of the system time.
 const TICK: Duration = Duration::from_millis(250);
-/// Age at which unflushed writes are flushed (one minute). It is short enough that an idle column family pins little of
-/// the log, and long enough to avoid tiny table files.
-const FLUSH_AGE_TICKS: u32 = 240;
-/// Ticks between two counts of the write-ahead log files (one second).
-const ROUNDS_PER_WAL_COUNT: u32 = 4;
+/// Age at which unflushed writes are flushed, however few they are (one hour).
+pub(crate) const FLUSH_AGE_TICKS: u32 = 14_400;
+/// Ticks between two measurements of the write-ahead log, which read the directory (one second).
+const ROUNDS_PER_WAL_CHECK: u32 = 4;
 /// Ticks between two fsyncs of the file that records how much of the write-ahead log is durable (one second). Their
 /// cost is negligible next to the fsyncs of the log itself.
 const ROUNDS_PER_WATERMARK_SYNC: u32 = 4;
@@ -318,14 +325,6 @@ mod tests {
         }
         for window in counts[100..].windows(8) {
             assert!((2..=7).contains(&window.iter().sum::<usize>()), "{window:?}");
-        }
-    }
-
-    #[test]
-    fn every_column_family_gets_a_turn_per_flush_age() {
-        for families in [3, 67, 200] {
-            let turns = (0..FLUSH_AGE_TICKS).filter(|round| is_turn_of_old_writes(*round, families)).count();
-            assert!((families..2 * families).contains(&turns), "{turns} turns for {families}");
         }
     }
 }

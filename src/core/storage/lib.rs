@@ -34,8 +34,8 @@
 //!                --request_sync(s)--> syncer (one fsync for all shards) --> durable(s) or failed(reason)
 //! ```
 //!
-//! `failed` is called once, and the failure is permanent. A flusher thread flushes each column family whose oldest
-//! unflushed write is a minute old, so that an idle column family cannot prevent the deletion of log files.
+//! `failed` is called once, and the failure is permanent. A flusher thread flushes the oldest memtables whenever the
+//! write buffers are full or the write-ahead log is too long.
 //!
 //! A column family handle borrows its database, and this crate neither uses `unsafe` nor leaks the database. A shard
 //! therefore gets its storage in two steps. [`Store::shard_handle`] returns a [`ShardHandle`], which can be sent to the
@@ -83,6 +83,7 @@
 //! | `flush_retry` | Retries of failed flushes |
 //! | `flusher` | Background flushes, and creation and removal of column families |
 //! | `space`, `compactor` | Estimates of obsolete bytes, and the compactions that free them |
+//! | `deleted_spans` | The key spans in which reads keep stepping over purged rows |
 //! | `corruption_monitor` | Detection and containment of corruption |
 //! | `salvage`, `rebuild` | Copying of a corrupt column family, and its replacement with the copy |
 //! | `blob_file` | Listing and verification of the files that hold large records |
@@ -99,6 +100,7 @@ mod column_family;
 mod compactor;
 mod corruption_monitor;
 mod database;
+mod deleted_spans;
 mod digest_index;
 mod dir_identity;
 mod directory;

@@ -10,7 +10,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, Options, ReadOptions};
 use crate::bit_errors::correct_shared_files;
 use crate::blob_file::BlobFile;
 use crate::chunks::ChunkDirError;
-use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
+use crate::column_family::{CfName, FORMAT, FORMAT_KEY, count_partitions, parse_format};
 use crate::corruption_monitor::disable_recorded_compactions;
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::{DATABASE_DIRECTORY, DirectoryError};
@@ -155,14 +155,14 @@ pub(crate) fn open_database(
     // Create missing column families in bulk at open. Creating them one by one makes RocksDB rewrite and reparse the
     // options of all of them each time (rocksdb #5117).
     replay_wal_strictly(tuning, path, &names)?;
-    let family_options = tuning.cf_options(&names);
+    let family_options = tuning.cf_options(count_partitions(&names));
     let descriptor = |name: &CfName| ColumnFamilyDescriptor::new(name.to_string(), family_options.get(*name).clone());
     let descriptors: Vec<_> = names.iter().map(descriptor).collect();
     let db =
         DB::open_cf_descriptors(&options, path, descriptors).map_err(|error| OpenError::from_rocksdb(path, error))?;
     let watermark =
         SyncWatermark::open(path).map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
-    let database = Database::new(db, names, family_options, sync, watermark, stats);
+    let database = Database::new(db, names, tuning, family_options, sync, watermark, stats);
     let failed = |source| OpenError::Rebuild { path: path.parent().unwrap_or(path).to_owned(), source };
     read_at_startup(&database, || meta_backup::load(&database)).map_err(failed)?;
     // After a crash in a swap of `hints`, the backup is in the staged copy. Writes must not hide a rollback, however.
@@ -320,7 +320,7 @@ fn replay_wal_strictly(tuning: &Tuning, path: &Path, names: &[CfName]) -> Result
     if !has_files(path, "log")? {
         return Ok(());
     }
-    let family_options = tuning.cf_options(names);
+    let family_options = tuning.cf_options(count_partitions(names));
     let descriptors = names.iter().map(|name| {
         let mut family = family_options.get(*name).clone();
         family.set_disable_auto_compactions(true);

@@ -30,6 +30,7 @@ use rocksdb::{AsColumnFamilyRef, DBRawIterator, ReadOptions, ReadTier};
 
 use crate::column_family::CfName;
 use crate::database::Database;
+use crate::deleted_spans::DeletionCounter;
 use crate::scan::missing_partition;
 use crate::tuning::KIND_AND_HASH_BYTES;
 
@@ -88,10 +89,20 @@ fn read_page(
     options.set_iterate_lower_bound(range.from.to_vec());
     options.set_iterate_upper_bound(range.until.to_vec());
     let mut iter = database.iter_prefix(handle, options);
-    match range.reverse {
-        true => read_reverse(&mut iter, range, database.seek_points(), &mut budget),
-        false => read_forward(&mut iter, range, &mut budget),
-    }
+    let deletions = DeletionCounter::start();
+    let page = match range.reverse {
+        true => read_reverse(&mut iter, range, database.seek_points(), &mut budget)?,
+        false => read_forward(&mut iter, range, &mut budget)?,
+    };
+    let KeyRange { partition, from, until, .. } = range;
+    let span = || match (page.more, range.reverse) {
+        (false, _) => from.to_vec()..until.to_vec(),
+        (true, false) => from.to_vec()..iter.key().unwrap_or(until).to_vec(),
+        // The last seek point is the row after the page.
+        (true, true) => database.seek_points().get(range).last().unwrap_or(from).to_vec()..until.to_vec(),
+    };
+    database.deleted_spans().report(CfName::Partition(*partition), &deletions, page.len(), span);
+    Ok(page)
 }
 
 fn read_forward(

@@ -29,7 +29,7 @@ use crate::meta::{MetaError, MetaStore};
 use crate::salvage::bad_sectors::read_at_startup;
 use crate::salvage::reader::SalvageReader;
 use crate::salvage::stage::{CopyMode, StagedCopy};
-use crate::space::write_with_replaced;
+use crate::space::{SpaceChange, write_with_replaced};
 
 /// An error from rebuilding a corrupt column family.
 ///
@@ -202,7 +202,8 @@ impl<'a> Rebuilder<'a> {
         files.sort();
         let family = self.database.replace_family(name, files)?;
         // This resets the stored count of replaced bytes.
-        write_with_replaced(self.database, WriteBatch::default(), &WriteOptions::default(), &[(family, 0)])?;
+        let change = (family, SpaceChange::default());
+        write_with_replaced(self.database, WriteBatch::default(), &WriteOptions::default(), &[change])?;
         Ok(())
     }
 

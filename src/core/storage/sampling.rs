@@ -15,7 +15,7 @@ use rocksdb::properties::{
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::space::{SpaceUsage, number_after};
-use crate::tuning::{MEMTABLES_MAX, filter_and_index_bytes};
+use crate::tuning::{LEVEL_0_STOP_FILES, MEMTABLES_MAX, filter_and_index_bytes};
 use crate::{DiskStats, StorageStats};
 
 /// Collects the current storage stats. This can block, so do not call it on a shard thread.
@@ -87,19 +87,16 @@ fn parse_stalls(text: &str) -> (u64, u64) {
     (number_after(text, "total-delays: ").unwrap_or(0), number_after(text, "total-stops: ").unwrap_or(0))
 }
 
-/// Returns the number of write-ahead log files on disk, including obsolete ones that are not deleted yet.
-pub(crate) fn wal_file_count(database: &Database) -> usize {
-    wal_entries(database).count()
-}
-
-/// Returns the total size of the live write-ahead log files.
-pub(crate) fn wal_bytes(database: &Database) -> u64 {
-    wal_entries(database).map(|entry| entry.metadata().map_or(0, |metadata| metadata.len())).sum()
-}
-
-fn wal_entries(database: &Database) -> impl Iterator<Item = DirEntry> {
+/// Returns the size of each write-ahead log file on disk, including obsolete ones that are not deleted yet.
+pub(crate) fn wal_file_sizes(database: &Database) -> Vec<u64> {
     let is_log = |entry: &DirEntry| entry.file_name().as_encoded_bytes().ends_with(b".log");
-    fs::read_dir(database.db().path()).into_iter().flatten().filter_map(Result::ok).filter(is_log)
+    let logs = fs::read_dir(database.db().path()).into_iter().flatten().filter_map(Result::ok).filter(is_log);
+    logs.map(|entry| entry.metadata().map_or(0, |metadata| metadata.len())).collect()
+}
+
+/// Returns the total size of the write-ahead log files.
+pub(crate) fn wal_bytes(database: &Database) -> u64 {
+    wal_file_sizes(database).iter().sum()
 }
 
 /// Returns the size and free space of the file system that contains `path`.
@@ -110,8 +107,8 @@ pub(crate) fn disk_stats(path: &Path) -> Option<DiskStats> {
     Some(DiskStats { free_bytes: bytes(found.f_bavail), size_bytes: bytes(found.f_blocks) })
 }
 
-/// The files in level 0 at which no more writes are admitted. RocksDB stops at 36, and the memtables can add four.
-const LEVEL_0_FILES_MAX: u64 = 31;
+/// The files in level 0 at which no more writes are admitted. The memtables can add four before RocksDB stops.
+const LEVEL_0_FILES_MAX: u64 = LEVEL_0_STOP_FILES as u64 - MEMTABLES_MAX as u64 - 1;
 /// The RocksDB property for a column family's write stalls. The `rocksdb` crate has no constant for it.
 const WRITE_STALLS: &str = "rocksdb.cf-write-stall-stats";
 

@@ -10,6 +10,7 @@ use rocksdb::{DBRawIterator, ReadOptions};
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::flusher;
+use crate::tuning::is_in_due_index;
 
 /// Reads all rows of one type from a column family, and returns their keys and values in key order.
 pub(crate) fn rows_of_kind(
@@ -33,7 +34,7 @@ pub(crate) fn rows_of_kind(
 }
 
 /// Returns a total-order iterator over a partition. Every such iterator sorts the memtable (see `tuning`), so this also
-/// starts a flush of a memtable that is sorted repeatedly.
+/// starts a flush of a memtable that is sorted often.
 pub(crate) fn iter_partition(
     database: &Database,
     partition: PartitionId,
@@ -43,9 +44,9 @@ pub(crate) fn iter_partition(
     let handle = database.cf_handle(family.name()).ok_or_else(|| missing_partition(partition))?;
     let entries = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     // Every page needs a new iterator, so even a small memtable can be sorted hundreds of times. One page does not
-    // justify a flush, however: the purger reads one of every partition in a row, on all nodes at once.
+    // justify a flush, however, and neither does a background job that reads one every few seconds.
     let is_expensive = entries > SCAN_MEMTABLE_ENTRIES_CHEAP
-        && family.add_sorted_entries(entries.min(SCAN_MEMTABLE_ENTRIES_MAX)) > SORTED_ENTRIES_MAX;
+        && family.add_sorted_entries(entries.min(SORTED_ENTRIES_MAX)) > SORTED_ENTRIES_MAX;
     // Do not flush while a flush is pending, or a long scan would add a small memtable every few pages.
     if is_expensive && database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) == 0 {
         flusher::flush(database, &family, false);
@@ -61,7 +62,14 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
         Some(until) => options.set_iterate_upper_bound(until.to_vec()),
         None => options.set_iterate_upper_bound([KeyKind::Item as u8 + 1]),
     }
-    let mut iter = iter_partition(database, range.partition, options)?;
+    let name = CfName::Partition(range.partition);
+    let mut iter = if is_in_due_index(&range.from) {
+        // The index is one bucket of the memtable, which needs no sorting.
+        let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
+        database.db().raw_iterator_cf_opt(&handle, options)
+    } else {
+        iter_partition(database, range.partition, options)?
+    };
     iter.seek(range.from.as_ref().max(range.after.as_ref()));
     let mut page = ItemPage::default();
     let mut bytes = 0;
@@ -82,19 +90,19 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
         iter.next();
     }
     // A corrupt block invalidates the iterator just like the end of the range, so check the status.
-    let name = CfName::Partition(range.partition);
     iter.status().map_err(|error| database.read_error(name, error))?;
     Ok(page)
 }
 
-/// Maximum number of entries that one sort counts toward a flush: about 1,300 records with their index and log rows.
-/// Record size is irrelevant, because only pointers are sorted.
-pub(crate) const SCAN_MEMTABLE_ENTRIES_MAX: u64 = 4000;
 /// Number of memtable entries up to which a scan never triggers a flush. Sorting so few entries costs less than
 /// visiting the memtable's hash buckets, and a scan must visit the buckets even after a flush.
 const SCAN_MEMTABLE_ENTRIES_CHEAP: u64 = 100;
-/// Total number of entries that repeated scans may sort before the memtable is flushed.
-pub(crate) const SORTED_ENTRIES_MAX: u64 = 3 * SCAN_MEMTABLE_ENTRIES_MAX;
+/// Number of entries that scans may sort in a burst before the memtable is flushed: about 4,000 records with their index
+/// and log rows. Record size is irrelevant, because only pointers are sorted.
+pub(crate) const SORTED_ENTRIES_MAX: u64 = 12_000;
+/// Number of entries that scans may sort in each tick of the flusher without ever causing a flush. That takes less CPU
+/// time than the compactions of a small table file every minute.
+pub(crate) const SORTED_ENTRIES_PER_TICK: u64 = 500;
 /// Approximate limit on the record bytes read for one page of items, a few milliseconds of disk time.
 const ITEM_PAGE_BYTES: usize = 4 * 1024 * 1024;
 

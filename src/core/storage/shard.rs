@@ -51,7 +51,7 @@ use crate::rebuild::RebuildError;
 use crate::salvage::bad_sectors::read_at_startup;
 use crate::salvage::reader::{SalvageReader, kind_span};
 use crate::scan::{missing_partition, rows_of_kind};
-use crate::space::write_with_replaced;
+use crate::space::{SpaceChange, write_with_replaced};
 
 /// An error from committing a shard's write batch to RocksDB.
 ///
@@ -175,6 +175,7 @@ impl<'db> ShardStorage<'db> {
         let mut mutations: Vec<&Mutation> = batch.mutations.iter().collect();
         mutations.sort_by_key(|mutation| mutation.partition);
         let mut config_backup = None;
+        let database = self.database;
         for mutation in mutations {
             if is_config(mutation)
                 && let Some(meta) = CfWriter::resolve(self.database, CfName::Meta)
@@ -183,6 +184,10 @@ impl<'db> ShardStorage<'db> {
             }
             let writer = self.writer_for(mutation).ok_or(CommitError::PartitionMissing(mutation.partition))?;
             writer.write(mutation, &mut write_batch);
+            if mutation.value.is_none() && log_entry_sequence(&mutation.key).is_none() {
+                // Shards do not report index rows, which consist mostly of their keys.
+                writer.count_replaced(database, mutation, mutation.key.len());
+            }
         }
         let mut replaced = self.count_replaced(batch);
         let has_feed = !batch.feed.is_empty() && *swapping != Some(CfName::Feed);
@@ -190,7 +195,7 @@ impl<'db> ShardStorage<'db> {
             self.feed = self.feed.take().or_else(|| CfWriter::resolve(self.database, CfName::Feed));
             let writer = self.feed.as_mut().ok_or(CommitError::FeedMissing)?;
             write_feed(writer, &batch.feed, &mut write_batch);
-            writer.take_replaced(&mut replaced);
+            writer.take_uncounted(&mut replaced);
         }
         if *swapping == Some(CfName::Hints) {
             // The counts are stored in `hints`. They are only estimates, and not worth waiting for.
@@ -215,22 +220,24 @@ impl<'db> ShardStorage<'db> {
         Ok(sequence)
     }
 
-    /// Counts the records that `batch` replaces, and returns the replaced bytes to commit with it.
-    fn count_replaced(&mut self, batch: &Batch) -> Vec<(Arc<ColumnFamily>, i64)> {
-        for (partition, bytes) in &batch.replaced {
-            if let Some(writer) = self.writer(*partition) {
-                writer.add_replaced(*bytes);
+    /// Counts the records that `batch` replaces, and returns the changes of the counts to commit with it.
+    fn count_replaced(&mut self, batch: &Batch) -> Vec<(Arc<ColumnFamily>, SpaceChange)> {
+        let database = self.database;
+        let replaced = batch.replaced.iter().map(|record| (&batch.mutations[record.mutation], record.bytes));
+        for (mutation, bytes) in replaced.clone() {
+            if let Some(writer) = self.writer(mutation.partition) {
+                writer.count_replaced(database, mutation, bytes);
             }
         }
         let mut changes = Vec::new();
-        for (partition, _) in &batch.replaced {
-            if let Some(writer) = self.writer(*partition) {
-                writer.take_replaced(&mut changes);
+        for (mutation, _) in replaced {
+            if let Some(writer) = self.writer(mutation.partition) {
+                writer.take_uncounted(&mut changes);
             }
         }
         if let Some(writer) = &mut self.hints {
-            writer.add_replaced(batch.replaced_hint_bytes);
-            writer.take_replaced(&mut changes);
+            writer.add_deleted(batch.replaced_hint_bytes);
+            writer.take_uncounted(&mut changes);
         }
         changes
     }

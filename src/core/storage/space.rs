@@ -5,14 +5,21 @@
 //! family's table files is its *replaced bytes*. A merge removes the replaced records from the table files, and turns
 //! those in blob files into *blob garbage*, which RocksDB counts exactly.
 //!
+//! A merge rewrites cold data too, so two kinds of replaced records must not cause one:
+//!
+//! - A record that is replaced in a memtable is dropped by its flush. The shard does not count it (see `cf_writer`).
+//! - Automatic compactions soon remove the old records of keys that are written often. Files cannot hold more obsolete
+//!   bytes than they have grown by, plus the *deleted bytes*, by which records have shrunk or vanished. The compactor
+//!   lowers the replaced bytes to that bound.
+//!
 //! The replaced bytes are committed together with the writes, so they survive a crash. Their rows are in the `hints`
 //! column family, because the compactor resets them, and a write to a partition that was just dropped would be fatal.
 //!
 //! # Limitations
 //!
-//! The estimate tends to be too high. It includes records that flushes and automatic compactions have already removed,
-//! and it ignores the compression of blobs and of large column families. That makes a merge start early, and the merge
-//! corrects the estimate.
+//! The estimate tends to be too high. It includes deleted records that automatic compactions have already removed, and
+//! it ignores the compression of blobs and of large column families. That makes a merge start early, and the merge
+//! corrects the estimate. It is too low if values are overwritten with others that are as long but compress better.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -40,6 +47,12 @@ pub(crate) struct SpaceTracker(Mutex<TrackerState>);
 #[derive(Debug, Clone, Copy, Default)]
 struct TrackerState {
     replaced: u64,
+    /// The deleted bytes since the database was opened, including those of records in memtables.
+    deleted: u64,
+    /// The part of `deleted` that merges have freed.
+    merged_deleted: u64,
+    /// The size of the files from which their growth is measured: the most that was known to be live since a merge.
+    baseline: u64,
     /// The replaced bytes that pins may have kept from the last merge.
     pinned: PinnedBytes,
     /// The size of the table files when their compression was last measured.
@@ -60,6 +73,29 @@ impl SpaceTracker {
     pub(crate) fn set_pinned(&self, pinned: PinnedBytes) {
         self.lock().pinned = pinned;
     }
+
+    /// Records that a merge has freed the first `deleted` of the deleted bytes.
+    pub(crate) fn finish_merge(&self, deleted: u64) {
+        let mut state = self.lock();
+        state.merged_deleted = deleted;
+        state.baseline = 0;
+    }
+
+    /// Returns the part of the replaced bytes in `usage` that automatic compactions must have removed.
+    pub(crate) fn overestimate(&self, usage: &SpaceUsage) -> u64 {
+        let mut state = self.lock();
+        let files = usage.files().saturating_sub(usage.blob_garbage);
+        state.baseline = state.baseline.max(files.saturating_sub(usage.replaced));
+        let growth = scale((files + usage.memtables).saturating_sub(state.baseline), usage.raw(), usage.stored());
+        usage.replaced.saturating_sub(growth).saturating_sub(state.deleted - state.merged_deleted)
+    }
+}
+
+/// A change to the counts of a column family, in uncompressed bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SpaceChange {
+    pub(crate) replaced: i64,
+    pub(crate) deleted: u64,
 }
 
 /// Bytes that were replaced before a RocksDB sequence number. Only an older pin can still see them.
@@ -96,7 +132,10 @@ pub(crate) fn load_replaced(database: &Database) {
             Err(error) => Err(database.read_error(CfName::Hints, error).0),
         };
         match bytes {
-            Ok(bytes) => family.space().lock().replaced = bytes,
+            // Any of them may stem from deletes.
+            Ok(bytes) => {
+                *family.space().lock() = TrackerState { replaced: bytes, deleted: bytes, ..Default::default() }
+            }
             Err(error) => {
                 let family = family.as_str();
                 tracing::warn!(family, error, "cannot read the size of the obsolete data; run `quorate compact`");
@@ -105,32 +144,32 @@ pub(crate) fn load_replaced(database: &Database) {
     }
 }
 
-/// Commits `batch` like [`Database::write`], and atomically adds each of `changes` to its column family's replaced
-/// bytes. A column family may be listed only once. With any `changes`, this writes to `hints`; see `salvage::gate`.
+/// Commits `batch` like [`Database::write`], and atomically applies each of `changes` to the counts of its column
+/// family. A column family may be listed only once. With any `changes`, this writes to `hints`; see `salvage::gate`.
 pub(crate) fn write_with_replaced(
     database: &Database,
     mut batch: WriteBatch,
     options: &WriteOptions,
-    changes: &[(impl AsRef<ColumnFamily>, i64)],
+    changes: &[(impl AsRef<ColumnFamily>, SpaceChange)],
 ) -> Result<u64, DiskFailure> {
     if changes.is_empty() {
         return database.write(batch, options);
     }
     let hints = database.resolve(CfName::Hints);
     let (hints, handle) = hints.ok_or_else(|| DiskFailure("the hints column family is missing".to_owned()))?;
-    // The counts change only under the commit lock, so both loops compute the same totals.
-    let totals = changes.iter().map(|(family, change)| {
-        (family.as_ref(), family.as_ref().space().lock().replaced.saturating_add_signed(*change))
-    });
     database.commit(|| {
-        for (family, total) in totals.clone() {
-            batch.put_cf(&handle, replaced_key(family), total.to_be_bytes());
+        // The counts change only under the commit lock, so both loops compute the same totals.
+        for (family, change) in changes {
+            let total = family.as_ref().space().lock().replaced.saturating_add_signed(change.replaced);
+            batch.put_cf(&handle, replaced_key(family.as_ref()), total.to_be_bytes());
         }
         database.db().write_opt(batch, options).map_err(rocksdb::Error::into_string)?;
         hints.mark_dirty(database.tick());
         // Publish after the write, or the compactor could reset bytes that its merge has not seen.
-        for (family, total) in totals {
-            family.space().lock().replaced = total;
+        for (family, change) in changes {
+            let mut state = family.as_ref().space().lock();
+            state.replaced = state.replaced.saturating_add_signed(change.replaced);
+            state.deleted = state.deleted.saturating_add(change.deleted);
         }
         Ok(())
     })
@@ -148,6 +187,8 @@ pub(crate) struct SpaceUsage {
     pub(crate) blob_file_count: u64,
     /// The uncompressed size of the records that were replaced since the last merge.
     pub(crate) replaced: u64,
+    /// The uncompressed size by which records have shrunk or vanished since the database was opened.
+    pub(crate) deleted: u64,
 }
 
 impl SpaceUsage {
@@ -156,26 +197,30 @@ impl SpaceUsage {
         let Some(handle) = database.cf_handle(family.name()) else { return Self::default() };
         let db = database.db();
         let number = |name: &str| db.property_int_value_cf(&handle, name).ok().flatten().unwrap_or_default();
-        let tables = number(LIVE_SST_FILES_SIZE.as_str());
+        // In this order, a concurrent write or flush cannot make the files seem to lack the replaced records.
         let mut state = *family.space().lock();
+        let memtables = number(CUR_SIZE_ALL_MEM_TABLES.as_str());
+        let tables = number(LIVE_SST_FILES_SIZE.as_str());
         // This property visits every table file, so read it again only after a substantial change.
         if tables > MEASURED_TABLE_BYTES_MAX {
             state.measured_raw = 0;
         } else if state.replaced > 0 && tables.abs_diff(state.measured_tables) > tables / 8 {
             let text = db.property_value_cf(&handle, AGGREGATED_TABLE_PROPERTIES).ok().flatten().unwrap_or_default();
             let raw = ["raw key size=", "raw value size="].iter().filter_map(|label| number_after(&text, label)).sum();
-            let mut shared = family.space().lock();
-            (shared.measured_tables, shared.measured_raw) = (tables, raw);
-            state = *shared;
+            for state in [&mut state, &mut *family.space().lock()] {
+                state.measured_tables = tables;
+                state.measured_raw = raw;
+            }
         }
         Self {
-            memtables: number(CUR_SIZE_ALL_MEM_TABLES.as_str()),
+            memtables,
             tables,
             raw_tables: scale(tables, state.measured_raw, state.measured_tables).max(tables),
             blobs: number("rocksdb.live-blob-file-size"),
             blob_garbage: number("rocksdb.live-blob-file-garbage-size"),
             blob_file_count: number("rocksdb.num-blob-files"),
             replaced: state.replaced,
+            deleted: state.deleted,
         }
     }
 
@@ -189,9 +234,14 @@ impl SpaceUsage {
         self.files() + self.memtables
     }
 
+    /// Returns the approximate uncompressed size of the files and memtables.
+    fn raw(&self) -> u64 {
+        self.raw_tables + self.blobs + self.memtables
+    }
+
     /// Returns the estimated part of [`Self::stored`] that compaction would free.
     pub(crate) fn obsolete(&self) -> u64 {
-        let replaced = scale(self.replaced, self.stored(), self.raw_tables + self.blobs + self.memtables);
+        let replaced = scale(self.replaced, self.stored(), self.raw());
         replaced.saturating_add(self.blob_garbage).min(self.stored())
     }
 }

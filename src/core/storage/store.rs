@@ -118,8 +118,7 @@ impl Store {
             ChunkThreads::spawn(&chunks, database.partitions(), options.read_threads).map_err(spawn_error)?;
         let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
         let flush_retries = FlushRetryThread::spawn(Arc::clone(&database)).map_err(spawn_error)?;
-        let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks), options.write_buffer_bytes)
-            .map_err(spawn_error)?;
+        let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks)).map_err(spawn_error)?;
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
             salvage: SalvageThread::spawn(Arc::clone(&database), Arc::clone(&compaction), pool.queue())

@@ -22,7 +22,6 @@ use crate::options::StoreOptions;
 
 /// The RocksDB options for partition column families and for the `feed`, `meta` and `hints` column families.
 pub(crate) struct CfOptions {
-    pub(crate) block_cache: BlockCache,
     partitions: Options,
     feed: Options,
     others: Options,
@@ -40,6 +39,7 @@ impl CfOptions {
 }
 
 /// A factory for RocksDB options, which owns the block cache and write buffer budget that column families share.
+#[derive(Clone)]
 pub(crate) struct Tuning {
     cache: Cache,
     block_cache_bytes: usize,
@@ -105,30 +105,45 @@ impl Tuning {
         options.set_bytes_per_sync(MIB);
     }
 
-    /// Returns the options for all kinds of column family in a database that has the column families `names`.
-    pub(crate) fn cf_options(&self, names: &[CfName]) -> CfOptions {
-        let count = names.iter().filter(|name| matches!(name, CfName::Partition(_))).count();
-        let others = self.base_cf_options(Options::default());
-        let mut partitions = self.partition_options(count);
-        // With RocksDB's default of four files, 64 MiB of new objects rewrite the entire last level. Eight full
-        // memtables are the 128 MiB at which level 0 is compacted for its size anyway, and far below the 20 files that
-        // slow writes down. The cost is that a lookup checks up to four more filters.
-        partitions.set_level_zero_file_num_compaction_trigger(8);
-        self.set_blob_files(&mut partitions);
-        let block_cache = BlockCache::new(self.cache.clone(), self.block_cache_bytes);
-        CfOptions { block_cache, partitions, feed: self.feed_options(), others }
+    pub(crate) fn block_cache(&self) -> BlockCache {
+        BlockCache::new(self.cache.clone(), self.block_cache_bytes)
     }
 
-    /// Returns the basic options for each of `count` partitions.
-    ///
-    /// An empty memtable already has its hash buckets, which take 1/256 of its limit. Many partitions get a lower
-    /// limit, so that these take at most an eighth of the write buffers. RocksDB would otherwise flush without pause.
+    /// Returns the budget of all memtables together.
+    pub(crate) fn write_buffer_bytes(&self) -> u64 {
+        self.write_buffer_bytes as u64
+    }
+
+    /// Returns the options for all kinds of column family on a node with this many `partitions`.
+    pub(crate) fn cf_options(&self, partitions: usize) -> CfOptions {
+        let others = self.base_cf_options(Options::default());
+        CfOptions { partitions: self.partition_options(partitions), feed: self.feed_options(), others }
+    }
+
+    /// Returns the options for each of `count` partitions.
     fn partition_options(&self, count: usize) -> Options {
+        // An empty memtable already has its hash buckets, which take 1/256 of its limit. Many partitions get a lower
+        // limit, so that these take at most an eighth of the write buffers. RocksDB would otherwise flush without pause.
         let limit = (self.write_buffer_bytes / count.max(1) * 32).clamp(MEMTABLE_BYTES_MIN, self.memtable_bytes());
         let mut options = self.base_cf_options(hash_memtable_options(limit));
         options.set_write_buffer_size(limit);
         options.set_arena_block_size(limit / 256);
+        options.set_level_zero_file_num_compaction_trigger(LEVEL_0_FILES.into());
+        options.set_max_bytes_for_level_base(self.base_level_bytes(count));
+        // Half of RocksDB's default. A byte passes more levels, but is rewritten less often in each.
+        options.set_max_bytes_for_level_multiplier(5.0);
+        self.set_blob_files(&mut options);
         options
+    }
+
+    /// Returns the size limit of the base level for each of this many `partitions`.
+    ///
+    /// Each compaction of level 0 rewrites the whole base level, so that should be about as large as a full level 0.
+    /// Under an even load, a memtable is flushed at one and a half times its share of the write buffers. Its table file
+    /// is somewhat smaller.
+    pub(crate) fn base_level_bytes(&self, partitions: usize) -> u64 {
+        let flushed = (self.write_buffer_bytes / 2 * 3 / partitions.max(1)).min(self.memtable_bytes()) as u64;
+        (flushed * u64::from(LEVEL_0_FILES) * 5 / 6).clamp(BASE_LEVEL_BYTES_MIN, BASE_LEVEL_BYTES_MAX)
     }
 
     /// Returns the options for the feed logs, which are appended to and read in order.
@@ -184,8 +199,10 @@ impl Tuning {
         options.set_compression_type(DBCompressionType::Lz4);
         // Small files are quick to open and move, and there is one column family per partition.
         options.set_target_file_size_base(32 * MIB);
-        options.set_max_bytes_for_level_base(128 * MIB);
+        options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES_MAX);
         options.set_max_compaction_bytes(COMPACTION_BYTES_MAX);
+        options.set_level_zero_slowdown_writes_trigger(LEVEL_0_SLOWDOWN_FILES.into());
+        options.set_level_zero_stop_writes_trigger(LEVEL_0_STOP_FILES.into());
         options.set_block_based_table_factory(&self.table_options());
         options
     }
@@ -231,13 +248,15 @@ pub(crate) fn filter_and_index_bytes(rows: u64, table_bytes: u64) -> u64 {
 /// automatically if its key has many sort keys.
 ///
 /// The cost is that a total-order iterator must first copy and sort the memtable, so `scan` flushes large memtables.
-/// Iteration across keys must use [`crate::database::Database::iter_total_order`], because any other iterator silently
+/// Iteration across buckets must use [`crate::database::Database::iter_total_order`], because any other iterator silently
 /// sees only one bucket.
 fn hash_memtable_options(memtable_bytes: usize) -> Options {
     // Only the string form can disable `log_when_flash`, which logs a histogram of the buckets for every iterator. That
     // took a quarter of all CPU time during anti-entropy after a network partition.
     let buckets = memtable_bytes / BUCKET_PER_BYTES;
-    let memtable = format!("memtable_factory={{id=hash_linkedlist;bucket_count={buckets};log_when_flash=false}}");
+    let memtable = format!(
+        "memtable_factory={{id=hash_linkedlist;bucket_count={buckets};threshold={LIST_ROWS_MAX};log_when_flash=false}}"
+    );
     let mut options = Options::default().get_options_from_string(memtable).expect("valid RocksDB option string");
     // Bloom filters now hold these prefixes as well as the full keys, so they take 20 bits per item instead of 10.
     options.set_prefix_extractor(SliceTransform::create(
@@ -250,15 +269,27 @@ fn hash_memtable_options(memtable_bytes: usize) -> Options {
 
 /// Extracts the RocksDB prefix of a storage key: the row type byte and the key hash. Items that differ only in their
 /// sort key have the same prefix. The prefix of a digest index row includes its table.
+///
+/// The expiry index and the purge index each have one prefix. The purger reads them every few seconds, and must not
+/// sort and flush the memtables that often.
 fn kind_and_hash(key: &[u8]) -> &[u8] {
-    let length = DigestKey::parse(key).map_or(KIND_AND_HASH_BYTES, |row| key.len() - row.suffix.len());
+    let length = match DigestKey::parse(key) {
+        Some(row) => key.len() - row.suffix.len(),
+        None if is_in_due_index(key) => 1,
+        None => KIND_AND_HASH_BYTES,
+    };
     key.get(..length).unwrap_or(key)
 }
 
-/// Returns whether table files filter `key` by its prefix. Digest index rows use their prefix only as a memtable
-/// bucket, because a scan continues past the prefix that it seeks (see `digest_index`).
+/// Returns whether `key` belongs to the expiry index or the purge index.
+pub(crate) fn is_in_due_index(key: &[u8]) -> bool {
+    [KeyKind::ExpiryIndex, KeyKind::PurgeIndex].iter().any(|kind| key.first() == Some(&(*kind as u8)))
+}
+
+/// Returns whether table files filter `key` by its prefix. Index rows use their prefix only as a memtable bucket. A scan
+/// of the digest index continues past the prefix that it seeks (see `digest_index`).
 fn has_prefix_filter(key: &[u8]) -> bool {
-    key.first() != Some(&(KeyKind::Digest as u8))
+    key.first() != Some(&(KeyKind::Digest as u8)) && !is_in_due_index(key)
 }
 
 fn set_threads(options: &mut Options, compactions: i32) {
@@ -305,16 +336,27 @@ const FILTER_BITS_PER_KEY: u8 = 10;
 /// Typical size of a data block's entry in the index of a table file.
 const INDEX_BYTES_PER_BLOCK: u64 = 8;
 /// Approximate limit on the input of one compaction, and thus on the free space that it needs. This is enough for one
-/// table file and the ten that it overlaps in the next level. RocksDB's default of 25 files barely fits the reserve.
+/// table file and up to ten that it overlaps in the next level. RocksDB's default of 25 files barely fits the reserve.
 pub(crate) const COMPACTION_BYTES_MAX: u64 = 384 * MIB;
 /// Maximum number of memtables per column family, including the active one.
 pub(crate) const MEMTABLES_MAX: u8 = 4;
-/// The number of files in level 0 at which RocksDB slows down writes. This is its default, which only the feed changes.
-pub(crate) const LEVEL_0_SLOWDOWN_FILES: u64 = 20;
+/// The number of files at which a partition's level 0 is compacted, unless it outgrows the base level first. A lookup
+/// checks the filter of each file.
+pub(crate) const LEVEL_0_FILES: u8 = 20;
+/// The number of files in level 0 at which RocksDB slows down writes, except in the feed.
+pub(crate) const LEVEL_0_SLOWDOWN_FILES: u8 = LEVEL_0_FILES + 12;
+/// The number of files in level 0 at which RocksDB stops writes, except in the feed.
+pub(crate) const LEVEL_0_STOP_FILES: u8 = LEVEL_0_SLOWDOWN_FILES + 16;
+/// Minimum size of a base level. A smaller one would add levels to save compactions that cost next to nothing.
+pub(crate) const BASE_LEVEL_BYTES_MIN: u64 = 2 * MIB;
+/// Maximum size of a base level, with which its compaction with level 0 stays within [`COMPACTION_BYTES_MAX`].
+const BASE_LEVEL_BYTES_MAX: u64 = 128 * MIB;
 const MEMTABLE_BYTES_MIN: usize = 1024 * 1024;
 /// Bytes of memtable capacity per 8-byte hash bucket. Few memtables reach their capacity, so a bucket typically has one
 /// or two entries. Idle partitions also pay for their buckets: 4 MiB for 64 partitions.
 const BUCKET_PER_BYTES: usize = 2048;
+/// The number of rows above which a bucket becomes a skip list. Each row of the expiry index walks the whole list.
+const LIST_ROWS_MAX: usize = 32;
 /// Length of the prefix of a storage key: the kind byte and the key hash.
 pub(crate) const KIND_AND_HASH_BYTES: usize = 1 + 8;
 const MEMTABLE_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -162,7 +162,7 @@ async fn compare_pauses(
     let mut paused = Vec::new();
     let mut longest = Duration::ZERO;
     for _ in 0..options.scaled(3) {
-        // Waiting for idle disks would take a minute, until all memtables are flushed.
+        // The paused node has hints to receive, which must not count toward the healthy round.
         tokio::time::sleep(CATCH_UP).await;
         healthy.push(load::p99_ms(latencies(options, cluster, pacing, options.scaled(4), request).await?));
         let round =

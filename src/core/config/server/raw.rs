@@ -255,7 +255,7 @@ section! {
 
         /// Total size of the RocksDB memtables, at least 16 MiB. Defaults to 1/16 of memory up to 256 MiB, and to 1/128
         /// of memory from there up to 1 GiB.
-        /// Larger buffers produce fewer files, but recovery after a crash or power loss takes longer.
+        /// Larger buffers make compactions write less, but recovery after a crash or power loss takes longer.
         write_buffers: Bytes = Example "\"256 MiB\"",
 
         /// Maximum number of threads for reads that miss the cache, 1 to 64. They are started while reads wait.

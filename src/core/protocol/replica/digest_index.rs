@@ -265,17 +265,23 @@ impl ScanRange {
         [&[KeyKind::Digest as u8], &self.table[..], terminator].concat()
     }
 
+    /// Returns a lower bound of the index rows of the page.
+    #[must_use]
+    pub fn first_row(&self) -> Vec<u8> {
+        let after = self.after.as_ref().map_or_else(Vec::new, |key| row_key_after(key.as_bytes()));
+        after.max(self.prefix())
+    }
+
     /// Reads the page from the digest index. A scan of all tables skips those that belong to the nodes, which a client
     /// can neither read nor restore.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScanPage {
         let mut page = ScanPage::default();
         let mut codec = DigestCodec::default();
         let prefix = self.prefix();
-        let after = self.after.as_ref().map_or_else(Vec::new, |key| row_key_after(key.as_bytes()));
         let limit = self.limit.max(1);
         let mut live_items = 0;
         let mut key_bytes = 0;
-        cursor.seek((&after).max(&prefix));
+        cursor.seek(&self.first_row());
         while let Some((key, value)) = index_row(cursor).filter(|(key, _)| key.table_prefix.starts_with(&prefix)) {
             if self.table.is_empty()
                 && matches!(key.table_prefix, [_, name @ .., 0] if TableOwner::of(name) == TableOwner::Node)

@@ -253,6 +253,15 @@ pub struct Mutation {
     pub value: Option<Bytes>,
 }
 
+/// An item record that a [`Batch`] overwrites or deletes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplacedRecord {
+    /// The index in [`Batch::mutations`] of the write that replaces the record.
+    pub mutation: usize,
+    /// The size in bytes of the record and its key.
+    pub bytes: usize,
+}
+
 /// The storage writes of one iteration of a shard's event loop, which are committed atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Batch {
@@ -261,9 +270,8 @@ pub struct Batch {
     /// The ascending indexes in `mutations` of the writes that this node coordinated. The cache prefers the written
     /// items, because reads of them are routed to this node too.
     pub coordinated: Vec<usize>,
-    /// The partition and the size in bytes of each item record that the batch overwrites or deletes. The storage engine
-    /// schedules compactions by these sizes.
-    pub replaced: Vec<(PartitionId, usize)>,
+    /// The item records that the batch overwrites or deletes. The storage engine schedules compactions by their sizes.
+    pub replaced: Vec<ReplacedRecord>,
     /// The total size in bytes of the hints that the batch overwrites or deletes.
     pub replaced_hint_bytes: usize,
     /// The changes to the feed log.

@@ -64,7 +64,9 @@ pub use vote_states::VoteState;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ItemSummary, ListedItem, TreeDelta};
-use quorate_protocol::replica::{Batch, DigestCodec, DigestKey, DotIssuer, HintId, ItemKey, Mutation, Storage};
+use quorate_protocol::replica::{
+    Batch, DigestCodec, DigestKey, DotIssuer, HintId, ItemKey, Mutation, ReplacedRecord, Storage,
+};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{VECTOR_ENTRIES_WARN, VERSIONS_WARN};
 use quorate_protocol::types::{Address, PartitionId, WriteId};
@@ -148,16 +150,16 @@ impl ShardContext<'_> {
         let new = stored.as_ref().map(|stored| stored.summary(key));
         self.update_tree(ItemRef::new(partition, key), old, new);
         let value = stored.as_ref().map(|stored| stored.stored_value().clone());
+        if let Some(before) = before {
+            let bytes = key.as_bytes().len() + before.stored_value_bytes();
+            self.local.batch.replaced.push(ReplacedRecord { mutation: self.local.batch.mutations.len(), bytes });
+        }
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
         let listed = match new {
             Some(ItemSummary { hash, bytes, live }) => ListedItem { key: key.as_bytes().clone(), hash, bytes, live },
             None => ListedItem::absent(key.as_bytes().clone()),
         };
         self.write_digest(partition, &listed);
-        self.local
-            .batch
-            .replaced
-            .extend(before.map(|before| (partition, key.as_bytes().len() + before.stored_value_bytes())));
         let due_times =
             |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |stored| stored.item.due_times());
         self.update_indexes(partition, key, due_times(before), due_times(stored.as_ref()));

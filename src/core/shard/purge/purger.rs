@@ -25,8 +25,7 @@ const ROWS_PER_TICK: usize = 512;
 /// with client requests.
 const READS_MAX: usize = 64;
 /// The number of scans for expired values and old tombstones in each period of `ShardConfig::skew_max`. Frequent scans
-/// would gain little, because an expired value is kept for that period anyway. They would also be costly, because each
-/// one sorts the partition's memtable.
+/// would gain little, because an expired value is kept for that period anyway.
 const PASSES_PER_SKEW: u32 = 10;
 const PASS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 

@@ -68,7 +68,7 @@ pub(super) struct TestDisk {
 
 impl TestDisk {
     pub(super) fn commit(&mut self, batch: &Batch) {
-        self.replaced_bytes += batch.replaced.iter().map(|(_, bytes)| bytes).sum::<usize>();
+        self.replaced_bytes += batch.replaced.iter().map(|record| record.bytes).sum::<usize>();
         for range in &batch.feed.deleted {
             self.feed.retain(|id, _| !range.contains(id));
         }

@@ -6,7 +6,7 @@
 //! 2. The rows in the gaps, which are looked up by key or derived from the items. A temporary database sorts them.
 //! 3. The rows that the shard has written since the copy began. The earlier runs therefore need no snapshot.
 //!
-//! RocksDB ingests the first run into the last level, and the others into level 0, where 20 files stall all writes.
+//! RocksDB ingests the first run into the last level, and the others into level 0, where 32 files stall all writes.
 //! Only the first run is therefore split into several files.
 //!
 //! The files hold blobs inline, and later compactions move them to blob files again.

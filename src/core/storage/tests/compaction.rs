@@ -3,11 +3,18 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
 
+use quorate_protocol::replica::{KeyRange, ReplacedRecord, ScanRange};
+use rocksdb::perf::{PerfContext, PerfMetric};
+
 use super::*;
 use crate::CompactionControl;
 use crate::column_family::{CfName, ColumnFamily};
 use crate::compactor::{CompactError, Compactor, TINY_BLOB_FILES_MAX, Trigger, next_step};
+use crate::deleted_spans::DELETIONS_MIN;
+use crate::digest_index::read_scan_page;
+use crate::range::read_range_page;
 use crate::space::{BlobUsage, SpaceUsage, blob_usage};
+use crate::tuning::LEVEL_0_FILES;
 
 const PARTITION: CfName = CfName::Partition(PartitionId::new(0));
 const LARGE: usize = 64 * 1024;
@@ -35,8 +42,13 @@ impl Fixture {
     fn write(&mut self, keys: impl Iterator<Item = u64>, value: impl Fn(u64) -> Vec<u8>) {
         let mut batch = Batch::default();
         for key in keys {
-            batch.mutations.push(put(0, &item_key("t", key, b""), &value(key)));
-            batch.replaced.extend(self.values.insert(key, value(key)).map(|old| (PartitionId::new(0), old.len())));
+            let item = item_key("t", key, b"");
+            if let Some(old) = self.values.insert(key, value(key)) {
+                // Each item follows its row of the digest index.
+                let mutation = 2 * batch.mutations.len() + 1;
+                batch.replaced.push(ReplacedRecord { mutation, bytes: item.as_bytes().len() + old.len() });
+            }
+            batch.mutations.push(put(0, &item, &value(key)));
         }
         self.commit(&Batch { replaced: batch.replaced, ..indexed_batch(batch.mutations) });
     }
@@ -47,6 +59,17 @@ impl Fixture {
 
     fn delete(&mut self, keys: impl Iterator<Item = u64>) {
         self.write(keys, |_| b"tombstone".to_vec());
+    }
+
+    /// Makes the estimate of the obsolete bytes as high as it can be.
+    fn exaggerate_replaced(&self) {
+        let replaced = vec![ReplacedRecord { mutation: 0, bytes: usize::MAX }];
+        self.commit(&Batch { replaced, ..batch(vec![put(0, &item_key("u", 0, b""), b"")]) });
+    }
+
+    fn table_files(&self) -> Vec<String> {
+        let files = self.store.database.db().live_files().unwrap().into_iter();
+        files.filter(|file| file.column_family_name == PARTITION.to_string()).map(|file| file.name).collect()
     }
 
     fn flush(&self, name: CfName) {
@@ -102,6 +125,178 @@ fn deleted_values_are_reclaimed_once_even_across_crashes() {
 }
 
 #[test]
+fn overwritten_values_are_reclaimed() {
+    for (count, bytes) in [(16, LARGE), (1_000, 1_000)] {
+        let mut fixture = Fixture::new(2, count, bytes);
+        let mut compactor = fixture.compactor(u64::MAX);
+        let before = fixture.usage().files();
+        for round in 1..3 {
+            compactor.automatic_pass();
+            fixture.write(0..2 * count, |key| random_bytes(round << 32 | key, bytes));
+            compactor.automatic_pass();
+            assert!(fixture.usage().stored() < before * 5 / 4, "{:?}", fixture.usage());
+        }
+        fixture.assert_intact();
+    }
+}
+
+/// Regression test: overwrites of ten keys made the compactor rewrite all cold data of their partition.
+#[test]
+fn records_replaced_in_the_memtable_cause_no_merge() {
+    let mut fixture = Fixture::new(1, 1_000, 1_000);
+    let files = fixture.table_files();
+    let mut compactor = fixture.compactor(u64::MAX);
+    for round in 0..30 {
+        fixture.write(0..10, |key| random_bytes(round + key, 3_000));
+        // Jobs that are deleted soon after they were written.
+        let jobs = 1_000 + 10 * round..1_010 + 10 * round;
+        fixture.write(jobs.clone(), |key| random_bytes(key, 2_000));
+        fixture.delete(jobs);
+    }
+    (0..3).for_each(|_| compactor.automatic_pass());
+    assert!(fixture.table_files().contains(&files[0]), "{:?}", fixture.usage());
+}
+
+/// A linearizable delete first stores its promise with the old value.
+#[test]
+fn values_that_were_rewritten_just_before_their_delete_are_reclaimed() {
+    let mut fixture = Fixture::new(2, 16, LARGE);
+    let mut compactor = fixture.compactor(u64::MAX);
+    compactor.automatic_pass();
+    fixture.write(0..32, |key| random_bytes(key, LARGE));
+    fixture.delete(0..32);
+    fixture.flush(PARTITION);
+    compactor.automatic_pass();
+    assert!(fixture.usage().files() < LARGE as u64, "{:?}", fixture.usage());
+}
+
+#[test]
+fn overwrites_that_automatic_compactions_remove_cause_no_merge() {
+    let mut fixture = Fixture::new(1, 3_000, 1_000);
+    let mut compactor = fixture.compactor(u64::MAX);
+    compactor.compact(&fixture.family(), Trigger::Manual).unwrap();
+    let cold = fixture.table_files();
+    let database = Arc::clone(&fixture.store.database);
+    // The last level is then too large to be the base level.
+    database
+        .db()
+        .set_options_cf(&database.cf_handle(PARTITION).unwrap(), &[("max_bytes_for_level_base", "1000000")])
+        .unwrap();
+    for round in 0..5 * u64::from(LEVEL_0_FILES) {
+        fixture.write((0..3_000).step_by(100), |key| random_bytes(round + key, 1_000));
+        fixture.flush(PARTITION);
+        database.db().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+        compactor.automatic_pass();
+    }
+    assert!(fixture.table_files().contains(&cold[0]), "{:?}", fixture.usage());
+}
+
+#[test]
+fn log_of_deleted_values_is_flushed_once_the_deletes_have_ended() {
+    let mut fixture = Fixture::new(0, 0, 0);
+    let mut compactor = fixture.compactor(u64::MAX);
+    let database = Arc::clone(&fixture.store.database);
+    let log_bytes = || crate::sampling::wal_bytes(&database);
+    for round in 0..3 {
+        fixture.write(16 * round..16 * (round + 1), |key| random_bytes(key, LARGE));
+        fixture.delete(16 * round..16 * (round + 1));
+        compactor.automatic_pass();
+        assert!(log_bytes() > (round + 1) * MIB);
+    }
+    compactor.automatic_pass();
+    wait_for("the log files are deleted", || log_bytes() < MIB / 10);
+    assert!(fixture.usage().stored() < MIB / 10, "{:?}", fixture.usage());
+}
+
+#[test]
+fn base_level_follows_the_number_of_partitions() {
+    let fixture = Fixture::new(1, 3_000, 1_000);
+    let mut compactor = fixture.compactor(u64::MAX);
+    compactor.automatic_pass();
+    assert_eq!(fixture.family().base_level() / MIB, 66);
+    for partition in 4..12 {
+        fixture.store.database.create_family(CfName::Partition(PartitionId::new(partition))).unwrap();
+    }
+    compactor.automatic_pass();
+    assert_eq!(fixture.family().base_level() / MIB, 33, "17 flushes of 2 MiB");
+}
+
+/// Returns a partition with cold data, and a queue of which the jobs 0 to `purged` have been purged.
+fn purged_queue(purged: u32) -> Fixture {
+    let fixture = Fixture::new(1, 100, 1_000);
+    let job = |number: u32| put(0, &item_key("jobs", 50, &number.to_be_bytes()), b"job");
+    fixture.commit(&indexed_batch((0..purged + 3).map(job).collect()));
+    fixture.compactor(u64::MAX).compact(&fixture.family(), Trigger::Manual).unwrap();
+    fixture.commit(&indexed_batch((0..purged).map(|number| Mutation { value: None, ..job(number) }).collect()));
+    fixture
+}
+
+/// Reads the first jobs of the queue with a range or a scan. Returns the deletions that the read has passed.
+fn read_queue(fixture: &Fixture, read: &str) -> u64 {
+    let database = &fixture.store.database;
+    let from = item_key("jobs", 50, b"").as_bytes().clone();
+    let until = item_key("jobs", 50, &[1]).as_bytes().clone();
+    let range = KeyRange { from, until, limit: 1, ..super::range::full_range() };
+    let scan = ScanRange::new("jobs".into(), None, 1);
+    let rows = match read {
+        "forward" => read_range_page(database, &range).unwrap().len(),
+        "reverse" => read_range_page(database, &KeyRange { reverse: true, limit: 9, ..range }).unwrap().len(),
+        _ => read_scan_page(database, PartitionId::new(0), &scan, None).unwrap().items.len(),
+    };
+    assert!(rows > 0);
+    PerfContext::default().metric(PerfMetric::InternalDeleteSkippedCount)
+}
+
+/// Regression test: the head of an emptied queue stayed slow, because its deletions took too little space.
+#[test]
+fn span_is_compacted_once_reads_have_passed_enough_deletions() {
+    for read in ["forward", "reverse", "scan"] {
+        let fixture = purged_queue(300);
+        let mut compactor = fixture.compactor(u64::MAX);
+        for _ in 0..=DELETIONS_MIN / 300 {
+            assert_eq!(read_queue(&fixture, read), 300, "{read}");
+            compactor.compact_next_span(Instant::now());
+        }
+        assert_eq!(read_queue(&fixture, read), 0, "{read}");
+        fixture.assert_intact();
+    }
+}
+
+#[test]
+fn span_that_a_pin_keeps_is_compacted_once_and_again_after_it() {
+    let fixture = purged_queue(0);
+    let job = |number: u32| put(0, &item_key("jobs", 50, &[&[0; 3][..], &number.to_be_bytes()].concat()), b"job");
+    fixture.commit(&batch((0..2_000).map(job).collect()));
+    let pin = crate::pin::Pin::new(&fixture.store.database);
+    fixture.commit(&batch((0..2_000).map(|number| Mutation { value: None, ..job(number) }).collect()));
+    let mut compactor = fixture.compactor(u64::MAX);
+    let mut read_and_compact = || {
+        let deletions = read_queue(&fixture, "forward");
+        compactor.compact_next_span(Instant::now());
+        (deletions, fixture.table_files())
+    };
+    let first = read_and_compact();
+    assert_eq!((first.0, &read_and_compact()), (2_000, &first));
+    drop(pin);
+    read_and_compact();
+    assert_eq!(read_and_compact().0, 0);
+}
+
+#[test]
+fn span_is_not_compacted_without_room_or_budget() {
+    let fixture = purged_queue(2_000);
+    read_queue(&fixture, "forward");
+    fixture.compactor(50_000).compact_next_span(Instant::now());
+    let mut compactor = fixture.compactor(u64::MAX);
+    compactor.span_debt = Duration::from_secs(13);
+    // Few reads earn a hundredth of the time.
+    for (seconds, deletions) in [(0, 2_000), (50, 2_000), (110, 2_000), (110, 0)] {
+        assert_eq!(read_queue(&fixture, "forward"), deletions);
+        compactor.compact_next_span(Instant::now() + Duration::from_secs(seconds));
+    }
+}
+
+#[test]
 fn values_that_a_pin_keeps_are_merged_once_and_reclaimed_after_it() {
     for (count, bytes) in [(16, LARGE), (1_000, 1_000)] {
         let mut fixture = Fixture::new(2, count, bytes);
@@ -111,7 +306,7 @@ fn values_that_a_pin_keeps_are_merged_once_and_reclaimed_after_it() {
         let mut compactor = fixture.compactor(u64::MAX);
         let mut pass = || {
             compactor.automatic_pass();
-            fixture.store.database.db().live_files().unwrap().into_iter().map(|file| file.name).collect::<Vec<_>>()
+            fixture.table_files()
         };
         assert_eq!(pass(), pass());
         let page = pin.read(PartitionId::new(0), &[item_key("t", 1, b"")]).unwrap();
@@ -164,8 +359,7 @@ fn wrong_estimate_costs_one_merge_and_copies_no_blob() {
     let files = fixture.blob_numbers();
     assert_eq!((files.len(), files[0]), (2, intact), "only the file with garbage is collected");
 
-    let replaced = vec![(PartitionId::new(0), usize::MAX)];
-    fixture.commit(&Batch { replaced, ..batch(vec![put(0, &item_key("u", 0, b""), b"")]) });
+    fixture.exaggerate_replaced();
     assert!(Trigger::Busy.is_due(&fixture.usage()));
     fixture.compactor(u64::MAX).automatic_pass();
     assert!(!Trigger::DiskFull.is_due(&fixture.usage()));
@@ -209,8 +403,7 @@ fn one_surviving_value_per_blob_file_does_not_pin_the_files() {
 #[test]
 fn merge_starts_only_if_the_live_rows_fit() {
     let mut fixture = Fixture::new(2, 1_000, 1_000);
-    let replaced = vec![(PartitionId::new(0), usize::MAX)];
-    fixture.commit(&Batch { replaced, ..batch(vec![put(0, &item_key("u", 0, b""), b"")]) });
+    fixture.exaggerate_replaced();
     let compactor = fixture.compactor(3 * MIB / 2);
     let result = compactor.compact(&fixture.family(), Trigger::DiskFull);
     assert!(matches!(result, Err(CompactError::NoSpace { .. })), "{result:?}");
@@ -289,5 +482,5 @@ fn shutdown_aborts_a_compaction_that_cannot_finish() {
         std::fs::remove_dir(path).unwrap();
     }
     fixture.store = open(fixture.dir.path(), Durability::Os);
-    assert_eq!(fixture.usage().replaced, MIB, "the next process must repeat the compaction");
+    assert_eq!(fixture.usage().replaced / LARGE as u64, 16, "the next process must repeat the compaction");
 }

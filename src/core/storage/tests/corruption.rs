@@ -29,7 +29,7 @@ use crate::rebuild::{RebuildError, Rebuilder};
 use crate::salvage::bad_sectors::CONFIRM_AFTER;
 use crate::salvage::reader::{Gaps, SalvageReader};
 use crate::salvage::stage::{CopyMode, StagedCopy};
-use crate::tuning::{BLOB_BYTES_MIN, Tuning};
+use crate::tuning::{BLOB_BYTES_MIN, LEVEL_0_FILES, Tuning};
 use crate::{MetaStore, ShardStorage};
 
 const ZERO: PartitionId = PartitionId::new(0);
@@ -377,7 +377,7 @@ fn damage_that_passes_is_forgotten_without_a_copy() {
     flip_bit(&file, 300_000);
     wait_for("the damage is forgotten", || store.corrupt_family_count() == 0);
     assert_complete(&store, &items);
-    (0..8).for_each(|generation| write(&store, 0, 0..10, generation));
+    (0..LEVEL_0_FILES.into()).for_each(|generation| write(&store, 0, 0..10, generation));
     wait_for("compactions have resumed", || !file.exists());
     assert!(!temp_dir.path().join("quarantine").exists());
 }

@@ -8,6 +8,7 @@ use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNIN
 use super::*;
 use crate::column_family::CfName;
 use crate::flush_retry::FlushRetrier;
+use crate::flusher::FLUSH_AGE_TICKS;
 use crate::tuning::{LEVEL_0_SLOWDOWN_FILES, MEMTABLES_MAX};
 use crate::{CloseError, CommitError, MetaError};
 
@@ -284,7 +285,7 @@ fn torn_log_loses_only_its_tail() {
 /// Every flush of a busy partition starts a new log file. An idle partition with an unflushed write would pin them all
 /// and fill the disk.
 #[test]
-fn idle_partition_is_flushed_after_a_minute() {
+fn few_writes_are_flushed_only_after_an_hour() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
@@ -294,15 +295,17 @@ fn idle_partition_is_flushed_after_a_minute() {
         let handle = database.cf_handle(CfName::Partition(PartitionId::new(0))).unwrap();
         database.db().property_int_value_cf(&handle, "rocksdb.num-entries-active-mem-table").unwrap()
     };
-    assert!(unflushed() > Some(0));
-    for _ in 0..240 {
-        database.advance_tick();
+    for ticks in [FLUSH_AGE_TICKS / 10 * 9, FLUSH_AGE_TICKS / 10] {
+        assert!(unflushed() > Some(0));
+        for _ in 0..ticks {
+            database.advance_tick();
+        }
+        // The column families take turns, and round 0 is one.
+        for _ in database.families() {
+            crate::flusher::flush_round(database, 0, &mut 0);
+        }
     }
-    wait_for("a flush", || {
-        // Each column family has its own turn, and round 0 is one.
-        crate::flusher::flush_round(database, 0, None);
-        unflushed() == Some(0)
-    });
+    wait_for("a flush", || unflushed() == Some(0));
     let family = database.family(CfName::Partition(PartitionId::new(0))).unwrap();
     assert_eq!(family.unflushed_since(), None);
 }
@@ -378,7 +381,7 @@ fn compaction_backlog_blocks_neither_a_flush_request_nor_the_shutdown() {
     let no_compaction = [("level0_file_num_compaction_trigger", "100")];
     database.db().set_options_cf(&database.cf_handle(name).unwrap(), &no_compaction).unwrap();
     for n in 1..LEVEL_0_SLOWDOWN_FILES {
-        shard_handle.storage().commit(&single_put(n)).unwrap();
+        shard_handle.storage().commit(&single_put(n.into())).unwrap();
         crate::flusher::flush(&database, &family, true);
     }
     block_sst_files(temp_dir.path());
@@ -406,7 +409,7 @@ fn corrupt_partition_is_flushed_however_many_files_it_has() {
     let name = CfName::Partition(PartitionId::new(0));
     let family = database.family(name).unwrap();
     crate::corruption_monitor::switch_compactions(database, name, &[name].into());
-    for files in 1..=LEVEL_0_SLOWDOWN_FILES + 1 {
+    for files in 1..=u64::from(LEVEL_0_SLOWDOWN_FILES) + 1 {
         shard_handle.storage().commit(&single_put(files)).unwrap();
         crate::flusher::flush(database, &family, false);
         wait_for("a flush", || crate::sampling::level_0_files(database, name) >= files);
@@ -426,7 +429,23 @@ fn log_files_do_not_pile_up() {
         storage.commit(&single_put(n)).unwrap();
         crate::flusher::flush(&store.database, &busy, true);
     }
-    wait_for("fewer log files", || crate::sampling::wal_file_count(&store.database) < 32);
+    wait_for("fewer log files", || crate::sampling::wal_file_sizes(&store.database).len() < 32);
+}
+
+/// RocksDB's own limit is twice the write buffers.
+#[test]
+fn idle_partition_is_flushed_when_it_pins_too_much_of_the_log() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    storage.commit(&batch(vec![put(1, &item_key("t", 1, b""), b"v")])).unwrap();
+    let budget = store.database.tuning().write_buffer_bytes();
+    let hot = batch(vec![put(0, &item_key("t", 0, b""), &vec![0; 1 << 20])]);
+    for _ in 0..(budget >> 20) * 7 / 4 {
+        storage.commit(&hot).unwrap();
+    }
+    wait_for("a shorter log", || crate::sampling::wal_bytes(&store.database) < budget);
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn record(sort: &str, value: Option<&str>) -> Bytes {
     item.to_record()
 }
 
-fn full_range() -> KeyRange {
+pub(super) fn full_range() -> KeyRange {
     let until = ItemKey::upper_bound(&address_of(""), KeyHash::from_bits(HASH));
     let (limit, bytes) = (usize::MAX, usize::MAX);
     KeyRange {

@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use quorate_protocol::replica::{
-    Lookup, PartitionImage, Placeholder, ReadError, ReadId, ScanPage, ScanRange, ScrubRange, Storage,
+    DueIndex, ItemRange, Lookup, PartitionImage, Placeholder, ReadError, ReadId, ScanPage, ScanRange, ScrubRange,
+    Storage,
 };
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
 use crate::column_family::CfName;
 use crate::read_pool::JOBS_MAX;
-use crate::scan::{SCAN_MEMTABLE_ENTRIES_MAX, SORTED_ENTRIES_MAX};
+use crate::scan::{SORTED_ENTRIES_MAX, SORTED_ENTRIES_PER_TICK};
 use crate::{ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
+/// A number of items whose rows are too many to be sorted twice in a row.
+const MANY_ITEMS: u64 = SORTED_ENTRIES_MAX / 2;
 
 /// Reads an item, waiting for the read pool if necessary.
 fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
@@ -202,9 +205,9 @@ fn scan_of_a_small_table_does_not_sort_the_memtable() {
         assert_eq!(found, expected, "limit {limit}");
     }
     let unflushed = store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
-    assert!(unflushed > SCAN_MEMTABLE_ENTRIES_MAX, "scans that sort this memtable also flush it");
+    assert!(unflushed > MANY_ITEMS, "scans that sort this memtable also flush it");
     let large = scan(&mut storage, &events, ScanRange::new("t".into(), None, usize::MAX));
-    assert_eq!(large.items.len() as u64, SCAN_MEMTABLE_ENTRIES_MAX + 1);
+    assert_eq!(large.items.len() as u64, MANY_ITEMS + 1);
     let none = scan(&mut storage, &events, ScanRange::new(Bytes::from_static(b"rar"), None, 9));
     assert_eq!(none, ScanPage::default(), "a prefix of a table's name is another table");
 }
@@ -258,19 +261,18 @@ fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
     let few = unflushed();
     assert!(few >= 2, "only {few} entries are unflushed");
     storage.commit(&oversized_memtable_batch(2)).unwrap();
-    for _ in 0..SORTED_ENTRIES_MAX / SCAN_MEMTABLE_ENTRIES_MAX {
-        scan(&mut storage, &events, all());
-        assert!(unflushed() > SCAN_MEMTABLE_ENTRIES_MAX, "a few pages must not cause a flush");
-    }
-    let keys = scan(&mut storage, &events, all()).items.len();
-    assert_eq!(u64::try_from(keys).unwrap(), 3 + SCAN_MEMTABLE_ENTRIES_MAX, "the flush must not hide keys");
-    assert_eq!(unflushed(), 0);
-    assert_eq!(scan(&mut storage, &events, all()).items.len(), keys);
+    scan(&mut storage, &events, all());
+    assert!(unflushed() > MANY_ITEMS, "one page must not cause a flush");
+    wait_for("a flush", || {
+        assert_eq!(scan(&mut storage, &events, all()).items.len() as u64, 3 + MANY_ITEMS, "a flush must not hide keys");
+        unflushed() == 0
+    });
 }
 
-/// Regression test: a newly transferred partition was sorted again for each Merkle leaf of its first exchanges.
+/// Regression test: a newly transferred partition was sorted again for each Merkle leaf of its first exchanges, and a
+/// background job that scanned a partition every few seconds flushed it every minute.
 #[test]
-fn repeatedly_scanned_memtable_is_flushed() {
+fn memtable_is_flushed_by_a_burst_of_scans_but_not_by_occasional_ones() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
@@ -279,11 +281,41 @@ fn repeatedly_scanned_memtable_is_flushed() {
     let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     storage.commit(&batch((0..1_000).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())).unwrap();
     let entries = unflushed();
-    for _ in 0..=SORTED_ENTRIES_MAX / entries {
-        assert_eq!(unflushed(), entries);
+    for _ in 0..2 * SORTED_ENTRIES_MAX / entries {
         scan(&mut storage, &events, ScanRange::new(Bytes::new(), None, 1));
+        for _ in 0..=entries / SORTED_ENTRIES_PER_TICK {
+            flusher::flush_round(&store.database, 1, &mut 0);
+        }
     }
-    assert_eq!(unflushed(), 0);
+    assert_eq!(unflushed(), entries);
+    wait_for("a flush", || {
+        scan(&mut storage, &events, ScanRange::new(Bytes::new(), None, 1));
+        unflushed() == 0
+    });
+}
+
+/// Regression test: each pass of the purger sorted the memtable, and every fourth flushed it.
+#[test]
+fn expiry_index_is_listed_in_order_without_a_flush() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    let row_key = |time: u64| DueIndex::Expiry.row_key(time << 20, item_key("t", time, b"").as_bytes());
+    let row = |time| Mutation { partition: ZERO, key: row_key(time), value: Some(Bytes::new()) };
+    storage.commit(&batch((0..100).step_by(2).map(row).collect())).unwrap();
+    crate::flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+    storage.commit(&batch((1..100).step_by(2).map(row).collect())).unwrap();
+    storage.commit(&oversized_memtable_batch(0)).unwrap();
+    for first in 0..10 {
+        let until = Some(row_key(100));
+        let from = DueIndex::Expiry.row_key(first << 20, &[]);
+        let range = ItemRange { partition: ZERO, from, after: Bytes::new(), until, limit: 100, record_bytes: 0 };
+        let page = crate::scan::read_item_page(&store.database, &range).unwrap();
+        assert!(page.items.into_iter().map(|row| row.key).eq((first..100).map(row_key)));
+    }
+    let unflushed = store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    assert!(unflushed > MANY_ITEMS);
 }
 
 /// The memtable options are a string, which the compiler cannot check.
@@ -311,9 +343,9 @@ fn scan_starts_no_flush_while_one_is_pending() {
     let number = |property| store.database.int_property(CfName::Partition(ZERO), property);
     // Keep the first flush from finishing.
     block_sst_files(temp_dir.path());
-    for unflushed in [0, 2 * (1 + SCAN_MEMTABLE_ENTRIES_MAX)] {
+    for unflushed in [0, 2 * (1 + MANY_ITEMS)] {
         storage.commit(&oversized_memtable_batch(0)).unwrap();
-        for _ in 0..=SORTED_ENTRIES_MAX / SCAN_MEMTABLE_ENTRIES_MAX {
+        for _ in 0..4 {
             scan(&mut storage, &events, ScanRange::new(Bytes::new(), None, 1));
         }
         assert_eq!(number(NUM_ENTRIES_ACTIVE_MEM_TABLE), unflushed);
@@ -321,9 +353,9 @@ fn scan_starts_no_flush_while_one_is_pending() {
     }
 }
 
-/// Returns a batch of `SCAN_MEMTABLE_ENTRIES_MAX + 1` small items, with hashes starting at `from`.
+/// Returns a batch of `MANY_ITEMS + 1` small items, with hashes starting at `from`.
 fn oversized_memtable_batch(from: u64) -> Batch {
-    indexed_batch((from..=from + SCAN_MEMTABLE_ENTRIES_MAX).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())
+    indexed_batch((from..=from + MANY_ITEMS).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())
 }
 
 #[test]
