@@ -466,7 +466,7 @@ impl SimDisk {
 
     /// Reads one page of a partition's item keys from the simulated disk.
     pub(crate) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
-        self.committed.get(&partition).map(|map| scan_rows(map, range)).unwrap_or_default()
+        self.committed.get(&partition).map(|map| range.read(&mut MapCursor::new(map))).unwrap_or_default()
     }
 
     /// Lists a page of the digest index for a shard.
@@ -540,10 +540,9 @@ impl SimDisk {
 
     /// Reads one page of the items that share a key from the simulated disk.
     pub(crate) fn range(&self, range: &KeyRange) -> RangePage {
-        let Some(map) = self.committed.get(&range.partition).filter(|_| range.from < range.until) else {
-            return RangePage::default();
-        };
-        range.page_of(map.range(range.from.clone()..range.until.clone()))
+        let Some(map) = self.committed.get(&range.partition) else { return RangePage::default() };
+        // Simulated items are too few and too small to make a read use the digest index by itself.
+        KeyRange { uses_index: range.uses_index || map.len() % 2 == 1, ..range.clone() }.page_of(map)
     }
 
     /// Returns the committed rows of the feed logs in `range`.
@@ -794,12 +793,6 @@ fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Sim
     Siblings::from_parts(item.vector().clone(), versions).map(|item| item.to_record())
 }
 
-fn scan_rows(map: &BTreeMap<Bytes, Bytes>, range: &ScanRange) -> ScanPage {
-    let mut page = range.read(&mut MapCursor::new(map));
-    range.add_tombstones(&mut page, || MapCursor::new(map));
-    page
-}
-
 /// Returns the rows of a partition whose keys are of the given kind.
 fn rows_of_kind(map: &BTreeMap<Bytes, Bytes>, kind: KeyKind) -> btree_map::Range<'_, Bytes, Bytes> {
     map.range::<[u8], _>((Bound::Included(&[kind as u8][..]), Bound::Excluded(&[kind as u8 + 1][..])))
@@ -914,7 +907,7 @@ impl Storage for ShardDisk<'_> {
         let result = match read {
             PinnedRead::Scan(range) => {
                 let map = bad_blocks.check(partition, |_| false).and(map);
-                ShardInput::Scan { id, page: map.map(|map| scan_rows(map, &range)) }
+                ShardInput::Scan { id, page: map.map(|map| range.read(&mut MapCursor::new(map))) }
             }
             PinnedRead::Records(keys) => {
                 let lookup = |key: &ItemKey| {

@@ -338,7 +338,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
         }
-        InjectedBug::OmitDisputedTombstone => {
+        InjectedBug::OmitDisputedTombstone | InjectedBug::CountUnequalSummary => {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (20, 4, 50_000);
         }

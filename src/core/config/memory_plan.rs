@@ -219,9 +219,11 @@ impl ServerConfig {
         let storage = &self.storage;
         let data = &self.http.data;
         let optional = [data.listen.is_some(), data.socket.is_some(), self.s3.is_some(), self.dynamodb.is_some()];
+        // The storage keeps copies of unflushed index rows in addition to the memtables.
+        let write_buffers = bytes(storage.write_buffers) + bytes(storage.write_buffers) / 8;
         let input = PlanInput {
             memory: bytes(storage.memory),
-            caches: bytes(storage.block_cache) + bytes(storage.item_cache) + bytes(storage.write_buffers),
+            caches: bytes(storage.block_cache) + bytes(storage.item_cache) + write_buffers,
             shards: self.shard_count().into(),
             storage_thread_bytes: storage.read_threads * READ_THREAD_BYTES
                 + usize::from(storage.compaction_threads - 1) * COMPACTION_THREAD_BYTES,
@@ -287,7 +289,7 @@ mod tests {
     use super::*;
 
     fn input(memory: usize, shards: usize) -> PlanInput {
-        let caches = memory / 32 * 11;
+        let caches = memory / 128 * 45;
         PlanInput {
             memory,
             caches,

@@ -84,7 +84,6 @@ impl<'db> CfWriter<'db> {
 
     /// Adds a mutation to `batch`.
     pub(crate) fn write(&mut self, Mutation { key, value, .. }: &Mutation, batch: &mut WriteBatch) {
-        self.family.written_buckets().record(key);
         match (log_entry_sequence(key), value) {
             (_, Some(value)) => batch.put_cf(&self.handle, key, value),
             (None, None) => batch.delete_cf(&self.handle, key),

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use quorate_protocol::replica::is_in_hints_family;
 use quorate_protocol::types::PartitionId;
 
-use crate::digest_index::WrittenBuckets;
 use crate::salvage::SalvageState;
 use crate::space::SpaceTracker;
+use crate::written_rows::WrittenRows;
 
 /// The name of a RocksDB column family: `meta`, `hints`, `feed` or a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +71,7 @@ pub(crate) struct ColumnFamily {
     /// The number of memtable entries that scans have sorted recently, and since the last flush was requested.
     sorted_entries: AtomicU64,
     base_level: AtomicU64,
-    written_buckets: WrittenBuckets,
+    written_rows: WrittenRows,
     space: SpaceTracker,
     salvage: SalvageState,
     is_replaced: AtomicBool,
@@ -86,7 +86,7 @@ impl ColumnFamily {
             first_unflushed: AtomicU32::new(0),
             sorted_entries: AtomicU64::new(0),
             base_level: AtomicU64::new(base_level),
-            written_buckets: WrittenBuckets::default(),
+            written_rows: WrittenRows::default(),
             space: SpaceTracker::default(),
             salvage: SalvageState::default(),
             is_replaced: AtomicBool::new(false),
@@ -98,8 +98,8 @@ impl ColumnFamily {
         self.name
     }
 
-    pub(crate) fn written_buckets(&self) -> &WrittenBuckets {
-        &self.written_buckets
+    pub(crate) fn written_rows(&self) -> &WrittenRows {
+        &self.written_rows
     }
 
     pub(crate) fn salvage(&self) -> &SalvageState {

@@ -40,6 +40,7 @@ use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
 use crate::sync_watermark::SyncWatermark;
 use crate::tuning::{CfOptions, Tuning};
+use crate::written_rows::CopyBudget;
 
 /// The function that fsyncs the write-ahead log. Tests replace it to simulate a failing disk.
 pub(crate) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
@@ -65,6 +66,7 @@ pub(crate) struct Database {
     tuning: Tuning,
     family_options: CfOptions,
     block_cache: BlockCache,
+    copy_budget: CopyBudget,
     sync: SyncFn,
     watermark: SyncWatermark,
     meta_cache: MetaCache,
@@ -110,6 +112,7 @@ impl Database {
             tuning: tuning.clone(),
             family_options,
             block_cache: tuning.block_cache(),
+            copy_budget: tuning.copy_budget(),
             sync,
             watermark,
             meta_cache: MetaCache::default(),
@@ -124,6 +127,10 @@ impl Database {
             deleted_spans: DeletedSpans::default(),
             stats,
         }
+    }
+
+    pub(crate) const fn copy_budget(&self) -> &CopyBudget {
+        &self.copy_budget
     }
 
     /// Returns the underlying RocksDB instance.

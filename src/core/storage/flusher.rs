@@ -246,7 +246,7 @@ pub(crate) fn request_flush(database: &Database, family: &ColumnFamily, wait: bo
     let mut options = FlushOptions::default();
     options.set_wait(wait);
     family.clear_dirty();
-    if let Err(error) = database.db().flush_cf_opt(&handle, &options) {
+    if let Err(error) = family.written_rows().flush(|| database.db().flush_cf_opt(&handle, &options)) {
         // The flush could not start. `flush_retry` handles later failures. RocksDB keeps the memtable in both cases.
         tracing::warn!(family = family.as_str(), error = %error.into_string(), "failed to flush a memtable");
         family.mark_dirty(database.tick());

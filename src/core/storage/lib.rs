@@ -134,6 +134,7 @@ mod syncer;
 #[cfg(test)]
 mod tests;
 mod tuning;
+mod written_rows;
 
 pub use boot::{BootError, BootInfo};
 pub use callbacks::{ReadCompletion, ShardCallbacks};

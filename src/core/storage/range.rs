@@ -25,7 +25,7 @@
 use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use quorate_protocol::replica::{KeyRange, PageBuilder, RANGE_ROWS_MAX, RangePage, ReadError};
+use quorate_protocol::replica::{KeyRange, PageBuilder, PageStep, RANGE_ROWS_MAX, RangeContents, RangePage, ReadError};
 use rocksdb::{AsColumnFamilyRef, DBRawIterator, ReadOptions, ReadTier};
 
 use crate::column_family::CfName;
@@ -38,7 +38,9 @@ use crate::tuning::KIND_AND_HASH_BYTES;
 pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
     let name = CfName::Partition(range.partition);
     let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
-    read_page(database, &handle, range, ReadOptions::default(), WorkBudget(None)).map_err(|error| match error {
+    // The records are on the disk or too large for a shard's thread, so a seek in the index is cheap in comparison.
+    let range = KeyRange { uses_index: range.uses_index || range.contents == RangeContents::Headers, ..range.clone() };
+    read_page(database, &handle, &range, ReadOptions::default, WorkBudget(None)).map_err(|error| match error {
         PageError::Storage(error) => database.read_error(name, error),
         PageError::TooLong => unreachable!("the budget is unlimited"),
     })
@@ -50,9 +52,12 @@ pub(crate) fn read_cached_page(
     handle: &impl AsColumnFamilyRef,
     range: &KeyRange,
 ) -> Option<RangePage> {
-    let mut options = ReadOptions::default();
-    options.set_read_tier(ReadTier::BlockCache);
-    options.set_max_skippable_internal_keys(CACHED_SKIPS_MAX);
+    let options = || {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::BlockCache);
+        options.set_max_skippable_internal_keys(CACHED_SKIPS_MAX);
+        options
+    };
     // The read pool meets any error again, and reports it.
     read_page(database, handle, range, options, WorkBudget(Some(CACHED_WORK_BYTES))).ok()
 }
@@ -83,57 +88,63 @@ fn read_page(
     database: &Database,
     handle: &impl AsColumnFamilyRef,
     range: &KeyRange,
-    mut options: ReadOptions,
+    options: impl Fn() -> ReadOptions,
     mut budget: WorkBudget,
 ) -> Result<RangePage, PageError> {
-    options.set_iterate_lower_bound(range.from.to_vec());
-    options.set_iterate_upper_bound(range.until.to_vec());
-    let mut iter = database.iter_prefix(handle, options);
-    let deletions = DeletionCounter::start();
-    let page = match range.reverse {
-        true => read_reverse(&mut iter, range, database.seek_points(), &mut budget)?,
-        false => read_forward(&mut iter, range, &mut budget)?,
-    };
-    let KeyRange { partition, from, until, .. } = range;
-    let span = || match (page.more, range.reverse) {
-        (false, _) => from.to_vec()..until.to_vec(),
-        (true, false) => from.to_vec()..iter.key().unwrap_or(until).to_vec(),
-        // The last seek point is the row after the page.
-        (true, true) => database.seek_points().get(range).last().unwrap_or(from).to_vec()..until.to_vec(),
-    };
-    database.deleted_spans().report(CfName::Partition(*partition), &deletions, page.len(), span);
-    Ok(page)
+    range.read(|range, builder| {
+        let mut options = options();
+        options.set_iterate_lower_bound(range.from.to_vec());
+        options.set_iterate_upper_bound(range.until.to_vec());
+        let mut iter = match range.uses_index {
+            // Index rows have no prefix filters, but those of one key share a memtable bucket too.
+            true => database.db().raw_iterator_cf_opt(handle, options),
+            false => database.iter_prefix(handle, options),
+        };
+        let deletions = DeletionCounter::start();
+        let earlier_rows = builder.row_count();
+        let KeyRange { partition, from, until, .. } = range;
+        let span = if range.reverse {
+            read_reverse(&mut iter, range, builder, database.seek_points(), &mut budget)?..until.clone()
+        } else {
+            from.clone()..read_forward(&mut iter, range, builder, &mut budget)?
+        };
+        let rows = builder.row_count() - earlier_rows;
+        database
+            .deleted_spans()
+            .report(CfName::Partition(*partition), &deletions, rows, || span.start.into()..span.end.into());
+        Ok(())
+    })
 }
 
+/// Passes the rows of `range` to `builder` in ascending order. Returns the key at which the read has ended.
 fn read_forward(
     iter: &mut DBRawIterator<'_>,
     range: &KeyRange,
+    builder: &mut PageBuilder,
     budget: &mut WorkBudget,
-) -> Result<RangePage, PageError> {
-    let mut builder = PageBuilder::new(range);
+) -> Result<Bytes, PageError> {
     iter.seek(&range.from);
     while let Some((key, record)) = iter.item() {
         budget.charge(record.len())?;
-        if !builder.try_push(key, record) {
-            break;
-        }
-        match range.seek_target(key, record) {
-            Some(target) => iter.seek(target),
-            None => iter.next(),
+        match builder.push(key, record) {
+            PageStep::Next => iter.next(),
+            PageStep::Seek(target) => iter.seek(target),
+            PageStep::Stop => return Ok(Bytes::copy_from_slice(key)),
         }
     }
     // A corrupt or uncached block invalidates the iterator just like the end of the range, so check the status.
     iter.status()?;
-    Ok(builder.finish())
+    Ok(range.until.clone())
 }
 
+/// Like [`read_forward`], in descending order.
 fn read_reverse(
     iter: &mut DBRawIterator<'_>,
     range: &KeyRange,
+    builder: &mut PageBuilder,
     cache: &SeekPoints,
     budget: &mut WorkBudget,
-) -> Result<RangePage, PageError> {
-    let mut builder = PageBuilder::new(range);
+) -> Result<Bytes, PageError> {
     let mut points = cache.get(range);
     let mut window = Window::default();
     // The page has all rows from `end` on. The seek points ascend, and are all before `end`.
@@ -145,12 +156,13 @@ fn read_reverse(
             search_last_key(iter, unread, &end, &mut points, budget)?;
             continue;
         }
-        if let Some((next, _)) = window.rows().rev().find(|(key, record)| !builder.try_push(key, record)) {
-            points.push(Bytes::copy_from_slice(next));
+        if let Some((next, _)) = window.rows().rev().find(|(key, record)| builder.push(key, record) == PageStep::Stop) {
+            let next = Bytes::copy_from_slice(next);
+            points.push(next.clone());
             cache.insert(range, points);
-            return Ok(builder.finish());
+            return Ok(next);
         }
-        let Some(start) = points.pop() else { return Ok(builder.finish()) };
+        let Some(start) = points.pop() else { return Ok(range.from.clone()) };
         end = start;
     }
 }

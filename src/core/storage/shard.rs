@@ -210,8 +210,10 @@ impl<'db> ShardStorage<'db> {
         if let Some(writer) = config_backup {
             writer.family.mark_dirty(tick);
         }
+        let copy_budget = self.database.copy_budget();
         for (at, mutation) in batch.mutations.iter().enumerate() {
             if let Some(writer) = self.writer_for(mutation) {
+                writer.family.written_rows().record(mutation, copy_budget);
                 writer.family.mark_dirty(tick);
                 writer.family.salvage().record_write(&mutation.key);
             }

@@ -19,6 +19,7 @@ use crate::blob_file::BLOB_COMPRESSION;
 use crate::block_cache::BlockCache;
 use crate::column_family::CfName;
 use crate::options::StoreOptions;
+use crate::written_rows::CopyBudget;
 
 /// The RocksDB options for partition column families and for the `feed`, `meta` and `hints` column families.
 pub(crate) struct CfOptions {
@@ -107,6 +108,12 @@ impl Tuning {
 
     pub(crate) fn block_cache(&self) -> BlockCache {
         BlockCache::new(self.cache.clone(), self.block_cache_bytes)
+    }
+
+    /// Returns the memory that all partitions share for their unflushed index rows, which the memory plan allows for.
+    /// An index row takes about a tenth of a small write.
+    pub(crate) fn copy_budget(&self) -> CopyBudget {
+        CopyBudget::new(self.write_buffer_bytes / 8)
     }
 
     /// Returns the budget of all memtables together.

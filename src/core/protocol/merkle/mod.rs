@@ -26,9 +26,7 @@ mod usage;
 pub use checkpoint::TreeMetadata;
 pub use delta::{ItemSummary, TreeDelta};
 pub use leaf_set::LeafSet;
-pub use tree::{
-    FANOUT, LEAVES, ListedItem, MerkleTree, encode_and_hash_item, index_order, item_hash, leaf_of, running_hash,
-};
+pub use tree::{FANOUT, LEAVES, ListedItem, MerkleTree, encode_and_hash_item, index_order, item_hash, leaf_of};
 pub use usage::{PartitionUsage, USAGE_TABLES_MAX, Usage};
 
 #[cfg(test)]

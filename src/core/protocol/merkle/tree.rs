@@ -18,9 +18,6 @@ pub const LEAVES: usize = FANOUT * FANOUT;
 /// The number of key hash bits that select a leaf.
 pub(super) const LEAF_BITS: u32 = 12;
 
-/// The estimated size of a key and its hash, for preallocation.
-const LISTED_BYTES: usize = 64;
-
 const _: () = assert!(LEAVES == 1 << LEAF_BITS);
 const _: () = assert!(FANOUT * FANOUT == LEAVES);
 
@@ -107,21 +104,6 @@ pub fn encode_and_hash_item(key: &[u8], record: &[u8], out: &mut Vec<u8>) -> u64
     out.extend_from_slice(key);
     out.extend_from_slice(record);
     xxh3_64(out.get(start..).unwrap_or_default())
-}
-
-/// Returns an order-dependent hash of a list of item keys and item hashes.
-#[must_use]
-pub fn running_hash(items: impl IntoIterator<Item = (impl AsRef<[u8]>, u64)>) -> u64 {
-    let items = items.into_iter();
-    // Hashing one buffer is three times as fast as streaming the parts.
-    let mut all = Vec::with_capacity(items.size_hint().0 * LISTED_BYTES);
-    for (key, item) in items {
-        let key = key.as_ref();
-        all.extend_from_slice(&(key.len() as u64).to_be_bytes());
-        all.extend_from_slice(key);
-        all.extend_from_slice(&item.to_be_bytes());
-    }
-    xxh3_64(&all)
 }
 
 /// Returns the Merkle leaf of an item key. A key that is too short to contain a hash maps to leaf 0.

@@ -3,8 +3,12 @@
 //! ```text
 //!   item key   01 | key hash u64 | table 00 | key | sort key
 //!   row key    0d | table 00 | key hash u64 | key | sort key
-//!   row value  item hash u64 | record length u32 | has a value u8
+//!   row value  item hash u64 | record length u32 | has a value u8 | outline
+//!   outline    of a tombstone: purge-at u64, and if it is linearizable: proposal kind u8 | proposer u64
+//!              of a large item: the record without its values
 //! ```
+//!
+//! An *outline* lets a listing pass an item without reading its record. It is optional, and a scrub writes none.
 //!
 //! Exchanges, Merkle tree builds and scans read only this index, so their cost does not depend on the size of the
 //! values. The table comes first, so that a scan passes no rows of other tables. A Merkle leaf is therefore one range
@@ -25,13 +29,20 @@ use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{FileRow, ItemKey, ItemPage, KeyKind, Mutation, ScanPage, ScanRange};
-use crate::merkle::{LeafSet, ListedItem, index_order, item_hash};
-use crate::types::{PartitionId, TableName, TableOwner};
-use crate::version::Tombstone;
+use super::{FileRow, ItemKey, ItemPage, KeyKind, Mutation, RANGE_ROWS_MAX, ScanMode, ScanPage, ScanRange};
+use crate::merkle::{LeafSet, ListedItem, index_order};
+use crate::register::{ProposalKind, ProposalSummary};
+use crate::types::limits::KEY_BYTES_MAX;
+use crate::types::{ActorId, Hlc, PartitionId, TableOwner};
+use crate::version::{Tombstone, without_values};
 
 const HASH_BYTES: usize = 8;
-const VALUE_BYTES: usize = 8 + 4 + 1;
+/// The size of a row's value with the outline of a linearizable tombstone.
+const VALUE_BYTES: usize = 8 + 4 + 1 + 17;
+/// The size from which a record has its header in the index. The copy then adds about 1% to the bytes written.
+pub(super) const OUTLINED_BYTES_MIN: usize = 16 * 1024;
+/// The least ratio of the size of a record to that of its outline. Receipts can make a header larger.
+const OUTLINE_RATIO_MIN: usize = 16;
 /// The size of the buffers from which rows and listed keys are cut, enough for about a hundred of them.
 const BUFFER_BYTES: usize = 4096;
 /// The size of the keys at which a scan page takes no more than its limit, even if they are deleted.
@@ -95,8 +106,13 @@ impl RowCursor for MapCursor<'_> {
 pub struct DigestCodec(BytesMut);
 
 impl DigestCodec {
-    /// Returns the mutation that writes the index row of `item`, or deletes it if the item is absent.
+    /// Returns the mutation that writes the index row of `item` without an outline, or deletes it if `item` is absent.
     pub fn encode(&mut self, partition: PartitionId, item: &ListedItem) -> Mutation {
+        self.encode_outlined(partition, item, &[])
+    }
+
+    /// Like [`Self::encode`], but adds the outline of `stored`, which is the row that `item` describes.
+    pub fn encode_outlined(&mut self, partition: PartitionId, item: &ListedItem, stored: &[u8]) -> Mutation {
         self.reserve(item.key.len() + VALUE_BYTES);
         put_row_key(&item.key, &mut self.0);
         let key = self.0.split().freeze();
@@ -104,22 +120,35 @@ impl DigestCodec {
             self.0.put_u64(item.hash);
             self.0.put_u32(item.bytes);
             self.0.put_u8(item.live.into());
+            self.put_outline(item, stored);
             self.0.split().freeze()
         });
         Mutation { partition, key, value }
     }
 
+    fn put_outline(&mut self, item: &ListedItem, stored: &[u8]) {
+        if item.live {
+            if stored.len() >= OUTLINED_BYTES_MIN {
+                let header = without_values(stored).filter(|header| header.len() <= stored.len() / OUTLINE_RATIO_MIN);
+                self.0.put_slice(header.unwrap_or_default());
+            }
+        } else if let Some(tombstone) = Tombstone::of(stored) {
+            self.0.put_u64(tombstone.purge_at.to_bits());
+            if let Some(proposal) = tombstone.proposal {
+                self.0.put_u8(proposal.kind as u8);
+                self.0.put_u64(proposal.proposer.as_u64());
+            }
+        }
+    }
+
     /// Decodes an index row. A missing or malformed value decodes as an absent item, which matches no record.
-    pub fn decode(&mut self, key: DigestKey<'_>, mut value: &[u8]) -> ListedItem {
+    pub fn decode(&mut self, key: DigestKey<'_>, value: &[u8]) -> ListedItem {
         self.reserve(HASH_BYTES + key.table_prefix.len() + key.suffix.len());
-        self.0.put_u8(KeyKind::Item as u8);
-        self.0.put_u64(key.hash);
-        self.0.put_slice(key.table_prefix.get(1..).unwrap_or_default());
-        self.0.put_slice(key.suffix);
+        key.put_item_key(&mut self.0);
         let key = self.0.split().freeze();
-        match value.len() {
-            VALUE_BYTES => ListedItem { key, hash: value.get_u64(), bytes: value.get_u32(), live: value.get_u8() != 0 },
-            _ => ListedItem::absent(key),
+        match DigestValue::parse(value) {
+            Some(DigestValue { hash, bytes, live, .. }) => ListedItem { key, hash, bytes, live },
+            None => ListedItem::absent(key),
         }
     }
 
@@ -127,6 +156,39 @@ impl DigestCodec {
         if self.0.capacity() < bytes {
             self.0.reserve(bytes.max(BUFFER_BYTES));
         }
+    }
+}
+
+/// The parts of the value of a digest index row.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DigestValue<'a> {
+    pub(super) hash: u64,
+    pub(super) bytes: u32,
+    pub(super) live: bool,
+    /// The outline of a deleted item, if it has one.
+    pub(super) tombstone: Option<Tombstone>,
+    /// The outline of a live item, or empty if it has none.
+    pub(super) header: &'a [u8],
+}
+
+impl<'a> DigestValue<'a> {
+    /// Splits a value, or returns `None` if it is malformed.
+    pub(super) fn parse(mut value: &'a [u8]) -> Option<Self> {
+        let hash = value.try_get_u64().ok()?;
+        let bytes = value.try_get_u32().ok()?;
+        let live = value.try_get_u8().ok()? != 0;
+        if live || value.is_empty() {
+            return Some(Self { hash, bytes, live, tombstone: None, header: value });
+        }
+        let purge_at = Hlc::from_bits(value.try_get_u64().ok()?);
+        let mut proposal = None;
+        if let Ok(number) = value.try_get_u8() {
+            let kinds = [ProposalKind::Open, ProposalKind::Recurring, ProposalKind::Sealed];
+            let kind = kinds.into_iter().find(|kind| *kind as u8 == number)?;
+            proposal = Some(ProposalSummary { proposer: ActorId::new(value.try_get_u64().ok()?), kind, purge_at });
+        }
+        let tombstone = Some(Tombstone { proposal, purge_at });
+        value.is_empty().then_some(Self { hash, bytes, live, tombstone, header: &[] })
     }
 }
 
@@ -153,6 +215,14 @@ impl<'a> DigestKey<'a> {
         Some(Self { table_prefix, hash: u64::from_be_bytes(*hash), suffix })
     }
 
+    /// Appends the key of the row's item to `out`.
+    pub(super) fn put_item_key(self, out: &mut impl BufMut) {
+        out.put_u8(KeyKind::Item as u8);
+        out.put_u64(self.hash);
+        out.put_slice(self.table_prefix.get(1..).unwrap_or_default());
+        out.put_slice(self.suffix);
+    }
+
     /// Returns a lower bound of this table's rows with the key hash `hash`.
     fn with_hash(self, hash: u64) -> Vec<u8> {
         [self.table_prefix, &hash.to_be_bytes()].concat()
@@ -174,6 +244,19 @@ fn put_row_key(item_key: &[u8], out: &mut impl BufMut) {
     out.put_u8(0);
     out.put_slice(item_key.get(1..=HASH_BYTES).unwrap_or_default());
     out.put_slice(item_key.get(1 + HASH_BYTES + table.len() + 1..).unwrap_or_default());
+}
+
+/// Converts `bound` to the order of the index. It is a bound of the item keys that have the table and hash of `first`.
+pub(super) fn row_bound(first: &[u8], bound: &[u8]) -> Bytes {
+    let prefix = first.get(..1 + HASH_BYTES + ItemKey::table_of(first).len() + 1).unwrap_or(first);
+    let mut key = Vec::with_capacity(bound.len() + 1);
+    put_row_key(prefix, &mut key);
+    match bound.strip_prefix(prefix) {
+        Some(suffix) => key.put_slice(suffix),
+        // No escaped key starts with this many bytes of 0xff.
+        None => key.put_bytes(u8::MAX, KEY_BYTES_MAX + 1),
+    }
+    key.into()
 }
 
 /// Returns a lower bound of the index rows that follow the row of `item_key`, or of all rows if it is empty.
@@ -255,7 +338,7 @@ impl ScanRange {
     /// Selects up to `limit` keys, whether or not their items are deleted.
     #[must_use]
     pub const fn new(table: Bytes, after: Option<ItemKey>, limit: usize) -> Self {
-        Self { table, after, limit, rows_max: 0, with_tombstones: false }
+        Self { table, after, limit, mode: ScanMode::AllKeys }
     }
 
     /// Returns the prefix of the index rows that the scan selects.
@@ -272,64 +355,65 @@ impl ScanRange {
         after.max(self.prefix())
     }
 
-    /// Reads the page from the digest index. A scan of all tables skips those that belong to the nodes, which a client
-    /// can neither read nor restore.
+    /// Returns whether the scan lists `table`. A scan of all tables skips those that belong to the nodes, which a
+    /// client can neither read nor restore.
+    #[must_use]
+    pub fn selects_table(&self, table: &[u8]) -> bool {
+        if self.table.is_empty() { TableOwner::of(table) != TableOwner::Node } else { self.table == table }
+    }
+
+    /// Reads the page from the digest index.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScanPage {
         let mut page = ScanPage::default();
         let mut codec = DigestCodec::default();
         let prefix = self.prefix();
         let limit = self.limit.max(1);
+        let mut rows_max = if self.mode == ScanMode::AllKeys { limit } else { limit.max(RANGE_ROWS_MAX) };
         let mut live_items = 0;
         let mut key_bytes = 0;
         cursor.seek(&self.first_row());
         while let Some((key, value)) = index_row(cursor).filter(|(key, _)| key.table_prefix.starts_with(&prefix)) {
-            if self.table.is_empty()
-                && matches!(key.table_prefix, [_, name @ .., 0] if TableOwner::of(name) == TableOwner::Node)
-            {
+            if self.table.is_empty() && matches!(key.table_prefix, [_, name @ .., 0] if !self.selects_table(name)) {
                 let target = key.next_table();
                 cursor.seek(&target);
                 continue;
             }
-            let rows_max = if key_bytes < SCAN_KEY_BYTES { self.rows_max } else { 0 };
-            if live_items >= limit || page.items.len() >= limit.max(rows_max) {
+            let rows = page.items.len() + page.omitted.count;
+            if live_items >= limit || rows >= rows_max {
                 page.more = true;
                 break;
             }
-            let item = codec.decode(key, value);
-            live_items += usize::from(item.live || item.is_absent());
-            key_bytes += item.key.len();
-            page.items.push(item);
+            let tombstone = DigestValue::parse(value).and_then(|value| Some((value.hash, value.tombstone?)));
+            // The last row is always listed, because its key is the cursor.
+            if rows + 1 < rows_max
+                && let Some((hash, tombstone)) = tombstone
+                && let Some(horizon) = self.mode.omits(tombstone)
+            {
+                page.omitted.add(hash, tombstone, horizon);
+            } else {
+                let item = codec.decode(key, value);
+                live_items += usize::from(item.live || item.is_absent());
+                key_bytes += item.key.len();
+                page.items.push(item);
+                page.tombstones.extend(tombstone);
+                if key_bytes >= SCAN_KEY_BYTES {
+                    rows_max = limit;
+                }
+            }
             cursor.advance();
         }
         page
     }
+}
 
-    /// Fills [`ScanPage::tombstones`] if that was requested. The index does not show whether a linearizable item is at
-    /// rest, so its record is read through the cursor that `open` returns. That may be of a later snapshot, or fail.
-    pub fn add_tombstones<C: RowCursor>(&self, page: &mut ScanPage, open: impl Fn() -> C) {
-        if !self.with_tombstones {
-            return;
+impl ScanMode {
+    /// Returns the purge horizon if a page omits `tombstone`.
+    fn omits(self, tombstone: Tombstone) -> Option<Hlc> {
+        match self {
+            Self::AllKeys => None,
+            Self::Detailed { horizon } => tombstone.is_purgeable(horizon).then_some(horizon),
+            Self::Summarized { horizon } => Some(horizon),
         }
-        let mut records = None;
-        let tombstone = |item: &ListedItem| {
-            if item.live || item.is_absent() {
-                return None;
-            }
-            if !TableName::is_linearizable_name(ItemKey::table_of(&item.key)) {
-                return Some(Tombstone::default());
-            }
-            let records = records.get_or_insert_with(&open);
-            // The items of one key are adjacent, and a step costs a fraction of a seek.
-            if records.row().is_some_and(|(key, _)| key.get(..=HASH_BYTES) == item.key.get(..=HASH_BYTES)) {
-                records.advance();
-            }
-            if records.row().is_none_or(|(key, _)| key != item.key.as_ref()) {
-                records.seek(&item.key);
-            }
-            let (key, record) = records.row()?;
-            if item_hash(key, record) == item.hash { Tombstone::of(record) } else { None }
-        };
-        page.tombstones = page.items.iter().map(tombstone).collect();
     }
 }
 

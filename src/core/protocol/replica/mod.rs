@@ -35,12 +35,12 @@ pub use listing::{
     KeysCursor, Listing, ListingStep, PartitionFilter, ScanEntry, ScanOrder, ScanPosition, overlapping_read_quorum,
     scan_quorum,
 };
-pub use page::{PageBuilder, RangePage, RangeRow};
+pub use page::{PageBuilder, PageStep, RangePage, RangeRow};
 pub use recent_writes::{RETRY_WINDOW_MS, RecentWrites, RecentWritesLogs, log_entry_key, log_entry_sequence};
 pub use storage::{
     Batch, HEADER_THRESHOLD_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
-    PartitionImage, PinId, PinnedRead, RANGE_ROWS_MAX, ReadError, ReadId, RecordDigest, ReplacedRecord, ScanPage,
-    ScanRange, Storage,
+    PartitionImage, PinId, PinnedRead, RANGE_ROWS_MAX, RangeContents, ReadError, ReadId, RecordDigest, ReplacedRecord,
+    ScanMode, ScanPage, ScanRange, Storage,
 };
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use super::{
     Damage, DigestRange, FeedRange, FeedSeek, FeedWrites, FileJob, HintKind, ItemKey, ScrubRange, StoredFeedRow,
 };
 use crate::merkle::{ListedItem, item_hash};
-use crate::types::{Grouping, NodeId, PartitionId, WallTime};
-use crate::version::Tombstone;
+use crate::types::{Grouping, Hlc, NodeId, PartitionId, WallTime};
+use crate::version::{Tombstone, TombstoneSummary};
 
 /// A caller-chosen ID for an asynchronous storage read, which is returned with the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -117,12 +117,22 @@ pub struct ScanRange {
     pub table: Bytes,
     /// The exclusive lower bound, or `None` to start at the first key.
     pub after: Option<ItemKey>,
-    /// The maximum number of keys, apart from those that `rows_max` adds.
+    /// The maximum number of keys, apart from those that `mode` adds.
     pub limit: usize,
-    /// The number of keys up to which deleted items do not count toward `limit`.
-    pub rows_max: usize,
-    /// Whether to fill [`ScanPage::tombstones`].
-    pub with_tombstones: bool,
+    /// The treatment of deleted items.
+    pub mode: ScanMode,
+}
+
+/// The treatment of deleted items by a scan. `horizon` is the purge horizon from before the read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "both fields are described above")]
+pub enum ScanMode {
+    /// They are listed and counted like any other item.
+    AllKeys,
+    /// They do not count toward the limit, up to [`RANGE_ROWS_MAX`] rows. Purgeable tombstones are omitted.
+    Detailed { horizon: Hlc },
+    /// Like `Detailed`, but all tombstones are omitted.
+    Summarized { horizon: Hlc },
 }
 
 /// A page of item keys in the order of the digest index.
@@ -130,9 +140,11 @@ pub struct ScanRange {
 pub struct ScanPage {
     /// The index row of each item.
     pub items: Vec<ListedItem>,
-    /// The tombstone of each item that has one, if they were requested.
-    pub tombstones: Vec<Option<Tombstone>>,
-    /// Whether more keys may follow this page.
+    /// The tombstones among `items`, with their item hashes.
+    pub tombstones: Vec<(u64, Tombstone)>,
+    /// The tombstones that are not among `items`.
+    pub omitted: TombstoneSummary,
+    /// Whether more keys may follow the last of `items`.
     pub more: bool,
 }
 
@@ -214,12 +226,25 @@ pub struct KeyRange {
     pub limit: usize,
     /// The approximate limit on the total record size in bytes. The first item is returned regardless of its size.
     pub bytes: usize,
-    /// Whether to return only keys and hashes.
-    pub only_hashes: bool,
+    /// The part of each record that the page needs.
+    pub contents: RangeContents,
+    /// Whether the read starts in the digest index instead of the records. This affects only its cost.
+    pub uses_index: bool,
     /// The groups that an ascending read leaves after their first value ([`KeyRange::seek_target`]).
     pub grouping: Option<Grouping>,
     /// The time against which expiry is evaluated.
     pub now: WallTime,
+}
+
+/// The part of each record that a range page needs, in addition to its key and hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RangeContents {
+    /// The whole record.
+    Records,
+    /// The header. The page may still have the values of a small record.
+    Headers,
+    /// Nothing. Only the row limit applies to such a page.
+    Hashes,
 }
 
 /// The maximum number of rows in a range page, including deleted items. Reading them takes a few milliseconds.

@@ -341,8 +341,15 @@ fn ranges() {
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
     let (from, until) = (key.clone(), ItemKey::upper_bound(&address(), KeyHash::from_bits(5)));
     let grouping = quorate_protocol::types::Grouping::new(2, "/".into());
-    let digest_range =
-        RangeDigestRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9, grouping };
+    let digest_range = RangeDigestRequest {
+        partition: PartitionId::new(3),
+        from,
+        until,
+        reverse: false,
+        uses_index: false,
+        hash: 9,
+        grouping,
+    };
     let keys = KeysReply { status: PageStatus::More, items: vec![(key, 5); 3] };
     let reply = RangeDigestReply { unverified: true, keys, proposer: None };
     let with_proposer = RangeDigestReply { proposer: Some(ActorId::new(9)), ..reply.clone() };

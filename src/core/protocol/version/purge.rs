@@ -88,7 +88,7 @@ impl Siblings {
 
 /// Returns the timestamp that the purge horizon must pass before the tombstone `version` is purged, or `None` if
 /// `version` is a value.
-fn purge_stamp(version: &Version) -> Option<Hlc> {
+pub(super) fn purge_stamp(version: &Version) -> Option<Hlc> {
     let expired_at = version.lifetime.expires_at.time().map_or(Hlc::ZERO, Hlc::at);
     version.tombstone.then(|| version.hlc.max(expired_at))
 }

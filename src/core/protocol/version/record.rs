@@ -329,7 +329,7 @@ pub fn has_no_live_value(record: &[u8], now: WallTime) -> bool {
     nothing().unwrap_or(false)
 }
 
-fn versions_of(record: &[u8]) -> Option<&[u8]> {
+pub(super) fn versions_of(record: &[u8]) -> Option<&[u8]> {
     let mut header = record.get(PREFIX_BYTES..)?;
     let entries = usize::from(header.try_get_u16().ok()?);
     header.get(entries * ENTRY_BYTES..)
@@ -364,6 +364,11 @@ pub(super) fn header_of(record: &[u8]) -> Result<&[u8], RecordError> {
     }
     let end = record.len() - payload_bytes(record)?;
     record.get(PREFIX_BYTES..end).ok_or(RecordError::Truncated)
+}
+
+/// Returns an item record without its values, or `None` if it is malformed.
+pub(crate) fn without_values(record: &[u8]) -> Option<&[u8]> {
+    record.get(..PREFIX_BYTES + header_of(record).ok()?.len())
 }
 
 pub(crate) fn verify_header(record: &[u8]) -> Result<(), RecordError> {

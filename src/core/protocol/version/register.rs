@@ -12,7 +12,8 @@
 
 use bytes::{Buf, BufMut};
 
-use super::record::{count_u16, decode_count, decode_version, header_of};
+use super::purge::purge_stamp;
+use super::record::{count_u16, decode_count, decode_version, header_of, versions_of};
 use super::{Dot, FORMAT, RecordError, Siblings, Version, has_no_live_value, verify_header};
 use crate::register::{
     Ballot, CALLERS_MAX, CallerReceipt, CallerReceipts, Outcome, ProposalId, ProposalKind, ProposalSummary, Revision,
@@ -218,6 +219,8 @@ impl Siblings {
 pub struct Tombstone {
     /// The proposal of a linearizable item. Unless it is final, the quorum must include its proposer.
     pub proposal: Option<ProposalSummary>,
+    /// The timestamp that the purge horizon must pass before the tombstone is purged.
+    pub purge_at: Hlc,
 }
 
 impl Tombstone {
@@ -228,14 +231,54 @@ impl Tombstone {
             return None;
         }
         if record.first() == Some(&FORMAT) {
-            return Some(Self::default());
+            let mut versions = versions_of(record)?;
+            let mut purge_at = Hlc::ZERO;
+            for _ in 0..versions.try_get_u16().ok()? {
+                purge_at = purge_at.max(purge_stamp(&decode_version(&mut versions).ok()?.0)?);
+            }
+            return Some(Self { proposal: None, purge_at });
         }
         let mut header = header_of(record).ok()?.strip_prefix(&[0, 0, 0, 1])?;
         let (Version { dot, lifetime, .. }, _) = decode_version(&mut header).ok()?;
         let promised = Ballot::from_bits(header.try_get_u128().ok()?);
         let ballot = Ballot { number: Hlc::from_bits(header.try_get_u64().ok()?), proposer: dot.actor() };
-        let proposal = summarize(dot, Hlc::from_bits(header.try_get_u64().ok()?));
-        (promised == ballot && lifetime.expires_at == Expiry::NEVER).then_some(Self { proposal: Some(proposal) })
+        let purge_at = Hlc::from_bits(header.try_get_u64().ok()?);
+        let tombstone = Self { proposal: Some(summarize(dot, purge_at)), purge_at };
+        (promised == ballot && lifetime.expires_at == Expiry::NEVER).then_some(tombstone)
+    }
+
+    /// Returns whether the owner may purge the tombstone. A listing then treats it as gone, like the owners that have
+    /// already done so.
+    #[must_use]
+    pub fn is_purgeable(&self, horizon: Hlc) -> bool {
+        self.purge_at < horizon
+    }
+}
+
+/// A set of tombstones that a page has passed, in a form that owners can compare without listing them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TombstoneSummary {
+    /// The number of tombstones, including the purgeable ones.
+    pub count: usize,
+    /// The wrapping sum of the item hashes of those that are not purgeable.
+    pub digest: u64,
+    /// The newest proposal of each proposer and kind among those, unless it is sealed.
+    pub proposals: Vec<ProposalSummary>,
+}
+
+impl TombstoneSummary {
+    /// Adds the tombstone whose item hash is `hash`. `horizon` is the purge horizon from before it was read.
+    pub fn add(&mut self, hash: u64, tombstone: Tombstone, horizon: Hlc) {
+        self.count += 1;
+        if tombstone.is_purgeable(horizon) {
+            return;
+        }
+        self.digest = self.digest.wrapping_add(hash);
+        let Some(new) = tombstone.proposal.filter(|proposal| proposal.kind != ProposalKind::Sealed) else { return };
+        match self.proposals.iter_mut().find(|known| known.proposer == new.proposer && known.kind == new.kind) {
+            Some(known) => known.purge_at = known.purge_at.max(new.purge_at),
+            None => self.proposals.push(new),
+        }
     }
 }
 

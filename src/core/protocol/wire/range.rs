@@ -2,11 +2,12 @@
 //!
 //! ```text
 //!   Range             first address | until len u16 | until | flags u8 (1 exclude first, 2 reverse, 4 no values,
-//!                     8 stripe) | limit u16 | bytes u32 | r u8 | strictness u8 | grouping | [from len u16 | from]
+//!                     8 stripe, 16 value prefix) | limit u16 | bytes u32 | r u8 | strictness u8 | grouping
+//!                     | [from len u16 | from] | [value prefix u16]
 //!   RangeReply        end u8 | last sort key len u16 | last sort key | count u16
 //!                     | (sort len u16 | sort | state u8 (0 included, 1 needs get) | [len u32 | GetReply body])*
-//!   RangeDigest       partition u16 | from len u16 | from | until len u16 | until | reverse u8 | running hash u64
-//!                     | grouping
+//!   RangeDigest       partition u16 | from len u16 | from | until len u16 | until | flags u8 (1 reverse, 2 use index)
+//!                     | hash u64 | grouping
 //!   RangeDigestReply  flags u8 (1 unverified, 2 has proposer) | [proposer u64] | KeysReply body
 //!   grouping          offset u16 | delimiter len u16 | delimiter      (0 and 0 for none, 65,535 and 0 for by key)
 //! ```
@@ -51,6 +52,7 @@ const FLAG_AFTER: u8 = 1;
 const FLAG_REVERSE: u8 = 2;
 const FLAG_NO_VALUES: u8 = 4;
 const FLAG_STRIPE: u8 = 8;
+const FLAG_VALUE_PREFIX: u8 = 16;
 
 /// A request for the items under one key whose sort keys are between two bounds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub struct RangeRequest {
     pub reverse: bool,
     /// Whether to omit the values and return only version IDs, timestamps and causal contexts.
     pub without_values: bool,
+    /// The length to which longer values may be cut. The checksum of a cut value is that of the bytes returned.
+    pub value_prefix: Option<u16>,
     /// The maximum number of items in the page.
     pub limit: u16,
     /// The approximate size limit of the page in bytes.
@@ -121,7 +125,9 @@ pub struct RangeDigestRequest {
     pub until: Bytes,
     /// Whether the items are in descending order.
     pub reverse: bool,
-    /// The running hash of the sender's items in the range, in the requested order.
+    /// Whether the sender advises reading the hashes from the digest index.
+    pub uses_index: bool,
+    /// The wrapping sum of the hashes of the sender's items in the range, except for purgeable tombstones.
     pub hash: u64,
     /// The grouping with which the sender has read its items.
     pub grouping: Option<Grouping>,
@@ -198,6 +204,7 @@ impl Body for RangeRequest {
             (self.reverse, FLAG_REVERSE),
             (self.without_values, FLAG_NO_VALUES),
             (self.stripe_from.is_some(), FLAG_STRIPE),
+            (self.value_prefix.is_some(), FLAG_VALUE_PREFIX),
         ];
         out.put_u8(flags.iter().map(|(set, flag)| u8::from(*set) * flag).sum());
         out.put_u16(self.limit);
@@ -206,6 +213,9 @@ impl Body for RangeRequest {
         encode_grouping(out, self.grouping.as_ref());
         if let Some(from) = &self.stripe_from {
             put_bytes_u16(out, from);
+        }
+        if let Some(bytes) = self.value_prefix {
+            out.put_u16(bytes);
         }
     }
 }
@@ -220,6 +230,7 @@ impl RangeRequest {
             until: Bytes::new(),
             reverse: false,
             without_values: false,
+            value_prefix: None,
             limit: ITEMS_DEFAULT,
             bytes: BYTES_DEFAULT,
             consistency: Consistency::sloppy(0),
@@ -277,7 +288,7 @@ impl RangeRequest {
         let first = reader.address()?;
         let until = reader.bytes_u16("upper bound")?;
         let flags = reader.u8("flags")?;
-        if flags & !(FLAG_AFTER | FLAG_REVERSE | FLAG_NO_VALUES | FLAG_STRIPE) != 0 {
+        if flags & !(FLAG_AFTER | FLAG_REVERSE | FLAG_NO_VALUES | FLAG_STRIPE | FLAG_VALUE_PREFIX) != 0 {
             return Err(WireError::Field { what: "set of range flags", found: u64::from(flags) });
         }
         let has = |flag: u8| flags & flag != 0;
@@ -292,6 +303,7 @@ impl RangeRequest {
             consistency: consistency(&mut reader, "r")?,
             grouping: decode_grouping(&mut reader)?,
             stripe_from: has(FLAG_STRIPE).then(|| reader.bytes_u16("lower bound")).transpose()?,
+            value_prefix: has(FLAG_VALUE_PREFIX).then(|| reader.u16("value prefix")).transpose()?,
         };
         reader.finish()?;
         Ok(out)
@@ -398,7 +410,7 @@ impl Body for RangeDigestRequest {
         out.put_u16(self.partition.as_u16());
         put_bytes_u16(out, &self.from);
         put_bytes_u16(out, &self.until);
-        out.put_u8(u8::from(self.reverse));
+        out.put_u8(u8::from(self.reverse) | u8::from(self.uses_index) << 1);
         out.put_u64(self.hash);
         encode_grouping(out, self.grouping.as_ref());
     }
@@ -408,16 +420,17 @@ impl RangeDigestRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let out = Self {
-            partition: PartitionId::new(reader.u16("partition")?),
-            from: reader.bytes_u16("lower bound")?,
-            until: reader.bytes_u16("upper bound")?,
-            reverse: reader.u8("order")? != 0,
-            hash: reader.u64("running hash")?,
-            grouping: decode_grouping(&mut reader)?,
-        };
+        let partition = PartitionId::new(reader.u16("partition")?);
+        let from = reader.bytes_u16("lower bound")?;
+        let until = reader.bytes_u16("upper bound")?;
+        let flags = reader.u8("flags")?;
+        if flags > 3 {
+            return Err(WireError::Field { what: "flags", found: flags.into() });
+        }
+        let hash = reader.u64("hash")?;
+        let grouping = decode_grouping(&mut reader)?;
         reader.finish()?;
-        Ok(out)
+        Ok(Self { partition, from, until, reverse: flags & 1 != 0, uses_index: flags & 2 != 0, hash, grouping })
     }
 }
 

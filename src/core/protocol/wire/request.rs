@@ -189,11 +189,11 @@ pub struct ScanReply {
     pub items: Vec<ScannedItem>,
 }
 
-/// An owner's reply to the coordinator of a scan, with a digest in place of the deleted items.
-/// The request and the reply have the flag [`Header::is_short_scan`](super::Header::is_short_scan).
+/// An owner's reply to the coordinator of a scan, with a digest in place of the tombstones that it omits.
+/// It has the flag [`Header::is_short_scan`](super::Header::is_short_scan). A request with that flag asks to omit all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShortScanReply {
-    /// The wrapping sum of the hashes of the omitted records.
+    /// The wrapping sum of the hashes of the omitted tombstones, except for the purgeable ones.
     pub digest: u64,
     /// The owner's proposer ID for the partition, from after it has read the page.
     pub proposer: Option<ActorId>,

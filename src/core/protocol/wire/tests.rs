@@ -138,6 +138,7 @@ proptest! {
                 until: keys.first().cloned().unwrap_or_default(),
                 reverse: unverified,
                 without_values: !flag,
+                value_prefix: flag.then_some(512),
                 grouping: if flag { grouping.clone() } else { None },
                 consistency,
                 ..RangeRequest::from(get_address.clone())
@@ -154,8 +155,10 @@ proptest! {
         let body = EncodedPage { end: page.end, last_sort_key: page.last_sort_key.clone(), items: encoded }.to_body();
         prop_assert_eq!(RangeReply::decode(body).unwrap(), page);
         let (from, until) = (record.clone(), scan.after.clone());
+        let reverse = unverified;
+        let uses_index = !unverified;
         let digest_range =
-            RangeDigestRequest { partition: scan.partition, from, until, reverse: unverified, hash: 7, grouping };
+            RangeDigestRequest { partition: scan.partition, from, until, reverse, uses_index, hash: 7, grouping };
         prop_assert_eq!(RangeDigestRequest::decode(digest_range.to_body()).unwrap(), digest_range);
         let listed = KeysReply { status: PageStatus::More, items: keys.iter().map(|key| (key.clone(), 5)).collect() };
         let proposer = keys.first().map(|_| crate::types::ActorId::new(7));

@@ -81,6 +81,8 @@ pub enum InjectedBug {
     KeepEmptyCopy,
     /// Violates I41 (only agreed deletes are skipped): a scan omits all items that the coordinator has as deleted.
     OmitDisputedTombstone,
+    /// Violates I41 (only agreed deletes are skipped): a scan takes an owner with other tombstones for one that agrees.
+    CountUnequalSummary,
     /// Violates I41 (only agreed deletes are skipped): a cached tombstone run outlives a write in its interval.
     KeepTombstoneRun,
     /// Deliberately violates I4 (unknown is not absent) and I5 (checksums are end to end): when a replica returns an
@@ -283,7 +285,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 121] = [
+    pub const ALL: [Self; 122] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -318,6 +320,7 @@ impl InjectedBug {
         Self::EmptyWithoutQuorum,
         Self::KeepEmptyCopy,
         Self::OmitDisputedTombstone,
+        Self::CountUnequalSummary,
         Self::KeepTombstoneRun,
         Self::TreatHeaderAsItem,
         Self::DropSiblingValues,

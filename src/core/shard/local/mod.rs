@@ -159,7 +159,7 @@ impl ShardContext<'_> {
             Some(ItemSummary { hash, bytes, live }) => ListedItem { key: key.as_bytes().clone(), hash, bytes, live },
             None => ListedItem::absent(key.as_bytes().clone()),
         };
-        self.write_digest(partition, &listed);
+        self.write_digest(partition, &listed, stored.as_ref().map_or(&[], |stored| stored.stored_value()));
         let due_times =
             |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |stored| stored.item.due_times());
         self.update_indexes(partition, key, due_times(before), due_times(stored.as_ref()));
@@ -244,7 +244,7 @@ impl ShardContext<'_> {
             self.local.trees.rebuild(partition);
         }
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
-        self.write_digest(partition, &ListedItem::absent(key.as_bytes().clone()));
+        self.write_digest(partition, &ListedItem::absent(key.as_bytes().clone()), &[]);
         self.local.items.record_removal(key);
     }
 
@@ -407,6 +407,12 @@ impl ShardContext<'_> {
     pub(crate) fn is_unsynced(&self, key: &[u8]) -> bool {
         self.local.durability.unsynced_items.contains_key(key)
             || self.local.durability.is_sync() && self.local.items.written.contains_key(key)
+    }
+
+    /// Returns the keys for which [`Self::is_unsynced`] holds, in no particular order and possibly twice.
+    pub(crate) fn unsynced_keys(&self) -> impl Iterator<Item = &ItemKey> {
+        let written = self.local.durability.is_sync().then(|| self.local.items.written.keys());
+        self.local.durability.unsynced_items.keys().chain(written.into_iter().flatten())
     }
 
     /// Reports a client's request that ends now to the throttle of background work.

@@ -199,8 +199,8 @@ impl Scrubs {
 
 impl ShardContext<'_> {
     /// Writes or deletes an item's row in the digest index, in the batch of the current turn.
-    pub(super) fn write_digest(&mut self, partition: PartitionId, item: &ListedItem) {
-        self.local.batch.mutations.push(self.local.digest_codec.encode(partition, item));
+    pub(super) fn write_digest(&mut self, partition: PartitionId, item: &ListedItem, stored: &[u8]) {
+        self.local.batch.mutations.push(self.local.digest_codec.encode_outlined(partition, item, stored));
         self.local.scrubs.record_write(partition, &item.key);
     }
 
@@ -314,7 +314,7 @@ impl ShardContext<'_> {
             return;
         }
         for item in page.mismatches.iter().filter(|item| !written.contains(&item.key)) {
-            self.write_digest(partition, item);
+            self.write_digest(partition, item, &[]);
         }
         let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, address)| address.table().is_linearizable());
         if page.mismatches.iter().any(|item| item.is_absent() && is_linearizable(&item.key)) {

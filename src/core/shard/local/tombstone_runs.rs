@@ -9,29 +9,26 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::register::{ProposalKind, ProposalSummary};
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation};
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::version::Tombstone;
+use quorate_protocol::version::TombstoneSummary;
 
 use super::ShardContext;
 use crate::env::{InjectedBug, ShardEnv};
 
 /// The least number of rows in a run. Fewer are read in less time than a round trip takes.
-const RUN_ROWS_MIN: usize = 256;
+const RUN_ROWS_MIN: usize = 32;
 /// The size of the added runs at which the cache starts over. With short keys, they cover about 30 million tombstones.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 /// The number of writes during a read beyond which its page is not cached.
 const RECENT_KEYS_MAX: usize = 1_024;
 
-/// The kind of read from which a run results. Each has its own digest.
+/// The kind of read from which a run results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RunKind {
     Range,
     ReverseRange,
-    CoordinatedScan,
-    /// A scan for another coordinator, which reads no records and thus knows no proposals.
-    PeerScan,
+    Scan,
 }
 
 /// A read of the item keys `from..until` in one table.
@@ -49,11 +46,9 @@ pub(crate) struct RunScope {
 pub(crate) struct TombstoneRun {
     pub(crate) from: Bytes,
     pub(crate) until: Bytes,
-    /// The key of the last row, in the direction of the read.
+    /// The key of the last row, in the direction of the read. It is empty in the last page of a scan.
     pub(crate) last: Bytes,
-    pub(crate) digest: u64,
-    /// The newest proposal of each proposer and kind, unless it is sealed.
-    pub(crate) proposals: Vec<ProposalSummary>,
+    pub(crate) summary: TombstoneSummary,
     incarnation: u64,
 }
 
@@ -107,7 +102,7 @@ impl TombstoneRuns {
                 self.recent_keys.push_front(key.clone());
             }
             let Some(runs) = self.tables.get_mut(ItemKey::table_of(key)) else { continue };
-            for kind in [RunKind::Range, RunKind::ReverseRange, RunKind::CoordinatedScan, RunKind::PeerScan] {
+            for kind in [RunKind::Range, RunKind::ReverseRange, RunKind::Scan] {
                 let before = runs.range((kind, *partition, Bytes::new())..=(kind, *partition, key.clone())).next_back();
                 if let Some(place) = before.filter(|(_, run)| *key < run.until).map(|(place, _)| place.clone()) {
                     runs.remove(&place);
@@ -118,7 +113,7 @@ impl TombstoneRuns {
 
     fn insert(&mut self, scope: &RunScope, run: TombstoneRun) {
         let key_bytes = scope.table.len() + run.from.len() + run.until.len() + run.last.len();
-        self.added_bytes += 2 * size_of::<TombstoneRun>() + key_bytes + size_of_val(run.proposals.as_slice());
+        self.added_bytes += 2 * size_of::<TombstoneRun>() + key_bytes + size_of_val(run.summary.proposals.as_slice());
         if self.added_bytes > CACHE_BYTES_MAX {
             self.added_bytes = 0;
             self.tables.clear();
@@ -168,33 +163,20 @@ impl ShardContext<'_> {
         WatchedRead { incarnation: self.local.incarnation(scope.partition), scope, writes }
     }
 
-    /// Caches and returns the page of `read` if it is a run. `more` says whether another page follows.
-    pub(crate) fn cache_run<'r>(
+    /// Caches and returns the page of `read`, which has only fsynced tombstones, unless it is short or outdated.
+    /// `more` says whether another page follows the key `last`.
+    pub(crate) fn cache_run(
         &mut self,
         read: WatchedRead,
-        rows: impl ExactSizeIterator<Item = (&'r [u8], Option<Tombstone>)>,
+        summary: TombstoneSummary,
+        last: &[u8],
         more: bool,
-        digest: impl FnOnce() -> u64,
     ) -> Option<TombstoneRun> {
         let WatchedRead { scope, incarnation, writes } = read;
-        if rows.len() < RUN_ROWS_MIN && !self.local.runs.takes_short_runs {
+        if summary.count < if self.local.runs.takes_short_runs { 1 } else { RUN_ROWS_MIN } {
             return None;
         }
-        let mut proposals: Vec<ProposalSummary> = Vec::new();
-        let mut last = None;
-        for (key, tombstone) in rows {
-            if let Some(new) = tombstone?.proposal.filter(|proposal| proposal.kind != ProposalKind::Sealed) {
-                match proposals.iter_mut().find(|known| known.proposer == new.proposer && known.kind == new.kind) {
-                    Some(known) => known.purge_at = known.purge_at.max(new.purge_at),
-                    None => proposals.push(new),
-                }
-            }
-            if self.is_unsynced(key) {
-                return None;
-            }
-            last = Some(key);
-        }
-        let last = Bytes::copy_from_slice(last?);
+        let last = Bytes::copy_from_slice(last);
         // The bounds are copied, because they may be slices of a large receive buffer.
         let mut from = Bytes::copy_from_slice(&scope.from);
         let mut until = Bytes::copy_from_slice(&scope.until);
@@ -214,7 +196,7 @@ impl ShardContext<'_> {
         if may_be_outdated || !self.is_unchanged_copy(&scope, incarnation) {
             return None;
         }
-        let run = TombstoneRun { from, until, last, digest: digest(), proposals, incarnation };
+        let run = TombstoneRun { from, until, last, summary, incarnation };
         self.local.runs.insert(&scope, run.clone());
         Some(run)
     }

@@ -14,12 +14,12 @@
 //! # Tombstones
 //!
 //! If the request allows it, the merged page omits the tombstones that those owners agree on: I41 (only agreed deletes
-//! are skipped). It keeps its last key if more follow, because that is the cursor. Only the coordinator reads the
-//! records of linearizable items, to see whether they are at rest and need their proposer. Equal hashes prove the same
-//! of the other copies.
+//! are skipped). It keeps its last key if more follow, because that is the cursor.
 //!
-//! The other owners send one digest in place of their deleted items. If it is that of the coordinator's own, the
-//! coordinator knows the owner's full page. Otherwise it asks that owner for a full page.
+//! Each owner first sends a *summarized* page, with one digest in place of its tombstones. The scan counts the owners
+//! whose digest is that of the coordinator. They have omitted the same records, so the coordinator's own summary shows
+//! whether a proposer is needed. If they are no quorum or lack that proposer, the scan starts again with *detailed*
+//! pages, and decides for each tombstone.
 //!
 //! # Limitations
 //!
@@ -31,9 +31,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, index_order};
 use quorate_protocol::register::ProposalSummary;
-use quorate_protocol::replica::{ItemKey, RANGE_ROWS_MAX, ReadError, ReadId, ScanPage, ScanRange};
+use quorate_protocol::replica::{ItemKey, KeyKind, RANGE_ROWS_MAX, ReadError, ReadId, ScanMode, ScanPage, ScanRange};
+use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{ActorId, Hlc, Instant, PartitionId, QuorumSize, TableName};
-use quorate_protocol::version::Tombstone;
+use quorate_protocol::version::{Tombstone, TombstoneSummary};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, ScannedItem, ShortScanReply, Step,
@@ -66,7 +67,7 @@ pub(crate) struct Scans {
 struct PageRead {
     requester: ScanRequester,
     partition: PartitionId,
-    table: Bytes,
+    range: ScanRange,
     /// The incarnation of the local copy when the read began.
     incarnation: u64,
     watched: Option<WatchedRead>,
@@ -76,7 +77,7 @@ struct PageRead {
 #[derive(Debug)]
 enum ScanRequester {
     Local(u64),
-    Remote { source: Source, correlation: u64, is_short: bool },
+    Remote { source: Source, correlation: u64 },
 }
 
 /// A listing of a partition's keys for which this shard is collecting pages from a quorum of owners.
@@ -89,57 +90,38 @@ struct CoordinatedScan {
     owners: Owners,
     quorums: JointQuorum,
     started_at: Instant,
-    counted: SlotSet,
+    mode: ScanMode,
     failed: SlotSet,
-    pages: Vec<ScanReply>,
-    /// The replies that are not counted yet, because their digests await the local page.
+    /// The pages that have arrived, including the local one.
     replies: Vec<(Slot, ShortScanReply)>,
-    local: LocalTombstones,
+    /// The tombstones that the local page lists, by the hashes of their records.
+    listed: BTreeMap<u64, Tombstone>,
+    /// The tombstones that the local page omits.
+    omitted: TombstoneSummary,
     /// The purge horizon at the start. A later one says nothing about copies that were read before it.
     horizon: Hlc,
-    /// The proposer IDs of the counted owners.
-    proposers: BTreeSet<ActorId>,
-    /// The end of the [`TOMBSTONE_WAIT`], while it runs.
+    /// The end of the wait for a better quorum, while it runs.
     wait_until: Option<Instant>,
     has_waited: bool,
 }
 
-/// The deleted items in the coordinator's own page.
-#[derive(Debug, Default)]
-struct LocalTombstones {
-    /// The items that an owner with the same page omits from a [`ShortScanReply`].
-    items: Vec<ScannedItem>,
-    /// The tombstones among them, by the hashes of their records.
-    by_hash: BTreeMap<u64, Tombstone>,
-    /// The proposals of those tombstones that need another owner.
-    proposals: Vec<ProposalSummary>,
-    /// The run that stands for the items, if the page is from the cache.
-    cached: Option<(RunScope, TombstoneRun)>,
+/// One owner's page, with what only that owner knows about it.
+#[derive(Debug)]
+struct LocalPage {
+    page: ScanReply,
+    listed: Vec<(u64, Tombstone)>,
+    omitted: TombstoneSummary,
 }
 
-impl LocalTombstones {
-    /// Returns the full page of an owner, or `None` if the items that it has omitted are not the local ones. The items
-    /// of a cached run stay omitted.
-    fn restore(&self, reply: ShortScanReply) -> Option<ScanReply> {
-        let ShortScanReply { digest, mut page, .. } = reply;
-        if let Some((_, run)) = &self.cached {
-            return (digest == run.digest).then_some(page);
-        }
-        if digest == 0 {
-            return Some(page);
-        }
-        let listed: BTreeSet<&Bytes> = page.items.iter().map(|item| &item.key).collect();
-        let end = if page.more { page.items.last().map(|last| index_order(&last.key)) } else { None };
-        let covered = self.items.partition_point(|item| end.is_none_or(|end| index_order(&item.key) < end));
-        let omitted: Vec<_> =
-            self.items.iter().take(covered).filter(|item| !listed.contains(&item.key)).cloned().collect();
-        if digest != digest_of(&omitted) {
-            return None;
-        }
-        page.items.extend(omitted);
-        page.items.sort_by(|a, b| index_order(&a.key).cmp(&index_order(&b.key)));
-        Some(page)
-    }
+/// The next action of a [`CoordinatedScan`].
+enum ScanStep {
+    /// Wait until a quorum has replied.
+    Collect,
+    /// Wait at most this long for another owner, which may make the result cheaper.
+    Wait(Duration),
+    RequestDetails,
+    Reply,
+    Fail,
 }
 
 impl Scans {
@@ -166,7 +148,13 @@ impl Scans {
             return Ok(());
         }
         cx.env().check_owner_limit(partition)?;
-        self.coordinate(cx, source, frame, request, range);
+        let horizon = cx.env().purge.horizon;
+        let mode = match frame.header.omits_tombstones() {
+            true if cx.is_table_unverified(partition, &range.table) => ScanMode::Detailed { horizon },
+            true => ScanMode::Summarized { horizon },
+            false => ScanMode::AllKeys,
+        };
+        self.coordinate(cx, source, frame, request, ScanRange { mode, ..range });
         Ok(())
     }
 
@@ -189,29 +177,29 @@ impl Scans {
         if cx.is_table_unverified(partition, &range.table) || !from_peer && cx.env().is_catching_up(partition) {
             return Err(unverified_failure(partition));
         }
-        let correlation = header.correlation;
-        let is_short = header.is_short_scan();
-        let range = ScanRange { rows_max: if is_short { RANGE_ROWS_MAX } else { 0 }, ..range };
-        let scope = scope_of(RunKind::PeerScan, partition, &range);
-        match scope.as_ref().and_then(|scope| Some((scope, cx.find_run(scope)?))) {
-            Some((scope, run)) => reply_short(cx, source, correlation, partition, run.digest, page_of(scope, &run)),
-            None => self.read(cx, partition, range, scope, ScanRequester::Remote { source, correlation, is_short }),
-        }
+        let horizon = cx.env().purge.horizon;
+        let mode = if header.is_short_scan() {
+            ScanMode::Summarized { horizon }
+        } else if from_peer && header.omits_tombstones() {
+            ScanMode::Detailed { horizon }
+        } else {
+            ScanMode::AllKeys
+        };
+        let requester = ScanRequester::Remote { source, correlation: header.correlation };
+        self.read(cx, partition, ScanRange { mode, ..range }, requester);
         Ok(())
     }
 
-    fn read(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        partition: PartitionId,
-        range: ScanRange,
-        scope: Option<RunScope>,
-        requester: ScanRequester,
-    ) {
+    /// Reads a local page for `requester`, or passes it on at once if it is cached.
+    fn read(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, range: ScanRange, requester: ScanRequester) {
+        let scope = scope_of(partition, &range);
+        if let Some(page) = scope.as_ref().and_then(|scope| Some(LocalPage::of_run(scope, cx.find_run(scope)?))) {
+            return self.deliver(cx, requester, partition, range.mode, Ok(page));
+        }
         let id = cx.next_read_id();
         let watched = scope.map(|scope| cx.watch_read(scope));
         let incarnation = cx.local().incarnation(partition);
-        self.reads.insert(id, PageRead { requester, partition, table: range.table.clone(), incarnation, watched });
+        self.reads.insert(id, PageRead { requester, partition, range: range.clone(), incarnation, watched });
         cx.start_scan(id, partition, &range);
         cx.scan(id, partition, range);
     }
@@ -230,10 +218,6 @@ impl Scans {
         let scan_id = self.last_id;
         let partition = request.partition;
         let owners = *cx.env().owners(partition);
-        let is_verified = !cx.is_table_unverified(partition, &range.table);
-        let with_tombstones = frame.header.omits_tombstones();
-        let is_short = with_tombstones && is_verified;
-        let range = ScanRange { rows_max: if is_short { RANGE_ROWS_MAX } else { 0 }, with_tombstones, ..range };
         let mut scan = CoordinatedScan {
             source,
             frame,
@@ -241,40 +225,32 @@ impl Scans {
             request: ScanRequest { use_quorum: false, ..request },
             owners,
             started_at: cx.now().instant,
-            counted: SlotSet::default(),
+            mode: range.mode,
             failed: SlotSet::default(),
-            pages: Vec::new(),
             replies: Vec::new(),
-            local: LocalTombstones::default(),
+            listed: BTreeMap::new(),
+            omitted: TombstoneSummary::default(),
             horizon: cx.env().purge.horizon,
-            proposers: BTreeSet::new(),
             wait_until: None,
             has_waited: false,
         };
+        let mut reads_local = false;
         for (slot, peer) in owners.slots().zip(owners.peers()) {
             match peer == cx.env().view.my_index() {
-                true if is_verified => {
-                    let scope = scope_of(RunKind::CoordinatedScan, partition, &range);
-                    if let Some((scope, run)) =
-                        scope.as_ref().and_then(|scope| Some((scope.clone(), cx.find_run(scope)?)))
-                    {
-                        scan.count(slot, page_of(&scope, &run));
-                        scan.local.proposals.clone_from(&run.proposals);
-                        scan.local.cached = Some((scope, run));
-                    } else {
-                        self.read(cx, partition, range.clone(), scope, ScanRequester::Local(scan_id));
-                    }
-                }
-                false if cx.env().peers.is_up(peer) => scan.request_page(cx, scan_id, slot, is_short),
+                true if !cx.is_table_unverified(partition, &range.table) => reads_local = true,
+                false if cx.env().peers.is_up(peer) => scan.request_page(cx, scan_id, slot),
                 _ => scan.failed.insert(slot),
             }
         }
         self.advance(cx, scan_id, scan);
+        if reads_local && self.coordinated.contains_key(&scan_id) {
+            self.read(cx, partition, range, ScanRequester::Local(scan_id));
+        }
     }
 
     /// Handles a page of keys that the storage has read for a scan.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ScanPage, ReadError>) {
-        let Some(PageRead { requester, partition, table, incarnation, watched }) = self.reads.remove(&id) else {
+        let Some(PageRead { requester, partition, range, incarnation, watched }) = self.reads.remove(&id) else {
             return;
         };
         // The partition may have been dropped, created again or found to be corrupt before it was read.
@@ -282,42 +258,54 @@ impl Scans {
             && !cx.is_unverified(partition)
             && cx.local().incarnation(partition) == incarnation;
         let page = match page {
-            Ok(ScanPage { items, tombstones, more }) if is_intact => {
-                if items.is_empty() && !more {
-                    cx.finish_empty_scan(id, partition, &table);
+            Ok(page) if is_intact => {
+                if page == ScanPage::default() {
+                    cx.finish_empty_scan(id, partition, &range.table);
                 }
-                Ok((ScanReply { more, items: items.into_iter().map(|row| describe(cx, row)).collect() }, tombstones))
+                Ok(LocalPage::new(cx, partition, &range, page))
             }
             Ok(_) => Err(unverified_failure(partition)),
             Err(error) => Err(Failure::new(FailureCode::Unreadable, error.to_string())),
         };
-        if let (Some(read), Ok((page, tombstones))) = (watched, &page) {
-            let rows = page.items.iter().enumerate().map(|(index, item)| {
-                let listed = is_deleted(item).then(Tombstone::default);
-                (item.key.as_ref(), tombstones.get(index).copied().unwrap_or(listed))
-            });
-            cx.cache_run(read, rows, page.more, || shorten(page.clone()).0);
+        if let (Some(read), Ok(LocalPage { page, omitted, .. })) = (watched, &page) {
+            match (page.items.as_slice(), page.more) {
+                ([], false) => cx.cache_run(read, omitted.clone(), &[], false),
+                ([cursor], true) if is_deleted(cursor) => cx.cache_run(read, omitted.clone(), &cursor.key, true),
+                _ => None,
+            };
         }
+        self.deliver(cx, requester, partition, range.mode, page);
+    }
+
+    fn deliver(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        requester: ScanRequester,
+        partition: PartitionId,
+        mode: ScanMode,
+        page: Result<LocalPage, Failure>,
+    ) {
         match (requester, page) {
             (ScanRequester::Local(scan_id), page) => {
                 let Some(mut scan) = self.coordinated.remove(&scan_id) else { return };
                 match (scan.owners.slot_of(cx.env().view.my_index()), page) {
-                    (Some(slot), Ok((page, _))) if !scan.frame.header.omits_tombstones() => scan.count(slot, page),
-                    (Some(slot), Ok((page, tombstones))) => scan.count_local(cx, slot, page, tombstones),
+                    (Some(slot), Ok(page)) => scan.add_local(slot, page),
                     (Some(slot), Err(_)) => scan.failed.insert(slot),
                     (None, _) => {}
                 }
                 self.advance(cx, scan_id, scan);
             }
-            (ScanRequester::Remote { source, correlation, is_short: true }, Ok((page, _))) => {
-                let (digest, page) = shorten(page);
-                reply_short(cx, source, correlation, partition, digest, page);
-            }
-            (ScanRequester::Remote { source, correlation, .. }, Ok((page, _))) => {
+            (ScanRequester::Remote { source, correlation }, Ok(LocalPage { page, omitted, .. })) => {
                 let header = cx.env().response_header(Kind::ScanReply, correlation);
-                cx.env_mut().reply(source, Frame::encode(header, &page));
+                let bytes = if mode == ScanMode::AllKeys {
+                    Frame::encode(header, &page)
+                } else {
+                    let proposer = cx.reported_proposer(partition);
+                    Frame::encode(header.as_short_scan(), &ShortScanReply { digest: omitted.digest, proposer, page })
+                };
+                cx.env_mut().reply(source, bytes);
             }
-            (ScanRequester::Remote { source, correlation, .. }, Err(failure)) => {
+            (ScanRequester::Remote { source, correlation }, Err(failure)) => {
                 cx.env_mut().reply_failure(source, correlation, &failure);
             }
         }
@@ -344,80 +332,54 @@ impl Scans {
             Some(ShortScanReply { digest: 0, proposer: None, page })
         };
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::ScanReply)).and_then(decode);
-        match (scan.owners.slot_of(peer).filter(|slot| scan.is_pending(*slot)), reply) {
+        match (scan.owners.slot_of(peer).filter(|slot| scan.pending().contains(*slot)), reply) {
             (None, _) => {}
             (Some(slot), None) => scan.failed.insert(slot),
-            (Some(slot), Some(reply)) => scan.replies.push((slot, reply)),
+            (Some(slot), Some(reply)) => {
+                if let Some(proposer) = reply.proposer {
+                    cx.record_peer_proposer(scan.request.partition, peer, proposer);
+                }
+                scan.replies.push((slot, reply));
+            }
         }
         self.advance(cx, scan_id, scan);
     }
 
     fn advance(&mut self, cx: &mut ShardContext<'_>, scan_id: u64, mut scan: CoordinatedScan) {
-        let local_slot = scan.owners.slot_of(cx.env().view.my_index());
-        let may_wait = scan.frame.header.omits_tombstones() && !scan.has_waited;
-        let awaits_local = may_wait && local_slot.is_some_and(|slot| scan.is_pending(slot));
-        for (slot, reply) in std::mem::take(&mut scan.replies) {
-            let proposer = reply.proposer;
-            if !scan.is_pending(slot) {
-                continue;
-            }
-            if reply.digest != 0 && awaits_local {
-                scan.replies.push((slot, reply));
-            } else if let Some(page) = scan.local.restore(reply) {
-                scan.count(slot, page);
-                if let Some(proposer) = proposer {
-                    cx.record_peer_proposer(scan.request.partition, scan.owners.peer(slot), proposer);
-                    scan.proposers.insert(proposer);
-                }
-            } else if scan.local.cached.is_some() {
-                return self.start_again(cx, scan);
-            } else {
-                scan.request_page(cx, scan_id, slot, false);
-            }
+        if cx.env().has_bug(InjectedBug::CountUnequalSummary) {
+            scan.replace_unequal_replies();
         }
         let now = cx.now().instant;
-        let pending = scan.owners.slots().filter(|slot| scan.is_pending(*slot)).collect();
-        cx.env_mut().record_waits(scan.source, &scan.owners, pending, Step::DiskRead, now);
-        let status = scan.quorums.status(scan.counted, scan.failed);
-        let must_wait = match status {
-            QuorumStatus::Failed => return scan.fail(cx),
-            QuorumStatus::Pending => !scan.replies.is_empty(),
-            QuorumStatus::Met if awaits_local => scan.pages.iter().flat_map(|page| &page.items).any(is_deleted),
-            QuorumStatus::Met => may_wait && scan.awaits_proposer(cx),
-        };
-        if must_wait && scan.wait_until.is_none() {
-            scan.wait_until = Some(now.after(TOMBSTONE_WAIT.min(scan.deadline().since(now) / 2)));
+        cx.env_mut().record_waits(scan.source, &scan.owners, scan.pending(), Step::DiskRead, now);
+        match scan.next_step(cx) {
+            ScanStep::Collect => {}
+            ScanStep::Wait(time) => {
+                scan.wait_until = Some(scan.wake_at().min(now.after(time.min(scan.deadline().since(now) / 2))));
+            }
+            ScanStep::RequestDetails => {
+                let mode = ScanMode::Detailed { horizon: cx.env().purge.horizon };
+                let range = ScanRange { mode, ..range_of(&scan.request).expect("the request was accepted") };
+                return self.coordinate(cx, scan.source, scan.frame, scan.request, range);
+            }
+            ScanStep::Reply => {
+                cx.env_mut().stats.page_quorum_latency.record_time(now.since(scan.started_at));
+                let page = scan.take_page(cx);
+                let header = cx.env().response_header(Kind::ScanReply, scan.frame.header.correlation);
+                return cx.env_mut().reply(scan.source, Frame::encode(header, &page));
+            }
+            ScanStep::Fail => return scan.fail(cx),
         }
-        if must_wait || status == QuorumStatus::Pending {
-            self.coordinated.insert(scan_id, scan);
-        } else if scan.local.cached.is_some()
-            && scan.local.proposals.iter().any(|proposal| scan.lacks_proposer(cx, *proposal))
-        {
-            self.start_again(cx, scan);
-        } else {
-            cx.env_mut().stats.page_quorum_latency.record_time(now.since(scan.started_at));
-            let page = scan.take_page(cx);
-            let header = cx.env().response_header(Kind::ScanReply, scan.frame.header.correlation);
-            cx.env_mut().reply(scan.source, Frame::encode(header, &page));
-        }
-    }
-
-    /// Starts a scan again, without the cached run that it may have used.
-    fn start_again(&mut self, cx: &mut ShardContext<'_>, scan: CoordinatedScan) {
-        if let Some((scope, run)) = &scan.local.cached {
-            cx.local_mut().runs_mut().remove(scope, run);
-        }
-        let correlation = scan.frame.header.correlation;
-        if let Err(failure) = self.accept(cx, scan.source, scan.frame) {
-            cx.env_mut().reply_failure(scan.source, correlation, &failure);
-        }
+        self.coordinated.insert(scan_id, scan);
     }
 
     /// Restarts the scans of `partition` after this node or a peer adopted a new replica configuration.
     pub(crate) fn restart(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let affected: Vec<_> = self.coordinated.extract_if(.., |_, scan| scan.request.partition == partition).collect();
         for (_, scan) in affected {
-            self.start_again(cx, scan);
+            let correlation = scan.frame.header.correlation;
+            if let Err(failure) = self.accept(cx, scan.source, scan.frame) {
+                cx.env_mut().reply_failure(scan.source, correlation, &failure);
+            }
         }
     }
 
@@ -443,73 +405,132 @@ impl Scans {
 }
 
 impl CoordinatedScan {
-    /// Asks another owner for its page. A full page that tombstones may fill has as many keys as possible.
-    fn request_page(&self, cx: &mut ShardContext<'_>, scan_id: u64, slot: Slot, is_short: bool) {
+    fn request_page(&self, cx: &mut ShardContext<'_>, scan_id: u64, slot: Slot) {
         let partition = self.request.partition;
         let correlation = Correlation::scan(scan_id);
         let budget = remaining_ms(cx.now(), self.deadline());
-        let mut header = cx.env().request_header(Kind::Scan, correlation, budget, partition).as_forwarded();
-        let mut request = self.request.clone();
-        if is_short {
-            header = header.as_short_scan();
-        } else if !self.local.items.is_empty() {
-            request.limit = u16::MAX;
-        }
-        let bytes = Frame::encode(header, &request);
+        let header = cx.env().request_header(Kind::Scan, correlation, budget, partition).as_forwarded();
+        let header = match self.mode {
+            ScanMode::AllKeys => header,
+            ScanMode::Detailed { .. } => header.without_tombstones(),
+            ScanMode::Summarized { .. } => header.as_short_scan(),
+        };
+        let bytes = Frame::encode(header, &self.request);
         let peer = self.owners.peer(slot);
         let now = cx.now().instant;
         cx.env_mut().sent.insert(correlation, peer, now);
         cx.env_mut().outbox.push(Output::Send { peer, partition, correlation, bytes });
     }
 
-    fn is_pending(&self, slot: Slot) -> bool {
-        !self.counted.union(self.failed).contains(slot)
+    fn add_local(&mut self, slot: Slot, LocalPage { page, listed, omitted }: LocalPage) {
+        self.replies.push((slot, ShortScanReply { digest: omitted.digest, proposer: None, page }));
+        self.omitted = omitted;
+        if self.mode != ScanMode::AllKeys {
+            self.listed = listed.into_iter().collect();
+        }
     }
 
-    fn count(&mut self, slot: Slot, page: ScanReply) {
-        self.counted.insert(slot);
-        self.pages.push(page);
+    /// Lets the local page stand for those with another digest. Only an injected bug does this.
+    fn replace_unequal_replies(&mut self) {
+        let Some((_, local)) = self.agreeing().next().cloned() else { return };
+        for (_, reply) in self.replies.iter_mut().filter(|(_, reply)| reply.digest != local.digest) {
+            reply.clone_from(&local);
+        }
     }
 
-    fn count_local(&mut self, cx: &ShardContext<'_>, slot: Slot, page: ScanReply, tombstones: Vec<Option<Tombstone>>) {
-        self.local.items = page.items.iter().filter(|item| is_deleted(item)).cloned().collect();
-        self.local.by_hash =
-            page.items.iter().zip(tombstones).filter_map(|(item, tombstone)| item.hash.zip(tombstone)).collect();
-        let proposals = self.local.by_hash.values().filter_map(|tombstone| tombstone.proposal);
-        self.local.proposals = proposals.filter(|proposal| self.lacks_proposer(cx, *proposal)).collect();
-        self.count(slot, page);
+    /// Removes the items that the local page lists as deleted from the last pages. Only an injected bug does this.
+    fn omit_local_tombstones(&mut self) {
+        let items = self.replies.iter().flat_map(|(_, reply)| &reply.page.items);
+        let deleted = items.filter(|item| item.hash.is_some_and(|hash| self.listed.contains_key(&hash)));
+        let deleted: BTreeSet<Bytes> = deleted.map(|item| item.key.clone()).collect();
+        for (_, ShortScanReply { page, .. }) in self.replies.iter_mut().filter(|(_, reply)| !reply.page.more) {
+            page.items.retain(|item| !deleted.contains(&item.key));
+        }
+    }
+
+    fn replied(&self) -> SlotSet {
+        self.replies.iter().map(|(slot, _)| *slot).collect()
+    }
+
+    fn pending(&self) -> SlotSet {
+        self.owners.slots().collect::<SlotSet>().difference(self.replied()).difference(self.failed)
+    }
+
+    /// Returns the replies that omit the same tombstones as the local page, or that omit none until it arrives.
+    fn agreeing(&self) -> impl Iterator<Item = &(Slot, ShortScanReply)> {
+        self.replies.iter().filter(|(_, reply)| reply.digest == self.omitted.digest)
+    }
+
+    fn counted(&self) -> SlotSet {
+        self.agreeing().map(|(slot, _)| *slot).collect()
+    }
+
+    fn next_step(&self, cx: &ShardContext<'_>) -> ScanStep {
+        match self.quorums.status(self.replied(), self.failed) {
+            QuorumStatus::Failed => return ScanStep::Fail,
+            QuorumStatus::Pending => return ScanStep::Collect,
+            QuorumStatus::Met => {}
+        }
+        let is_agreed = self.quorums.missing(self.counted()).0 == 0;
+        let may_wait = self.mode != ScanMode::AllKeys && !self.has_waited;
+        let pending = if may_wait { self.pending() } else { SlotSet::default() };
+        let awaits_local = self.owners.slot_of(cx.env().view.my_index()).is_some_and(|slot| pending.contains(slot));
+        let has_tombstones = || !is_agreed || self.agreeing().any(|(_, reply)| reply.page.items.iter().any(is_deleted));
+        if awaits_local && has_tombstones() || is_agreed && self.awaits_proposer(cx, pending) {
+            return ScanStep::Wait(TOMBSTONE_WAIT);
+        }
+        if !is_agreed && pending.count() > 0 {
+            // Another owner may agree, but waiting for it must not take much longer than details would.
+            return ScanStep::Wait(TOMBSTONE_WAIT.min(cx.now().instant.since(self.started_at) * 2));
+        }
+        let may_be_unchosen = self.omitted.digest != 0 && self.request.table.is_empty() && !self.has_majority();
+        let lacks_proposer = self.omitted.proposals.iter().any(|proposal| self.lacks_proposer(cx, *proposal));
+        match self.mode {
+            _ if is_agreed && !may_be_unchosen && !lacks_proposer => ScanStep::Reply,
+            ScanMode::Summarized { .. } => ScanStep::RequestDetails,
+            // Only a faulty owner sends a digest with a detailed page.
+            ScanMode::Detailed { .. } | ScanMode::AllKeys => ScanStep::Fail,
+        }
+    }
+
+    /// Returns whether the counted owners suffice for a linearizable item. A scan of all tables may need fewer.
+    fn has_majority(&self) -> bool {
+        self.owners.quorums(QuorumSize::MAJORITY).missing(self.counted()).0 == 0
     }
 
     /// Returns whether `proposal` may have a successor that only an uncounted owner has: I24 (reads settle writes).
     fn lacks_proposer(&self, cx: &ShardContext<'_>, proposal: ProposalSummary) -> bool {
         cx.needs_proposer(self.request.partition, proposal, self.horizon)
-            && !self.proposers.contains(&proposal.proposer)
+            && self.agreeing().all(|(_, reply)| reply.proposer != Some(proposal.proposer))
     }
 
-    /// Returns whether an owner that has yet to reply may be a proposer that the scan lacks.
-    fn awaits_proposer(&self, cx: &ShardContext<'_>) -> bool {
-        let missing = self.local.proposals.iter().filter(|proposal| self.lacks_proposer(cx, **proposal));
+    /// Returns whether one of the `pending` owners may be a proposer that the scan lacks.
+    fn awaits_proposer(&self, cx: &ShardContext<'_>, pending: SlotSet) -> bool {
+        let listed = self.listed.values().filter_map(|tombstone| tombstone.proposal);
+        let proposals = listed.chain(self.omitted.proposals.iter().copied());
+        let missing = proposals.filter(|proposal| self.lacks_proposer(cx, *proposal));
         let missing: BTreeSet<ActorId> = missing.map(|proposal| proposal.proposer).collect();
         missing.into_iter().any(|proposer| {
-            cx.proposer_candidates(self.request.partition, proposer).iter().any(|slot| self.is_pending(slot))
+            cx.proposer_candidates(self.request.partition, proposer).iter().any(|slot| pending.contains(slot))
         })
     }
 
     /// Merges the counted pages, and omits the agreed tombstones. If some owners have more items to send, the result
     /// stops at the earliest point where one of their pages ends.
     fn take_page(&mut self, cx: &ShardContext<'_>) -> ScanReply {
-        let pages = std::mem::take(&mut self.pages).into_iter();
-        let mut page = pages.reduce(|a, b| merge_pair(cx.env(), a, b)).expect("a quorum has at least one owner");
-        // The quorum of a scan of all tables can be smaller.
-        let is_majority = self.owners.quorums(QuorumSize::MAJORITY).missing(self.counted).0 == 0;
-        let cursor = if page.more { page.items.pop() } else { None };
+        self.replies.retain(|(_, reply)| reply.digest == self.omitted.digest);
         if cx.env().has_bug(InjectedBug::OmitDisputedTombstone) {
-            page.items.retain(|item| self.local.items.iter().all(|deleted| deleted.key != item.key));
+            self.omit_local_tombstones();
         }
+        let take = |page: &mut ScanReply| ScanReply { more: page.more, items: std::mem::take(&mut page.items) };
+        let pages = self.replies.iter_mut().map(|(_, reply)| take(&mut reply.page));
+        let mut page = pages.reduce(|a, b| merge_pair(cx.env(), a, b)).expect("a quorum has at least one owner");
+        let has_majority = self.has_majority();
+        let cursor = if page.more { page.items.pop() } else { None };
         page.items.retain(|item| {
-            let tombstone = item.hash.and_then(|hash| self.local.by_hash.get(&hash));
+            let tombstone = item.hash.and_then(|hash| self.listed.get(&hash));
             tombstone.is_none_or(|tombstone| {
-                tombstone.proposal.is_some_and(|proposal| !is_majority || self.lacks_proposer(cx, proposal))
+                tombstone.proposal.is_some_and(|proposal| !has_majority || self.lacks_proposer(cx, proposal))
             })
         });
         page.items.extend(cursor);
@@ -528,8 +549,8 @@ impl CoordinatedScan {
 
     fn fail(&self, cx: &mut ShardContext<'_>) {
         let env = cx.env();
-        let has_failed = self.quorums.status(self.counted, self.failed) == QuorumStatus::Failed;
-        let missing = if has_failed { self.failed } else { self.quorums.slots().difference(self.counted) };
+        let has_failed = self.quorums.status(self.replied(), self.failed) == QuorumStatus::Failed;
+        let missing = if has_failed { self.failed } else { self.quorums.slots().difference(self.counted()) };
         let names: Vec<String> = missing.iter().map(|slot| env.view.name_of(self.owners.peer(slot))).collect();
         let message = format!(
             "read quorum not met: a complete scan needs {} of the owners of partition {} ({} did not reply or may \
@@ -570,38 +591,13 @@ fn is_deleted(item: &ScannedItem) -> bool {
     !item.live && item.hash.is_some()
 }
 
-fn digest_of(items: &[ScannedItem]) -> u64 {
-    items.iter().filter_map(|item| item.hash).fold(0, u64::wrapping_add)
-}
-
-/// Returns the digest and the page of a [`ShortScanReply`].
-fn shorten(mut page: ScanReply) -> (u64, ScanReply) {
-    let cursor = if page.more { page.items.pop() } else { None };
-    let (omitted, mut items): (Vec<_>, Vec<_>) = page.items.into_iter().partition(is_deleted);
-    items.extend(cursor);
-    (digest_of(&omitted), ScanReply { more: page.more, items })
-}
-
-fn reply_short(
-    cx: &mut ShardContext<'_>,
-    source: Source,
-    correlation: u64,
-    partition: PartitionId,
-    digest: u64,
-    page: ScanReply,
-) {
-    let header = cx.env().response_header(Kind::ScanReply, correlation).as_short_scan();
-    let reply = ShortScanReply { digest, proposer: cx.reported_proposer(partition), page };
-    cx.env_mut().reply(source, Frame::encode(header, &reply));
-}
-
-/// Returns the item keys that `range` reads, unless they span tables or its page is not to be shortened.
-fn scope_of(kind: RunKind, partition: PartitionId, range: &ScanRange) -> Option<RunScope> {
+/// Returns the item keys that `range` reads, unless they span tables or its page is not summarized.
+fn scope_of(partition: PartitionId, range: &ScanRange) -> Option<RunScope> {
     let after = range.after.as_ref().map(|key| key.as_bytes().as_ref());
     let is_one_table =
         !range.table.is_empty() && after.is_none_or(|key| ItemKey::table_of(key) == range.table.as_ref());
-    (is_one_table && range.rows_max > 0).then(|| RunScope {
-        kind,
+    (is_one_table && matches!(range.mode, ScanMode::Summarized { .. })).then(|| RunScope {
+        kind: RunKind::Scan,
         partition,
         table: range.table.clone(),
         from: [after.unwrap_or_default(), &[0]].concat().into(),
@@ -609,10 +605,46 @@ fn scope_of(kind: RunKind, partition: PartitionId, range: &ScanRange) -> Option<
     })
 }
 
-/// Returns the shortened page that a cached run stands for.
-fn page_of(scope: &RunScope, run: &TombstoneRun) -> ScanReply {
-    let cursor = (!run.covers(scope)).then(|| ScannedItem { key: run.last.clone(), hash: None, bytes: 0, live: false });
-    ScanReply { more: cursor.is_some(), items: cursor.into_iter().collect() }
+impl LocalPage {
+    /// Converts a page of the digest index. An omitted tombstone may still await its fsync, so the page lists every
+    /// such key that it covers.
+    fn new(cx: &ShardContext<'_>, partition: PartitionId, range: &ScanRange, page: ScanPage) -> Self {
+        let ScanPage { items, tombstones, omitted, more } = page;
+        let mut items: Vec<_> = items.into_iter().map(|row| describe(cx, row)).collect();
+        if omitted.digest != 0 {
+            let after = range.after.as_ref().map_or(&[][..], |key| key.as_bytes());
+            let bits = cx.env().view.layout.partition_bits();
+            let is_selected = |key: &&Bytes| {
+                let hash = key.get(1..).and_then(<[u8]>::first_chunk).map_or(0, |hash| u64::from_be_bytes(*hash));
+                key.first() == Some(&(KeyKind::Item as u8))
+                    && partition_of(KeyHash::from_bits(hash), bits) == partition
+                    && range.selects_table(ItemKey::table_of(key))
+                    && index_order(key) > index_order(after)
+            };
+            for key in cx.unsynced_keys().map(ItemKey::as_bytes).filter(is_selected) {
+                if let Err(place) = items.binary_search_by(|item| index_order(&item.key).cmp(&index_order(key)))
+                    && (!more || place < items.len())
+                {
+                    items.insert(place, unconfirmed(key.clone()));
+                }
+            }
+        }
+        let more = more || items.len() > RANGE_ROWS_MAX;
+        items.truncate(RANGE_ROWS_MAX);
+        Self { page: ScanReply { more, items }, listed: tombstones, omitted }
+    }
+
+    /// Returns the page that a cached run stands for.
+    fn of_run(scope: &RunScope, run: TombstoneRun) -> Self {
+        let more = !run.covers(scope);
+        let items = more.then(|| unconfirmed(run.last)).into_iter().collect();
+        Self { page: ScanReply { more, items }, listed: Vec::new(), omitted: run.summary }
+    }
+}
+
+/// Describes an item that had no value when it was read, but that the client must check.
+const fn unconfirmed(key: Bytes) -> ScannedItem {
+    ScannedItem { key, hash: None, bytes: 0, live: false }
 }
 
 fn merge_pair(env: &ShardEnv, first: ScanReply, mut second: ScanReply) -> ScanReply {

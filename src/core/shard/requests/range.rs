@@ -26,7 +26,8 @@
 //! A linearizable item that is not final also needs one unless its proposer is counted, so that owner is asked too.
 //!
 //! Deleted items are compared like any others but are not returned. A page may therefore be empty without being the
-//! last one. The read pool classifies them, and a page of nothing else is cached (see `local::tombstone_runs`).
+//! last one. The read pool classifies them, and a page of nothing else is cached (see `local::tombstone_runs`). Owners
+//! purge at different times, so each leaves its purgeable tombstones out of the comparison.
 //!
 //! Fallbacks take no part in a range read, because they know only the writes that were sent to them.
 //!
@@ -48,18 +49,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_protocol::latency::WaitingRequest;
-use quorate_protocol::merkle::running_hash;
 use quorate_protocol::register::{ProposalSummary, Revision};
 use quorate_protocol::replica::{
-    ITEM_KEY_BYTES_MAX, ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row,
-    sort_key_suffix,
+    ITEM_KEY_BYTES_MAX, ItemKey, KeyRange, RANGE_ROWS_MAX, RangeContents, RangePage, RangeRow, ReadError, ReadId,
+    decode_verified_row, sort_key_suffix,
 };
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{
     ActorId, Address, Grouping, Hlc, Instant, PartitionId, QuorumSize, SortKey, TableName, WallTime, end_of_prefix,
     plural,
 };
-use quorate_protocol::version::{Siblings, SingleValue, TokenSigner, Tombstone};
+use quorate_protocol::version::{
+    ItemHeader, Siblings, SingleValue, TokenSigner, Tombstone, TombstoneSummary, Version, checksum,
+};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, Header, KeysReply, Kind, PageStatus,
@@ -98,9 +100,18 @@ pub(crate) struct RangeCoordinator {
     /// The range reads that this shard is coordinating, by query ID.
     queries: BTreeMap<u64, RangeQuery>,
     /// The local query or peer that is waiting for each unfinished range read from storage.
-    pending_reads: BTreeMap<ReadId, (RangeReader, WatchedRead)>,
+    pending_reads: BTreeMap<ReadId, PendingRead>,
     /// The most recently assigned query ID.
     last_id: u64,
+}
+
+/// A range read from storage that has not finished.
+#[derive(Debug)]
+struct PendingRead {
+    reader: RangeReader,
+    watched: WatchedRead,
+    /// The purge horizon at the start.
+    horizon: Hlc,
 }
 
 /// The recipient of the rows that a range read is fetching from storage: a query that this shard coordinates, or a
@@ -280,7 +291,8 @@ impl RangeCoordinator {
 
     fn read(&mut self, cx: &mut ShardContext<'_>, range: KeyRange, reader: RangeReader) {
         let read_id = cx.next_read_id();
-        self.pending_reads.insert(read_id, (reader, cx.watch_read(scope_of(&range))));
+        let watched = cx.watch_read(scope_of(&range));
+        self.pending_reads.insert(read_id, PendingRead { reader, watched, horizon: cx.env().purge.horizon });
         cx.read_range(read_id, range);
     }
 
@@ -292,9 +304,16 @@ impl RangeCoordinator {
         read_id: ReadId,
         page: Result<RangePage, ReadError>,
     ) {
-        let Some((reader, read)) = self.pending_reads.remove(&read_id) else { return };
+        let Some(PendingRead { reader, watched, horizon }) = self.pending_reads.remove(&read_id) else { return };
         let run = page.as_ref().ok().and_then(|page| {
-            cx.cache_run(read, page.rows().map(|row| (row.key, row.tombstone)), page.more, || hash_of(page))
+            let mut summary = TombstoneSummary::default();
+            for row in page.rows() {
+                summary.add(row.hash, row.tombstone?, horizon);
+                if cx.is_unsynced(row.key) {
+                    return None;
+                }
+            }
+            cx.cache_run(watched, summary, page.rows().next_back()?.key, page.more)
         });
         match (reader, page) {
             (RangeReader::Peer { source, correlation, .. }, Err(error)) => {
@@ -308,7 +327,7 @@ impl RangeCoordinator {
                 let keys = || page.rows().map(|row| row.key);
                 let is_vote = keys().next().is_some_and(is_linearizable);
                 let proposer = if is_vote { cx.reported_proposer(partition) } else { None };
-                let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash), proposer };
+                let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash, horizon), proposer };
                 let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
                 let bytes = Frame::encode(header, &reply);
                 // A matching row of a linearizable item counts as a vote: I17 (votes are durable).
@@ -389,7 +408,7 @@ impl RangeCoordinator {
                 remaining_ms(now, query.deadline),
                 query.range.partition,
             );
-            let request = request.get_or_insert_with(|| digest_request(&query.range, &query.page, query.run.as_ref()));
+            let request = request.get_or_insert_with(|| query.digest_request());
             let bytes = Frame::encode(header, request);
             let partition = query.range.partition;
             let peers = &cx.env().peers;
@@ -463,7 +482,7 @@ impl RangeCoordinator {
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let RangeDigestRequest { partition, from, until, reverse, hash, grouping } =
+        let RangeDigestRequest { partition, from, until, reverse, uses_index, hash, grouping } =
             RangeDigestRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         let header = cx.env_mut().route_peer_partition(source, partition, frame)?;
         let Some(header) = header else { return Ok(()) };
@@ -473,9 +492,10 @@ impl RangeCoordinator {
         let limit = usize::MAX;
         let bytes = usize::MAX;
         let now = cx.now().wall_time;
-        let range = KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, grouping, now };
+        let contents = RangeContents::Hashes;
+        let range = KeyRange { partition, from, until, reverse, limit, bytes, contents, uses_index, grouping, now };
         let scope = scope_of(&range);
-        if cx.find_run(&scope).is_some_and(|run| run.covers(&scope) && run.digest == hash) {
+        if cx.find_run(&scope).is_some_and(|run| run.covers(&scope) && run.summary.digest == hash) {
             let is_vote = TableName::is_linearizable_name(&scope.table);
             let proposer = if is_vote { cx.reported_proposer(partition) } else { None };
             let keys = KeysReply { status: PageStatus::Same, items: Vec::new() };
@@ -637,9 +657,7 @@ impl RangeCoordinator {
                 item.filter(|item| cx.can_evaluate_expiry(item) && !query.needs_round(cx, item)).map(|item| {
                     let revision = item.register().is_some().then(|| Revision::new(item.hlc().to_bits()).to_token());
                     let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
-                    if query.request.without_values {
-                        visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
-                    }
+                    visible.live.iter_mut().for_each(|version| query.trim_value(&last_sort_key, version));
                     GetReply {
                         token: revision.unwrap_or_else(|| signer.token(&visible.context, item_sort)),
                         versions: visible.live,
@@ -694,7 +712,7 @@ impl RangeQuery {
             None => Siblings::proposal_summary_of(row.record),
         };
         let proposals = match &self.run {
-            Some(run) => run.proposals.clone(),
+            Some(run) => run.summary.proposals.clone(),
             None => self.page.rows().filter_map(of_row).collect(),
         };
         for proposal in proposals {
@@ -780,7 +798,8 @@ impl RangeQuery {
     /// with its local row, if there is one. Only the last key of an agreed run matters.
     fn merged_keys(&self) -> Vec<(&[u8], Option<RangeRow<'_>>)> {
         if let Some(run) = &self.run {
-            let row = RangeRow { key: &run.last, hash: 0, record: &[], tombstone: Some(Tombstone::default()) };
+            let tombstone = Some(Tombstone::default());
+            let row = RangeRow { key: &run.last, hash: 0, record: &[], is_header: false, tombstone };
             return vec![(row.key, Some(row))];
         }
         let mut keys: Vec<_> = self.page.rows().map(|row| (row.key, Some(row))).collect();
@@ -807,6 +826,9 @@ impl RangeQuery {
 
     /// Decodes a stored item on which the owners in a range read's quorum agree. Returns `None` if it is corrupt.
     fn decode_item(&self, sort_key: &[u8], row: RangeRow<'_>) -> Option<Siblings> {
+        if row.is_header {
+            return ItemHeader::decode(&Bytes::copy_from_slice(row.record)).ok().map(|header| header.into_parts().0);
+        }
         if self.is_confirmed_by_peer() {
             return Siblings::decode_copied(row.record).ok();
         }
@@ -817,14 +839,27 @@ impl RangeQuery {
     /// Fast path of [`Self::decode_item`] for the common case of an item with a single value. Returns `None` if the
     /// caller must use the general path.
     fn decode_single_value<'a>(&self, row: RangeRow<'a>) -> Option<SingleValue<'a>> {
-        if self.is_confirmed_by_peer() { SingleValue::parse(row.record) } else { None }
+        let is_usable = self.is_confirmed_by_peer() && !row.is_header && self.request.value_prefix.is_none();
+        if is_usable { SingleValue::parse(row.record) } else { None }
+    }
+
+    /// Removes the part of a verified value that the request does not want.
+    fn trim_value(&self, sort_key: &[u8], version: &mut Version) {
+        if self.request.without_values {
+            version.value = Bytes::new();
+        } else if let Some(bytes) = self.request.value_prefix.map(usize::from).filter(|end| *end < version.value.len())
+            && let Some(address) = self.request.address_of(SortKey::copy_from_slice(sort_key))
+        {
+            version.value.truncate(bytes);
+            version.origin.checksum = checksum(&address, version.origin.write_id, false, &version.value);
+        }
     }
 
     /// Returns whether the range read's quorum includes a peer, in which case local rows that match the peer's need no
     /// checksum verification.
     ///
-    /// Every replica verifies a value's checksum before storing it. If a peer has a bit-identical record, the local one
-    /// cannot have been corrupted since.
+    /// Every replica verifies a value's checksum before storing it. If a peer has stored a record with the same hash,
+    /// the local one cannot have been corrupted since.
     fn is_confirmed_by_peer(&self) -> bool {
         self.counted.iter().any(|slot| slot != self.local_slot)
     }
@@ -850,7 +885,11 @@ impl RangeQuery {
         let remote: BTreeMap<Bytes, u64> = remote.items.into_iter().collect();
         let is_compared = |key: &[u8]| until.as_ref().is_none_or(|last| !self.is_before(last, key));
         // Find the local rows that the peer lacks or has with another hash, and then the keys that only the peer has.
-        let local_rows = self.page.rows().filter(|row| is_compared(row.key) && remote.get(row.key) != Some(&row.hash));
+        let differs = |row: &RangeRow<'_>| match remote.get(row.key) {
+            Some(hash) => *hash != row.hash,
+            None => !is_purgeable(row, self.horizon),
+        };
+        let local_rows = self.page.rows().filter(|row| is_compared(row.key) && differs(row));
         let mut mismatched: Vec<Bytes> = local_rows.map(|row| Bytes::copy_from_slice(row.key)).collect();
         let local_keys: BTreeSet<&[u8]> = self.page.rows().map(|row| row.key).collect();
         let in_range = |key: &&Bytes| **key >= self.range.from && **key < self.range.until;
@@ -862,6 +901,27 @@ impl RangeQuery {
             self.compared_until = Some(last);
         }
         true
+    }
+
+    /// Builds the request that asks another replica to compare its rows with the local page.
+    ///
+    /// If the page ends before the range does, the request covers only the keys up to the last local row, so that both
+    /// nodes hash the same interval.
+    fn digest_request(&self) -> RangeDigestRequest {
+        let KeyRange { partition, mut from, mut until, reverse, grouping, .. } = self.range.clone();
+        if let Some(run) = &self.run {
+            from = run.from.clone();
+            until = run.until.clone();
+        } else if self.page.more
+            && let Some(last) = self.page.rows().next_back()
+        {
+            match reverse {
+                true => from = Bytes::copy_from_slice(last.key),
+                false => until = [last.key, &[0]].concat().into(),
+            }
+        }
+        let hash = self.run.as_ref().map_or_else(|| hash_of(&self.page, self.horizon), |run| run.summary.digest);
+        RangeDigestRequest { partition, from, until, reverse, uses_index: self.page.suits_index, hash, grouping }
     }
 }
 
@@ -912,7 +972,8 @@ fn key_range(
         reverse: request.reverse,
         limit: usize::from(request.limit),
         bytes: request.bytes as usize,
-        only_hashes: false,
+        contents: if request.without_values { RangeContents::Headers } else { RangeContents::Records },
+        uses_index: false,
         grouping: request.grouping.clone(),
         now,
     })
@@ -939,43 +1000,27 @@ fn storage_bounds(request: &RangeRequest, hash: KeyHash) -> Result<(Bytes, Bytes
     Ok((from, until))
 }
 
-/// Builds the request that asks another replica to compare its rows in a key range with a hash of the local rows in
-/// `page`.
-///
-/// If `page` ends before the range does, the request covers only the keys up to the last local row, so that both nodes
-/// hash the same interval.
-fn digest_request(range: &KeyRange, page: &RangePage, run: Option<&TombstoneRun>) -> RangeDigestRequest {
-    let mut from = range.from.clone();
-    let mut until = range.until.clone();
-    if let Some(run) = run {
-        from = run.from.clone();
-        until = run.until.clone();
-    } else if page.more
-        && let Some(last) = page.rows().next_back()
-    {
-        match range.reverse {
-            true => from = Bytes::copy_from_slice(last.key),
-            false => until = [last.key, &[0]].concat().into(),
-        }
-    }
-    let hash = run.map_or_else(|| hash_of(page), |run| run.digest);
-    let grouping = range.grouping.clone();
-    RangeDigestRequest { partition: range.partition, from, until, reverse: range.reverse, hash, grouping }
-}
-
 /// Builds a replica's reply to the coordinator of a range read. The reply reports a match if `page` holds all local
 /// rows in the range and they hash to the coordinator's `hash`. Otherwise it lists the key and hash of every row in
-/// `page`.
-fn digest_reply(page: &RangePage, hash: u64) -> KeysReply {
-    if !page.more && hash_of(page) == hash {
+/// `page`, except for the purgeable tombstones that do not mark its end.
+fn digest_reply(page: &RangePage, hash: u64, horizon: Hlc) -> KeysReply {
+    if !page.more && hash_of(page, horizon) == hash {
         return KeysReply { status: PageStatus::Same, items: Vec::new() };
     }
     let status = if page.more { PageStatus::More } else { PageStatus::All };
-    KeysReply { status, items: page.rows().map(|row| (Bytes::copy_from_slice(row.key), row.hash)).collect() }
+    let mut rows = page.rows();
+    let last = if page.more { rows.next_back() } else { None };
+    let listed = rows.filter(|row| !is_purgeable(row, horizon)).chain(last);
+    KeysReply { status, items: listed.map(|row| (Bytes::copy_from_slice(row.key), row.hash)).collect() }
 }
 
-fn hash_of(page: &RangePage) -> u64 {
-    running_hash(page.rows().map(|row| (row.key, row.hash)))
+/// Returns the hash that owners compare. For a page of tombstones, it is the digest of their [`TombstoneSummary`].
+fn hash_of(page: &RangePage, horizon: Hlc) -> u64 {
+    page.rows().filter(|row| !is_purgeable(row, horizon)).map(|row| row.hash).fold(0, u64::wrapping_add)
+}
+
+fn is_purgeable(row: &RangeRow<'_>, horizon: Hlc) -> bool {
+    row.tombstone.is_some_and(|tombstone| tombstone.is_purgeable(horizon))
 }
 
 fn scope_of(range: &KeyRange) -> RunScope {

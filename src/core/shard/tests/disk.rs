@@ -160,9 +160,7 @@ impl TestDisk {
 
     /// Reads one page of a key range.
     pub(super) fn range_page(&self, range: &KeyRange) -> RangePage {
-        let fits = |key: &Bytes| *key >= range.from && *key < range.until;
-        let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));
-        range.page_of(rows.map(|((_, key), record)| (key, record)))
+        range.page_of(&self.rows(range.partition))
     }
 
     pub(super) fn feed_page(&self, range: &FeedRange) -> Vec<StoredFeedRow> {
@@ -219,10 +217,7 @@ impl Storage for TestDisk {
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
-        let rows = self.rows(partition);
-        let mut page = range.read(&mut MapCursor::new(&rows));
-        range.add_tombstones(&mut page, || MapCursor::new(&rows));
-        self.scans.push((id, page));
+        self.scans.push((id, range.read(&mut MapCursor::new(&self.rows(partition)))));
     }
 
     fn pin(&mut self, pin: PinId) {

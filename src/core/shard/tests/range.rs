@@ -99,6 +99,25 @@ fn range_returns_items_within_bounds_once_and_in_order() {
     );
 }
 
+#[test]
+fn unwanted_bytes_are_not_sent_and_do_not_shorten_a_page_of_keys() {
+    let mut cluster = three_nodes();
+    for (id, kib) in (1..).zip([2, 8, 9, 9, 2, 9]) {
+        let put = put_request(&address_at(&id.to_string()), id, &"v".repeat(kib << 10), &Bytes::new());
+        cluster.put(0, &put).unwrap_put();
+    }
+    let whole = page(&mut cluster, 0, &range_from(""));
+    let mut expected = whole.clone();
+    expected.items.iter_mut().for_each(|(_, item)| item.as_mut().unwrap().versions[0].value.clear());
+    assert_eq!(page(&mut cluster, 0, &RangeRequest { without_values: true, bytes: 1_000, ..range_from("") }), expected);
+    let cut = page(&mut cluster, 0, &RangeRequest { value_prefix: Some(3), ..range_from("") });
+    assert_eq!(cut.items.len(), whole.items.len());
+    for (sort, item) in cut.items {
+        let version = &item.unwrap().versions[0];
+        assert!(version.value == "vvv" && version.has_valid_checksum(&address_at(str::from_utf8(&sort).unwrap())));
+    }
+}
+
 /// Counting tombstones toward the limit would hide the live items that follow them.
 #[test]
 fn range_returns_live_items_after_5000_tombstones() {

@@ -334,7 +334,7 @@ impl Copier<'_> {
 
 /// Returns the rows of the digest, expiry and purge indexes for a stored item, and the row that names it if it is lost.
 fn derived_rows(codec: &mut DigestCodec, partition: PartitionId, key: &[u8], stored: &[u8]) -> Vec<(Bytes, Bytes)> {
-    let digest = codec.encode(partition, &ListedItem::of(Bytes::copy_from_slice(key), stored));
+    let digest = codec.encode_outlined(partition, &ListedItem::of(Bytes::copy_from_slice(key), stored), stored);
     let mut rows = vec![(digest.key, digest.value.unwrap_or_default())];
     // A corrupt record gets its other rows when it is repaired.
     let item = match FileRow::decode(key, stored) {

@@ -132,7 +132,7 @@ fn indexed_batch(items: Vec<Mutation>) -> Batch {
             Some(record) => ListedItem::of(item.key.clone(), record),
             None => ListedItem::absent(item.key.clone()),
         };
-        [codec.encode(item.partition, &listed), item]
+        [codec.encode_outlined(item.partition, &listed, item.value.as_deref().unwrap_or_default()), item]
     };
     batch(items.into_iter().flat_map(with_row).collect())
 }

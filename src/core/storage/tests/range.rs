@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadId, Storage};
+use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangeContents, RangePage, ReadId, Storage};
 use quorate_protocol::types::Grouping;
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, WriteOrigin, checksum};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
@@ -47,7 +47,8 @@ pub(super) fn full_range() -> KeyRange {
         reverse: false,
         limit,
         bytes,
-        only_hashes: false,
+        contents: RangeContents::Records,
+        uses_index: false,
         grouping: None,
         now: quorate_protocol::types::WallTime::default(),
     }
@@ -194,6 +195,52 @@ fn read_with_cost(store: &Store, range: &KeyRange) -> (RangePage, u64) {
     (page, context.metric(PerfMetric::UserKeyComparisonCount))
 }
 
+/// Compares each read with the one whose index has no outlines, and that therefore needs the records.
+#[test]
+fn index_replaces_unwanted_records_without_changing_the_page() {
+    let large = "v".repeat(100_000);
+    let rows = (0..3_000).map(|number| {
+        let sort = format!("{}/{number:04}", number / 1_200);
+        let value = match number % 1_000 {
+            500 => Some("small"),
+            501..510 => Some(large.as_str()),
+            _ => None,
+        };
+        put(0, &key(&sort), &record(&sort, value))
+    });
+    let rows: Vec<Mutation> = rows.collect();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    store.shard_handle(callbacks().0).storage().commit(&indexed_batch(rows.clone())).unwrap();
+    let plain_rows = rows.into_iter().flat_map(|row| {
+        [DigestCodec::default().encode(ZERO, &ListedItem::of(row.key.clone(), row.value.as_ref().unwrap())), row]
+    });
+    let plain = plain_rows.map(|row| (row.key, row.value.unwrap())).collect();
+    let all = [RangeContents::Records, RangeContents::Headers, RangeContents::Hashes];
+    for (contents, is_flushed) in
+        [false, true].into_iter().flat_map(|is_flushed| all.map(|contents| (contents, is_flushed)))
+    {
+        if is_flushed {
+            flush(&store);
+        }
+        for (reverse, grouping) in [(false, None), (true, None), (false, Grouping::new(0, "/".into()))] {
+            let range = KeyRange { reverse, contents, grouping, ..full_range() };
+            let expected = KeyRange { contents: RangeContents::Records, ..range.clone() }.page_of(&plain);
+            let page = read_with_cost(&store, &range).0;
+            let read_bytes = PerfContext::default().metric(PerfMetric::IterReadBytes);
+            assert_eq!(page.len(), expected.len(), "{range:?}");
+            for (row, whole) in page.rows().zip(expected.rows()) {
+                assert_eq!((row.key, row.hash, row.tombstone), (whole.key, whole.hash, whole.tombstone));
+                assert!(row.record == whole.record || contents != all[0] && whole.record.starts_with(row.record));
+                assert_eq!(row.record.is_empty(), whole.record.is_empty() || contents == all[2]);
+            }
+            if contents != all[0] && !reverse {
+                assert!(read_bytes < 1_000_000, "{read_bytes} bytes of 3 MB for {range:?}");
+            }
+        }
+    }
+}
+
 /// The rows change between the reads, so the cached seek points are often stale.
 #[test]
 fn reverse_pages_of_random_binary_keys_match_a_sorted_map() {
@@ -274,11 +321,11 @@ fn range_from_a_cursor_does_not_visit_earlier_tombstones() {
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
     let job = |n: u64| key(&format!("{n:05}"));
-    storage.commit(&batch((0..=CONSUMED).map(|n| put(0, &job(n), &record("", Some("v")))).collect())).unwrap();
+    storage.commit(&indexed_batch((0..=CONSUMED).map(|n| put(0, &job(n), &record("", Some("v")))).collect())).unwrap();
     let deletes = (0..CONSUMED).map(|n| put(0, &job(n), &record("", None))).collect();
     let purges = (0..CONSUMED).map(|n| purge(&job(n))).collect();
     for mutations in [deletes, purges] {
-        storage.commit(&batch(mutations)).unwrap();
+        storage.commit(&indexed_batch(mutations)).unwrap();
         for place in ["a memtable", "a file"] {
             let head = KeyRange { limit: 1, ..full_range() };
             let (_, from_start) = read_with_cost(&store, &head);

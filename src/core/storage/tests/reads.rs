@@ -318,6 +318,42 @@ fn expiry_index_is_listed_in_order_without_a_flush() {
     assert!(unflushed > MANY_ITEMS);
 }
 
+/// Regression test: a scan of a table with many written keys sorted the whole memtable, which also flushed it.
+#[test]
+fn scan_of_a_table_merges_its_unflushed_rows_without_sorting_the_memtable() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let (callbacks, events) = callbacks();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
+    let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    let mut expected = std::collections::BTreeMap::new();
+    for round in 0..6_u64 {
+        for draw in random_bytes(round, 3_000).chunks(3) {
+            let key = item_key("t", draw[0].into(), &[draw[1] % 4]);
+            let value = (draw[2] % 3 > 0).then(|| Bytes::copy_from_slice(draw));
+            let key = key.as_bytes().clone();
+            expected.insert(key.clone(), value.as_ref().map(|value| ListedItem::of(key.clone(), value)));
+            storage.commit(&indexed_batch(vec![Mutation { partition: ZERO, key, value }])).unwrap();
+        }
+        let entries = unflushed();
+        let mut found: Vec<ListedItem> = Vec::new();
+        loop {
+            let after = found.last().and_then(|last| ItemKey::from_bytes(last.key.clone()));
+            let page = scan(&mut storage, &events, ScanRange::new("t".into(), after, 20));
+            found.extend(page.items);
+            if !page.more {
+                break;
+            }
+        }
+        assert!(found.iter().eq(expected.values().flatten()), "round {round}");
+        assert_eq!(unflushed(), entries, "round {round}");
+        if round % 2 == 1 {
+            flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+        }
+    }
+}
+
 /// The memtable options are a string, which the compiler cannot check.
 #[test]
 fn partition_memtables_are_hashed_and_log_no_histogram() {

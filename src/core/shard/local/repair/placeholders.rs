@@ -102,7 +102,7 @@ impl ShardContext<'_> {
             self.update_indexes(at.partition, at.key, ours.item.due_times(), DueTimes::default());
         }
         self.write_metadata(Mutation { partition: at.partition, key: key.clone(), value: Some(value) });
-        self.write_digest(at.partition, &listed);
+        self.write_digest(at.partition, &listed, &[]);
         self.update_tree(at, before, Some(listed.summary()));
         self.local.items.record_placeholder(at.key);
         self.local.repairs.rounds.remove(at.key);

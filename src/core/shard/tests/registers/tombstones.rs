@@ -23,7 +23,8 @@ fn plant(s: &mut Scenario, at: usize, address: &Address, item: &Siblings) {
     let listed =
         value.as_ref().map_or_else(|| ListedItem::absent(key.clone()), |item| ListedItem::of(key.clone(), item));
     let partition = partition(s);
-    let mutations = vec![DigestCodec::default().encode(partition, &listed), Mutation { partition, key, value }];
+    let row = DigestCodec::default().encode_outlined(partition, &listed, value.as_deref().unwrap_or_default());
+    let mutations = vec![row, Mutation { partition, key, value }];
     s.cluster.nodes[at].disk.commit(&Batch { mutations, ..Batch::default() });
 }
 
@@ -72,7 +73,7 @@ fn possible_copies(s: &mut Scenario) -> Vec<Siblings> {
 #[test]
 fn i41_listings_omit_an_item_only_if_the_quorum_proves_it_absent() {
     for peer in [0, 2] {
-        check(&[InjectedBug::OmitDisputedTombstone], Vec::new(), |s| {
+        check(&[InjectedBug::OmitDisputedTombstone, InjectedBug::CountUnequalSummary], Vec::new(), |s| {
             let copies = possible_copies(s);
             s.cluster.crash(2 - peer);
             let pairs = (0..copies.len()).flat_map(|a| (0..copies.len()).map(move |b| [a, b]));
@@ -97,6 +98,41 @@ fn i41_listings_omit_an_item_only_if_the_quorum_proves_it_absent() {
             wrong
         });
     }
+}
+
+/// Owners purge at different times. A get for each tombstone that only one of them still has took minutes.
+#[test]
+fn i41_purgeable_tombstone_equals_no_record_and_hides_no_value() {
+    check(&[], (), |s| {
+        s.delete();
+        s.cluster.deliver_all();
+        let tombstone = s.stored(0);
+        s.cluster.purge();
+        s.add(0, &ALL);
+        let value = s.stored(0);
+        s.cluster.deliver_all();
+        s.cluster.crash(2);
+        for late in [0, 1] {
+            plant(s, late, &s.k.clone(), &tombstone);
+            for other in [&Siblings::default(), &value] {
+                plant(s, 1 - late, &s.k.clone(), other);
+                assert_eq!(is_listed(s), [!other.is_empty(); 3], "node {late} has the tombstone");
+            }
+        }
+    });
+}
+
+#[test]
+fn i41_tombstone_is_listed_until_it_is_fsynced() {
+    check(&[], [[true; 3], [false; 3]], |s| {
+        s.cluster.nodes[1].hold_fsync = true;
+        s.delete();
+        s.cluster.deliver_all();
+        s.cluster.crash(2);
+        let before = is_listed(s);
+        s.cluster.fsync(1);
+        [before, is_listed(s)]
+    });
 }
 
 #[test]
