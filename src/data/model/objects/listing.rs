@@ -5,6 +5,8 @@
 //! the cost does not depend on the number of objects in it. If that item turns out to be deleted or undecodable, the
 //! listing searches the rest of its group with ordinary range reads.
 //!
+//! A listing asks only for the start of each manifest, so that the bytes of inline objects stay on their owners.
+//!
 //! Deleted objects do not shorten a page, because many clients take a short page for the last one. A page that takes
 //! longer than [`PAGE_TIME_MAX`] fails instead, and the owners' cache of tombstone runs lets its retry get further.
 
@@ -18,7 +20,7 @@ use quorate_protocol::types::{Address, Grouping, Instant, end_of_prefix};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{Failure, FailureCode, GetReply, RANGE_ITEMS_MAX, RangeReply, RangeRequest};
 
-use super::manifest::Manifest;
+use super::manifest::{Manifest, ManifestStart};
 use super::names::{BucketName, ObjectName};
 use super::read::ObjectInfo;
 use super::record::FormatError;
@@ -31,6 +33,8 @@ use crate::registers::RegisterStore;
 const PAGE_TIME_MAX: Duration = Duration::from_secs(20);
 /// The memory for labels at which a page ends. Only a page whose objects average over 4 KiB of labels reaches it.
 const LABEL_BUDGET_BYTES: usize = 4 << 20;
+/// The length of the start of a manifest that a listing asks for at first. It has room for the usual labels.
+const MANIFEST_START_BYTES: u16 = 512;
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -93,6 +97,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             grouping: Grouping::new(options.prefix.len(), options.delimiter.clone().into()),
             deadline: self.items.instant().after(PAGE_TIME_MAX),
             spare_items: 0,
+            start_bytes: Some(MANIFEST_START_BYTES),
             page: ObjectListing::default(),
         };
         if options.limit > 0 && options.prefix.len() <= SORT_KEY_BYTES_MAX {
@@ -112,6 +117,8 @@ struct ListingReader<'a, I> {
     /// The number of items that a range asks for beyond those that the page needs. Deleted items count toward its limit
     /// if they need a get, so every further range asks for more.
     spare_items: u16,
+    /// The length to which manifests may be cut. It grows whenever that cuts off some labels.
+    start_bytes: Option<u16>,
     page: ObjectListing,
 }
 
@@ -208,7 +215,16 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
         }
         let limit = range.limit.saturating_add(self.spare_items).min(RANGE_ITEMS_MAX);
         self.spare_items = (2 * self.spare_items + 1).min(RANGE_ITEMS_MAX);
-        self.objects.items.range(RangeRequest { limit, ..range }).await.map_err(store_error)
+        loop {
+            let request = RangeRequest { limit, value_prefix: self.start_bytes, ..range.clone() };
+            let reply = self.objects.items.range(request).await.map_err(store_error)?;
+            let items = reply.items.iter().filter_map(|(_, item)| item.as_ref()?.versions.first());
+            let mut cut = items.filter(|version| may_be_cut(version));
+            if self.start_bytes.is_none() || cut.all(|version| ManifestStart::decode(&version.value).is_some()) {
+                return Ok(reply);
+            }
+            self.start_bytes = self.start_bytes.and_then(|bytes| bytes.checked_mul(4));
+        }
     }
 
     /// Gets the items that `reply` leaves to gets, in order and several at a time.
@@ -233,7 +249,7 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
             None => gets.next().await.expect("every disputed item has a get")?,
         };
         let Some(version) = found.versions.first() else { return Ok(None) };
-        let object = self.objects.skip_undecodable(&address, decode_object(sort, version));
+        let object = self.objects.skip_undecodable(&address, decode_listed(sort, version));
         if object.is_none() {
             self.page.undecodable.push(String::from_utf8_lossy(sort).into_owned());
         }
@@ -241,9 +257,25 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
     }
 }
 
+/// Returns whether a manifest has one of the lengths that a listing asks for.
+fn may_be_cut(version: &Version) -> bool {
+    version.value.len().is_power_of_two() && version.value.len() >= MANIFEST_START_BYTES.into()
+}
+
+/// Like [`decode_object`], for a manifest that may be cut.
+fn decode_listed(sort: &[u8], version: &Version) -> Result<ObjectInfo, FormatError> {
+    let start = if may_be_cut(version) { ManifestStart::decode(&version.value) } else { None };
+    let Some(ManifestStart { size, etag, labels }) = start else { return decode_object(sort, version) };
+    let modified = version.write_time().wall_time();
+    Ok(ObjectInfo { name: decode_name(sort)?.to_string(), size, etag, modified, labels })
+}
+
 /// Decodes the name and the manifest of an object.
 pub(super) fn decode_object(sort: &[u8], version: &Version) -> Result<ObjectInfo, FormatError> {
+    Ok(ObjectInfo::new(&decode_name(sort)?, Manifest::decode(&version.value)?, version.write_time().wall_time()))
+}
+
+fn decode_name(sort: &[u8]) -> Result<ObjectName, FormatError> {
     let name = str::from_utf8(sort).ok().and_then(|name| ObjectName::new(name).ok());
-    let name = name.ok_or(FormatError::Malformed { what: "object name" })?;
-    Ok(ObjectInfo::new(&name, Manifest::decode(&version.value)?, version.write_time().wall_time()))
+    name.ok_or(FormatError::Malformed { what: "object name" })
 }

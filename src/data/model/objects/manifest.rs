@@ -87,6 +87,25 @@ pub(super) struct Manifest {
     pub(super) is_unconditional: bool,
 }
 
+/// The first fields of a [`Manifest`], which are all that a listing needs.
+#[derive(Debug, Deserialize)]
+pub(super) struct ManifestStart {
+    pub(super) size: u64,
+    pub(super) etag: String,
+    pub(super) labels: ObjectLabels,
+}
+
+impl ManifestStart {
+    /// Decodes the start of a manifest. Returns `None` if it is invalid or ends within these fields.
+    pub(super) fn decode(start: &[u8]) -> Option<Self> {
+        record::decode_start(start).filter(|start: &Self| is_within_limits(start.size, &start.etag))
+    }
+}
+
+const fn is_within_limits(size: u64, etag: &str) -> bool {
+    size <= OBJECT_BYTES_MAX && etag.len() <= ETAG_BYTES_MAX
+}
+
 /// The location of an object's bytes: inline with its metadata, in one sequence of chunks, or in the parts of a
 /// multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,7 +180,7 @@ impl Manifest {
         let malformed = Err(FormatError::Malformed { what: MANIFEST });
         let manifest: Self = record::decode(MANIFEST, value, MANIFEST_BYTES_MAX)?;
         match &manifest.content {
-            _ if manifest.size > OBJECT_BYTES_MAX || manifest.etag.len() > ETAG_BYTES_MAX => malformed,
+            _ if !is_within_limits(manifest.size, &manifest.etag) => malformed,
             ManifestContent::Inline(bytes) if bytes.len() as u64 != manifest.size => malformed,
             _ => Ok(manifest),
         }

@@ -53,6 +53,11 @@ pub(super) fn decode<T: DeserializeOwned>(
     }
 }
 
+/// Decodes the first fields of a record from the start of its value. Returns `None` if they are malformed or cut off.
+pub(super) fn decode_start<T: DeserializeOwned>(start: &[u8]) -> Option<T> {
+    postcard::take_from_bytes(start.strip_prefix(&[FORMAT])?).ok().map(|(fields, _)| fields)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::objects::manifest::{Manifest, ManifestContent};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -75,6 +76,30 @@ fn page_of_directories_takes_one_range_read() {
     (0..200).for_each(|n| store(&fixture, &format!("{}/{n}", n % 50), State::Live));
     let page = poll_once(fixture.objects.list(&fixture.bucket, &ListOptions { limit: 50, ..directories() })).unwrap();
     assert_eq!((page.common_prefixes.len(), page.next, fixture.memory.take_range_reads()), (50, None, 1));
+}
+
+#[test]
+fn listing_fetches_all_labels_but_no_inline_content() {
+    let fixture = Fixture::new();
+    let list = || poll_once(fixture.objects.list(&fixture.bucket, &directories())).unwrap().objects;
+    let small: Vec<_> = (0..3).map(|seed| fixture.put(&seed.to_string(), &bytes(8_000, seed)).unwrap()).collect();
+    for _ in 0..3 {
+        assert_eq!(list(), small);
+    }
+    assert!(fixture.memory.range_bytes() <= 9 * 512);
+    let labels = ObjectLabels::with_content_type(&"x".repeat(3_000));
+    let manifest = Manifest {
+        size: 1,
+        etag: String::new(),
+        labels: labels.clone(),
+        content: ManifestContent::Inline("x".into()),
+        is_unconditional: true,
+    };
+    let address = manifest_address(&fixture.bucket, &object_name("labeled"));
+    poll_once(fixture.objects.create_register(address, manifest.encode())).unwrap();
+    for _ in 0..3 {
+        assert_eq!(list().pop().unwrap().labels, labels);
+    }
 }
 
 #[test]

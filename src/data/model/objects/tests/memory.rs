@@ -68,6 +68,8 @@ struct MemoryState {
     /// The maximum number of items, including tombstones, that one range read passes over.
     page_items_max: Option<usize>,
     range_reads: usize,
+    /// The size of the values that range reads have passed.
+    range_bytes: usize,
     /// The items that were reported as undecodable.
     undecodable: Vec<Address>,
     /// The item whose gets fail, and which ranges leave to a get.
@@ -204,6 +206,10 @@ impl MemoryStore {
 
     pub(super) fn tombstones_scanned(&self) -> usize {
         self.state().tombstones_scanned
+    }
+
+    pub(super) fn range_bytes(&self) -> usize {
+        self.state().range_bytes
     }
 
     pub(super) fn take_range_reads(&self) -> usize {
@@ -383,7 +389,11 @@ impl ItemStore for MemoryStore {
             scanned += 1;
             last_key = name_of(address);
             state.tombstones_scanned += usize::from(item.is_deleted());
-            let reply = get_reply(address, item);
+            let mut reply = get_reply(address, item);
+            for version in &mut reply.versions {
+                version.value.truncate(request.value_prefix.map_or(usize::MAX, usize::from));
+                state.range_bytes += version.value.len();
+            }
             // Simulate disagreeing replicas in about a third of the range reads.
             let replicas_agree = !state.next_id.is_multiple_of(3) && state.unreadable.as_ref() != Some(address);
             if !reply.versions.is_empty() || !replicas_agree && request.grouping.is_some() {
