@@ -53,8 +53,8 @@ impl<'db> CfWriter<'db> {
 
     /// Records that `mutation`, which is not committed yet, replaces a row of `bytes` bytes including its key.
     ///
-    /// The row counts as replaced only if it has left the memtables. A lookup of each would cost too much, so small rows
-    /// are sampled in proportion to their size, and one that is selected stands for [`SAMPLE_BYTES`].
+    /// The row counts as replaced only if it has left the memtables. A lookup of each would cost too much, so small
+    /// rows are sampled in proportion to their size, and one that is selected stands for [`SAMPLE_BYTES`].
     pub(crate) fn count_replaced(&mut self, database: &Database, Mutation { key, value, .. }: &Mutation, bytes: usize) {
         let deleted = bytes.saturating_sub(value.as_ref().map_or(0, |value| key.len() + value.len()));
         self.uncounted.deleted = self.uncounted.deleted.saturating_add(deleted as u64);

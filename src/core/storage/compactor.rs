@@ -546,6 +546,8 @@ impl<F: Fn() -> u64> Compactor<F> {
             self.check_space(usage.memtables + live + blob_bytes)?;
         }
 
+        // RocksDB would flush too, but the partition would keep its copies of the flushed rows.
+        flush(database, family, false);
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(last_level);

@@ -26,14 +26,20 @@ const SPANS_MAX: usize = 1_024;
 const DELETION_NANOS: u64 = 250;
 
 /// A counter of the deletions that the iterators of the current thread pass.
-pub(crate) struct DeletionCounter(PerfContext);
+pub(crate) struct DeletionCounter {
+    context: PerfContext,
+    earlier: u64,
+}
 
 impl DeletionCounter {
     pub(crate) fn start() -> Self {
         set_perf_stats(PerfStatsLevel::EnableCount);
-        let mut context = PerfContext::default();
-        context.reset();
-        Self(context)
+        let context = PerfContext::default();
+        Self { earlier: context.metric(PerfMetric::InternalDeleteSkippedCount), context }
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.context.metric(PerfMetric::InternalDeleteSkippedCount) - self.earlier
     }
 }
 
@@ -63,15 +69,8 @@ struct Reports {
 }
 
 impl DeletedSpans {
-    /// Records a read that has found `rows` rows in the span that `keys` returns, if it passed more deletions than that.
-    pub(crate) fn report(
-        &self,
-        family: CfName,
-        counter: &DeletionCounter,
-        rows: usize,
-        keys: impl FnOnce() -> Range<Vec<u8>>,
-    ) {
-        let deletions = counter.0.metric(PerfMetric::InternalDeleteSkippedCount);
+    /// Records a read in the span that `keys` returns, if it has passed more `deletions` than `rows`.
+    pub(crate) fn report(&self, family: CfName, deletions: u64, rows: usize, keys: impl FnOnce() -> Range<Vec<u8>>) {
         if deletions < READ_DELETIONS_MIN.max(rows as u64) {
             return;
         }

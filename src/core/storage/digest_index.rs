@@ -100,13 +100,14 @@ pub(crate) fn read_scan_page(
         }
         None => (Cursor { iter: iter_partition(database, partition, options)?, buckets: Vec::new() }, None),
     };
-    let deletions = DeletionCounter::start();
+    let counter = DeletionCounter::start();
     let mut merged = MergedCursor::new(cursor, range.prefix(), copies.unwrap_or_default());
     let page = range.read(&mut merged);
+    let deletions = counter.count() + merged.deletions;
     let cursor = merged.into_inner();
     // No compaction would change what a snapshot sees.
     if snapshot.is_none() {
-        database.deleted_spans().report(name, &deletions, page.items.len() + page.omitted.count, || {
+        database.deleted_spans().report(name, deletions, page.items.len() + page.omitted.count, || {
             range.first_row()..cursor.iter.key().map_or_else(|| prefix_end(range.prefix()), <[u8]>::to_vec)
         });
     }

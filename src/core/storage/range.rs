@@ -111,7 +111,7 @@ fn read_page(
         let rows = builder.row_count() - earlier_rows;
         database
             .deleted_spans()
-            .report(CfName::Partition(*partition), &deletions, rows, || span.start.into()..span.end.into());
+            .report(CfName::Partition(*partition), deletions.count(), rows, || span.start.into()..span.end.into());
         Ok(())
     })
 }

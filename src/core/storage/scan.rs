@@ -97,8 +97,8 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
 /// Number of memtable entries up to which a scan never triggers a flush. Sorting so few entries costs less than
 /// visiting the memtable's hash buckets, and a scan must visit the buckets even after a flush.
 const SCAN_MEMTABLE_ENTRIES_CHEAP: u64 = 100;
-/// Number of entries that scans may sort in a burst before the memtable is flushed: about 4,000 records with their index
-/// and log rows. Record size is irrelevant, because only pointers are sorted.
+/// Number of entries that scans may sort in a burst before the memtable is flushed: about 4,000 records with their
+/// index and log rows. Record size is irrelevant, because only pointers are sorted.
 pub(crate) const SORTED_ENTRIES_MAX: u64 = 12_000;
 /// Number of entries that scans may sort in each tick of the flusher without ever causing a flush. That takes less CPU
 /// time than the compactions of a small table file every minute.

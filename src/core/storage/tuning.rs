@@ -130,7 +130,7 @@ impl Tuning {
     /// Returns the options for each of `count` partitions.
     fn partition_options(&self, count: usize) -> Options {
         // An empty memtable already has its hash buckets, which take 1/256 of its limit. Many partitions get a lower
-        // limit, so that these take at most an eighth of the write buffers. RocksDB would otherwise flush without pause.
+        // limit, so that these take at most an eighth of the write buffers. Otherwise RocksDB would keep flushing.
         let limit = (self.write_buffer_bytes / count.max(1) * 32).clamp(MEMTABLE_BYTES_MIN, self.memtable_bytes());
         let mut options = self.base_cf_options(hash_memtable_options(limit));
         options.set_write_buffer_size(limit);
@@ -255,8 +255,8 @@ pub(crate) fn filter_and_index_bytes(rows: u64, table_bytes: u64) -> u64 {
 /// automatically if its key has many sort keys.
 ///
 /// The cost is that a total-order iterator must first copy and sort the memtable, so `scan` flushes large memtables.
-/// Iteration across buckets must use [`crate::database::Database::iter_total_order`], because any other iterator silently
-/// sees only one bucket.
+/// Iteration across buckets must use [`crate::database::Database::iter_total_order`], because any other iterator
+/// silently sees only one bucket.
 fn hash_memtable_options(memtable_bytes: usize) -> Options {
     // Only the string form can disable `log_when_flash`, which logs a histogram of the buckets for every iterator. That
     // took a quarter of all CPU time during anti-entropy after a network partition.
@@ -293,8 +293,8 @@ pub(crate) fn is_in_due_index(key: &[u8]) -> bool {
     [KeyKind::ExpiryIndex, KeyKind::PurgeIndex].iter().any(|kind| key.first() == Some(&(*kind as u8)))
 }
 
-/// Returns whether table files filter `key` by its prefix. Index rows use their prefix only as a memtable bucket. A scan
-/// of the digest index continues past the prefix that it seeks (see `digest_index`).
+/// Returns whether table files filter `key` by its prefix. Index rows use their prefix only as a memtable bucket. A
+/// scan of the digest index continues past the prefix that it seeks (see `digest_index`).
 fn has_prefix_filter(key: &[u8]) -> bool {
     key.first() != Some(&(KeyKind::Digest as u8)) && !is_in_due_index(key)
 }

@@ -6,12 +6,12 @@
 //!
 //! A partition therefore remembers the first [`BUCKETS_MAX`] memtable buckets that each table writes, and a scan seeks
 //! to them. The rows in any further bucket are appended to a buffer of *copies*, which a scan sorts and merges with the
-//! table files. Memtables are empty when the store opens, and a flush empties the copies.
+//! table files. Memtables are empty when the store opens. A flush makes a table with copies start over.
 //!
 //! # Limitations
 //!
-//! A table whose copies exceed the node's [`CopyBudget`] has none until the next flush. Its scans then sort the
-//! memtable, as they do during a flush and in a snapshot.
+//! A table whose copies exceed [`COPIES_BYTES_MAX`] or the node's [`CopyBudget`] has none until the next flush. Its
+//! scans then sort the memtable, as they do during a flush and in a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,6 +24,8 @@ use quorate_protocol::replica::{DigestKey, Mutation, RowCursor};
 const BUCKETS_MAX: usize = 64;
 /// Maximum number of tables whose buckets a partition remembers, which takes up to 150 KiB.
 const TABLES_MAX: usize = 256;
+/// Maximum size of one table's copies in a partition. The shard waits while a scan sorts them, for a few milliseconds.
+const COPIES_BYTES_MAX: usize = 1 << 20;
 
 /// The number of bytes that the copies of all partitions may still take.
 #[derive(Debug, Clone)]
@@ -55,6 +57,8 @@ struct TableRows {
     copies: Option<Copies>,
     /// Whether the copies were dropped because they exceeded the budget.
     is_over_budget: bool,
+    /// Whether the table has ever had copies. Its buckets and copies then cover only the rows since the last flush.
+    has_overflowed: bool,
 }
 
 /// The places in which a scan finds all unflushed rows of a table.
@@ -84,6 +88,7 @@ impl WrittenRows {
         match table.buckets.binary_search(&hash) {
             Err(at) if table.buckets.len() < BUCKETS_MAX => table.buckets.insert(at, hash),
             Err(_) if !table.is_over_budget => {
+                table.has_overflowed = true;
                 let key = mutation.key.strip_prefix(table_prefix).expect("the prefix is part of the key");
                 let row = CopiedRow { key, value: mutation.value.as_deref().unwrap_or_default() };
                 if !table.copies.get_or_insert_with(|| Copies::new(budget.clone())).push(row) {
@@ -95,12 +100,12 @@ impl WrittenRows {
         }
     }
 
-    /// Drops the copies, and calls `flush`, which must end the active memtable if it succeeds.
+    /// Drops the buckets and copies of the tables that have overflowed, and calls `flush`, which must end the
+    /// active memtable if it succeeds.
     pub(crate) fn flush<E>(&self, flush: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         let mut tables = self.lock();
-        for table in tables.by_prefix.values_mut() {
-            table.copies = None;
-            table.is_over_budget = false;
+        for table in tables.by_prefix.values_mut().filter(|table| table.has_overflowed) {
+            *table = TableRows { has_overflowed: true, ..TableRows::default() };
         }
         tables.awaits_flush = true;
         tables.flushes += 1;
@@ -127,13 +132,12 @@ impl WrittenRows {
         let Some(table) = by_prefix.get_mut(table_prefix) else {
             return (by_prefix.len() < TABLES_MAX).then(|| UnflushedRows { buckets: Vec::new(), copies: None });
         };
-        let has_copies = table.buckets.len() == BUCKETS_MAX;
-        if has_copies && (table.is_over_budget || *awaits_flush) {
+        if table.has_overflowed && (table.is_over_budget || *awaits_flush) {
             return None;
         }
         Some(UnflushedRows {
             buckets: table.buckets.iter().rev().map(|hash| [table_prefix, &hash.to_be_bytes()].concat()).collect(),
-            copies: has_copies.then(|| table.copies.as_mut().map(Copies::sort).unwrap_or_default()),
+            copies: table.has_overflowed.then(|| table.copies.as_mut().map(Copies::sort).unwrap_or_default()),
         })
     }
 }
@@ -197,6 +201,9 @@ impl Copies {
         }
         self.last = self.recent.len();
         row.encode(&mut self.recent);
+        if self.sorted.len() + self.recent.len() > COPIES_BYTES_MAX {
+            return false;
+        }
         let missing = (self.sorted.len() + self.recent.capacity()).saturating_sub(self.reserved_bytes);
         let reserve = |free: usize| free.checked_sub(missing);
         if missing > 0 && self.budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_err() {
@@ -238,11 +245,13 @@ pub(crate) struct MergedCursor<C> {
     key: Vec<u8>,
     prefix_bytes: usize,
     is_at_copy: bool,
+    /// The number of deleted rows among the copies that the cursor has passed.
+    pub(crate) deletions: u64,
 }
 
 impl<C: RowCursor> MergedCursor<C> {
     pub(crate) const fn new(stored: C, table_prefix: Vec<u8>, copies: Bytes) -> Self {
-        Self { stored, copies, prefix_bytes: table_prefix.len(), key: table_prefix, is_at_copy: false }
+        Self { stored, copies, prefix_bytes: table_prefix.len(), key: table_prefix, is_at_copy: false, deletions: 0 }
     }
 
     pub(crate) fn into_inner(self) -> C {
@@ -265,6 +274,7 @@ impl<C: RowCursor> MergedCursor<C> {
                     self.is_at_copy = true;
                     return;
                 }
+                self.deletions += 1;
             }
             self.copies.advance(copy.encoded_bytes());
         }
@@ -316,5 +326,6 @@ mod tests {
         assert!(rows.flush(|| Err(())).is_err() && !write(200..201));
         assert_eq!(rows.flush(|| if write(201..202) { Err(()) } else { Ok(()) }), Ok(()));
         assert!(write(202..203));
+        assert_eq!(rows.of_table(PREFIX).unwrap().buckets.len(), 2, "the flushed buckets need no seeks");
     }
 }

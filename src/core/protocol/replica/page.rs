@@ -296,7 +296,9 @@ impl KeyRange {
                 rows.from = row_bound(&self.from, &rows.from);
                 rows.until = row_bound(&self.from, &rows.until);
             }
-            read_rows(&rows, &mut builder)?;
+            if rows.from < rows.until {
+                read_rows(&rows, &mut builder)?;
+            }
             if builder.range.uses_index == rows.uses_index {
                 break;
             }

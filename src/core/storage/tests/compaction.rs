@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
 
 use quorate_protocol::replica::{KeyRange, ReplacedRecord, ScanRange};
-use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::*;
 use crate::CompactionControl;
 use crate::column_family::{CfName, ColumnFamily};
 use crate::compactor::{CompactError, Compactor, TINY_BLOB_FILES_MAX, Trigger, next_step};
-use crate::deleted_spans::DELETIONS_MIN;
+use crate::deleted_spans::{DELETIONS_MIN, DeletionCounter};
 use crate::digest_index::read_scan_page;
 use crate::range::read_range_page;
 use crate::space::{BlobUsage, SpaceUsage, blob_usage};
@@ -238,13 +237,14 @@ fn read_queue(fixture: &Fixture, read: &str) -> u64 {
     let until = item_key("jobs", 50, &[1]).as_bytes().clone();
     let range = KeyRange { from, until, limit: 1, ..super::range::full_range() };
     let scan = ScanRange::new("jobs".into(), None, 1);
+    let deletions = DeletionCounter::start();
     let rows = match read {
         "forward" => read_range_page(database, &range).unwrap().len(),
         "reverse" => read_range_page(database, &KeyRange { reverse: true, limit: 9, ..range }).unwrap().len(),
         _ => read_scan_page(database, PartitionId::new(0), &scan, None).unwrap().items.len(),
     };
     assert!(rows > 0);
-    PerfContext::default().metric(PerfMetric::InternalDeleteSkippedCount)
+    deletions.count()
 }
 
 /// Regression test: the head of an emptied queue stayed slow, because its deletions took too little space.
@@ -260,6 +260,21 @@ fn span_is_compacted_once_reads_have_passed_enough_deletions() {
         assert_eq!(read_queue(&fixture, read), 0, "{read}");
         fixture.assert_intact();
     }
+}
+
+/// A scan takes most unflushed rows from their copies, whose deletions RocksDB does not count.
+#[test]
+fn scan_of_a_purged_table_requests_a_compaction() {
+    let fixture = Fixture::new(1, 2_000, 100);
+    let purge = |key| Mutation { value: None, ..put(0, &item_key("t", key, b""), b"") };
+    fixture.commit(&indexed_batch((0..2_000).map(purge).collect()));
+    let database = &fixture.store.database;
+    let scan = ScanRange::new("t".into(), None, 1);
+    assert_eq!(read_scan_page(database, PartitionId::new(0), &scan, None).unwrap().items, []);
+    fixture.compactor(u64::MAX).compact_next_span(Instant::now());
+    wait_for("the purged rows are gone", || fixture.usage().tables < 10_000);
+    let unflushed = fixture.family().written_rows().of_table(&scan.prefix()).unwrap();
+    assert_eq!((unflushed.buckets.len(), unflushed.copies), (0, Some(Bytes::new())));
 }
 
 #[test]

@@ -262,6 +262,11 @@ fn may_be_cut(version: &Version) -> bool {
     version.value.len().is_power_of_two() && version.value.len() >= MANIFEST_START_BYTES.into()
 }
 
+/// Returns whether listings show a manifest even if it is malformed, because they read only its valid start.
+pub(super) fn has_listed_start(version: &Version) -> bool {
+    version.value.len() >= MANIFEST_START_BYTES.into() && ManifestStart::decode(&version.value).is_some()
+}
+
 /// Like [`decode_object`], for a manifest that may be cut.
 fn decode_listed(sort: &[u8], version: &Version) -> Result<ObjectInfo, FormatError> {
     let start = if may_be_cut(version) { ManifestStart::decode(&version.value) } else { None };

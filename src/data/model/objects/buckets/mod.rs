@@ -18,7 +18,7 @@ use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 use super::error::ObjectError;
 use super::gc_record::gc_record_address;
 use super::invocation::{Target, TargetWrite};
-use super::listing::decode_object;
+use super::listing::{decode_object, has_listed_start};
 use super::names::BucketName;
 use super::record::{self, FormatError};
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, store_error, with_sort_key};
@@ -153,6 +153,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                     Err(FormatError::UnsupportedFormat { .. }) => {
                         return Err(ObjectError::BucketHasNewerObject(String::from_utf8_lossy(&sort).into_owned()));
                     }
+                    Err(_) if has_listed_start(version) => return Err(ObjectError::BucketNotEmpty(bucket.clone())),
                     Err(FormatError::Malformed { .. }) => malformed.push((sort, if_unchanged(&found)?)),
                 }
             }
