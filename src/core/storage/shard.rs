@@ -112,6 +112,8 @@ pub struct ShardStorage<'db> {
     item_cache: ItemCache,
     /// Read options that use only memtables and the block cache, and fail instead of reading the disk.
     cache_only: ReadOptions,
+    /// The number of consecutive ranges that have gone to the read pool.
+    pool_ranges: u32,
     write_options: WriteOptions,
     pins: BTreeMap<PinId, Arc<Pin>>,
 }
@@ -146,6 +148,7 @@ impl ShardHandle {
             has_lost_hints: false,
             item_cache: ItemCache::new(self.item_cache_bytes),
             cache_only,
+            pool_ranges: 0,
             write_options: WriteOptions::default(),
             pins: BTreeMap::new(),
         };
@@ -460,13 +463,16 @@ impl Storage for ShardStorage<'_> {
 
     fn read_range(&mut self, id: ReadId, range: KeyRange) {
         let database = self.database;
-        if !self.is_paused(CfName::Partition(range.partition))
+        if (self.pool_ranges < POOL_RANGES_MAX || self.pool_ranges.is_multiple_of(POOL_RANGES_MAX))
+            && !self.is_paused(CfName::Partition(range.partition))
             && let Some(writer) = self.writer(range.partition)
             && let Some(page) = read_cached_page(database, &writer.handle, &range)
             && (self.callbacks.try_complete)(ReadCompletion::Range { id, result: Ok(page) })
         {
+            self.pool_ranges = 0;
             return;
         }
+        self.pool_ranges = self.pool_ranges.wrapping_add(1);
         self.start_read(id, ReadTask::Range(range));
     }
 
@@ -551,6 +557,9 @@ fn encoded_bytes(batch: &Batch) -> usize {
     BATCH_HEADER_BYTES + bytes.chain(feed).sum::<usize>()
 }
 
+/// The number of consecutive ranges in the read pool after which only one in that many tries the caches first. A failed
+/// attempt opens an iterator on every file of level 0, which is a third of the cost of an uncached range.
+const POOL_RANGES_MAX: u32 = 8;
 /// Size of a RocksDB write batch header: the sequence number and the entry count.
 const BATCH_HEADER_BYTES: usize = 12;
 /// Estimated overhead per write batch entry: a tag, and varints for the column family and two lengths.
