@@ -258,13 +258,15 @@ fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
 
 /// The number of idle connections to open, which exceeds `CONNECTION_LIMIT`.
 const IDLE_CONNECTIONS: usize = 1_200;
-/// The connection limit of a listener, as documented in `src/docs/reference/limits.md`.
+/// The setting `http.connections_max`, which the listeners of a node share.
 const CONNECTION_LIMIT: usize = 1_024;
 
 #[test]
 #[ignore = "system"]
 fn idle_connections_are_bounded_and_do_not_block_new_clients() {
-    let s3 = S3Cluster::start(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    cluster.nodes[0].set_env("QUORATE_HTTP_CONNECTIONS_MAX", CONNECTION_LIMIT.to_string());
+    let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"");
     let connections: Vec<TcpStream> = (0..IDLE_CONNECTIONS)
         .map(|number| {
             let stream =

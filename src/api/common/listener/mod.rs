@@ -99,6 +99,10 @@ enum SocketKind {
     Unix(UnixListener, SocketFile),
 }
 
+/// The number of connections that may wait to be accepted, which the kernel caps at `net.core.somaxconn`. With the
+/// standard library's 128, most connections of a pool that opens at once would wait a second for a retransmission.
+const BACKLOG: i32 = 4_096;
+
 impl BoundSocket {
     /// Binds a TCP port. An error names `field` as the setting to change.
     pub fn tcp(address: SocketAddr, tls: Option<TlsSource>, field: &'static str) -> Result<Self, BindError> {
@@ -107,6 +111,7 @@ impl BoundSocket {
             _ => BindError::Listen { address, field, source },
         };
         let listener = TcpListener::bind(address).map_err(failed)?;
+        socket2::SockRef::from(&listener).listen(BACKLOG).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
         Ok(Self(SocketKind::Tcp(listener, tls)))
     }
