@@ -849,6 +849,10 @@ impl Storage for ShardDisk<'_> {
         Lookup::Ready(self.disk.lookup(self.rng, self.bug, partition, key))
     }
 
+    fn is_cached(&mut self, _: PartitionId, _: &ItemKey) -> bool {
+        !self.rng.chance(self.async_read_chance)
+    }
+
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
         let key = key.as_bytes();
         self.rng.chance(HEADER_CACHED_CHANCE).then_some(())?;

@@ -304,7 +304,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 // The injected bug ignores the time that the request spent in the inbox.
                 let arrived = if bug == Some(SimBug::IgnoreQueueTime) { now.instant } else { arrived };
                 let source = Source { id: SourceId::new(id), arrived };
-                shard.handle_request(now, source, frame, &mut shard_disk);
+                shard.handle_request(now, source, frame.into(), &mut shard_disk);
             }
             ShardInput::Response { peer, frame } => {
                 shard.handle_response(now, PeerIndex::new(peer), frame, &mut shard_disk);
@@ -559,7 +559,8 @@ fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, 
                     failed.push((peer, correlation));
                 }
             }
-            Output::Reply { source, bytes } => {
+            Output::Reply { source, reply } => {
+                let bytes = reply.into_bytes();
                 let swallow = sim.options.bug == Some(SimBug::DropReplies);
                 if swallow && sim.bug_rng.chance(5_000) {
                     continue;

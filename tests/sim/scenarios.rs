@@ -586,6 +586,7 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         | InjectedBug::KeepOwnBase
         | InjectedBug::ReuseForeignBallot
         | InjectedBug::FailOnOwnCopy
+        | InjectedBug::ReaderTrustsOwnCopy
         | InjectedBug::VoteBeforeFsync
         | InjectedBug::VoteByDurability
         | InjectedBug::OwnPromiseLast

@@ -6,18 +6,16 @@ use std::sync::{Arc, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_model::item_store::Attempt;
 use quorate_model::jobs::JobOwners;
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
-use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Address, Instant, NodeId, WallTime};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, Step};
+use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, Reply, RequestBody, Step};
 use tokio::sync::oneshot::{self, error::RecvError};
 
 use crate::audit::AuditEvent;
@@ -133,20 +131,25 @@ pub struct ShardRequest<'a> {
     pub client: &'a ClientIdentity,
     /// The kind of the frame.
     pub kind: Kind,
-    /// The encoded request.
-    pub body: Bytes,
+    /// The request.
+    pub body: RequestBody,
+    /// The number of the partition or feed log that an encoded request is for. A wrong one only costs a detour.
+    pub target: usize,
     /// Whether the write ID may have been sent before.
     pub attempt: Attempt,
-    /// The receipt key of an `Update`.
-    pub receipt_key: ReceiptKey,
     /// The time that the request may take.
     pub timeout: Duration,
 }
 
 impl<'a> ShardRequest<'a> {
     /// Creates a first attempt.
-    pub const fn new(client: &'a ClientIdentity, kind: Kind, body: Bytes, timeout: Duration) -> Self {
-        Self { client, kind, body, attempt: Attempt::First, receipt_key: ReceiptKey::WriteId, timeout }
+    pub const fn new(client: &'a ClientIdentity, kind: Kind, body: RequestBody, timeout: Duration) -> Self {
+        Self { client, kind, body, target: 0, attempt: Attempt::First, timeout }
+    }
+
+    /// Creates a request of a kind that shards take only in its encoded form.
+    pub fn encoded(client: &'a ClientIdentity, kind: Kind, body: &impl Body, target: usize, timeout: Duration) -> Self {
+        Self { target, ..Self::new(client, kind, RequestBody::Encoded(body.to_body()), timeout) }
     }
 }
 
@@ -154,16 +157,16 @@ impl<'a> ShardRequest<'a> {
 #[derive(Debug)]
 pub struct ShardReply {
     /// The reply.
-    pub frame: Frame,
+    pub reply: Reply,
     /// The guard that counts a large reply toward the node's memory until the front end receives it.
     pub charge: Option<Box<dyn Debug + Send + Sync>>,
     /// The steps of the request in the shard. There are none if it was fast.
     pub steps: Timeline,
 }
 
-impl From<Frame> for ShardReply {
-    fn from(frame: Frame) -> Self {
-        Self { frame, charge: None, steps: Timeline::default() }
+impl From<Reply> for ShardReply {
+    fn from(reply: Reply) -> Self {
+        Self { reply, charge: None, steps: Timeline::default() }
     }
 }
 
@@ -238,14 +241,14 @@ impl PendingReply {
     ///
     /// # Errors
     /// Fails if the shard stops or is stuck.
-    pub async fn receive(mut self) -> Result<Frame, Failure> {
+    pub async fn receive(mut self) -> Result<Reply, Failure> {
         // Let the other ready tasks queue their requests first. Waking the shard for each one would cost a context
         // switch, a turn and a packet to a replica per request instead of per batch.
         if let Some(_wakeup) = self.wakeup {
             tokio::task::yield_now().await;
         }
         match self.receiver.receive(self.timeout + TIMEOUT_SLACK).await {
-            Some(Ok(reply)) => Ok(reply.frame),
+            Some(Ok(reply)) => Ok(reply.reply),
             Some(Err(_)) if self.kind == Kind::Update => {
                 Err(Failure::new(FailureCode::OutcomeUnknown, "this node shut down while the write was in progress"))
             }

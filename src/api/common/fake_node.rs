@@ -29,15 +29,15 @@ use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     Body, ChangesReply, ChangesRequest, ClusterSpec, EncodedItems, EncodedPage, Failure, FailureCode, FeedMembers,
     Frame, GetReply, GetRequest, Header, Kind, LogEntry, LogPosition, LogStart, LogStatus, LogTime, LoggedState,
-    PutReply, PutRequest, RangeRequest, ScanRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode,
-    encode_control,
+    PutReply, PutRequest, RangeRequest, Reply, RequestBody, ScanRequest, StoredCopies, StoredCopy, UpdateRequest,
+    WriteMode, encode_control,
 };
 use ring::hmac;
 use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;
 use crate::sigv4::to_hex;
-use crate::{Backend, BufferKind, ClientIdentity, HttpCounters, NodeMemory, PendingReply, ShardReply, ShardRequest};
+use crate::{Backend, BufferKind, ClientIdentity, HttpCounters, NodeMemory, PendingReply, ShardRequest};
 
 /// An override for the fake node's next reply.
 #[derive(Debug, Clone)]
@@ -460,15 +460,18 @@ impl Backend for FakeBackend {
         let mut state = self.state.lock().unwrap();
         state.clients.push(request.client.clone());
         state.last_attempt = Some(request.attempt);
-        state.last_receipt_key = request.receipt_key;
+        if let RequestBody::Update(update) = &request.body {
+            state.last_receipt_key = update.receipt_key;
+        }
         let script = state.script.take();
         if let Some(ScriptedReply::Reply(Err(failure))) = script {
             return Err(failure);
         }
         let (sender, receiver) = oneshot::channel();
-        let reply = self.clone().reply(script, request.kind, request.body.clone(), request.timeout);
+        let reply = self.clone().reply(script, request.kind, request.body.to_body(), request.timeout);
         tokio::spawn(async {
-            sender.send(ShardReply::from(reply.await.unwrap_or_else(|failure| error_frame(&failure))))
+            let frame = reply.await.unwrap_or_else(|failure| error_frame(&failure));
+            sender.send(Reply::from(frame.to_bytes()).into())
         });
         Ok(PendingReply::new(request, receiver, None))
     }

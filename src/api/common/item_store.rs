@@ -177,11 +177,6 @@ impl ItemStore for NodeItemStore {
         self.put_attempt(request, Attempt::First).await
     }
 
-    async fn put_encoded(&self, request: PutRequest, body: Bytes) -> Result<PutReply, Failure> {
-        let timeout = self.next_timeout(request.address.table().as_bytes());
-        self.recorded(self.shards.put_encoded(&self.client, request, Some(body), Attempt::First, timeout)).await
-    }
-
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
         let reply = self
             .recorded(self.shards.range(&self.client, &request, self.next_timeout(request.first.table().as_bytes())))

@@ -1,4 +1,4 @@
-//! Requests to the node's own shards: encoding, retries and the verification of replies.
+//! Requests to the node's own shards: retries, and the verification of replies.
 //!
 //! This is one end of I5 (checksums are end to end): no version that fails its checksum is returned.
 
@@ -17,8 +17,8 @@ use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{self, Address, Consistency, PartitionId, TableName, TableOwner, backoff};
 use quorate_protocol::wire::{
     Body as _, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, Kind, PutReply,
-    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, Step, UpdateReply, UpdateRequest, UsageRequest,
-    WaitRequest, decode_control, decode_usage_reply,
+    PutRequest, RangeReply, RangeRequest, Reply, RequestBody, ScanReply, ScanRequest, Step, UpdateReply, UpdateRequest,
+    UsageRequest, WaitRequest, WireError, decode_control, decode_usage_reply,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -131,8 +131,8 @@ impl ShardClient {
         request: &GetRequest,
         timeout: Duration,
     ) -> Result<GetReply, Failure> {
-        let message = ShardRequest::new(client, Kind::Get, request.to_body(), timeout);
-        self.call(message, None, Kind::GetReply, |body| decode_item(&request.address, body)).await
+        let message = ShardRequest::new(client, Kind::Get, RequestBody::Get(request.clone()), timeout);
+        self.call(message, None, |reply| verified_item(&request.address, reply)).await
     }
 
     /// Writes or deletes an item.
@@ -143,28 +143,17 @@ impl ShardClient {
         attempt: Attempt,
         timeout: Duration,
     ) -> Result<PutReply, Failure> {
-        self.put_encoded(client, request, None, attempt, timeout).await
-    }
-
-    /// Like [`Self::put`], but sends `body` if the caller has already encoded `request`.
-    pub(crate) async fn put_encoded(
-        &self,
-        client: &ClientIdentity,
-        request: PutRequest,
-        body: Option<Bytes>,
-        attempt: Attempt,
-        timeout: Duration,
-    ) -> Result<PutReply, Failure> {
         self.check_writable(request.address.table())?;
         let limit = self.backend.value_bytes_max();
         if self.owner == TableOwner::Application && request.value.len() > limit {
             return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
         }
-        let message = ShardRequest::new(client, Kind::Put, body.unwrap_or_else(|| request.to_body()), timeout);
-        // Otherwise, the value would be in memory twice until the reply arrives.
-        drop(request);
-        let decode = |body| PutReply::decode(body).map_err(malformed_reply);
-        self.call(message, Some(&mut OpenAttempts::new(attempt)), Kind::PutReply, decode).await
+        let message = ShardRequest::new(client, Kind::Put, RequestBody::Put(request), timeout);
+        let unpack = |reply| match reply {
+            Reply::Put(frame) => Ok(frame.body),
+            other => decode(other, Kind::PutReply, PutReply::decode),
+        };
+        self.call(message, Some(&mut OpenAttempts::new(attempt)), unpack).await
     }
 
     /// Writes a linearizable item.
@@ -176,11 +165,13 @@ impl ShardClient {
         timeout: Duration,
     ) -> Result<UpdateReply, WriteError<Failure>> {
         self.check_writable(request.address.table()).map_err(WriteError::NotApplied)?;
-        let mut message = ShardRequest::new(client, Kind::Update, request.to_body(), timeout);
-        message.receipt_key = request.receipt_key;
+        let message = ShardRequest::new(client, Kind::Update, RequestBody::Update(request.clone()), timeout);
         let mut attempts = OpenAttempts::new(attempt);
-        let decode = |body| UpdateReply::decode_for(request, body).map_err(malformed_reply);
-        let reply = self.call(message, Some(&mut attempts), Kind::UpdateReply, decode).await;
+        let unpack = |reply| match reply {
+            Reply::Update(frame) => frame.body.verify(request).map_err(malformed_reply),
+            other => decode(other, Kind::UpdateReply, |body| UpdateReply::decode_for(request, body)),
+        };
+        let reply = self.call(message, Some(&mut attempts), unpack).await;
         reply.map_err(|failure| attempts.classify(request.write_id, Some(failure.code), failure))
     }
 
@@ -191,9 +182,8 @@ impl ShardClient {
         request: &RangeRequest,
         timeout: Duration,
     ) -> Result<RangeReply, Failure> {
-        let message = ShardRequest::new(client, Kind::Range, request.to_body(), timeout);
-        let decode = |body| RangeReply::decode(body).map_err(malformed_reply);
-        let mut reply = self.call(message, None, Kind::RangeReply, decode).await?;
+        let message = ShardRequest::new(client, Kind::Range, RequestBody::Range(request.clone()), timeout);
+        let mut reply = self.call(message, None, |reply| decode(reply, Kind::RangeReply, RangeReply::decode)).await?;
         drop_corrupt_items(request, &mut reply);
         Ok(reply)
     }
@@ -205,9 +195,9 @@ impl ShardClient {
         request: &ScanRequest,
         timeout: Duration,
     ) -> Result<ScanReply, Failure> {
-        let message = ShardRequest::new(client, Kind::Scan, request.to_body(), timeout);
-        let decode = |body| ScanReply::decode_for(request, body).map_err(malformed_reply);
-        self.call(message, None, Kind::ScanReply, decode).await
+        let message = ShardRequest::encoded(client, Kind::Scan, request, request.partition.as_index(), timeout);
+        let unpack = |reply| decode(reply, Kind::ScanReply, |body| ScanReply::decode_for(request, body));
+        self.call(message, None, unpack).await
     }
 
     /// Long-polls a feed log, in one attempt. The `timeout` starts after the wait of the request.
@@ -217,16 +207,18 @@ impl ShardClient {
         request: &ChangesRequest,
         timeout: Duration,
     ) -> Result<ChangesReply, Failure> {
-        let message = ShardRequest::new(client, Kind::Changes, request.to_body(), request.wait() + timeout);
+        let timeout = request.wait() + timeout;
+        let message = ShardRequest::encoded(client, Kind::Changes, request, request.shard.into(), timeout);
         request_record::update(|record| record.is_long_poll = true);
-        let body = receive_body(self.backend.submit(&message), Kind::ChangesReply).await?;
-        ChangesReply::decode(body).map_err(malformed_reply)
+        decode(self.backend.submit(&message)?.receive().await?, Kind::ChangesReply, ChangesReply::decode)
     }
 
     /// Waits for a linearizable item to change, in one attempt.
     pub(crate) async fn wait(&self, client: &ClientIdentity, request: &WaitRequest) -> Result<(), Failure> {
-        let message = ShardRequest::new(client, Kind::Wait, request.to_body(), 2 * ITEM_WAIT_MAX);
-        self.call_once(&message, Kind::Pong).await.map(drop)
+        let view = self.backend.view().ok_or_else(Failure::uninitialized)?;
+        let partition = ScanOrder::of(&view.layout).partition(&request.address);
+        let message = ShardRequest::encoded(client, Kind::Wait, request, partition.as_index(), 2 * ITEM_WAIT_MAX);
+        decode(self.call_once(&message).await?, Kind::Pong, |_| Ok(()))
     }
 
     /// Returns this node's copy of a linearizable item, if it has one in its cache.
@@ -236,14 +228,10 @@ impl ShardClient {
             return None;
         }
         let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
-        let message = ShardRequest::new(client, Kind::Guess, request.to_body(), SHORT_ATTEMPT_TIMEOUT);
-        let start = self.backend.instant();
-        let reply = recorded(self.backend.submit(&message), start).ok()?.receive().await.ok()?;
+        let message = ShardRequest::new(client, Kind::Guess, RequestBody::Get(request), SHORT_ATTEMPT_TIMEOUT);
         // The shard answers with a `Pong` if it has no copy. After any error, the caller reads the item too.
-        if reply.kind() != Some(Kind::GetReply) {
-            return None;
-        }
-        decode_item(address, reply.body).ok()
+        let reply = self.call_once(&message).await.ok().filter(|reply| reply.kind() == Some(Kind::GetReply))?;
+        verified_item(address, reply).ok()
     }
 
     /// Returns partitions that have no item of a table, in one attempt.
@@ -253,14 +241,13 @@ impl ShardClient {
         request: &ScanRequest,
         timeout: Duration,
     ) -> Result<BTreeSet<PartitionId>, Failure> {
-        let message = ShardRequest::new(client, Kind::EmptyPartitions, request.to_body(), timeout);
-        let body = self.call_once(&message, Kind::EmptyPartitionsReply).await?;
-        decode_control(&body, "empty partitions").map_err(malformed_reply)
+        let reply = self.call_once(&ShardRequest::encoded(client, Kind::EmptyPartitions, request, 0, timeout)).await?;
+        decode(reply, Kind::EmptyPartitionsReply, |body| decode_control(&body, "empty partitions"))
     }
 
-    async fn call_once(&self, request: &ShardRequest<'_>, expected: Kind) -> Result<Bytes, Failure> {
+    async fn call_once(&self, request: &ShardRequest<'_>) -> Result<Reply, Failure> {
         let start = self.backend.instant();
-        receive_body(recorded(self.backend.submit(request), start), expected).await
+        receive(self.backend.submit(request), start).await
     }
 
     /// Returns the size of each table in one partition.
@@ -270,8 +257,8 @@ impl ShardClient {
         request: &UsageRequest,
         timeout: Duration,
     ) -> Result<PartitionUsage, Failure> {
-        let message = ShardRequest::new(client, Kind::Usage, request.to_body(), timeout);
-        self.call(message, None, Kind::UsageReply, |body| decode_usage_reply(&body).map_err(malformed_reply)).await
+        let message = ShardRequest::encoded(client, Kind::Usage, request, request.partition.as_index(), timeout);
+        self.call(message, None, |reply| decode(reply, Kind::UsageReply, |body| decode_usage_reply(&body))).await
     }
 
     fn check_writable(&self, table: &TableName) -> Result<(), Failure> {
@@ -284,14 +271,13 @@ impl ShardClient {
         Err(Failure::new(FailureCode::NotAllowed, text))
     }
 
-    /// Sends `request` until `decode` accepts a reply of the `expected` kind, or the retry policy gives up. The timeout
-    /// of `request` covers all attempts, which are tracked in `attempts` if it is a write.
+    /// Sends `request` until `unpack` accepts a reply, or the retry policy gives up. The timeout of `request` covers
+    /// all attempts, which are tracked in `attempts` if it is a write.
     async fn call<T>(
         &self,
         mut request: ShardRequest<'_>,
         mut attempts: Option<&mut OpenAttempts>,
-        expected: Kind,
-        decode: impl Fn(Bytes) -> Result<T, Failure>,
+        unpack: impl Fn(Reply) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let ShardRequest { client, kind, timeout, .. } = request;
         let _slot = self.anonymous_slot(client).await?;
@@ -304,7 +290,7 @@ impl ShardClient {
             request.timeout = self.retries.attempt_timeout(kind, retries, remaining);
             let mut start = self.backend.instant();
             let submitted = match self.retries {
-                RetryPolicy::Persistent if retries == 0 && request.body.len() > SMALL_REQUEST_BYTES => {
+                RetryPolicy::Persistent if retries == 0 && request.body.body_bytes() > SMALL_REQUEST_BYTES => {
                     // Time in the admission queue does not count against the deadline.
                     let submitted = self.backend.submit_queued(&request).await;
                     start = self.backend.instant();
@@ -313,7 +299,7 @@ impl ShardClient {
                 _ => self.backend.submit(&request),
             };
             let was_sent = submitted.is_ok();
-            let mut failure = match receive_body(recorded(submitted, start), expected).await.and_then(&decode) {
+            let mut failure = match receive(submitted, start).await.and_then(&unpack) {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
@@ -359,25 +345,30 @@ impl ShardClient {
     }
 }
 
-/// Makes the wait for a reply a span of the current request, if there is one.
-fn recorded(mut submitted: Result<PendingReply, Failure>, start: types::Instant) -> Result<PendingReply, Failure> {
-    if let (Ok(pending), Some(recorder)) = (&mut submitted, RequestRecorder::current()) {
+/// Waits for a reply, and makes that a span of the current request, if there is one.
+async fn receive(submitted: Result<PendingReply, Failure>, start: types::Instant) -> Result<Reply, Failure> {
+    let mut pending = submitted?;
+    if let Some(recorder) = RequestRecorder::current() {
         pending.record_in(recorder, start);
     }
-    submitted
+    pending.receive().await
 }
 
-async fn receive_body(submitted: Result<PendingReply, Failure>, expected: Kind) -> Result<Bytes, Failure> {
-    let reply = submitted?.receive().await?;
-    match reply.kind() {
-        Some(kind) if kind == expected => Ok(reply.body),
-        Some(Kind::Error) => Err(decode_control(&reply.body, "error").unwrap_or_else(malformed_reply)),
-        _ => Err(malformed_reply(format_args!("frame kind {} instead of {expected:?}", reply.header.kind))),
+/// Decodes a reply of the `expected` kind, or returns the error that it holds instead.
+fn decode<T>(reply: Reply, expected: Kind, decode: impl FnOnce(Bytes) -> Result<T, WireError>) -> Result<T, Failure> {
+    let frame = reply.into_frame();
+    match frame.kind() {
+        Some(kind) if kind == expected => decode(frame.body).map_err(malformed_reply),
+        Some(Kind::Error) => Err(decode_control(&frame.body, "error").unwrap_or_else(malformed_reply)),
+        _ => Err(malformed_reply(format_args!("frame kind {} instead of {expected:?}", frame.header.kind))),
     }
 }
 
-fn decode_item(address: &Address, body: Bytes) -> Result<GetReply, Failure> {
-    let reply = GetReply::decode(body).map_err(malformed_reply)?;
+fn verified_item(address: &Address, reply: Reply) -> Result<GetReply, Failure> {
+    let reply = match reply {
+        Reply::Get(frame) => frame.body,
+        other => decode(other, Kind::GetReply, GetReply::decode)?,
+    };
     if let Some(corrupt) = reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
         let dot = corrupt.dot;
         tracing::error!(?address, %dot, "rejected a version that fails its end-to-end checksum");
@@ -389,7 +380,7 @@ fn decode_item(address: &Address, body: Bytes) -> Result<GetReply, Failure> {
     Ok(reply)
 }
 
-/// Logs a reply that cannot be decoded. The failure is retryable, because another owner may send an intact one.
+/// Logs a relayed reply that cannot be decoded. The failure is retryable, because another owner's may be intact.
 fn malformed_reply(error: impl Display) -> Failure {
     tracing::error!(%error, "received a malformed reply from a local shard");
     Failure::new(FailureCode::Unreadable, format!("{MALFORMED_REPLY} ({error}); please report this bug"))

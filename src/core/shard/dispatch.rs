@@ -17,7 +17,7 @@ use quorate_protocol::replica::{FileOutcome, HintPage, ItemPage, ReadError, Read
 use quorate_protocol::types::{Consistency, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind, SnapshotRequest, Step, decode_control,
+    BulkRepair, Failure, FailureCode, Frame, Kind, Request, RequestBody, SnapshotRequest, Step, decode_control,
 };
 
 use crate::anti_entropy::{AntiEntropy, ExchangePair};
@@ -35,7 +35,7 @@ use crate::replica::{AntiEntropyServer, EmptyPartitions, ReplicaReader, ReplicaW
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter};
 use crate::snapshots::{Pins, SnapshotCoordinator};
 use crate::transfer::PartitionTransfer;
-use crate::write_queue::{Sender, WriteQueue};
+use crate::write_queue::{Write, WriteQueue};
 
 /// The length of `ShardEnv::recent_cuts`. The horizon is the cut of [`QUIET_EPOCHS`] epochs ago. Another member can be
 /// one epoch ahead, and needs one more to receive what this node has stored.
@@ -130,7 +130,7 @@ impl Dispatcher {
             }
             ShardEvent::OtherOwnersFull { source, frame } => {
                 let correlation = frame.header.correlation;
-                if let Err(failure) = self.registers.handle_update(cx, source, frame) {
+                if let Err(failure) = self.registers.handle_request(cx, source, frame) {
                     cx.env_mut().reply_failure(source, correlation, &failure);
                 }
             }
@@ -199,13 +199,13 @@ impl Dispatcher {
     }
 
     /// Handles a request frame from a client or a peer, and replies with an error if the request is rejected.
-    pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
+    pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Request) {
         if let Some(frame) = self.write_queue.push_request(cx, source, frame) {
             self.start_request(cx, source, frame);
         }
     }
 
-    fn start_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
+    fn start_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Request) {
         let header = frame.header;
         let now = cx.now().instant;
         cx.env_mut().timelines.end(source, (Step::ShardQueue, None), now);
@@ -221,7 +221,24 @@ impl Dispatcher {
         }
     }
 
-    fn accept(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
+    fn accept(&mut self, cx: &mut ShardContext<'_>, source: Source, mut frame: Request) -> Result<(), Failure> {
+        frame.decode().map_err(|error| decode_failure(&error))?;
+        let header = frame.header;
+        match frame.body {
+            RequestBody::Get(get) if header.kind == Kind::Guess.as_u8() => {
+                accept_guess(cx, source, &Frame { header, body: get })
+            }
+            RequestBody::Get(get) if !get.address.table().is_linearizable() => {
+                self.requests.handle_get(cx, source, Frame { header, body: get })
+            }
+            RequestBody::Get(_) | RequestBody::Update(_) => self.registers.handle_request(cx, source, frame),
+            RequestBody::Put(put) => self.requests.handle_put(cx, source, Frame { header, body: put }),
+            RequestBody::Range(range) => self.ranges.handle_range(cx, source, Frame { header, body: range }),
+            RequestBody::Encoded(body) => self.accept_encoded(cx, source, Frame::new(header, body)),
+        }
+    }
+
+    fn accept_encoded(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
         match frame.kind() {
             Some(Kind::Ping) => {
                 let pong = cx.env().response_header(Kind::Pong, frame.header.correlation);
@@ -229,22 +246,11 @@ impl Dispatcher {
                 cx.env_mut().reply(source, Frame::new(pong, Bytes::new()).to_bytes());
                 Ok(())
             }
-            Some(Kind::Get) => {
-                let request = GetRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-                if !request.address.table().is_linearizable() {
-                    return self.requests.handle_get(cx, source, frame, request);
-                }
-                self.registers.handle_request(cx, (source, frame), request.address, None)
-            }
-            Some(Kind::Update) => self.registers.handle_update(cx, source, frame),
-            Some(Kind::Peek | Kind::Prepare | Kind::Accept) => self.acceptor.handle_request(cx, source, frame),
+            Some(Kind::Peek | Kind::Prepare | Kind::Accept) => self.acceptor.handle_request(cx, source, &frame),
             Some(Kind::Wait) => match cx.handle_wait(source, &frame)? {
                 Some((owner, partition)) => self.feed_polls.relay(cx, source, owner, partition, frame),
                 None => Ok(()),
             },
-            Some(Kind::Guess) => accept_guess(cx, source, frame),
-            Some(Kind::Put) => self.requests.handle_put(cx, source, frame),
-            Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
             Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
             Some(Kind::Scan) => self.scans.accept(cx, source, frame),
             Some(Kind::EmptyPartitions) => self.empty_partitions.accept(cx, source, frame),
@@ -252,10 +258,10 @@ impl Dispatcher {
             Some(Kind::Snapshot) => self.accept_snapshot(cx, source, frame),
             Some(Kind::Hold) => self.pins.handle_hold(cx, source, &frame),
             Some(Kind::Usage) => accept_usage(cx, source, frame),
-            Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, frame),
-            Some(Kind::Read) => self.replica_reads.accept_read(cx, source, frame),
-            Some(Kind::PreRead) => self.replica_reads.accept_pre_read(cx, source, frame),
-            Some(Kind::Merge) => self.replica_writes.accept_merge(cx, source, frame),
+            Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, &frame),
+            Some(Kind::Read) => self.replica_reads.accept_read(cx, source, &frame),
+            Some(Kind::PreRead) => self.replica_reads.accept_pre_read(cx, source, &frame),
+            Some(Kind::Merge) => self.replica_writes.accept_merge(cx, source, &frame),
             Some(Kind::Hint) => self.replica_writes.accept_hint(cx, source, frame),
             Some(Kind::Compare) => AntiEntropyServer::accept_compare(cx, source, frame),
             Some(Kind::Diff) => self.anti_entropy_server.accept_diff(cx, source, frame),
@@ -471,10 +477,10 @@ impl Dispatcher {
     }
 
     fn poll_write_queue(&mut self, cx: &mut ShardContext<'_>) {
-        while let Some((sender, frame)) = self.write_queue.pop(cx.now().instant) {
-            match sender {
-                Sender::Request(source, _) => self.start_request(cx, source, frame),
-                Sender::Reply(peer) => self.route_response(cx, peer, frame),
+        while let Some(write) = self.write_queue.pop(cx.now().instant) {
+            match write {
+                Write::Request(source, _, frame) => self.start_request(cx, source, frame),
+                Write::Reply(peer, frame) => self.route_response(cx, peer, frame),
             }
             self.process_events(cx);
         }

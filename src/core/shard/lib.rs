@@ -96,7 +96,7 @@ use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Frame, Kind, ReplicaHealth};
+use quorate_protocol::wire::{Frame, Kind, ReplicaHealth, Request};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::dispatch::Dispatcher;
@@ -120,7 +120,7 @@ pub struct Shard {
     /// The size of `ready` during a hold.
     held_size: TurnSize,
     /// The requests that wait for the end of a hold. The caller's admission control bounds them.
-    deferred: VecDeque<(Source, Frame)>,
+    deferred: VecDeque<(Source, Request)>,
 }
 
 impl Shard {
@@ -425,8 +425,8 @@ impl Shard {
         self.env.timelines.get(source)
     }
 
-    /// Handles a request frame from a client or a peer.
-    pub fn handle_request(&mut self, now: Now, source: Source, frame: Frame, storage: &mut dyn Storage) {
+    /// Handles a request from a client, a front end or a peer.
+    pub fn handle_request(&mut self, now: Now, source: Source, frame: Request, storage: &mut dyn Storage) {
         let is_full = self.is_holding() && self.held_size.update(&[], &self.ready) > HELD_BYTES_MAX;
         if is_full && frame.kind() != Some(Kind::Hold) {
             return self.deferred.push_back((source, frame));

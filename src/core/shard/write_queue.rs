@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use quorate_protocol::ring::partition_of;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Frame, Kind, encode_control};
+use quorate_protocol::wire::{Body as _, Failure, Frame, Kind, Request, encode_control};
 
 use crate::env::{Correlation, RETRY_AFTER, Source, Verb, deadline_of};
 use crate::local::{ShardContext, ShardEvent};
@@ -35,19 +35,21 @@ const DRAIN_RATE: u64 = 256 << 20;
 /// The estimated size of the index and log rows of a write.
 const WRITE_OVERHEAD_BYTES: usize = 256;
 
-/// The origin of a waiting frame.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Sender {
+/// A waiting frame.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most of them are requests")]
+pub(crate) enum Write {
     /// A request for an item in this partition.
-    Request(Source, PartitionId),
+    Request(Source, PartitionId, Request),
     /// A reply with the items of a transfer or a repair.
-    Reply(PeerIndex),
+    Reply(PeerIndex, Frame),
 }
 
 #[derive(Debug)]
 struct WaitingWrite {
-    sender: Sender,
-    frame: Frame,
+    write: Write,
+    /// The size of the frame's body.
+    body_bytes: usize,
     /// The size of the rows that the write adds to the database.
     bytes: usize,
     queued_at: Instant,
@@ -79,7 +81,7 @@ impl WriteQueue {
     }
 
     /// Returns the request unless it now waits.
-    pub(crate) fn push_request(&mut self, cx: &ShardContext<'_>, source: Source, frame: Frame) -> Option<Frame> {
+    pub(crate) fn push_request(&mut self, cx: &ShardContext<'_>, source: Source, frame: Request) -> Option<Request> {
         if self.limit.is_none() && self.is_empty() {
             self.blocked_since = None;
             return Some(frame);
@@ -92,14 +94,15 @@ impl WriteQueue {
             return Some(frame);
         }
         let queued_at = cx.now().instant;
-        let is_file = cx.needs_file(address.table().as_bytes(), frame.body.len());
+        let body_bytes = frame.body.body_bytes();
+        let is_file = cx.needs_file(address.table().as_bytes(), body_bytes);
         let write = WaitingWrite {
-            sender: Sender::Request(source, partition),
-            bytes: WRITE_OVERHEAD_BYTES + if is_file { 0 } else { frame.body.len() },
+            body_bytes,
+            bytes: WRITE_OVERHEAD_BYTES + if is_file { 0 } else { body_bytes },
             queued_at,
             // The sender needs time for another node.
             expires_at: queued_at.after(deadline_of(source, &frame.header).since(queued_at) / 2),
-            frame,
+            write: Write::Request(source, partition, frame),
         };
         self.poll_at = self.poll_at.min(write.expires_at);
         if is_new { &mut self.new } else { &mut self.replicated }.push_back(write);
@@ -113,14 +116,21 @@ impl WriteQueue {
         if self.limit.is_none() || !has_items || !is_background {
             return Some(frame);
         }
-        let bytes = WRITE_OVERHEAD_BYTES + frame.body.len();
+        let body_bytes = frame.body.len();
+        let bytes = WRITE_OVERHEAD_BYTES + body_bytes;
         let expires_at = now.after(REPLY_WAIT_MAX);
-        self.new.push_back(WaitingWrite { sender: Sender::Reply(peer), frame, bytes, queued_at: now, expires_at });
+        self.new.push_back(WaitingWrite {
+            write: Write::Reply(peer, frame),
+            body_bytes,
+            bytes,
+            queued_at: now,
+            expires_at,
+        });
         None
     }
 
     /// Removes the next write, if it may start.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<(Sender, Frame)> {
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<Write> {
         let rate = self.limit.unwrap_or(DRAIN_RATE);
         let horizon = now.after(POLL_INTERVAL);
         if self.limit.is_none() {
@@ -140,7 +150,7 @@ impl WriteQueue {
         } else {
             self.replicated_until = self.replicated_until.max(now).after(time);
         }
-        Some((write.sender, write.frame))
+        Some(write.write)
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
@@ -160,28 +170,31 @@ impl WriteQueue {
         for queue in [&mut self.replicated, &mut self.new] {
             let mut kept_bytes = 0;
             for write in std::mem::take(queue) {
-                let header = write.frame.header;
                 let is_excess = queue.len() >= WAITING_MAX || kept_bytes >= WAITING_BYTES_MAX;
                 let is_over = now >= write.expires_at || is_excess && now.since(write.queued_at) >= BURST_TIME;
-                match write.sender {
-                    Sender::Request(source, partition) if is_blocked && may_forward(cx, &write.frame, partition) => {
-                        let failure = stall_failure();
-                        cx.notify(ShardEvent::CoordinationFailed { source, frame: write.frame, partition, failure });
+                match write.write {
+                    Write::Request(source, partition, frame) if is_blocked && may_forward(cx, &frame, partition) => {
+                        cx.notify(ShardEvent::CoordinationFailed {
+                            source,
+                            frame,
+                            partition,
+                            failure: stall_failure(),
+                        });
                     }
-                    Sender::Request(source, _) if is_over => {
+                    Write::Request(source, _, frame) if is_over => {
                         let failure = stall_failure();
-                        if let Some(verb) = write.frame.kind().and_then(Verb::from_kind) {
+                        if let Some(verb) = frame.kind().and_then(Verb::from_kind) {
                             cx.env_mut().stats.record_failure(verb, failure.code);
                         }
-                        cx.env_mut().reply_failure(source, header.correlation, &failure);
+                        cx.env_mut().reply_failure(source, frame.header.correlation, &failure);
                     }
-                    Sender::Reply(peer) if is_over => {
-                        let header = cx.env().response_header(Kind::Error, header.correlation);
+                    Write::Reply(peer, frame) if is_over => {
+                        let header = cx.env().response_header(Kind::Error, frame.header.correlation);
                         dropped.push((peer, Frame::new(header, encode_control(&stall_failure()))));
                     }
                     _ => {
                         self.poll_at = self.poll_at.min(write.expires_at);
-                        kept_bytes += write.frame.body.len();
+                        kept_bytes += write.body_bytes;
                         queue.push_back(write);
                     }
                 }
@@ -191,7 +204,7 @@ impl WriteQueue {
     }
 }
 
-fn may_forward(cx: &ShardContext<'_>, frame: &Frame, partition: PartitionId) -> bool {
+fn may_forward(cx: &ShardContext<'_>, frame: &Request, partition: PartitionId) -> bool {
     let env = cx.env();
     let is_from_client = frame.kind().is_some_and(Kind::is_write) && !frame.header.forwarded();
     is_from_client && env.admitted && env.coordinators(partition).any(|peer| env.peers.is_up(peer))

@@ -141,6 +141,12 @@ impl ItemCache {
         Some(Bytes::copy_from_slice(record))
     }
 
+    /// Returns whether [`Self::get`] would find the item.
+    pub(crate) fn contains(&self, partition: PartitionId, key: &[u8]) -> bool {
+        let entry = CacheKey::new(partition, key).and_then(|key| self.large.get(key).or_else(|| self.front.get(key)));
+        matches!(entry, Some((_, None)))
+    }
+
     /// Returns a large item's cached version metadata, and the digest of the complete encoded item.
     pub(crate) fn header(&mut self, partition: PartitionId, key: &[u8]) -> Option<(Bytes, RecordDigest)> {
         let (header, Some(digest)) = self.front.get(CacheKey::new(partition, key)?)? else { return None };

@@ -390,6 +390,12 @@ impl Storage for ShardStorage<'_> {
         }
     }
 
+    fn is_cached(&mut self, partition: PartitionId, key: &ItemKey) -> bool {
+        let Some(Some(writer)) = self.writers.get(partition.as_index()) else { return false };
+        self.item_cache.contains(partition, key.as_bytes())
+            || self.database.db().get_pinned_cf_opt(&writer.handle, key.as_bytes(), &self.cache_only).is_ok()
+    }
+
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
         if self.is_paused(family_of(partition, key.as_bytes())) {
             return None;

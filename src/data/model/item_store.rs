@@ -60,15 +60,6 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// Writes or deletes an item. Each implementation decides whether it may write the tables reserved for data models.
     fn put(&self, request: PutRequest) -> impl Future<Output = Result<PutReply, Self::Error>> + Send;
 
-    /// Like [`Self::put`], but may send `body`, the encoding of `request`, instead of copying the value into a new one.
-    fn put_encoded(
-        &self,
-        request: PutRequest,
-        _body: Bytes,
-    ) -> impl Future<Output = Result<PutReply, Self::Error>> + Send {
-        self.put(request)
-    }
-
     /// Reads a page of the items of one key. Items on which the replicas disagree are returned as `None` and must be
     /// read individually, as [`read_page`] does.
     fn range(&self, request: RangeRequest) -> impl Future<Output = Result<RangeReply, Self::Error>> + Send;

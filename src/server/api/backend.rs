@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::request_record::RequestRecord;
 use quorate_frontend::{
@@ -17,13 +16,10 @@ use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::membership::MemberState;
-use quorate_protocol::ring::{KeyHash, Layout, partition_of};
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{
-    ChangesRequest, Failure, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
-    WaitRequest,
-};
+use quorate_protocol::wire::{Body as _, Failure, Frame, Header};
 use tokio::sync::oneshot;
 
 use crate::audit::{self, AuditEvent};
@@ -38,15 +34,14 @@ const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Backend for NodeShared {
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
-        let permit =
-            self.admission.for_http_client(request.client).admit_kind(Some(request.kind), request.body.len())?;
-        self.enqueue(request, permit)
+        let admission = self.admission.for_http_client(request.client);
+        self.enqueue(request, admission.admit_kind(Some(request.kind), request.body.body_bytes())?)
     }
 
     fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>> {
         Box::pin(async {
-            let permit = self.admission.for_http_client(request.client).admit_queued(request.body.len()).await?;
-            self.enqueue(request, permit)
+            let admission = self.admission.for_http_client(request.client);
+            self.enqueue(request, admission.admit_queued(request.body.body_bytes()).await?)
         })
     }
 
@@ -178,14 +173,14 @@ impl NodeShared {
 
     /// Passes an admitted request to a local shard, as if it had arrived over QUIC.
     fn enqueue(&self, request: &ShardRequest<'_>, permit: AdmissionPermit) -> Result<PendingReply, Failure> {
-        let ShardRequest { kind, ref body, attempt, receipt_key, timeout, .. } = *request;
+        let ShardRequest { kind, ref body, target, attempt, timeout, .. } = *request;
         let layout = &self.require_view()?.layout;
-        self.quotas.admit_write(kind, body)?;
-        // Shards forward misrouted requests and reject malformed ones.
-        let inbox = &self.inboxes[routing_index(request, layout).unwrap_or(0) % self.inboxes.len()];
+        self.quotas.admit_write(body)?;
+        let target = body.address().map_or(target, |address| ScanOrder::of(layout).partition(address).as_index());
+        let inbox = &self.inboxes[target % self.inboxes.len()];
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted().with_receipt_key(receipt_key);
-        let frame = Frame::new(attempt.mark(header).without_tombstones(), body.clone());
+        let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted();
+        let frame = Frame { header: attempt.mark(header).without_tombstones(), body: body.clone() };
         let (sender, receiver) = oneshot::channel();
         let reply_to = ReplyTo::FrontEnd(sender, permit);
         let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), origin: Origin::FrontEnd };
@@ -196,27 +191,4 @@ impl NodeShared {
     fn explain(&self, denial: Failure) -> Failure {
         self.require_view().err().unwrap_or(denial)
     }
-}
-
-/// Returns the address in a request, or `None` if the request has none or is malformed.
-pub(crate) fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
-    match kind {
-        Kind::Get | Kind::Guess => GetRequest::decode(body.clone()).ok().map(|request| request.address),
-        Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),
-        Kind::Update => UpdateRequest::decode(body.clone()).ok().map(|request| request.address),
-        Kind::Wait => WaitRequest::decode(body.clone()).ok().map(|request| request.address),
-        Kind::Range => RangeRequest::decode(body.clone()).ok().map(|request| request.first),
-        _ => None,
-    }
-}
-
-/// Returns the number of the partition or feed log that a request is for, or `None` if it has none or is malformed.
-fn routing_index(request: &ShardRequest<'_>, layout: &Layout) -> Option<usize> {
-    match request.kind {
-        Kind::Scan => return ScanRequest::decode(request.body.clone()).ok().map(|scan| scan.partition.as_index()),
-        Kind::Changes => return ChangesRequest::decode(request.body.clone()).ok().map(|poll| poll.shard.into()),
-        _ => {}
-    }
-    let address = address_of(request.kind, &request.body)?;
-    Some(partition_of(KeyHash::of(&address, layout.parameters().hash_seed), layout.partition_bits()).as_index())
 }

@@ -115,8 +115,8 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
 /// Passes the `Inspect` request of the member `from` to a local shard.
 pub(super) async fn inspect(shared: &NodeShared, from: NodeId, body: Bytes) -> Result<Frame, Failure> {
     let client = ClientIdentity::Principal(Role::Node(from));
-    let request = ShardRequest::new(&client, Kind::Inspect, body, Duration::from_millis(TIMEOUT_MS.into()));
-    shared.submit(&request)?.receive().await
+    let request = ShardRequest::encoded(&client, Kind::Inspect, &body, 0, Duration::from_millis(TIMEOUT_MS.into()));
+    Ok(shared.submit(&request)?.receive().await?.into_frame())
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use quorate_dynamodb::streams::STREAM_BYTES_MIN;
 use quorate_dynamodb::tables::TableName;
@@ -27,7 +26,7 @@ use quorate_pki::Role;
 use quorate_protocol::access::{QuotaStatus, QuotaSubject, Quotas};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, OBJECTS_TABLE};
-use quorate_protocol::wire::{AccessRule, Failure, Frame, Kind, PutRequest, UpdateRequest, decode_control};
+use quorate_protocol::wire::{AccessRule, Failure, Frame, Kind, Request, RequestBody, UpdateRequest, decode_control};
 use tokio::time::sleep;
 
 pub(crate) use self::measure::run_measurements;
@@ -67,28 +66,21 @@ impl Meters {
         self.tables.values().chain(self.buckets.values()).chain(self.dynamodb.values())
     }
 
-    /// Admits a write to a table. Deletes and resolves always pass, and the shard rejects a malformed request.
-    fn admit_write(&self, kind: Kind, body: &Bytes) -> Result<(), Failure> {
-        if self.tables.is_empty() {
-            return Ok(());
-        }
+    /// Admits a write to a table. Deletes and resolves always pass.
+    fn admit_write(&self, body: &RequestBody) -> Result<(), Failure> {
         let meter = |address: &Address| self.tables.get(address.table().as_str());
         let admit = |address: &Address, value_bytes: usize| {
             let bytes = address.key().len() + address.sort().len() + value_bytes;
             meter(address).map_or(Ok(()), |meter| meter.admit(RECORD_BYTES_MIN + bytes as u64))
         };
-        match kind {
-            Kind::Put => match PutRequest::decode(body.clone()) {
-                Ok(put) if !put.mode.is_delete() => admit(&put.address, put.value.len()),
-                _ => Ok(()),
-            },
-            Kind::Update => {
-                let Ok(update) = UpdateRequest::decode(body.clone()) else { return Ok(()) };
+        match body {
+            RequestBody::Put(put) if !put.mode.is_delete() => admit(&put.address, put.value.len()),
+            RequestBody::Update(update) => {
                 let Some(meter) = meter(&update.address) else { return Ok(()) };
-                match (update.change, update.condition) {
+                match (&update.change, update.condition) {
                     // Renewing or releasing a lock rewrites its queue.
                     (Change::Put { value, .. }, Condition::Revision(_))
-                        if meter.has_reserve() && is_lock_value(&value) =>
+                        if meter.has_reserve() && is_lock_value(value) =>
                     {
                         Ok(())
                     }
@@ -103,14 +95,12 @@ impl Meters {
 
     /// Admits an update of a restore, which runs the object store itself. Of its writes, only upload records and
     /// manifests name their bucket.
-    fn admit_object_update(&self, body: &Bytes) -> Result<(), Failure> {
-        if !self.buckets.is_empty()
-            && let Ok(UpdateRequest { address, change: Change::Put { value, .. }, .. }) =
-                UpdateRequest::decode(body.clone())
+    fn admit_object_update(&self, body: &RequestBody) -> Result<(), Failure> {
+        if let RequestBody::Update(UpdateRequest { address, change: Change::Put { value, .. }, .. }) = body
             && address.table().as_str() == OBJECTS_TABLE
             && let Some(meter) = str::from_utf8(address.key()).ok().and_then(|bucket| self.buckets.get(bucket))
         {
-            return meter.admit(added_bytes(&address, &value));
+            return meter.admit(added_bytes(address, value));
         }
         Ok(())
     }
@@ -194,8 +184,13 @@ impl QuotaControl {
             Some(Kind::Changes) => meters.rate_meter(role).map_or(Ok(()), RateMeter::require_token),
             Some(kind) if !matches!(role, Role::Node(_)) && matches!(kind.access_rule(), AccessRule::Table(_)) => {
                 meters.admit_request(role)?;
-                meters.admit_write(kind, &frame.body)?;
-                if kind == Kind::Update { meters.admit_object_update(&frame.body) } else { Ok(()) }
+                let mut request = Request::from(frame.clone());
+                // The shard rejects a malformed request.
+                if !kind.is_write() || request.decode().is_err() {
+                    return Ok(());
+                }
+                meters.admit_write(&request.body)?;
+                meters.admit_object_update(&request.body)
             }
             _ => Ok(()),
         })
@@ -207,8 +202,8 @@ impl QuotaControl {
     }
 
     /// Checks a front end's request to a shard against the storage quota of its table.
-    pub(crate) fn admit_write(&self, kind: Kind, body: &Bytes) -> Result<(), Failure> {
-        self.check(|meters| meters.admit_write(kind, body))
+    pub(crate) fn admit_write(&self, body: &RequestBody) -> Result<(), Failure> {
+        self.check(|meters| meters.admit_write(body))
     }
 
     /// Returns the buckets that have a quota.

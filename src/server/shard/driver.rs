@@ -22,7 +22,7 @@ use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, Step};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, Reply, Step};
 use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage, SharedStats};
 use quorate_transport::{FrameSender, MemoryBudget, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
@@ -331,7 +331,7 @@ impl<'db> ShardDriver<'db> {
         for QueuedRequest { source, frame } in self.queue.take_expired(now.instant) {
             self.admission.record_rejection();
             let bytes = failure_frame(frame.header.correlation, &expiry_failure());
-            self.reply(source, bytes, now.instant);
+            self.reply(source, bytes.into(), now.instant);
         }
         let mut started = 0;
         while started < INPUTS_PER_TURN && self.shard.turn_bytes() <= TURN_BYTES_MAX {
@@ -351,7 +351,9 @@ impl<'db> ShardDriver<'db> {
 
     fn handle_input(&mut self, now: Now, input: ShardInput) -> Result<(), ShardExit> {
         match input {
-            ShardInput::Request { reply_to, frame, arrived, origin } => {
+            ShardInput::Request { reply_to, mut frame, arrived, origin } => {
+                // A malformed request stays as it is, and the shard rejects it.
+                frame.decode().unwrap_or_default();
                 let requester = reply_to.requester();
                 let accepts_batched_acks = frame.header.accepts_batched_acks();
                 let source = Source { id: SourceId::new(self.sources.vacant_key() as u64), arrived };
@@ -492,7 +494,7 @@ impl<'db> ShardDriver<'db> {
             match output {
                 Output::Send { peer, partition, bytes, .. } if peer == self.shard.view().my_index() => {
                     let reply_to = ReplyTo::Shard(self.number);
-                    let frame = Frame::from_trusted(bytes);
+                    let frame = Frame::from_trusted(bytes).into();
                     let request = ShardInput::Request { reply_to, frame, arrived: now, origin: Origin::Other };
                     self.inboxes[partition.as_index() % self.inboxes.len()].push(request);
                 }
@@ -502,7 +504,7 @@ impl<'db> ShardDriver<'db> {
                         self.failed_sends.push((peer, correlation, error));
                     }
                 }
-                Output::Reply { source, bytes } => self.reply(source, bytes, now),
+                Output::Reply { source, reply } => self.reply(source, reply, now),
                 Output::Forward { shard, source, frame } => {
                     let Some(PendingReply { reply_to, summary, .. }) =
                         take_source(&mut self.sources, &mut self.queue, source)
@@ -512,7 +514,7 @@ impl<'db> ShardDriver<'db> {
                     if let Some(inbox) = self.inboxes.get(usize::from(shard)) {
                         inbox.push(ShardInput::Request {
                             reply_to,
-                            frame,
+                            frame: frame.into(),
                             arrived: source.arrived,
                             origin: summary.origin,
                         });
@@ -526,12 +528,12 @@ impl<'db> ShardDriver<'db> {
         self.acks.drain().for_each(|(sender, bytes)| send_reply(&sender, bytes));
     }
 
-    fn reply(&mut self, source: Source, bytes: Bytes, now: Instant) {
+    fn reply(&mut self, source: Source, reply: Reply, now: Instant) {
         let Some(pending) = take_source(&mut self.sources, &mut self.queue, source) else { return };
-        let steps = self.reporter.close(&mut self.shard, source, pending.summary, &bytes, now);
+        let steps = self.reporter.close(&mut self.shard, source, pending.summary, &reply, now);
         match pending.reply_to {
             ReplyTo::Stream(sender, _permit) if pending.accepts_batched_acks => {
-                if let Some(bytes) = self.acks.push(&sender, bytes) {
+                if let Some(bytes) = self.acks.push(&sender, reply.into_bytes()) {
                     send_reply(&sender, bytes);
                 }
             }
@@ -540,19 +542,19 @@ impl<'db> ShardDriver<'db> {
                     // The request does not depend on them.
                     sender.try_send(timings).unwrap_or_default();
                 }
-                send_reply_within(&sender, bytes, Some(pending.deadline.since(now).max(REPLY_WAIT_MIN)));
+                send_reply_within(&sender, reply.into_bytes(), Some(pending.deadline.since(now).max(REPLY_WAIT_MIN)));
             }
             ReplyTo::FrontEnd(reply_tx, permit) => {
-                let mut reply = charge_reply(&self.shard_replies, &self.admission, permit, bytes);
+                let mut reply = charge_reply(&self.shard_replies, &self.admission, permit, reply);
                 if let Steps::ForFrontEnd(timeline) = steps {
                     reply.steps = timeline;
                 }
                 drop(reply_tx.send(reply));
             }
-            ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
+            ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(reply.into_frame())),
             ReplyTo::Shard(number) => {
                 let peer = self.shard.view().my_index();
-                self.inboxes[number].push(ShardInput::Reply { peer, frame: Frame::from_trusted(bytes) });
+                self.inboxes[number].push(ShardInput::Reply { peer, frame: reply.into_frame() });
             }
         }
     }
@@ -564,19 +566,18 @@ fn charge_reply(
     budget: &MemoryBudget<usize>,
     admission: &Admission,
     permit: AdmissionPermit,
-    bytes: Bytes,
+    reply: Reply,
 ) -> ShardReply {
-    let frame = Frame::from_trusted(bytes);
-    if frame.body.len() <= UNCHARGED_REPLY_BYTES {
-        return frame.into();
+    let bytes = reply.body_bytes();
+    if bytes <= UNCHARGED_REPLY_BYTES {
+        return reply.into();
     }
-    let Some(charge) = budget.try_charge(&permit.requester().as_usize(), frame.body.len()) else {
+    let Some(charge) = budget.try_charge(&permit.requester().as_usize(), bytes) else {
         admission.record_rejection();
-        return Frame::from_trusted(failure_frame(frame.header.correlation, &dropped_reply_failure(frame.kind())))
-            .into();
+        return Reply::from(failure_frame(reply.header().correlation, &dropped_reply_failure(reply.kind()))).into();
     };
     // The requester's ID is unique only while a permit exists.
-    ShardReply { charge: Some(Box::new((charge, permit))), ..frame.into() }
+    ShardReply { charge: Some(Box::new((charge, permit))), ..reply.into() }
 }
 
 /// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
@@ -627,7 +628,7 @@ fn take_source(sources: &mut Slab<PendingReply>, queue: &mut FairQueue, source: 
 /// The size up to which a reply for a front end is not charged, which keeps small requests cheap.
 const UNCHARGED_REPLY_BYTES: usize = 8 * 1024;
 /// The position of the kind in an encoded frame.
-pub(super) const KIND_OFFSET: usize = 5;
+const KIND_OFFSET: usize = 5;
 /// The byte range of the correlation ID in an encoded frame.
 const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
 /// The backlog of a stream above which it takes no pages of feed logs. One write can end hundreds of polls at once, and
@@ -654,10 +655,10 @@ mod tests {
         let header =
             quorate_protocol::wire::Header::new(Kind::GetReply, 1, 0, quorate_protocol::ring::LayoutId::default());
         let replies = [60_000, 60_000, 100].map(|bytes| {
-            let frame = Frame::new(header, vec![0; bytes].into());
-            charge_reply(&budget, &admission, client.admit(1).unwrap(), frame.to_bytes())
+            let frame = Frame::new(header, Bytes::from(vec![0; bytes]));
+            charge_reply(&budget, &admission, client.admit(1).unwrap(), frame.to_bytes().into())
         });
-        assert_eq!(replies.map(|reply| reply.frame.kind().unwrap()), [Kind::GetReply, Kind::Error, Kind::GetReply]);
+        assert_eq!(replies.map(|reply| reply.reply.kind().unwrap()), [Kind::GetReply, Kind::Error, Kind::GetReply]);
         assert_eq!(budget.used(), 0);
     }
 

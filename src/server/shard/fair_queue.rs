@@ -24,9 +24,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::access::{Resource, TableOperation};
-use quorate_protocol::types::{Instant, TableName};
-use quorate_protocol::wire::{Failure, Frame, Kind, ScanRequest};
+use quorate_protocol::types::Instant;
+use quorate_protocol::wire::{Body as _, Failure, Kind, Request, ScanRequest};
 use quorate_shard::{Source, deadline_of};
 use quorate_transport::client_quota::within_fair_share;
 
@@ -73,13 +72,10 @@ struct Pool {
 
 impl Pool {
     /// Returns the pool of a request, or `None` if the request never waits.
-    fn of(frame: &Frame) -> Option<Self> {
+    fn of(frame: &Request) -> Option<Self> {
         let stage = if frame.header.forwarded() { Stage::Forwarded } else { Stage::Client };
-        let reads_register = || match TableOperation::Read.required_access(&frame.body) {
-            Some((Resource::Table(name), _)) => TableName::is_linearizable_name(name),
-            _ => false,
-        };
-        let is_local_scan = || ScanRequest::decode(frame.body.clone()).is_ok_and(|scan| !scan.use_quorum);
+        let reads_register = || frame.body.address().is_some_and(|address| address.table().is_linearizable());
+        let is_local_scan = || ScanRequest::decode(frame.body.to_body()).is_ok_and(|scan| !scan.use_quorum);
         let (class, stage) = match frame.kind()? {
             Kind::Update => (RequestClass::Register, stage),
             Kind::Get if reads_register() => (RequestClass::Register, stage),
@@ -124,7 +120,7 @@ pub(super) struct PoolSlot {
 #[derive(Debug)]
 pub(super) struct QueuedRequest {
     pub(super) source: Source,
-    pub(super) frame: Frame,
+    pub(super) frame: Request,
 }
 
 /// The started and the waiting requests of one requester in one pool.
@@ -207,7 +203,7 @@ impl FairQueue {
         if queue.waiting.is_empty() && self.totals.has_room(pool, queue.started, memory)
             || now >= deadline_of(request.source, &request.frame.header)
         {
-            let slot = PoolSlot { pool, requester, bytes: request.frame.body.len() };
+            let slot = PoolSlot { pool, requester, bytes: request.frame.body.body_bytes() };
             self.totals.add(&mut queue.started, &slot);
             return Some((request, Some(slot)));
         }
@@ -227,7 +223,7 @@ impl FairQueue {
         let queue = self.queues.get_mut(&(pool, requester))?;
         let request = queue.waiting.pop_front()?;
         self.waiting -= 1;
-        let slot = PoolSlot { pool, requester, bytes: request.frame.body.len() };
+        let slot = PoolSlot { pool, requester, bytes: request.frame.body.body_bytes() };
         self.totals.add(&mut queue.started, &slot);
         Some((request, slot))
     }
@@ -292,7 +288,7 @@ mod tests {
     use bytes::Bytes;
     use quorate_pki::Role;
     use quorate_protocol::ring::LayoutId;
-    use quorate_protocol::wire::Header;
+    use quorate_protocol::wire::{Frame, Header};
     use quorate_shard::SourceId;
 
     use super::RequestMemory::{Available, Full};
@@ -314,7 +310,8 @@ mod tests {
     /// Returns the slot of the request, or `None` if it has to wait.
     fn push(queue: &mut FairQueue, permit: &AdmissionPermit, frame: &Frame, memory: RequestMemory) -> Option<PoolSlot> {
         let source = Source { id: SourceId::new(0), arrived: Instant::default() };
-        let request = QueuedRequest { source, frame: frame.clone() };
+        let mut request = QueuedRequest { source, frame: frame.clone().into() };
+        request.frame.decode().unwrap_or_default();
         queue.push(source.arrived, permit.requester(), request, memory).map(|(_, slot)| slot.unwrap())
     }
 
@@ -324,7 +321,7 @@ mod tests {
         let large = |kind| frame(kind, vec![0; MIB]);
         let cases = [
             (frame(Kind::Get, "\x01t"), 512),
-            (frame(Kind::Get, "\x05t.cas"), 2_048),
+            (frame(Kind::Get, "\x05t.cas\0\x01k\0\0\0\0"), 2_048),
             (frame(Kind::Range, ""), 64),
             (frame(Kind::Scan, ""), 64),
             (frame(Kind::RangeDigest, ""), 64),

@@ -13,7 +13,7 @@ use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Frame, ProcessId};
+use quorate_protocol::wire::{Body as _, Frame, ProcessId, Request};
 use quorate_shard::{DiskLevel, DiskSpace, LinkMesh};
 use quorate_storage::ReadCompletion;
 use quorate_transport::{FrameSender, Peer, ReadGate};
@@ -22,9 +22,6 @@ use tokio::sync::{Notify, oneshot};
 use super::reporter::Origin;
 use super::status::{ShardReport, StatusCache};
 use crate::limits::admission::{AdmissionPermit, RequesterId};
-
-/// The estimated memory use of a queued input, excluding its frame body.
-const INPUT_OVERHEAD_BYTES: usize = 256;
 
 /// The longest pause of the read pool for one full inbox. A shard that has stopped must not block the others' reads.
 const READ_PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -57,7 +54,7 @@ pub(crate) enum ShardInput {
     /// A request from a client, a peer or a local task.
     Request {
         reply_to: ReplyTo,
-        frame: Frame,
+        frame: Request,
         /// The time at which the node received the request, before any queueing.
         arrived: Instant,
         origin: Origin,
@@ -265,7 +262,8 @@ fn completion_bytes(completion: &ReadCompletion) -> usize {
 
 fn input_bytes(input: &ShardInput) -> usize {
     match input {
-        ShardInput::Request { frame, .. } | ShardInput::Reply { frame, .. } => frame.body.len() + INPUT_OVERHEAD_BYTES,
+        ShardInput::Request { frame, .. } => frame.body.body_bytes() + size_of_val(input),
+        ShardInput::Reply { frame, .. } => frame.body.len() + size_of_val(input),
         ShardInput::Link { .. }
         | ShardInput::LinkEvent { .. }
         | ShardInput::Reachable { .. }
@@ -302,7 +300,7 @@ mod tests {
     #[tokio::test]
     async fn batched_push_wakes_the_shard_even_if_canceled() {
         let inbox = Arc::new(Inbox::new(INBOX_BYTES_MAX));
-        let request = ShardRequest::new(&ClientIdentity::Anonymous, Kind::Get, Bytes::new(), Duration::ZERO);
+        let request = ShardRequest::encoded(&ClientIdentity::Anonymous, Kind::Get, &Bytes::new(), 0, Duration::ZERO);
         let waker = inbox.push_batched(ShardInput::Durable(1));
         let mut first = Box::pin(PendingReply::new(&request, oneshot::channel().1, waker).receive());
         assert!((&mut first).now_or_never().is_none());

@@ -19,13 +19,11 @@ use quorate_protocol::timeline::{Span, Timeline};
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    AccessRule, ClientInterface, Failure, Frame, HEADER_BYTES, Header, Kind, RemoteSpan, RequestCounts, RequestId,
-    RequestOutcome, Step, decode_control, encode_control,
+    AccessRule, Body as _, ClientInterface, Failure, Frame, Header, Kind, RemoteSpan, Reply, Request, RequestBody,
+    RequestCounts, RequestId, RequestOutcome, Step, decode_control, encode_control,
 };
 use quorate_shard::{Shard, Source};
 
-use super::driver::KIND_OFFSET;
-use crate::api::backend::address_of;
 use crate::requests::ServedRequest;
 use crate::requests::hot_keys::Target;
 use crate::state::NodeShared;
@@ -70,16 +68,20 @@ pub(crate) struct RequestSummary {
 }
 
 impl RequestSummary {
-    pub(crate) fn new(origin: Origin, frame: &Frame) -> Self {
-        let mut table = Bytes::new();
-        if let Origin::Client(_) = origin
-            && let Some(AccessRule::Table(operation)) = frame.kind().map(Kind::access_rule)
-            && let Some((Resource::Table(name), _)) = operation.required_access(&frame.body)
-        {
-            let is_large = frame.body.len() > SHARED_BODY_BYTES_MAX;
-            table = if is_large { Bytes::copy_from_slice(name) } else { frame.body.slice_ref(name) };
-        }
-        Self { origin, header: frame.header, table, bytes: frame.body.len(), sample: None }
+    pub(crate) fn new(origin: Origin, frame: &Request) -> Self {
+        let bytes = frame.body.body_bytes();
+        let name = match (&origin, &frame.body, frame.kind().map(Kind::access_rule)) {
+            (Origin::Client(_), RequestBody::Encoded(body), Some(AccessRule::Table(operation))) => {
+                match operation.required_access(body) {
+                    Some((Resource::Table(name), _)) => Some(body.slice_ref(name)),
+                    _ => None,
+                }
+            }
+            (Origin::Client(_), body, _) => body.address().map(|address| address.table().as_bytes().clone()),
+            _ => None,
+        };
+        let detach = |name: Bytes| if bytes > SHARED_BODY_BYTES_MAX { Bytes::copy_from_slice(&name) } else { name };
+        Self { origin, header: frame.header, table: name.map(detach).unwrap_or_default(), bytes, sample: None }
     }
 
     /// Returns the record of a request of `client`, without its steps and the size of its reply.
@@ -121,7 +123,7 @@ impl Reporter {
     }
 
     /// Begins to follow a request that the shard has yet to handle.
-    pub(super) fn open(&self, shard: &mut Shard, source: Source, origin: Origin, frame: &Frame) -> RequestSummary {
+    pub(super) fn open(&self, shard: &mut Shard, source: Source, origin: Origin, frame: &Request) -> RequestSummary {
         let mut summary = RequestSummary::new(origin, frame);
         if !matches!(summary.origin, Origin::Other) {
             shard.open_timeline(source);
@@ -131,7 +133,7 @@ impl Reporter {
             && let Some(kind) = frame.kind().filter(|kind| kind.is_item_request())
         {
             let target = if kind == Kind::Range { Target::Range } else { Target::Item };
-            summary.sample = address_of(kind, &frame.body).map(target).map(Box::new);
+            summary.sample = frame.body.address().cloned().map(target).map(Box::new);
         }
         summary
     }
@@ -144,34 +146,34 @@ impl Reporter {
         }
     }
 
-    /// Reports on a request that has this encoded reply.
+    /// Reports on a request that has this reply.
     pub(super) fn close(
         &mut self,
         shard: &mut Shard,
         source: Source,
         summary: RequestSummary,
-        reply: &[u8],
+        reply: &Reply,
         now: Instant,
     ) -> Steps {
         let elapsed = now.since(source.arrived);
-        let body = reply.get(HEADER_BYTES..).unwrap_or_default();
         if let Some(target) = &summary.sample {
-            self.node.requests.keys.record(target, summary.bytes + body.len(), &shard.view().layout, now);
+            self.node.requests.keys.record(target, summary.bytes + reply.body_bytes(), &shard.view().layout, now);
         }
         match &summary.origin {
             Origin::Client(client) => {
-                let is_error = reply.get(KIND_OFFSET) == Some(&Kind::Error.as_u8());
+                let is_error = reply.kind() == Some(Kind::Error);
                 if !is_error && !self.node.requests.needs_record(elapsed) {
                     self.client_requests.record(ClientInterface::Quic, RequestOutcome::Served(elapsed));
                     let is_write = Kind::from_u8(summary.header.kind).is_some_and(Kind::is_write);
-                    let bytes = (summary.bytes + body.len()) as u64;
+                    let bytes = (summary.bytes + reply.body_bytes()) as u64;
                     self.served.push(ServedRequest { table: summary.table, is_write, bytes, elapsed });
                     return Steps::None;
                 }
-                let failure = if is_error { decode_control(body, "error").ok() } else { None };
+                let failure =
+                    if is_error { decode_control(&reply.clone().into_frame().body, "error").ok() } else { None };
                 let mut record = summary.to_record(client, source.arrived, failure.as_ref());
                 record.elapsed = elapsed;
-                record.bytes_out = body.len() as u64;
+                record.bytes_out = reply.body_bytes() as u64;
                 record.timeline = self.timeline(shard, source, now);
                 self.client_requests.record(ClientInterface::Quic, record.outcome.counted(elapsed));
                 self.node.record_request(record);

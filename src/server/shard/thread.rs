@@ -272,12 +272,12 @@ impl SessionHandler for ShardSessionHandler {
                         },
                         _ => ReplyTo::Stream(sender.clone(), permit),
                     };
-                    inbox.push(ShardInput::Request { reply_to, frame, arrived: clock.instant(), origin });
+                    inbox.push(ShardInput::Request { reply_to, frame: frame.into(), arrived: clock.instant(), origin });
                 }
                 Err(failure) => {
                     if let Origin::Client(_) = origin {
                         shared.activity.record_rejected(failure.code);
-                        let summary = RequestSummary::new(origin, &frame);
+                        let summary = RequestSummary::new(origin, &frame.clone().into());
                         shared.record_request(summary.to_record(&client, clock.instant(), Some(&failure)));
                     }
                     // If the error does not fit, the peer is not reading replies anyway.

@@ -926,6 +926,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::AcceptBelowPromise), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::KeepOwnBase), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::ReuseForeignBallot), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::ReaderTrustsOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::FailOnOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 2, 60),
     (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 0, 60),

@@ -172,15 +172,6 @@ async fn only_large_persistent_requests_queue_for_admission() {
 }
 
 #[tokio::test]
-async fn put_in_flight_does_not_hold_the_original_value() {
-    let (_, store) = open(RetryPolicy::Persistent, TableOwner::Application);
-    let value = Bytes::from(vec![7; 1000]);
-    let mut pending = Box::pin(put(&store, "t", value.clone()));
-    assert!((&mut pending).now_or_never().is_none());
-    assert!(value.is_unique());
-}
-
-#[tokio::test]
 async fn only_anonymous_requests_wait_for_anonymous_slots() {
     let node = FakeBackend::new();
     let shards = ShardClient::new(Arc::new(node.clone()), RetryPolicy::Persistent, TableOwner::Application);

@@ -320,6 +320,9 @@ pub trait Storage {
     /// [`Placeholder`](super::Placeholder) with the hash from the digest index. A write replaces such a record.
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup;
 
+    /// Returns whether [`Self::read`] would probably find an item, or its absence, without the disk.
+    fn is_cached(&mut self, partition: PartitionId, key: &ItemKey) -> bool;
+
     /// Returns the version metadata, hash and size of an item as last committed, if they are cached. `None` does not
     /// mean that the item is absent.
     ///

@@ -73,6 +73,17 @@ impl Sink for ByteCounter {
     }
 }
 
+/// A body that is already encoded.
+impl Body for Bytes {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_slice(self);
+    }
+
+    fn to_body(&self) -> Bytes {
+        self.clone()
+    }
+}
+
 impl Body for Address {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::try_from(self.table().as_bytes().len()).unwrap_or(u8::MAX));

@@ -74,13 +74,13 @@ pub struct Header {
     pub purge_epoch: PurgeEpoch,
 }
 
-/// One message of the wire protocol, with its header decoded and its body still encoded.
+/// One message of the wire protocol, with its header decoded. By default, its body is still encoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Frame {
+pub struct Frame<B = Bytes> {
     /// The decoded frame header.
     pub header: Header,
-    /// The body, a slice of the receive buffer.
-    pub body: Bytes,
+    /// The body. If it is encoded, it is a slice of the receive buffer.
+    pub body: B,
 }
 
 impl Header {
@@ -304,7 +304,7 @@ impl Header {
 
 impl Header {
     /// Decodes a header from the front of `bytes`, which must hold at least [`HEADER_BYTES`].
-    fn decode(bytes: &mut impl Buf) -> Result<Self, WireError> {
+    pub(super) fn decode(bytes: &mut impl Buf) -> Result<Self, WireError> {
         bytes.advance(LENGTH_BYTES);
         let version = bytes.get_u8();
         if version != HEADER_VERSION {
@@ -319,6 +319,25 @@ impl Header {
             layout_hash: bytes.get_u64(),
             purge_epoch: PurgeEpoch::new(bytes.get_u32()),
         })
+    }
+}
+
+impl<B: Body> Frame<B> {
+    /// Converts the body.
+    pub fn map<T>(self, convert: impl FnOnce(B) -> T) -> Frame<T> {
+        Frame { header: self.header, body: convert(self.body) }
+    }
+
+    /// Returns the frame's kind, or `None` if this build does not know it.
+    #[must_use]
+    pub const fn kind(&self) -> Option<Kind> {
+        Kind::from_u8(self.header.kind)
+    }
+
+    /// Encodes the header and body into one buffer.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        Frame::encode(self.header, &self.body)
     }
 }
 
@@ -351,21 +370,6 @@ impl Frame {
     pub fn from_trusted(mut bytes: Bytes) -> Self {
         let header = Header::decode(&mut bytes).expect("a locally encoded frame has a valid header");
         Self { header, body: bytes }
-    }
-
-    /// Returns the frame's kind, or `None` if this build does not know it.
-    #[must_use]
-    pub const fn kind(&self) -> Option<Kind> {
-        Kind::from_u8(self.header.kind)
-    }
-
-    /// Encodes the header and body into one buffer.
-    #[must_use]
-    pub fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(HEADER_BYTES + self.body.len());
-        self.header.encode(self.body.len(), &mut out);
-        out.extend_from_slice(&self.body);
-        out.freeze()
     }
 
     /// Encodes a header and a message directly into one buffer.

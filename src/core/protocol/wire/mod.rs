@@ -23,6 +23,7 @@ mod fault;
 mod frame;
 mod inspection;
 mod kind;
+mod message;
 mod pre_read;
 mod range;
 mod replica_config;
@@ -64,6 +65,7 @@ pub use fault::{NodeComponent, NodeFault};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use inspection::{InspectReply, InspectRequest, InspectResult};
 pub use kind::{AccessRule, Kind, SenderRole};
+pub use message::{Reply, Request, RequestBody};
 pub use pre_read::{PreReadReply, PreReadRequest, USES_MAX};
 pub use range::{
     Cursor, CursorError, EncodedItems, EncodedPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply,

@@ -18,7 +18,7 @@
 //!
 //! An expiry is in Unix milliseconds. In a put, an expiry with the highest bit set is a TTL in milliseconds.
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
@@ -386,24 +386,6 @@ impl Body for PutRequest {
 }
 
 impl PutRequest {
-    /// Makes `buffer[value_start..]` the value of the request, and returns the encoded request without copying the
-    /// value. The fields that precede it overwrite the end of `buffer[..value_start]`.
-    ///
-    /// # Panics
-    /// Panics if those fields do not fit, or if the request has a field that follows the value.
-    pub fn encode_in_place(&mut self, mut buffer: BytesMut, value_start: usize) -> Bytes {
-        assert!(self.expires_at == Expiry::NEVER && self.preserved_time.is_none(), "the value must be the last field");
-        self.value = Bytes::new();
-        let head = self.to_body();
-        buffer.advance(value_start.checked_sub(head.len()).expect("the caller has left room for the other fields"));
-        let length = u32::try_from(buffer.len() - head.len()).expect("the frame limit keeps the length within a u32");
-        buffer[..head.len()].copy_from_slice(&head);
-        buffer[head.len() - size_of::<u32>()..head.len()].copy_from_slice(&length.to_be_bytes());
-        let body = buffer.freeze();
-        self.value = body.slice(head.len()..);
-        body
-    }
-
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -432,13 +414,18 @@ impl PutRequest {
             },
         };
         reader.finish()?;
-        if out.mode.is_delete() && !out.value.is_empty() {
-            return Err(WireError::Field { what: "value length for a delete", found: out.value.len() as u64 });
+        out.validate().map(|()| out)
+    }
+
+    /// Fails if a delete has a value or an expiry.
+    pub(super) fn validate(&self) -> Result<(), WireError> {
+        if self.mode.is_delete() && !self.value.is_empty() {
+            return Err(WireError::Field { what: "value length for a delete", found: self.value.len() as u64 });
         }
-        if out.mode.is_delete() && out.expires_at != Expiry::NEVER {
-            return Err(WireError::Field { what: "expiry for a delete", found: out.expires_at.as_millis() });
+        if self.mode.is_delete() && self.expires_at != Expiry::NEVER {
+            return Err(WireError::Field { what: "expiry for a delete", found: self.expires_at.as_millis() });
         }
-        Ok(out)
+        Ok(())
     }
 }
 

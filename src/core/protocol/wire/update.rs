@@ -169,6 +169,16 @@ impl UpdateRequest {
         checksum(&self.address, self.write_id, value.is_none(), value.map_or(&[], |value| value))
     }
 
+    /// Resets the fields that have no meaning, and thus no encoding, with this change and condition.
+    pub(super) const fn clear_unsent_fields(&mut self) {
+        if !matches!(self.change, Change::Put { .. }) {
+            self.purpose = WritePurpose::Store;
+        }
+        if !matches!(self.condition, Condition::Revision(_)) {
+            self.guessed_checksum = None;
+        }
+    }
+
     /// Returns a hash that distinguishes a retry from another request with the same write ID. It excludes the expiry,
     /// which a caller may compute anew for each attempt.
     #[expect(clippy::cast_possible_truncation, reason = "any 32 bits of the hash will do")]
@@ -310,10 +320,14 @@ impl Body for UpdateReply {
 }
 
 impl UpdateReply {
-    /// Decodes the reply to `request`, and verifies that it fits the request and that any value is intact.
+    /// Decodes the reply to `request`, and [verifies](Self::verify) it.
     pub fn decode_for(request: &UpdateRequest, body: Bytes) -> Result<Self, WireError> {
-        let reply = Self::decode(body)?;
-        if let Self::Decided(Decision { outcome, write_id, current, .. }) = &reply {
+        Self::decode(body)?.verify(request)
+    }
+
+    /// Returns the reply if it fits `request`, and if any value is intact.
+    pub fn verify(self, request: &UpdateRequest) -> Result<Self, WireError> {
+        if let Self::Decided(Decision { outcome, write_id, current, .. }) = &self {
             let mut versions = current.iter().flat_map(|current| &current.versions);
             let is_mismatch = matches!((&request.change, outcome), (Change::Add { .. }, Outcome::Applied));
             let is_same_write = match request.receipt_key {
@@ -327,7 +341,7 @@ impl UpdateReply {
                 return Err(WireError::Field { what: "version checksum", found: 0 });
             }
         }
-        Ok(reply)
+        Ok(self)
     }
 
     /// Decodes the message from a frame body. Fails if the body is malformed.

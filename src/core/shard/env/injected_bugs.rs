@@ -172,6 +172,9 @@ pub enum InjectedBug {
     ReadIgnoresPromise,
     /// Violates I16 (registers are linearizable): a coordinator reports a failed condition without a quorum.
     FailOnOwnCopy,
+    /// Violates I16 (registers are linearizable): an owner that cannot confirm its copy returns it, instead of
+    /// forwarding the read.
+    ReaderTrustsOwnCopy,
     /// Violates I16 (registers are linearizable): a read is answered by a round that began before it arrived.
     JoinRunningRound,
     /// Violates I16 (registers are linearizable): a coordinator hides an expired value instead of deleting it.
@@ -285,7 +288,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 122] = [
+    pub const ALL: [Self; 123] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -354,6 +357,7 @@ impl InjectedBug {
         Self::ReuseForeignBallot,
         Self::ReadIgnoresPromise,
         Self::FailOnOwnCopy,
+        Self::ReaderTrustsOwnCopy,
         Self::JoinRunningRound,
         Self::ExpireWithoutWrite,
         Self::VoteCurrentSetOnly,

@@ -51,7 +51,8 @@ use quorate_protocol::types::{
 };
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, Header, Kind, ReplicaConfigReply, SenderRole, Step, WireError, encode_control,
+    Body, Failure, FailureCode, Frame, Header, Kind, ReplicaConfigReply, Reply, SenderRole, Step, WireError,
+    encode_control,
 };
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -418,7 +419,12 @@ impl ShardEnv {
 
     /// Decides where a request for `address` is handled. If it belongs to another shard of this node, forwards it
     /// there.
-    pub(crate) fn route(&mut self, source: Source, address: &Address, frame: Frame) -> Result<Destination, Failure> {
+    pub(crate) fn route(
+        &mut self,
+        source: Source,
+        address: &Address,
+        frame: &Frame<impl Body>,
+    ) -> Result<Destination, Failure> {
         let hash = self.key_hash(address);
         let partition = partition_of(hash, self.view.layout.partition_bits());
         if let Some(timeline) = self.timelines.get(source) {
@@ -426,16 +432,16 @@ impl ShardEnv {
         }
         // This also applies to partitions that the node does not own, because hints belong to their partition's shard.
         if let Some(shard) = self.other_shard(partition) {
-            self.outbox.push(Output::Forward { shard, source, frame });
+            self.outbox.push(Output::Forward { shard, source, frame: Frame::new(frame.header, frame.body.to_body()) });
             return Ok(Destination::Handled);
         }
         if !self.owns(partition) {
-            return Ok(Destination::Remote(partition, frame));
+            return Ok(Destination::Remote(partition));
         }
         if self.stopping && matches!(frame.kind(), Some(Kind::Get | Kind::Put | Kind::Update)) {
             return Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node"));
         }
-        Ok(Destination::Local(partition, hash, frame.header))
+        Ok(Destination::Local(partition, hash))
     }
 
     pub(crate) fn key_hash(&self, address: &Address) -> KeyHash {
@@ -447,13 +453,12 @@ impl ShardEnv {
         &mut self,
         source: Source,
         address: &Address,
-        frame: Frame,
+        frame: &Frame,
     ) -> Result<Destination, Failure> {
-        let header = frame.header;
         let destination = self.route(source, address, frame)?;
         match &destination {
-            Destination::Local(partition, ..) | Destination::Remote(partition, _)
-                if self.reject_if_stale(source, &header, *partition) =>
+            Destination::Local(partition, ..) | Destination::Remote(partition)
+                if self.reject_if_stale(source, &frame.header, *partition) =>
             {
                 Ok(Destination::Handled)
             }
@@ -518,8 +523,8 @@ impl ShardEnv {
         self.timelines.wait_for(source, components, now);
     }
 
-    pub(crate) fn reply(&mut self, source: Source, bytes: bytes::Bytes) {
-        self.outbox.push(Output::Reply { source, bytes });
+    pub(crate) fn reply(&mut self, source: Source, reply: impl Into<Reply>) {
+        self.outbox.push(Output::Reply { source, reply: reply.into() });
     }
 
     pub(crate) fn reply_failure(&mut self, source: Source, correlation: u64, failure: &Failure) {
@@ -658,8 +663,8 @@ impl ShardEnv {
 
 /// The result of routing a request: handle it locally, send it to an owner, or do nothing more.
 pub(crate) enum Destination {
-    Local(PartitionId, KeyHash, Header),
-    Remote(PartitionId, Frame),
+    Local(PartitionId, KeyHash),
+    Remote(PartitionId),
     /// The caller has nothing left to do. The request was either forwarded to another shard, or rejected because the
     /// sender disagrees about the partition's replica sets.
     Handled,

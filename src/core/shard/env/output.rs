@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_protocol::replica::Mutation;
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::Frame;
+use quorate_protocol::wire::{Frame, Reply};
 
 /// The current time on the monotonic clock and the wall clock, passed to the shard with each input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,8 +69,8 @@ pub enum Output {
     Reply {
         /// The origin of the request.
         source: Source,
-        /// The encoded frame, including its header.
-        bytes: Bytes,
+        /// The frame.
+        reply: Reply,
     },
     /// Pass a request to another shard of this node, which replies directly to the original source.
     Forward {
@@ -103,7 +103,8 @@ impl TurnSize {
         let value = |mutation: &Mutation| mutation.value.as_ref().map_or(0, Bytes::len) + mutation.key.len();
         self.bytes += mutations.get(self.mutations..).unwrap_or_default().iter().map(value).sum::<usize>();
         let frame = |output: &Output| match output {
-            Output::Send { bytes, .. } | Output::Reply { bytes, .. } => bytes.len(),
+            Output::Send { bytes, .. } => bytes.len(),
+            Output::Reply { reply, .. } => reply.body_bytes(),
             Output::Forward { frame, .. } => frame.body.len(),
             Output::Create(_) | Output::Drop(_) => 0,
         };

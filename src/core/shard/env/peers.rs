@@ -104,6 +104,11 @@ impl Peers {
         if self.is_up(peer) { self.latency.rank(peer, now) } else { PeerRank::Stalled }
     }
 
+    /// Returns whether `peer` should get the requests for the linearizable items of which it is the first owner.
+    pub(crate) fn keeps_ballots(&self, peer: PeerIndex, now: Instant) -> bool {
+        self.rank(peer, now) == PeerRank::Normal
+    }
+
     pub(crate) fn distance(&self, peer: PeerIndex) -> Distance {
         self.latency.link(peer).distance()
     }

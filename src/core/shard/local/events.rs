@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{NodeId, PartitionId};
-use quorate_protocol::wire::{Failure, Frame};
+use quorate_protocol::wire::{Failure, Request};
 
 use crate::anti_entropy::ExchangePair;
 use crate::env::Source;
@@ -26,11 +26,11 @@ pub(crate) enum ShardEvent {
     /// lost data since.
     ExchangeVoided(ExchangePair),
     /// This node cannot execute a request and must forward it to an owner.
-    ForwardToOwner { source: Source, frame: Frame, partition: PartitionId },
+    ForwardToOwner { source: Source, frame: Request, partition: PartitionId },
     /// This node has failed to coordinate a request, and must forward it to the other owners.
-    CoordinationFailed { source: Source, frame: Frame, partition: PartitionId, failure: Failure },
+    CoordinationFailed { source: Source, frame: Request, partition: PartitionId, failure: Failure },
     /// The other owners have no space for a linearizable write that this owner has forwarded, so it must try itself.
-    OtherOwnersFull { source: Source, frame: Frame },
+    OtherOwnersFull { source: Source, frame: Request },
     /// The partition's replica configuration or this node's role changed, or its local storage was created or dropped.
     OwnershipChanged(PartitionId),
     /// A peer that had an outdated replica configuration for the partition has adopted the current one.

@@ -101,9 +101,9 @@ impl ShardContext<'_> {
         frame: &Frame,
     ) -> Result<Option<(PeerIndex, PartitionId)>, Failure> {
         let request = WaitRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let (partition, key) = match self.env.route(source, &request.address, frame.clone())? {
-            Destination::Local(partition, hash, _) => (partition, Some(ItemKey::new(&request.address, hash))),
-            Destination::Remote(partition, _) => (partition, None),
+        let (partition, key) = match self.env.route(source, &request.address, frame)? {
+            Destination::Local(partition, hash) => (partition, Some(ItemKey::new(&request.address, hash))),
+            Destination::Remote(partition) => (partition, None),
             Destination::Handled => return Ok(None),
         };
         let me = self.env.view.my_index();

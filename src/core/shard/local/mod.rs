@@ -350,7 +350,7 @@ impl ShardContext<'_> {
     /// Sends a reply once the item at `key` is committed and, with `sync` durability, fsynced.
     pub(crate) fn reply_when_durable(&mut self, source: Source, key: &ItemKey, bytes: Bytes) {
         let written = self.local.items.is_written(key) && self.local.durability.is_sync();
-        let waiter = Waiter::Frame(Output::Reply { source, bytes });
+        let waiter = Waiter::Frame(Output::Reply { source, reply: bytes.into() });
         if let Some(Waiter::Frame(output)) = self.local.durability.enqueue(key, written, waiter) {
             self.env.outbox.push(output);
         }

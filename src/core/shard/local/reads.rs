@@ -48,6 +48,11 @@ impl ShardContext<'_> {
         LocalRead::Ready(copy)
     }
 
+    /// Returns whether a read of an item would probably not need the disk.
+    pub(crate) fn is_cached(&mut self, at: ItemRef<'_>) -> bool {
+        self.storage.is_cached(at.partition, at.key)
+    }
+
     /// Returns the local copy, or `None` if the item is now latched by a disk read.
     pub(super) fn read_or_latch(&mut self, at: ItemRef<'_>, address: &Address, need: ReadNeed) -> Option<LocalCopy> {
         if self.local.items.is_latched(at.key) {

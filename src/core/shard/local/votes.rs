@@ -91,14 +91,16 @@ impl ShardContext<'_> {
 
     /// Sends a reply once the linearizable item at `key` is fsynced. It does not wait for other items.
     pub(crate) fn reply_with_vote(&mut self, source: Source, key: &ItemKey, bytes: Bytes) {
-        if let Some(Waiter::Frame(output)) = self.hold_vote(key, Waiter::Frame(Output::Reply { source, bytes })) {
+        if let Some(Waiter::Frame(output)) =
+            self.hold_vote(key, Waiter::Frame(Output::Reply { source, reply: bytes.into() }))
+        {
             self.env.outbox.push(output);
         }
     }
 
     /// Sends a reply once all writes so far are fsynced, regardless of the configured durability.
     pub(crate) fn reply_after_next_fsync(&mut self, source: Source, bytes: Bytes) {
-        self.local.durability.await_next_fsync(Waiter::Frame(Output::Reply { source, bytes }));
+        self.local.durability.await_next_fsync(Waiter::Frame(Output::Reply { source, reply: bytes.into() }));
     }
 
     /// Suspends `waiter` until the item is fsynced, or returns it if there is nothing to wait for.

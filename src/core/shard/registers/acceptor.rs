@@ -38,13 +38,14 @@ impl Acceptor {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: &Frame,
     ) -> Result<(), Failure> {
-        let (address, request) = VoteRequest::decode(&frame)?;
+        let (address, request) = VoteRequest::decode(frame)?;
+        let header = frame.header;
         validate_linearizable(&address)?;
-        let (partition, key, header) = match cx.env_mut().route_peer_request(source, &address, frame)? {
-            Destination::Local(partition, hash, header) => (partition, ItemKey::new(&address, hash), header),
-            Destination::Remote(partition, _) => return Err(cx.env().not_an_owner(partition)),
+        let (partition, key) = match cx.env_mut().route_peer_request(source, &address, frame)? {
+            Destination::Local(partition, hash) => (partition, ItemKey::new(&address, hash)),
+            Destination::Remote(partition) => return Err(cx.env().not_an_owner(partition)),
             Destination::Handled => return Ok(()),
         };
         let read = match cx.read_cached_header(ItemRef::new(partition, &key), |ours| !request.needs_value(ours)) {

@@ -8,30 +8,34 @@ use quorate_protocol::register::RegisterState;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, QuorumSize};
 use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Failure, Frame, GetReply, GetRequest, Kind};
+use quorate_protocol::wire::{Failure, Frame, GetReply, GetRequest, Kind, Reply};
 
 use super::request::validate_linearizable;
-use crate::env::{Destination, Source, Ticket, decode_failure};
+use crate::env::{Destination, Source, Ticket};
 use crate::local::{ItemRef, LocalRead, ShardContext};
 
 /// The largest value that is guessed. For a larger one, a wrong guess costs more than the read that it would save.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// Answers a `Guess` frame at once.
-pub(crate) fn accept_guess(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-    let GetRequest { address, .. } = GetRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-    validate_linearizable(&address)?;
-    let correlation = frame.header.correlation;
-    let guess = match cx.env_mut().route(source, &address, frame)? {
-        Destination::Local(partition, hash, _) => {
-            cached_state(cx, ItemRef::new(partition, &ItemKey::new(&address, hash)), &address)
+pub(crate) fn accept_guess(
+    cx: &mut ShardContext<'_>,
+    source: Source,
+    frame: &Frame<GetRequest>,
+) -> Result<(), Failure> {
+    let address = &frame.body.address;
+    validate_linearizable(address)?;
+    let guess = match cx.env_mut().route(source, address, frame)? {
+        Destination::Local(partition, hash) => {
+            cached_state(cx, ItemRef::new(partition, &ItemKey::new(address, hash)), address)
         }
-        Destination::Remote(..) => None,
+        Destination::Remote(_) => None,
         Destination::Handled => return Ok(()),
     };
+    let header = |kind| cx.env().response_header(kind, frame.header.correlation);
     let reply = match guess {
-        Some(guess) => Frame::encode(cx.env().response_header(Kind::GetReply, correlation), &guess),
-        None => Frame::new(cx.env().response_header(Kind::Pong, correlation), Bytes::new()).to_bytes(),
+        Some(guess) => Reply::Get(Frame { header: header(Kind::GetReply), body: guess }),
+        None => Frame::new(header(Kind::Pong), Bytes::new()).to_bytes().into(),
     };
     cx.env_mut().reply(source, reply);
     Ok(())

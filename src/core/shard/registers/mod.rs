@@ -2,7 +2,7 @@
 //!
 //! Any verified owner coordinates the requests that reach it, and several may do so at once. Clients and forwarding
 //! nodes prefer the first owner in their site only because a coordinator that keeps an item saves a round trip per
-//! write.
+//! write. A read needs no ballot unless its `Peek` fails, so every owner that has the item in memory tries that itself.
 //! `src/docs/internals/linearizability.md` has the protocol, and `quorate_protocol::register` the sequential semantics.
 //!
 //! | Module | Contents |
@@ -33,12 +33,11 @@ mod vote_collector;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::latency::PeerRank;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Frame, Header, Kind, UpdateRequest, Vote};
+use quorate_protocol::wire::{Failure, Frame, Header, Kind, Request, RequestBody, Vote};
 
 pub(crate) use self::acceptor::{Acceptor, confirms_read};
 pub(crate) use self::guess::accept_guess;
@@ -46,8 +45,8 @@ use self::proposer::{Proposer, ProposerShared, RoundContext};
 use self::request::{RegisterRequest, validate_linearizable, validate_update};
 use self::stats::RegisterResult;
 pub use self::stats::RegisterStats;
-use crate::env::{Destination, InjectedBug, RETRY_AFTER, Source, decode_failure};
-use crate::local::{LocalCopy, ShardContext, ShardEvent};
+use crate::env::{Destination, InjectedBug, RETRY_AFTER, Source};
+use crate::local::{ItemRef, LocalCopy, ShardContext, ShardEvent};
 use crate::requests::forward_after;
 
 /// Maximum number of requests for linearizable items per shard: eight full batches.
@@ -89,50 +88,42 @@ impl RegisterCoordinator {
         self.expiry_rounds < EXPIRY_ROUNDS_MAX
     }
 
-    /// Handles an `Update` frame. An error means that the request was not started.
-    pub(crate) fn handle_update(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        source: Source,
-        frame: Frame,
-    ) -> Result<(), Failure> {
-        let mut update = UpdateRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        update.receipt_key = frame.header.receipt_key();
-        validate_linearizable(&update.address)?;
-        cx.env().admit_update(&update)?;
-        self.handle_request(cx, (source, frame), update.address.clone(), Some(update))
-    }
-
-    /// Coordinates or forwards a write, or a read if `update` is `None`.
+    /// Coordinates or forwards a decoded `Get` or `Update`. An error means that the request was not started.
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (source, frame): (Source, Frame),
-        address: Address,
-        update: Option<UpdateRequest>,
+        source: Source,
+        frame: Request,
     ) -> Result<(), Failure> {
-        let destination = cx.env_mut().route(source, &address, frame.clone())?;
+        let address = frame.body.address().expect("the request is decoded").clone();
+        let update = if let RequestBody::Update(update) = &frame.body { Some(update) } else { None };
+        validate_linearizable(&address)?;
+        update.map_or(Ok(()), |update| cx.env().admit_update(update))?;
+        let (partition, hash) = match cx.env_mut().route(source, &address, &frame)? {
+            Destination::Local(partition, hash) => (partition, Some(hash)),
+            Destination::Remote(partition) => (partition, None),
+            Destination::Handled => return Ok(()),
+        };
         // Votes and forwarded requests for a single item would otherwise measure only one of its owners.
-        if cx.env().peers.latency.lacks_comparison()
-            && let Destination::Local(partition, ..) | Destination::Remote(partition, _) = destination
-        {
+        if cx.env().peers.latency.lacks_comparison() {
             let now = cx.now().instant;
             let env = cx.env_mut();
             let owners = *env.owners(partition);
             owners.peers().for_each(|peer| env.ping(peer, partition, now));
         }
-        let (partition, key) = match destination {
-            Destination::Local(partition, hash, header) if !prefers_other_owner(cx, partition, hash, &header) => {
-                (partition, ItemKey::new(&address, hash))
+        let key = hash.map(|hash| (ItemKey::new(&address, hash), choose_role(cx, partition, hash, &frame.header)));
+        let (key, role) = match key {
+            Some((key, Role::Proposer)) => (key, Role::Proposer),
+            Some((key, Role::Reader)) if update.is_none() && cx.is_cached(ItemRef::new(partition, &key)) => {
+                (key, Role::Reader)
             }
-            Destination::Local(partition, ..) | Destination::Remote(partition, _) => {
+            _ => {
                 cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
                 return Ok(());
             }
-            Destination::Handled => return Ok(()),
         };
-        if let Err(failure) = update.iter().try_for_each(|update| validate_update(cx, update)) {
-            return forward_after(cx, source, &frame, partition, failure);
+        if let Some(Err(failure)) = update.map(|update| validate_update(cx, update)) {
+            return forward_after(cx, source, frame, partition, failure);
         }
         if self.len() >= REQUESTS_MAX || self.bytes() >= REQUEST_BYTES_MAX {
             let message = format!(
@@ -143,7 +134,7 @@ impl RegisterCoordinator {
         }
         let counters = &mut cx.env_mut().counters;
         *(if update.is_some() { &mut counters.puts } else { &mut counters.gets }) += 1;
-        let request = RegisterRequest::new(source, frame, partition, update);
+        let request = RegisterRequest::new(source, frame, partition, role);
         let proposer = self.take_or_create(partition, key, address);
         self.run(cx, proposer, |proposer, cx| proposer.enqueue(cx, request));
         Ok(())
@@ -268,25 +259,39 @@ impl RegisterCoordinator {
     }
 }
 
-/// Returns whether this owner should forward a request that it could coordinate.
+/// The part that an owner takes in a request that reaches it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// The owner runs whatever round the request needs.
+    Proposer,
+    /// The owner confirms its cached copy with a `Peek`, but forwards a request that needs a ballot.
+    Reader,
+    /// The owner forwards the request.
+    Forwarder,
+}
+
+/// Returns the role of this owner for a request that it could coordinate.
 ///
-/// It does so if its clock is wrong, because revisions follow the clock. It also routes the requests of its own HTTP
-/// and S3 APIs, which would otherwise make every owner in this site a coordinator. A request leaves the site only if
-/// other sites compete for its key.
-fn prefers_other_owner(cx: &ShardContext<'_>, partition: PartitionId, key: KeyHash, header: &Header) -> bool {
+/// It forwards the request if its clock is wrong, because revisions follow the clock. It also leaves the ballots for
+/// its own APIs to the first owner, or else every owner in this site would compete for them. A request leaves the site
+/// only if other sites compete for its key.
+fn choose_role(cx: &ShardContext<'_>, partition: PartitionId, key: KeyHash, header: &Header) -> Role {
     let env = cx.env();
     let now = cx.now();
     if header.forwarded() {
-        false
-    } else if env.clock_skew_ms(now).is_some() {
-        env.coordinators(partition).any(|peer| env.peers.is_up(peer))
+        return Role::Proposer;
+    }
+    if env.clock_skew_ms(now).is_some() {
+        let has_other = env.coordinators(partition).any(|peer| env.peers.is_up(peer));
+        return if has_other { Role::Forwarder } else { Role::Proposer };
+    }
+    let mut earlier = earlier_owners(cx, partition).filter(|peer| env.peers.keeps_ballots(*peer, now.instant));
+    if env.contention.is_contended(key, now.instant) && earlier.next().is_some() {
+        Role::Forwarder
+    } else if header.is_unrouted() && earlier.any(|peer| env.peers.is_nearby(peer)) {
+        Role::Reader
     } else {
-        let is_contended = env.contention.is_contended(key, now.instant);
-        let is_better = |peer| {
-            (is_contended || header.is_unrouted() && env.peers.is_nearby(peer))
-                && env.peers.rank(peer, now.instant) == PeerRank::Normal
-        };
-        earlier_owners(cx, partition).any(is_better)
+        Role::Proposer
     }
 }
 

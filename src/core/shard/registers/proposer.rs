@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   nothing changed, and the copy is at rest             Peek, which needs its proposer unless it is final
+//!   all requests are reads that prefer another owner     none; the reads are forwarded
 //!   the copy is at rest on an open proposal of its own   Accept
 //!   otherwise, or after a refusal                        Prepare, apply the batch again, Accept
 //! ```
@@ -21,10 +22,11 @@ use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableC
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    self, Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote,
+    self, Body as _, Failure, FailureCode, Frame, Header, Kind, MergeRequest, PeekRequest, PrepareRequest, Vote,
 };
 use rand_core::Rng;
 
+use super::Role;
 use super::acceptor::{check_may_vote, confirms_read};
 use super::ballot_reuse::{allows_successor, next_kind};
 use super::request::{RegisterRequest, RoundSummary};
@@ -60,7 +62,7 @@ pub(super) struct ProposerShared {
 impl ProposerShared {
     fn release(&mut self, request: RegisterRequest) -> RegisterRequest {
         self.requests -= 1;
-        self.request_bytes -= request.frame.body.len();
+        self.request_bytes -= request.frame.body.body_bytes();
         request
     }
 }
@@ -155,7 +157,7 @@ impl Proposer {
 
     pub(super) fn enqueue(&mut self, cx: &mut RoundContext<'_, '_>, mut request: RegisterRequest) {
         cx.shared.requests += 1;
-        cx.shared.request_bytes += request.frame.body.len();
+        cx.shared.request_bytes += request.frame.body.body_bytes();
         self.next_deadline = self.next_deadline.min(request.deadline);
         if !matches!(self.step, Step::Idle) {
             let now = cx.shard.now().instant;
@@ -319,6 +321,8 @@ impl Proposer {
             let request = PeekRequest { address: self.address.clone(), known };
             let frame = Frame::encode(self.header(cx.shard, Kind::Peek), &request);
             self.start_vote(cx.shard, Phase::Peek(known), votes, frame);
+        } else if !self.batch.is_empty() && self.batch.iter().all(|request| request.role == Role::Reader) {
+            self.forward_reads(cx, known, &votes);
         } else if may_reuse_ballot {
             cx.shard.env_mut().stats.registers.accept_rounds += 1;
             self.propose(cx.shard, stored, votes, known.ballot, item, state);
@@ -330,6 +334,15 @@ impl Proposer {
             cx.shard.env_mut().stats.registers.prepare_rounds += 1;
             self.prepare(cx.shard, stored, votes, item.clone());
         }
+    }
+
+    /// Leaves a batch of reads that no `Peek` has confirmed to the owner that keeps the item's ballot.
+    fn forward_reads(&mut self, cx: &mut RoundContext<'_, '_>, known: ProposalId, votes: &VoteCollector) {
+        if cx.shard.env().has_bug(InjectedBug::ReaderTrustsOwnCopy) {
+            return self.reply(cx, known, votes);
+        }
+        self.refusals = 0;
+        self.batch.drain(..).for_each(|request| cx.shared.release(request).forward(cx.shard));
     }
 
     /// Returns whether a `Peek` can confirm the local copy `item`, and tells `votes` whose grant that needs.
@@ -566,8 +579,7 @@ impl Proposer {
             if request.is_proposed {
                 request.fail_undecided(cx.shard, &failure.message);
             } else if failure.code == FailureCode::Stale {
-                let RegisterRequest { source, frame, .. } = request;
-                cx.shard.notify(ShardEvent::ForwardToOwner { source, frame, partition: self.partition });
+                request.forward(cx.shard);
             } else {
                 request.fail(cx.shard, failure.clone());
             }

@@ -4,24 +4,24 @@ use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, Registe
 use quorate_protocol::types::{Address, Expiry, Instant, NodeId, PartitionId, TableClass};
 use quorate_protocol::version::{Dot, Siblings};
 use quorate_protocol::wire::{
-    Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest, WritePurpose,
+    Decision, Failure, FailureCode, Frame, GetReply, Kind, Reply, Request, RequestBody, UpdateReply, UpdateRequest,
+    WritePurpose,
 };
 
-use super::RegisterResult;
+use super::{RegisterResult, Role};
 use crate::env::{InjectedBug, ShardEnv, Source, Verb, deadline_of};
-use crate::local::ShardContext;
+use crate::local::{ShardContext, ShardEvent};
 use crate::requests::{checksum_mismatch, forward_after, validate_times, validate_value_size};
 
 /// A read or a write that is waiting for a round or is part of one.
 #[derive(Debug)]
 pub(super) struct RegisterRequest {
     pub(super) source: Source,
-    /// The original frame, kept so that the request can be forwarded.
-    pub(super) frame: Frame,
+    /// The decoded `Get` or `Update`.
+    pub(super) frame: Request,
     partition: PartitionId,
     pub(super) deadline: Instant,
-    /// The decoded write, or `None` for a read.
-    update: Option<UpdateRequest>,
+    pub(super) role: Role,
     /// Whether the write has been part of a proposal, which any coordinator may still complete.
     pub(super) is_proposed: bool,
     evaluation: Option<Evaluation>,
@@ -39,18 +39,28 @@ pub(super) struct RoundSummary {
 }
 
 impl RegisterRequest {
-    pub(super) fn new(source: Source, frame: Frame, partition: PartitionId, update: Option<UpdateRequest>) -> Self {
+    pub(super) fn new(source: Source, frame: Request, partition: PartitionId, role: Role) -> Self {
         let deadline = deadline_of(source, &frame.header);
-        Self { source, frame, partition, deadline, update, is_proposed: false, evaluation: None, read: None }
+        Self { source, frame, partition, deadline, role, is_proposed: false, evaluation: None, read: None }
+    }
+
+    /// Returns the write, or `None` for a read.
+    const fn update(&self) -> Option<&UpdateRequest> {
+        if let RequestBody::Update(update) = &self.frame.body { Some(update) } else { None }
     }
 
     pub(super) const fn verb(&self) -> Verb {
-        if self.update.is_some() { Verb::Put } else { Verb::Get }
+        if self.update().is_some() { Verb::Put } else { Verb::Get }
+    }
+
+    /// Passes the request to the other owners.
+    pub(super) fn forward(self, cx: &mut ShardContext<'_>) {
+        cx.notify(ShardEvent::ForwardToOwner { source: self.source, frame: self.frame, partition: self.partition });
     }
 
     /// Returns whether another attempt or an earlier proposal of this write may exist.
     fn is_repeat(&self) -> bool {
-        let is_resolve = self.update.as_ref().is_some_and(|update| update.change == Change::Resolve);
+        let is_resolve = self.update().is_some_and(|update| update.change == Change::Resolve);
         self.frame.header.is_repeat() || self.is_proposed || is_resolve
     }
 
@@ -59,7 +69,7 @@ impl RegisterRequest {
         match self.evaluation {
             Some(Evaluation::Executed(receipt)) => receipt.outcome == Outcome::ConditionFailed,
             Some(_) => false,
-            None => self.update.as_ref().is_some_and(|update| update.condition != Condition::None),
+            None => self.update().is_some_and(|update| update.condition != Condition::None),
         }
     }
 
@@ -69,13 +79,13 @@ impl RegisterRequest {
     }
 
     pub(super) fn purpose(&self) -> WritePurpose {
-        self.update.as_ref().map_or(WritePurpose::Store, |update| update.purpose)
+        self.update().map_or(WritePurpose::Store, |update| update.purpose)
     }
 
     /// Returns whether this is a write that frees space and has not been proposed, but would enlarge `item` more than a
     /// nearly full disk allows. Other writes are checked when they arrive.
     pub(super) fn lacks_space(&self, cx: &ShardContext<'_>, item: Option<&Siblings>) -> bool {
-        let Some(update) = &self.update else { return false };
+        let Some(update) = self.update() else { return false };
         if update.purpose != WritePurpose::FreeSpace {
             return false;
         }
@@ -97,7 +107,7 @@ impl RegisterRequest {
         if env.has_bug(InjectedBug::OmitFailureReceipts) {
             is_repeat = false;
         }
-        self.evaluation = self.update.as_ref().map(|update| state.apply(update, is_repeat, clock));
+        self.evaluation = self.update().map(|update| state.apply(update, is_repeat, clock));
         self.read = match self.evaluation {
             Some(Evaluation::Executed(it) | Evaluation::Replayed(it)) if it.outcome.is_applied() => None,
             _ => Some(state.read()),
@@ -112,7 +122,7 @@ impl RegisterRequest {
     /// Takes over the result of a read that started earlier. Only `InjectedBug::JoinRunningRound` does this.
     pub(super) fn copy_read(&mut self, earlier: &Self) -> bool {
         self.read.clone_from(&earlier.read);
-        self.read.is_some() && self.update.is_none()
+        self.read.is_some() && self.update().is_none()
     }
 
     /// Records that the state which includes this request's evaluation is being proposed.
@@ -129,10 +139,10 @@ impl RegisterRequest {
             if redirects { header.as_forwarded() } else { header }
         };
         let Some(evaluation) = self.evaluation else {
-            let read = self.read.as_ref().expect("a round replies only to the requests that it has evaluated");
-            let bytes = Frame::encode(header(Kind::GetReply), read);
-            cx.env_mut().stats.record_versions(read.versions.len());
-            return self.succeed(cx, RegisterResult::Read, bytes);
+            let read = self.read.take().expect("a round replies only to the requests that it has evaluated");
+            let reply = Frame { header: header(Kind::GetReply), body: read };
+            cx.env_mut().stats.record_versions(reply.body.versions.len());
+            return self.succeed(cx, RegisterResult::Read, Reply::Get(reply));
         };
         let header = header(Kind::UpdateReply);
         let (result, reply) = match evaluation {
@@ -171,10 +181,10 @@ impl RegisterRequest {
             }
         };
         let header = if self.frame.header.is_repeat() { header.as_repeat() } else { header };
-        self.succeed(cx, result, Frame::encode(header, &reply));
+        self.succeed(cx, result, Reply::Update(Frame { header, body: reply }));
     }
 
-    fn succeed(&self, cx: &mut ShardContext<'_>, result: RegisterResult, reply: bytes::Bytes) {
+    fn succeed(&self, cx: &mut ShardContext<'_>, result: RegisterResult, reply: Reply) {
         cx.observe_latency(self.source);
         let latency = cx.now().instant.since(self.source.arrived);
         cx.env_mut().stats.record_success(self.verb(), latency);
@@ -185,10 +195,10 @@ impl RegisterRequest {
 
     /// Fails a request that no quorum has confirmed, and says whether it may still be applied.
     pub(super) fn fail_undecided(self, cx: &mut ShardContext<'_>, reason: &str) {
-        if cx.env().has_bug(InjectedBug::ReportUnknownAsNotApplied) && self.update.is_some() {
+        if cx.env().has_bug(InjectedBug::ReportUnknownAsNotApplied) && self.update().is_some() {
             return self.fail(cx, Failure::new(FailureCode::NotApplied, reason));
         }
-        let failure = if self.update.is_none() {
+        let failure = if self.update().is_none() {
             Failure::new(FailureCode::QuorumNotMet, reason)
         } else if self.is_proposed {
             Failure::new(FailureCode::QuorumNotMet, format!("{reason}; the write was proposed and may still apply"))
@@ -200,10 +210,10 @@ impl RegisterRequest {
 
     /// Sends `failure`, unless this node has to try the other owners first.
     pub(super) fn fail(self, cx: &mut ShardContext<'_>, failure: Failure) {
-        let Err(failure) = forward_after(cx, self.source, &self.frame, self.partition, failure) else { return };
+        let Err(failure) = forward_after(cx, self.source, self.frame.clone(), self.partition, failure) else { return };
         cx.observe_latency(self.source);
         cx.env_mut().stats.record_failure(self.verb(), failure.code);
-        cx.env_mut().stats.registers.record_result(match self.update {
+        cx.env_mut().stats.registers.record_result(match self.update() {
             None => RegisterResult::ReadFailed,
             Some(_) if failure.code.may_have_applied() => RegisterResult::OutcomeUnknown,
             Some(_) => RegisterResult::NotApplied,

@@ -33,13 +33,14 @@ impl ReplicaWriter {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: &Frame,
     ) -> Result<(), Failure> {
         let MergeRequest { address, record } =
             MergeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let (partition, hash, header) = match cx.env_mut().route_peer_request(source, &address, frame)? {
-            Destination::Local(partition, hash, header) => (partition, hash, header),
-            Destination::Remote(partition, _) => return Err(cx.env().not_an_owner(partition)),
+        let header = frame.header;
+        let (partition, hash) = match cx.env_mut().route_peer_request(source, &address, frame)? {
+            Destination::Local(partition, hash) => (partition, hash),
+            Destination::Remote(partition) => return Err(cx.env().not_an_owner(partition)),
             Destination::Handled => return Ok(()),
         };
         cx.env_mut().counters.replica_merges += 1;

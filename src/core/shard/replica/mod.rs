@@ -176,12 +176,13 @@ impl ReplicaReader {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: &Frame,
     ) -> Result<(), Failure> {
         let InspectRequest { address } =
             InspectRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let header = frame.header;
         match cx.env_mut().route(source, &address, frame)? {
-            Destination::Local(partition, hash, header) => {
+            Destination::Local(partition, hash) => {
                 let key = ItemKey::new(&address, hash);
                 let ticket = Ticket::ReplicaRead(self.pending.next_id());
                 match cx.read_local(ItemRef::new(partition, &key), &address, ticket) {
@@ -193,8 +194,8 @@ impl ReplicaReader {
                 }
                 Ok(())
             }
-            Destination::Remote(partition, frame) => {
-                let requester = (Requester::Operator, source, frame.header.correlation);
+            Destination::Remote(partition) => {
+                let requester = (Requester::Operator, source, header.correlation);
                 self.serve_hinted_read(cx, requester, &address, partition);
                 Ok(())
             }
@@ -251,18 +252,19 @@ impl ReplicaReader {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: &Frame,
     ) -> Result<(), Failure> {
         let request = ReadRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let header = frame.header;
         match cx.env_mut().route_peer_request(source, &request.address, frame)? {
-            Destination::Local(partition, hash, header) => {
+            Destination::Local(partition, hash) => {
                 let detail = ReadDetail::from_request(&header, request.dots);
                 self.serve_read(cx, (source, header), &request.address, detail, (partition, hash));
                 Ok(())
             }
             // A node that does not own the item can only have hints for it.
-            Destination::Remote(partition, frame) => {
-                let requester = (Requester::Peer, source, frame.header.correlation);
+            Destination::Remote(partition) => {
+                let requester = (Requester::Peer, source, header.correlation);
                 self.serve_hinted_read(cx, requester, &request.address, partition);
                 Ok(())
             }
@@ -276,19 +278,20 @@ impl ReplicaReader {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: &Frame,
     ) -> Result<(), Failure> {
         let PreReadRequest { write_id, read } =
             PreReadRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let header = frame.header;
         match cx.env_mut().route_peer_request(source, &read.address, frame)? {
-            Destination::Local(partition, hash, header) => {
+            Destination::Local(partition, hash) => {
                 let detail = ReadDetail::PreRead { write_id, allows_header: header.wants_header_only() };
                 self.serve_read(cx, (source, header), &read.address, detail, (partition, hash));
                 Ok(())
             }
             // Senders with an outdated configuration were already rejected. Hints have no recent-writes log to search.
-            Destination::Remote(partition, frame) => {
-                let requester = (Requester::Peer, source, frame.header.correlation);
+            Destination::Remote(partition) => {
+                let requester = (Requester::Peer, source, header.correlation);
                 self.serve_hinted_read(cx, requester, &read.address, partition);
                 Ok(())
             }

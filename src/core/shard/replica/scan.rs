@@ -144,7 +144,7 @@ impl Scans {
             return self.serve(cx, source, frame, partition, range);
         }
         if !cx.env().owns(partition) {
-            cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
+            cx.notify(ShardEvent::ForwardToOwner { source, frame: frame.into(), partition });
             return Ok(());
         }
         cx.env().check_owner_limit(partition)?;
@@ -560,7 +560,8 @@ impl CoordinatedScan {
             names.join(", ")
         );
         let failure = Failure::new(FailureCode::QuorumNotMet, message);
-        if let Err(failure) = forward_after(cx, self.source, &self.frame, self.request.partition, failure) {
+        if let Err(failure) = forward_after(cx, self.source, self.frame.clone().into(), self.request.partition, failure)
+        {
             cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
         }
     }

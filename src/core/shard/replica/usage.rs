@@ -13,14 +13,14 @@ pub(crate) fn accept_usage(cx: &mut ShardContext<'_>, source: Source, frame: Fra
         UsageRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
     let Some(frame) = cx.env_mut().route_to_shard(source, partition, frame)? else { return Ok(()) };
     if !cx.env().owns(partition) {
-        cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
+        cx.notify(ShardEvent::ForwardToOwner { source, frame: frame.into(), partition });
         return Ok(());
     }
     let is_complete = !cx.is_unverified(partition) && !cx.env().is_catching_up(partition);
     let Some(tree) = cx.local().trees().get(partition).filter(|tree| is_complete && tree.is_ready()) else {
         let message =
             format!("this node has not yet counted all items of partition {partition}; retry on another owner");
-        return forward_after(cx, source, &frame, partition, Failure::new(FailureCode::Unreadable, message));
+        return forward_after(cx, source, frame.into(), partition, Failure::new(FailureCode::Unreadable, message));
     };
     let header = cx.env().response_header(Kind::UsageReply, frame.header.correlation);
     let reply = Frame::new(header, tree.usage().to_record().into());

@@ -27,15 +27,14 @@
 //! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
-use bytes::Bytes;
 use quorate_protocol::latency::{Congestion, Distance, POSTPONEMENT, PeerRank, WaitingRequest};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Consistency, PartitionId, Strictness, TableClass};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply, Step,
-    UpdateRequest, decode_control, encode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, HEADER_BYTES, Header, Kind, PutRequest, ReplicaConfigReply, Request,
+    RequestBody, Step, decode_control, encode_control,
 };
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
@@ -85,14 +84,14 @@ pub(super) fn may_forward_after(
 pub(crate) fn forward_after(
     cx: &mut ShardContext<'_>,
     source: Source,
-    frame: &Frame,
+    frame: Request,
     partition: PartitionId,
     failure: Failure,
 ) -> Result<(), Failure> {
     if !may_forward_after(cx, source, &frame.header, partition, failure.code) {
         return Err(failure);
     }
-    cx.notify(ShardEvent::CoordinationFailed { source, frame: frame.clone(), partition, failure });
+    cx.notify(ShardEvent::CoordinationFailed { source, frame, partition, failure });
     Ok(())
 }
 
@@ -122,7 +121,7 @@ impl Forwarder {
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: Request,
         partition: PartitionId,
         consistency: Consistency,
     ) -> Result<(), Failure> {
@@ -217,7 +216,7 @@ impl Forwarder {
             peer: forward.peer,
             waited: now.since(forward.sent_at),
             kind: forward.kind,
-            bytes: forward.body.len(),
+            bytes: forward.body.body_bytes(),
             partition: forward.partition,
         };
         let mut waited = request.waited;
@@ -251,7 +250,7 @@ impl Forwarder {
             forward.repeated = header.is_repeat();
             forward.record_attempt();
             forward.unanswered.push(peer);
-            let bytes = Frame::new(header, forward.body.clone()).to_bytes();
+            let bytes = Frame::encode(header, &forward.body);
             let partition = forward.partition;
             cx.env_mut().timelines.begin(forward.source, (Step::Coordinator, Some(peer)), now.instant);
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
@@ -292,7 +291,7 @@ impl Forwarder {
             && cx.env().owns(forward.partition)
             && has_time
         {
-            let frame = Frame::new(forward.header(forward.correlation, now, cx.env()), forward.body);
+            let frame = Frame { header: forward.header(forward.correlation, now, cx.env()), body: forward.body };
             cx.notify(ShardEvent::OtherOwnersFull { source: Source { arrived: now.instant, ..forward.source }, frame });
             return;
         }
@@ -361,7 +360,7 @@ impl Forwarder {
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
         if frame.kind() == Some(Kind::PutReply)
             && is_large(&forward.body)
-            && PutRequest::decode(forward.body.clone()).is_ok_and(|put| is_chunk_write(cx, &put))
+            && matches!(&forward.body, RequestBody::Put(put) if is_chunk_write(cx, put))
         {
             let time = cx.now().instant.since(forward.started_at);
             cx.write_times_mut().record_forwarded(time);
@@ -369,13 +368,13 @@ impl Forwarder {
         let body = failure.map_or(frame.body, |failure| encode_control(&forward.final_failure(failure)));
         let now = cx.now().instant;
         if frame.header.forwarded()
-            && let Some(key) = register_key(cx, forward.kind, &forward.body)
+            && let Some(key) = register_key(cx, &forward.body)
         {
             cx.env_mut().contention.record_outbid(key, now);
         }
         // The `forwarded` flag tells the client to send all requests for this partition to another node in the future.
         // One contended item is no reason for that.
-        let keeps_client = cx.env().owns(forward.partition) && is_contended(cx, forward.kind, &forward.body);
+        let keeps_client = cx.env().owns(forward.partition) && is_contended(cx, &forward.body);
         let header = Header { correlation: forward.correlation, ..frame.header };
         let header = if keeps_client { header } else { header.as_forwarded() };
         cx.env_mut().reply(forward.source, Frame::new(header, body).to_bytes());
@@ -476,12 +475,12 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
 pub(super) fn forward_of_frame(
     cx: &ShardContext<'_>,
     source: Source,
-    frame: Frame,
+    frame: Request,
     partition: PartitionId,
 ) -> ForwardedRequest {
     let kind = frame.kind().expect("the request kind is validated before routing");
     let Frame { header, body } = frame;
-    let candidates = forward_candidates(cx, partition, kind, &body);
+    let candidates = forward_candidates(cx, partition, &body);
     let deadline = deadline_of(source, &header);
     let mut forward = ForwardedRequest::new(source, header.correlation, kind, body, partition, candidates, deadline);
     forward.attempted = header.is_repeat();
@@ -497,11 +496,11 @@ pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) 
     let Operation { source, header, partition, .. } = operation;
     let (body, is_minted) = match operation.request {
         ClientRequest::Get { requested, .. } => {
-            (GetRequest { address: operation.address, consistency: requested }.to_body(), false)
+            (RequestBody::Get(GetRequest { address: operation.address, consistency: requested }), false)
         }
-        ClientRequest::Put(put) => (put.request.to_body(), put.stage.is_minted()),
+        ClientRequest::Put(put) => (RequestBody::Put(put.request), put.stage.is_minted()),
     };
-    let mut forward = forward_of_frame(cx, source, Frame::new(header, body), partition);
+    let mut forward = forward_of_frame(cx, source, Frame { header, body }, partition);
     forward.attempted |= is_minted;
     forward.purge_epoch = operation.purge_epoch;
     forward
@@ -511,17 +510,12 @@ pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) 
 ///
 /// These are the other owners in the partition's current replica set. Owners announce a move only to each other, so a
 /// node without a copy can have an outdated set. Its last resort are the owners that the layout assigns.
-pub(super) fn forward_candidates(
-    cx: &ShardContext<'_>,
-    partition: PartitionId,
-    kind: Kind,
-    body: &Bytes,
-) -> Vec<PeerIndex> {
+pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId, body: &RequestBody) -> Vec<PeerIndex> {
     let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
-    match is_contended(cx, kind, body) {
-        true => candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant)),
-        false if kind == Kind::Put && is_large(body) => candidates.sort_by_key(|peer| large_put_preference(cx, *peer)),
-        false => candidates.sort_by_key(|peer| cx.env().peers.preference(*peer, cx.now().instant)),
+    match body {
+        _ if is_contended(cx, body) => candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant)),
+        RequestBody::Put(_) if is_large(body) => candidates.sort_by_key(|peer| large_put_preference(cx, *peer)),
+        _ => candidates.sort_by_key(|peer| cx.env().peers.preference(*peer, cx.now().instant)),
     }
     if !cx.env().owns(partition) {
         let view = &cx.env().view;
@@ -536,8 +530,8 @@ pub(super) fn forward_candidates(
 }
 
 /// Returns whether a request with this body waits in a bulk queue.
-fn is_large(body: &Bytes) -> bool {
-    body.len() + HEADER_BYTES > BULK_FRAME_BYTES
+fn is_large(body: &RequestBody) -> bool {
+    body.body_bytes() + HEADER_BYTES > BULK_FRAME_BYTES
 }
 
 /// Returns the key by which the coordinator of a large put is chosen. The smallest is the best.
@@ -553,18 +547,15 @@ fn large_put_preference(cx: &ShardContext<'_>, peer: PeerIndex) -> (bool, bool, 
 }
 
 /// Returns whether a request is for a linearizable item for which several sites compete.
-fn is_contended(cx: &ShardContext<'_>, kind: Kind, body: &Bytes) -> bool {
+fn is_contended(cx: &ShardContext<'_>, body: &RequestBody) -> bool {
     let contention = &cx.env().contention;
-    !contention.is_empty()
-        && register_key(cx, kind, body).is_some_and(|key| contention.is_contended(key, cx.now().instant))
+    !contention.is_empty() && register_key(cx, body).is_some_and(|key| contention.is_contended(key, cx.now().instant))
 }
 
 /// Returns the hash of the key that a request addresses, if the request can be for a linearizable item.
-fn register_key(cx: &ShardContext<'_>, kind: Kind, body: &Bytes) -> Option<KeyHash> {
-    let address = match kind {
-        Kind::Get => GetRequest::decode(body.clone()).ok()?.address,
-        Kind::Update => UpdateRequest::decode(body.clone()).ok()?.address,
-        _ => return None,
-    };
-    Some(cx.env().key_hash(&address))
+fn register_key(cx: &ShardContext<'_>, body: &RequestBody) -> Option<KeyHash> {
+    match body {
+        RequestBody::Get(_) | RequestBody::Update(_) => body.address().map(|address| cx.env().key_hash(address)),
+        _ => None,
+    }
 }

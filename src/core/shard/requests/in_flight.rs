@@ -160,7 +160,7 @@ impl InFlightRequests {
     /// Adds a forwarded request, sets its deadline timer and returns its new ID. The caller must call `check_capacity`
     /// first.
     pub(super) fn insert_forward(&mut self, mut forward: ForwardedRequest) -> u64 {
-        self.bytes += forward.body.len();
+        self.bytes += forward.body.body_bytes();
         let tag = self.allocate_tag();
         let deadline = forward.deadline;
         let entry = self.forwards.vacant_entry();
@@ -191,7 +191,7 @@ impl InFlightRequests {
     pub(super) fn remove_forward(&mut self, id: u64) -> Option<ForwardedRequest> {
         self.forward_mut(id)?;
         let forward = self.forwards.try_remove(slab_index(id))?;
-        self.bytes -= forward.body.len();
+        self.bytes -= forward.body.body_bytes();
         Some(forward)
     }
 

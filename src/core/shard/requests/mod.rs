@@ -33,7 +33,7 @@
 //!
 //! # Steps of a put
 //!
-//! 1. **Route.** `handle_put` decodes the request and finds its partition. If this node is not an owner, the
+//! 1. **Route.** `handle_put` finds the partition of the request. If this node is not an owner, the
 //!    `Forwarder` tries the owners one after another and passes the reply back. If no owner answers a sloppy request,
 //!    this node coordinates it after all (`coordinate_as_fallback`).
 //! 2. **Admit.** `start_put` checks disk space, value size, checksum and context token, and registers an `Operation`.
@@ -155,7 +155,8 @@ use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId, QuorumSi
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RemoteSpan, Step, decode_control,
+    Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RemoteSpan, Request, RequestBody, Step,
+    decode_control,
 };
 
 use self::forward::{Forwarder, forward_of_frame, on_forward_deadline};
@@ -171,7 +172,7 @@ use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
 use self::write::{apply_write, covers_context, keeps_unread_value, merge_remote_item, validate_put};
-use crate::env::{Destination, InjectedBug, Source, decode_failure};
+use crate::env::{Destination, InjectedBug, Source};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, latch_full_failure};
 
 /// The state machine that coordinates or forwards the gets and puts of one shard.
@@ -198,20 +199,18 @@ impl RequestCoordinator {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
-        mut request: GetRequest,
+        mut frame: Frame<GetRequest>,
     ) -> Result<(), Failure> {
-        request.consistency = cx.env().admit_consistency(request.address.table(), request.consistency)?;
-        let body = frame.body.clone();
-        match cx.env_mut().route(source, &request.address, frame)? {
+        let consistency = cx.env().admit_consistency(frame.body.address.table(), frame.body.consistency)?;
+        frame.body.consistency = consistency;
+        match cx.env_mut().route(source, &frame.body.address, &frame)? {
             // H7 (joining owners defer).
-            Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
-                self.forward(cx, source, Frame::new(header, body), partition, request.consistency)
+            Destination::Local(partition, hash) if !cx.env().should_forward(partition) => {
+                self.start_get(cx, source, frame.header, frame.body, (partition, CoordinatorRole::Owner), hash)
             }
-            Destination::Local(partition, hash, header) => {
-                self.start_get(cx, source, header, request, (partition, CoordinatorRole::Owner), hash)
+            Destination::Local(partition, _) | Destination::Remote(partition) => {
+                self.forward(cx, source, frame.map(RequestBody::Get), partition, consistency)
             }
-            Destination::Remote(partition, frame) => self.forward(cx, source, frame, partition, request.consistency),
             Destination::Handled => Ok(()),
         }
     }
@@ -223,23 +222,22 @@ impl RequestCoordinator {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        mut frame: Frame<PutRequest>,
     ) -> Result<(), Failure> {
-        let body = frame.body.clone();
-        let mut request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
-        let ordinary = request.address.table().require_ordinary("sets, records, rows or siblings");
+        let ordinary = frame.body.address.table().require_ordinary("sets, records, rows or siblings");
         ordinary.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
-        request.consistency = cx.env().admit_put(&request)?;
-        match cx.env_mut().route(source, &request.address, frame)? {
+        let consistency = cx.env().admit_put(&frame.body)?;
+        frame.body.consistency = consistency;
+        match cx.env_mut().route(source, &frame.body.address, &frame)? {
             // H7 (joining owners defer).
-            Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
-                self.forward(cx, source, Frame::new(header, body), partition, request.consistency)
+            Destination::Local(partition, hash) if !cx.env().should_forward(partition) => {
+                let placement = (partition, CoordinatorRole::Owner);
+                let started = self.start_put(cx, source, frame.header, frame.body.clone(), placement, hash);
+                started.or_else(|failure| forward_after(cx, source, frame.map(RequestBody::Put), partition, failure))
             }
-            Destination::Local(partition, hash, header) => {
-                let started = self.start_put(cx, source, header, request, (partition, CoordinatorRole::Owner), hash);
-                started.or_else(|failure| forward_after(cx, source, &Frame::new(header, body), partition, failure))
+            Destination::Local(partition, _) | Destination::Remote(partition) => {
+                self.forward(cx, source, frame.map(RequestBody::Put), partition, consistency)
             }
-            Destination::Remote(partition, frame) => self.forward(cx, source, frame, partition, request.consistency),
             Destination::Handled => Ok(()),
         }
     }
@@ -450,7 +448,7 @@ impl RequestCoordinator {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: Request,
         partition: PartitionId,
         consistency: Consistency,
     ) -> Result<(), Failure> {
@@ -462,7 +460,7 @@ impl RequestCoordinator {
         &mut self,
         cx: &ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: Request,
         partition: PartitionId,
         failure: Failure,
     ) {
@@ -484,22 +482,16 @@ impl RequestCoordinator {
         let header = forward.header(forward.correlation, cx.now(), cx.env());
         let source = forward.source;
         let partition = forward.partition;
-        let body = forward.body.clone();
         // `header` carries the remaining time budget, so the budget must be measured from now.
         let source = Source { arrived: cx.now().instant, ..source };
         // This node may have become an owner since it forwarded the request.
         let placement =
             (partition, if cx.env().owns(partition) { CoordinatorRole::Owner } else { CoordinatorRole::Fallback });
-        let seed = cx.env().view.layout.parameters().hash_seed;
-        let result: Result<(), Failure> = match forward.kind {
-            Kind::Get => GetRequest::decode(body).map_err(|error| decode_failure(&error)).and_then(|request| {
-                let hash = KeyHash::of(&request.address, seed);
-                self.start_get(cx, source, header, request, placement, hash)
-            }),
-            _ => PutRequest::decode(body).map_err(|error| decode_failure(&error)).and_then(|request| {
-                let hash = KeyHash::of(&request.address, seed);
-                self.start_put(cx, source, header, request, placement, hash)
-            }),
+        let hash = cx.env().key_hash(forward.body.address().expect("a sloppy request is decoded"));
+        let result = match forward.body.clone() {
+            RequestBody::Get(request) => self.start_get(cx, source, header, request, placement, hash),
+            RequestBody::Put(request) => self.start_put(cx, source, header, request, placement, hash),
+            _ => unreachable!("only gets and puts are sloppy"),
         };
         match result {
             Ok(()) => cx.env_mut().counters.fallback_coordinations += 1,

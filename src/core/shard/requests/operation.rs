@@ -22,7 +22,7 @@ use quorate_protocol::types::{
 };
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, Step, WriteMode};
+use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, RequestBody, Step, WriteMode};
 
 use crate::env::Verb;
 use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
@@ -531,7 +531,7 @@ pub(crate) struct ForwardedRequest {
     /// The correlation ID that the requester chose, which is restored in the reply.
     pub(crate) correlation: u64,
     pub(crate) kind: Kind,
-    pub(crate) body: Bytes,
+    pub(crate) body: RequestBody,
     pub(crate) partition: PartitionId,
     /// The owner that was tried last. Not a valid peer before the first attempt.
     pub(crate) peer: PeerIndex,
@@ -627,7 +627,7 @@ impl ForwardedRequest {
         source: Source,
         correlation: u64,
         kind: Kind,
-        body: Bytes,
+        body: RequestBody,
         partition: PartitionId,
         candidates: Vec<PeerIndex>,
         deadline: Instant,

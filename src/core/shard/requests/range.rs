@@ -65,7 +65,7 @@ use quorate_protocol::version::{
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, Header, KeysReply, Kind, PageStatus,
-    RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest, Step,
+    RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest, RequestBody, Step,
 };
 
 use super::fanout::FSYNC_WAIT;
@@ -133,8 +133,7 @@ enum RangeReader {
 #[derive(Debug)]
 struct RangeQuery {
     source: Source,
-    /// The original request, kept so that it can be forwarded or restarted.
-    frame: Frame,
+    header: Header,
     request: RangeRequest,
     owners: Owners,
     local_slot: Slot,
@@ -196,30 +195,30 @@ impl RangeCoordinator {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        frame: Frame<RangeRequest>,
     ) -> Result<(), Failure> {
-        let mut request = RangeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        validate_range(&request)?;
-        request.consistency = cx.env().admit_consistency(request.first.table(), request.consistency)?;
-        let original = frame.clone();
-        match cx.env_mut().route(source, &request.first, frame)? {
+        validate_range(&frame.body)?;
+        let consistency = cx.env().admit_consistency(frame.body.first.table(), frame.body.consistency)?;
+        match cx.env_mut().route(source, &frame.body.first, &frame)? {
             Destination::Handled => Ok(()),
-            // `ForwardToOwner` forwards the request as strict, so this node never coordinates it as a fallback.
-            Destination::Remote(partition, frame) => {
-                cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
-                Ok(())
-            }
-            // This node is an owner, but it is still joining or is unverified, and another owner is up.
-            Destination::Local(partition, _, header)
-                if cx.env().should_forward(partition) || prefers_verified_owner(cx, partition, &header) =>
+            // An owner that is still joining or is unverified prefers another one that is up.
+            Destination::Local(partition, hash)
+                if !cx.env().should_forward(partition) && !prefers_verified_owner(cx, partition, &frame.header) =>
             {
-                cx.notify(ShardEvent::ForwardToOwner { source, frame: original, partition });
-                Ok(())
-            }
-            Destination::Local(partition, hash, _) => {
                 self.check_capacity()?;
                 cx.env().check_owner_limit(partition)?;
-                self.start_range(cx, source, original, request, (partition, hash))
+                self.start_range(
+                    cx,
+                    source,
+                    frame.header,
+                    RangeRequest { consistency, ..frame.body },
+                    (partition, hash),
+                )
+            }
+            // `ForwardToOwner` forwards the request as strict, so this node never coordinates it as a fallback.
+            Destination::Local(partition, _) | Destination::Remote(partition) => {
+                cx.notify(ShardEvent::ForwardToOwner { source, frame: frame.map(RequestBody::Range), partition });
+                Ok(())
             }
         }
     }
@@ -230,7 +229,7 @@ impl RangeCoordinator {
         &mut self,
         cx: &mut ShardContext<'_>,
         source: Source,
-        frame: Frame,
+        header: Header,
         request: RangeRequest,
         (partition, hash): (PartitionId, KeyHash),
     ) -> Result<(), Failure> {
@@ -242,7 +241,7 @@ impl RangeCoordinator {
         let local_slot = owners.slot_of(cx.env().view.my_index());
         let local_slot = local_slot.expect("a range is routed here only if this node owns its partition");
         let range = key_range(&request, partition, hash, cx.now().wall_time)?;
-        let deadline = deadline_of(source, &frame.header);
+        let deadline = deadline_of(source, &header);
         self.last_id += 1;
         let query_id = self.last_id;
         let scope = scope_of(&range);
@@ -257,7 +256,7 @@ impl RangeCoordinator {
         let is_cached = run.is_some();
         let query = RangeQuery {
             source,
-            frame,
+            header,
             request,
             owners,
             local_slot,
@@ -519,10 +518,9 @@ impl RangeCoordinator {
     }
 
     fn restart(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
-        let Some(RangeQuery { source, frame, .. }) = self.queries.remove(&query_id) else { return };
-        let correlation = frame.header.correlation;
-        if let Err(failure) = self.handle_range(cx, source, frame) {
-            cx.env_mut().reply_failure(source, correlation, &failure);
+        let Some(RangeQuery { source, header, request, .. }) = self.queries.remove(&query_id) else { return };
+        if let Err(failure) = self.handle_range(cx, source, Frame { header, body: request }) {
+            cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
     }
 
@@ -579,7 +577,7 @@ impl RangeCoordinator {
         counters.range_items += items.len() as u64;
         counters.range_point_reads += point_reads as u64;
         *(if point_reads == 0 { &mut counters.ranges_matching } else { &mut counters.ranges_differing }) += 1;
-        let header = cx.env().response_header(Kind::RangeReply, query.frame.header.correlation);
+        let header = cx.env().response_header(Kind::RangeReply, query.header.correlation);
         let bytes = Frame::encode(header, &EncodedPage { end: is_last, last_sort_key, items });
         cx.observe_latency(query.source);
         cx.env_mut().reply(query.source, bytes);
@@ -695,9 +693,10 @@ struct ClientPage {
 
 impl RangeQuery {
     fn fail(&self, cx: &mut ShardContext<'_>, failure: Failure) {
-        if let Err(failure) = forward_after(cx, self.source, &self.frame, self.range.partition, failure) {
+        let frame = Frame { header: self.header, body: RequestBody::Range(self.request.clone()) };
+        if let Err(failure) = forward_after(cx, self.source, frame, self.range.partition, failure) {
             cx.observe_latency(self.source);
-            cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
+            cx.env_mut().reply_failure(self.source, self.header.correlation, &failure);
         }
     }
 
@@ -950,6 +949,9 @@ fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
                 "a bound of the stripe range is too long; the limit is {ITEM_KEY_BYTES_MAX} bytes"
             ));
         }
+    }
+    if u16::try_from(request.until.len()).is_err() {
+        return invalid(format!("the upper bound is too long; the limit is {} bytes", u16::MAX));
     }
     if !request.until.is_empty() && *request.lower_bound() > request.until {
         return invalid("invalid range: the lower bound is greater than the upper bound".to_owned());

@@ -5,7 +5,7 @@
 
 use quorate_protocol::types::{Hlc, plural};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, Reply, StoredCopies, StoredCopy};
 
 use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage, PutStage};
 use super::overwrite::can_skip_read_quorum;
@@ -27,8 +27,7 @@ pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -
     let horizon = if has_local_copy && has_all_history(cx, operation) { cx.env().purge.horizon } else { Hlc::ZERO };
     let reply = GetReply { token, versions: visible.live, horizon };
     let header = cx.env().response_header(Kind::GetReply, operation.correlation);
-    let bytes = Frame::encode(header, &reply);
-    cx.env_mut().reply(operation.source, bytes);
+    cx.env_mut().reply(operation.source, Reply::Get(Frame { header, body: reply }));
     Some(versions)
 }
 
@@ -48,7 +47,7 @@ pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
     };
     let header = cx.env().response_header(Kind::PutReply, operation.correlation);
     let header = if put.is_repeat { header.as_repeat() } else { header };
-    cx.env_mut().reply(operation.source, Frame::encode(header, &reply));
+    cx.env_mut().reply(operation.source, Reply::Put(Frame { header, body: reply }));
 }
 
 /// Arranges the repair of every other owner that has not acknowledged the operation's write.

@@ -106,7 +106,7 @@ impl RequestRestarter<'_> {
         let Some(id) = replicator.in_flight.reassign_forward_id(id) else { return };
         if let Some(forward) = replicator.in_flight.forward_mut(id) {
             forward.stale_owners = false;
-            forward.candidates = forward_candidates(cx, forward.partition, forward.kind, &forward.body);
+            forward.candidates = forward_candidates(cx, forward.partition, &forward.body);
             forward.unanswered.clear();
         }
         forwarder.try_next_owner(replicator, cx, id);

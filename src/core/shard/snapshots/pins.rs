@@ -141,7 +141,7 @@ impl Pins {
         let env = cx.env_mut();
         let header = env.response_header(Kind::HoldReply, frame.header.correlation);
         let bytes = Frame::new(header, encode_control(&HoldReply { shards: env.config.shards, outcome })).to_bytes();
-        env.hold_outbox.push(Output::Reply { source, bytes });
+        env.hold_outbox.push(Output::Reply { source, reply: bytes.into() });
         Ok(())
     }
 

@@ -459,8 +459,8 @@ impl TestCluster {
                 node.shard.as_mut().unwrap().handle_created(now, partition, &mut node.disk).unwrap();
             }
             Output::Drop(partition) => self.nodes[at].disk.drop_partition(partition),
-            Output::Reply { source, bytes } if source.id.as_u64() >= CLIENT_ID_BASE => {
-                let frame = decode(&bytes);
+            Output::Reply { source, reply } if source.id.as_u64() >= CLIENT_ID_BASE => {
+                let frame = decode(&reply.into_bytes());
                 let response = match frame.kind() {
                     Some(Kind::GetReply) => Response::Get(GetReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::PutReply) => Response::Put(PutReply::decode(frame.body.clone()).unwrap()),
@@ -479,8 +479,8 @@ impl TestCluster {
                 let before = self.responses.insert(frame.header.correlation, response);
                 assert!(before.is_none(), "received a second response to one request");
             }
-            Output::Reply { source, bytes } => {
-                self.enqueue(at, usize::try_from(source.id.as_u64()).unwrap(), &bytes);
+            Output::Reply { source, reply } => {
+                self.enqueue(at, usize::try_from(source.id.as_u64()).unwrap(), &reply.into_bytes());
             }
             Output::Forward { .. } => panic!("unexpected forward to another shard: test nodes have only one"),
         }
@@ -518,7 +518,7 @@ impl TestCluster {
             shard.handle_response(now, PeerIndex::new(from), packet.frame, &mut node.disk);
         } else {
             let source = Source { id: SourceId::new(u64::from(from)), arrived: now.instant };
-            shard.handle_request(now, source, packet.frame, &mut node.disk);
+            shard.handle_request(now, source, packet.frame.into(), &mut node.disk);
         }
         self.run_turn(packet.to);
     }
@@ -579,7 +579,7 @@ impl TestCluster {
         let node = &mut self.nodes[at];
         if let Some(shard) = &mut node.shard {
             let source = Source { id: SourceId::new(id), arrived };
-            shard.handle_request(now, source, Frame::new(header, body.into()), &mut node.disk);
+            shard.handle_request(now, source, Frame::new(header, body.into()).into(), &mut node.disk);
         }
         self.run_turn(at);
         id

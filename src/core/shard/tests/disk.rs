@@ -190,6 +190,10 @@ impl Storage for TestDisk {
         Lookup::Ready(self.lookup(partition, key))
     }
 
+    fn is_cached(&mut self, _: PartitionId, _: &ItemKey) -> bool {
+        !self.slow
+    }
+
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
         if !self.caches_headers {
             return None;

@@ -370,7 +370,7 @@ fn i6_failed_commit_acknowledges_nothing() {
     let shard = node.shard.as_mut().unwrap();
     let source = crate::Source { id: crate::SourceId::new(1 << 40), arrived: now.instant };
     let frame = quorate_protocol::wire::Frame::new(header, body.into());
-    shard.handle_request(now, source, frame, &mut node.disk);
+    shard.handle_request(now, source, frame.into(), &mut node.disk);
     assert!(shard.has_turn());
     assert!(!shard.take_turn(now).mutations.is_empty());
     shard.handle_commit_failed();

@@ -54,7 +54,7 @@ fn send_queued_request(
     let header = Header::new(kind, id, budget, cluster.views[at].layout.id());
     let now = cluster.now;
     let node = &mut cluster.nodes[at];
-    node.shard.as_mut().unwrap().handle_request(now, source, Frame::new(header, body.into()), &mut node.disk);
+    node.shard.as_mut().unwrap().handle_request(now, source, Frame::new(header, body.into()).into(), &mut node.disk);
     cluster.run_turn(at);
     id
 }
@@ -134,7 +134,7 @@ fn expired_merge_is_dropped_and_repaired_by_anti_entropy() {
             let node = &mut cluster.nodes[2];
             let source = Source { id: SourceId::new(0), arrived: cluster.now.instant };
             let later = crate::Now { instant: cluster.now.instant.after(ms(600)), ..cluster.now };
-            node.shard.as_mut().unwrap().handle_request(later, source, merge.frame, &mut node.disk);
+            node.shard.as_mut().unwrap().handle_request(later, source, merge.frame.into(), &mut node.disk);
             cluster.run_turn(2);
         }
     }

@@ -44,7 +44,7 @@ fn send(cluster: &mut TestCluster, id: u64, arrived: Instant, (kind, body): (Kin
     let node = &mut cluster.nodes[0];
     let shard = node.shard.as_mut().unwrap();
     shard.open_timeline(source);
-    shard.handle_request(cluster.now, source, frame, &mut node.disk);
+    shard.handle_request(cluster.now, source, frame.into(), &mut node.disk);
     cluster.run_turn(0);
     source
 }

@@ -1,7 +1,6 @@
 //! Splits a byte stream into fixed-size chunks.
 
 use std::io;
-use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::Fuse;
@@ -14,32 +13,6 @@ pub trait ByteSource: Stream<Item = io::Result<Bytes>> + Send + Unpin {}
 
 impl<S: Stream<Item = io::Result<Bytes>> + Send + Unpin> ByteSource for S {}
 
-/// The unused bytes at the start of a chunk's buffer. They fit the other fields of the put that writes the chunk.
-pub(super) const HEADROOM_BYTES: usize = 128;
-
-/// The bytes of a chunk, preceded by [`HEADROOM_BYTES`], so that its put can be encoded without another copy.
-pub(super) struct Chunk(BytesMut);
-
-impl Default for Chunk {
-    fn default() -> Self {
-        Self(BytesMut::zeroed(HEADROOM_BYTES))
-    }
-}
-
-impl Chunk {
-    pub(super) fn into_buffer(self) -> BytesMut {
-        self.0
-    }
-}
-
-impl Deref for Chunk {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.0[HEADROOM_BYTES..]
-    }
-}
-
 /// An adapter that splits a `ByteSource` into fixed-size chunks. It buffers one chunk and the latest input.
 ///
 /// Each input is dropped before the next is requested, because the source of an S3 copy waits for that.
@@ -48,7 +21,7 @@ pub(super) struct Chunker<S> {
     /// end.
     source: Fuse<S>,
     pending: Bytes,
-    chunk: Chunk,
+    chunk: BytesMut,
 }
 
 /// The size in bytes above which a chunk's buffer is grown to the full chunk size in one step.
@@ -56,13 +29,13 @@ const PREALLOCATE_THRESHOLD: usize = 64 * 1024;
 
 impl<S: ByteSource> Chunker<S> {
     pub(super) fn new(source: S) -> Self {
-        Self { source: source.fuse(), pending: Bytes::new(), chunk: Chunk::default() }
+        Self { source: source.fuse(), pending: Bytes::new(), chunk: BytesMut::new() }
     }
 
     /// Returns the next chunk, or `None` at the end of the stream. Only the last chunk can be short.
     ///
     /// This method is cancel safe: no received bytes are lost.
-    pub(super) async fn next(&mut self) -> io::Result<Option<Chunk>> {
+    pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         while self.chunk.len() < CHUNK_BYTES {
             if self.pending.is_empty() {
                 match self.source.next().await {
@@ -73,11 +46,11 @@ impl<S: ByteSource> Chunker<S> {
             }
             let taken = self.pending.split_to(self.pending.len().min(CHUNK_BYTES - self.chunk.len()));
             if self.chunk.len() + taken.len() > PREALLOCATE_THRESHOLD {
-                self.chunk.0.reserve(CHUNK_BYTES - self.chunk.len());
+                self.chunk.reserve(CHUNK_BYTES - self.chunk.len());
             }
-            self.chunk.0.extend_from_slice(&taken);
+            self.chunk.extend_from_slice(&taken);
         }
-        Ok((!self.chunk.is_empty()).then(|| std::mem::take(&mut self.chunk)))
+        Ok((!self.chunk.is_empty()).then(|| std::mem::take(&mut self.chunk).freeze()))
     }
 }
 
@@ -116,7 +89,7 @@ mod tests {
                 actual.push(chunk);
             }
             let expected: Vec<&[u8]> = content.chunks(CHUNK_BYTES).collect();
-            prop_assert!(actual.iter().map(Deref::deref).eq(expected));
+            prop_assert!(actual.iter().eq(expected));
         }
     }
 }

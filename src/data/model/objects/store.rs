@@ -9,10 +9,8 @@ use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, Expiry};
-use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode, WritePurpose};
 
-use super::chunking::{Chunk, HEADROOM_BYTES};
 use super::error::ObjectError;
 use super::gc_record::GcGracePeriods;
 use super::invocation::Invocation;
@@ -107,16 +105,6 @@ impl<I: RegisterStore> ObjectStore<I> {
         let preserved_time = Some(version.write_time());
         let change = Change::Put { value, expires_at: Expiry::NEVER, preserved_time };
         self.with_purpose(WritePurpose::FreeSpace).write_if(address, if_unchanged(found)?, change).await
-    }
-
-    /// Writes a chunk at an address that has not been used before.
-    pub(super) async fn write_chunk(&self, address: Address, chunk: Chunk) -> Result<(), StoreError<I>> {
-        let target = (address, self.items.new_write_id());
-        let mut request =
-            QuorumOptions::MAJORITY.put(target, WriteMode::Put, (Bytes::new(), Expiry::NEVER), Bytes::new());
-        request.checksum = checksum(&request.address, request.write_id, false, &chunk);
-        let body = request.encode_in_place(chunk.into_buffer(), HEADROOM_BYTES);
-        self.items.put_encoded(request, body).await.map(drop).map_err(store_error)
     }
 
     /// Deletes the versions of an item that the causal context `token` covers. With an empty token, deletes those that

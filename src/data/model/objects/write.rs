@@ -23,8 +23,9 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc};
+use quorate_protocol::wire::WriteMode;
 
-use super::chunking::{ByteSource, Chunk, Chunker};
+use super::chunking::{ByteSource, Chunker};
 use super::commit::{CommitOutcome, ObjectCondition};
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
@@ -119,7 +120,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let is_unconditional = *condition == ObjectCondition::None;
         if first.len() < INLINE_BYTES_MAX {
             let size = first.len() as u64;
-            let content = ManifestContent::Inline(first.to_vec().into());
+            let content = ManifestContent::Inline(first.clone());
             let manifest = Manifest { size, etag: String::new(), labels: labels.clone(), content, is_unconditional };
             if manifest.encode().len() + DIGEST_BYTES_MAX <= INLINE_BYTES_MAX {
                 let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
@@ -211,7 +212,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// number, and the writes that are still in flight when the source has ended.
     pub(super) async fn write_extent<'a, S: ByteSource>(
         &'a self,
-        first: Chunk,
+        first: Bytes,
         mut chunks: Chunker<S>,
         lease: &mut UploadLease,
         record: &(impl Fn(u32, u64) -> Bytes + Sync),
@@ -238,7 +239,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             let must_wait = reservation.is_none();
             let address = chunk_address(lease.extent, number);
             writes.0.push(Box::pin(async move {
-                self.write_chunk(address, chunk).await?;
+                self.put_item(address, WriteMode::Put, chunk, Bytes::new()).await?;
                 drop(reservation);
                 permit.complete(self.items.instant());
                 Ok(())

@@ -59,7 +59,7 @@ fn large_turn_is_split_into_rows() {
         let body = put_request(&address(&format!("{id:01000}")), id.into(), "v", &Bytes::new()).to_body();
         let source = Source { id: SourceId::new(u64::MAX), arrived: cluster.now.instant };
         let frame = Frame::new(Header::new(Kind::Put, id, 500, cluster.views[0].layout.id()), body);
-        node.shard.as_mut().unwrap().handle_request(cluster.now, source, frame, &mut node.disk);
+        node.shard.as_mut().unwrap().handle_request(cluster.now, source, frame.into(), &mut node.disk);
     }
     cluster.run_turn(0);
     assert_eq!(read_all(&mut cluster, LogStart::Beginning), [64, 64, 64, 8]);

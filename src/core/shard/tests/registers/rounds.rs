@@ -121,14 +121,60 @@ fn unrouted_requests_go_to_the_first_owner_that_is_up() {
     }
 }
 
+/// Sends a read as the APIs of node `at` do.
+fn send_unrouted_read(s: &mut Scenario, at: usize) -> u64 {
+    let body = GetRequest { address: s.k.clone(), consistency: Consistency::strict(0) }.to_body();
+    s.cluster.send_with_header(at, Kind::Get, body.into(), Header::as_unrouted)
+}
+
+/// Returns three owners of a counter that the first one has set to 2, in their order.
+fn counter_at_first_owner(bug: Option<InjectedBug>) -> (Scenario, Vec<usize>) {
+    let mut s = Scenario::new(three_nodes(Durability::Os));
+    s.cluster.inject_bug(bug);
+    let owners = ranked_owners(&s.cluster, &s.k);
+    assert_eq!([(); 2].map(|()| s.add(owners[0], &ALL)), [Some(1), Some(2)]);
+    (s, owners)
+}
+
+#[test]
+fn later_owner_confirms_a_read_and_leaves_the_ballot() {
+    let (mut s, owners) = counter_at_first_owner(None);
+    let id = send_unrouted_read(&mut s, owners[2]);
+    let is_peek = |packet: &Packet| matches!(packet.frame.kind(), Some(Kind::Peek | Kind::Vote));
+    assert_eq!(number(s.run(id, is_peek)), Some(2));
+    assert_eq!(s.add(owners[0], &ALL), Some(3));
+    assert_eq!([rounds(&s, owners[0]), rounds(&s, owners[2])], [[0, 1, 2], [1, 0, 0]]);
+}
+
+#[test]
+fn i16_later_owner_with_a_stale_copy_forwards_the_read() {
+    for (bug, expected) in [(None, 3), (Some(InjectedBug::ReaderTrustsOwnCopy), 2)] {
+        let (mut s, owners) = counter_at_first_owner(bug);
+        assert_eq!(s.add(owners[0], &owners[..2]), Some(3));
+        s.cluster.network.clear();
+        let id = send_unrouted_read(&mut s, owners[2]);
+        assert_eq!(number(s.finish(id, &ALL)), Some(expected));
+        assert_eq!(rounds(&s, owners[2]), [1, 0, 0]);
+    }
+}
+
+#[test]
+fn later_owner_forwards_the_read_of_an_uncached_item() {
+    let (mut s, owners) = counter_at_first_owner(None);
+    s.cluster.nodes[owners[2]].disk.slow = true;
+    let id = send_unrouted_read(&mut s, owners[2]);
+    assert_eq!(number(s.finish(id, &ALL)), Some(2));
+    assert_eq!(rounds(&s, owners[2]), [0; 3]);
+}
+
 /// Regression test: during a rolling restart, a healthy node told its client that it was shutting down.
 #[test]
 fn forwarded_read_outlives_one_of_the_two_owners_that_have_it() {
     for (lost, is_graceful) in [(0, true), (1, true), (0, false), (1, false)] {
         let mut s = Scenario::new(three_nodes(Durability::Os));
         let owners = ranked_owners(&s.cluster, &s.k);
-        let body = GetRequest { address: s.k.clone(), consistency: Consistency::strict(0) }.to_body();
-        let id = s.cluster.send_with_header(owners[2], Kind::Get, body.into(), Header::as_unrouted);
+        s.cluster.nodes[owners[2]].disk.slow = true;
+        let id = send_unrouted_read(&mut s, owners[2]);
         // The first owner times out, so the second one also gets the request.
         s.cluster.advance(Duration::from_secs(4));
         match is_graceful {
@@ -145,8 +191,8 @@ fn forwarded_read_outlives_one_of_the_two_owners_that_have_it() {
 fn forwarded_read_that_no_owner_can_answer_fails_without_blaming_the_forwarder() {
     let mut s = Scenario::new(three_nodes(Durability::Os));
     let owners = ranked_owners(&s.cluster, &s.k);
-    let body = GetRequest { address: s.k.clone(), consistency: Consistency::strict(0) }.to_body();
-    let id = s.cluster.send_with_header(owners[2], Kind::Get, body.into(), Header::as_unrouted);
+    s.cluster.nodes[owners[2]].disk.slow = true;
+    let id = send_unrouted_read(&mut s, owners[2]);
     s.cluster.advance(Duration::from_secs(4));
     s.cluster.set_peer_up(owners[2], owners[0], false);
     s.cluster.set_peer_up(owners[2], owners[0], true);

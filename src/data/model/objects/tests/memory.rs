@@ -315,11 +315,6 @@ impl ItemStore for MemoryStore {
         if is_held && released.await.is_err() { Err(MemoryError::Unavailable) } else { Ok(reply) }
     }
 
-    async fn put_encoded(&self, request: PutRequest, body: Bytes) -> Result<PutReply, MemoryError> {
-        assert!(body.as_ptr_range().end == request.value.as_ptr_range().end, "the value was copied");
-        self.put(PutRequest::decode(body).unwrap()).await
-    }
-
     async fn put(&self, request: PutRequest) -> Result<PutReply, MemoryError> {
         self.cross_link(request.value.len(), 1).await;
         self.wait().await;
