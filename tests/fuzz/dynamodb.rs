@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_dynamodb::envelope::Envelope;
 use quorate_dynamodb::expression::{Expressions, Parameters, SortCondition};
 use quorate_dynamodb::key::{KeyAttribute, KeySchema, KeyType};
-use quorate_dynamodb::value::{DEPTH_MAX, ITEM_BYTES_MAX, Item, ItemParameter, UniqueMap, Value};
+use quorate_dynamodb::value::{DEPTH_MAX, ITEM_BYTES_MAX, Image, Item, ItemParameter, UniqueMap, Value};
 use quorate_dynamodb::value::{decode_request, item_size};
 use quorate_dynamodb::{Error, ErrorKind, Operation};
 use serde_json::Value as Json;
@@ -65,7 +65,9 @@ fn parse(text: &str, item: &Item, field: fn(&mut Parameters) -> &mut Option<Stri
 }
 
 fn evaluate(text: &str, item: &Item) -> Option<bool> {
-    Some(parse(text, item, |parameters| &mut parameters.condition_expression)?.condition?.holds(item))
+    let condition = parse(text, item, |parameters| &mut parameters.condition_expression)?.condition?;
+    assert_eq!(condition.holds_for(&item.clone().into()), condition.holds(item));
+    Some(condition.holds(item))
 }
 
 /// Checks that a condition keeps its meaning as a part of a larger one, unless that exceeds a limit.
@@ -112,6 +114,7 @@ fn check_projection(text: &str, item: &Item) {
         return;
     };
     let projected = projection.apply(item);
+    assert_eq!(projection.apply_to(&item.clone().into()), projected.clone().into());
     assert!(is_part_of_map(&projected, item), "{projected:?}");
     let any_exists = text.split(',').map(|path| format!("attribute_exists({path})")).collect::<Vec<_>>().join(" OR ");
     assert_ne!(evaluate(&any_exists, item), Some(projected.is_empty()));
@@ -132,13 +135,16 @@ fn is_part(part: &Value, whole: &Value) -> bool {
     }
 }
 
-/// Checks that an update gives an item that can be stored, and changes only attributes that it reports.
+/// Checks that an update gives an item that can be stored, and changes only attributes that it reports. Splicing the
+/// stored bytes must give the same result.
 fn check_update(text: &str, old: &Item) {
     let Some(update) =
         parse(text, old, |parameters| &mut parameters.update_expression).and_then(|parsed| parsed.update)
     else {
         return;
     };
+    let spliced = update.apply_to(&old.clone().into()).map(|image| (image.size(), image));
+    assert_eq!(spliced, update.apply(old).map(|new| (item_size(&new), new.into())));
     let Some(new) = client_result(update.apply(old)) else { return };
     let updated_old = update.updated(old);
     let updated_new = update.updated(&new);
@@ -189,7 +195,10 @@ pub(crate) fn envelope(input: &Bytes) {
     let Ok(envelope) = Envelope::decode(input) else { return };
     assert_eq!(envelope.encode(), input);
     if let Some(image) = envelope.into_image() {
-        check_round_trips(image);
+        let item = Item::from(image.clone());
+        assert_eq!((image.size(), &image), (item_size(&item), &Image::from(item.clone())));
+        assert_eq!(serde_json::to_vec(&image).ok(), serde_json::to_vec(&item).ok());
+        check_round_trips(item);
     }
 }
 

@@ -14,13 +14,12 @@
 //! or a section that it does not know, so a node never rewrites an envelope without a part that a newer node stored.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::types::WallTime;
 
-use crate::value::stored::{JsonImage, Reader, write_image, write_integer};
-use crate::value::{Item, item_size};
+use crate::value::Image;
+use crate::value::stored::{JsonImage, Reader, write_integer};
 use crate::{Error, ErrorKind, Receipts};
 
 const FORMAT: u8 = 1;
@@ -53,7 +52,7 @@ pub struct Envelope {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Content {
     /// The whole item, or `None` if the item is absent.
-    pub image: Option<Arc<Item>>,
+    pub image: Option<Image>,
     /// The entry of `image` in each index. Each was written before this content.
     pub entries: Vec<EntryName>,
 }
@@ -108,7 +107,7 @@ pub struct Event {
     /// The origin of the first change.
     pub cause: Cause,
     /// The item before the first change.
-    pub old_image: Option<Arc<Item>>,
+    pub old_image: Option<Image>,
     /// The changes after the first.
     pub steps: Vec<Step>,
 }
@@ -119,7 +118,7 @@ pub struct Step {
     /// The origin of the change.
     pub cause: Cause,
     /// The item before the change, which is the result of the previous one.
-    pub old_image: Option<Arc<Item>>,
+    pub old_image: Option<Image>,
 }
 
 /// The origin of a change.
@@ -134,16 +133,15 @@ pub enum Cause {
 impl Envelope {
     /// Creates an envelope that has only an image.
     #[must_use]
-    pub fn of_image(definition_version: u64, image: Item) -> Self {
-        let content = Content { image: Some(Arc::new(image)), entries: Vec::new() };
+    pub fn of_image(definition_version: u64, image: impl Into<Image>) -> Self {
+        let content = Content { image: Some(image.into()), entries: Vec::new() };
         Self { definition_version, content, ..Self::default() }
     }
 
     /// Returns the image, whatever the outcome of an intent.
     #[must_use]
-    pub fn into_image(self) -> Option<Item> {
-        drop(self.pending);
-        self.content.image.map(Arc::unwrap_or_clone)
+    pub fn into_image(self) -> Option<Image> {
+        self.content.image
     }
 
     /// Returns whether the envelope holds nothing, so that its register can be deleted.
@@ -162,11 +160,10 @@ impl Envelope {
         self.pending.is_some() || self.is_vacant() && !self.receipts.is_empty()
     }
 
-    /// Returns the stored form. The images must be within the limits of size and depth, or it cannot be decoded.
+    /// Returns the stored form.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        // The estimate saves reallocations unless the item has many small nested values.
-        let image_bytes = self.content.image.as_ref().map_or(0, |image| item_size(image) + 4 * image.len());
+        let image_bytes = self.content.image.as_ref().map_or(0, |image| image.stored().len());
         let mut output = Vec::with_capacity(48 + image_bytes + self.receipts.bytes());
         output.push(FORMAT);
         write_integer(self.definition_version, &mut output);
@@ -255,7 +252,7 @@ impl Content {
         let entries_section = if self.entries.is_empty() { 0 } else { SECTION_ENTRIES };
         output.push(image_section | entries_section | other_sections);
         if let Some(image) = &self.image {
-            write_image(image, output);
+            output.extend_from_slice(image.stored());
         }
         if !self.entries.is_empty() {
             write_integer(self.entries.len() as u64, output);
@@ -269,7 +266,7 @@ impl Content {
     /// Returns the content, and the bits of the sections that follow it.
     fn read(reader: &mut Reader<'_>) -> Option<(Self, u8)> {
         let sections = reader.byte()?;
-        let image = if sections & SECTION_IMAGE == 0 { None } else { Some(Arc::new(reader.image()?)) };
+        let image = if sections & SECTION_IMAGE == 0 { None } else { Some(Image::read(reader)?) };
         let entries = read_entries(reader, sections)?;
         Some((Self { image, entries }, sections & !(SECTION_IMAGE | SECTION_ENTRIES)))
     }
@@ -363,7 +360,7 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::Value;
+    use crate::value::{Item, Value};
 
     /// The stored form of the image in [`examples`].
     const IMAGE: &[u8] = b"\x01\x01v\x00";
@@ -372,7 +369,7 @@ mod tests {
 
     /// Returns an envelope with each kind of section, and its stored form.
     fn examples() -> [(Envelope, Vec<u8>); 6] {
-        let image = Some(Arc::new(Item::from([("v".to_owned(), Value::Null)])));
+        let image = Some(Image::from(Item::from([("v".to_owned(), Value::Null)])));
         let content = Content { image: image.clone(), entries: vec![EntryName { index: 7, nonce: 8 }] };
         let listed = [IMAGE, &[1], &7_u128.to_be_bytes(), &8_u64.to_be_bytes()].concat();
         let intent = |change| Pending::Intent(Intent { attempt: Attempt { record: "key".into(), id: 5 }, change });

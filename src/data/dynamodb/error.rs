@@ -11,7 +11,7 @@ use quorate_protocol::wire::FailureCode;
 use serde::Serialize;
 
 use crate::CancellationReason;
-use crate::value::Item;
+use crate::value::Image;
 
 /// Maximum number of bytes of one input that a message repeats. The longest key fits.
 const EXCERPT_BYTES_MAX: usize = 2048;
@@ -148,7 +148,7 @@ pub struct Error {
     /// The message, in AWS's words where applications may depend on them.
     pub message: String,
     /// The item on which a condition failed, if the request asked for it.
-    pub item: Option<Item>,
+    pub item: Option<Image>,
     /// The reason of each action of a canceled transaction.
     pub reasons: Box<[CancellationReason]>,
     /// Whether a key attribute is missing or has the wrong type. That cancels a transaction instead of refusing it.
@@ -233,7 +233,7 @@ impl Error {
             #[serde(flatten)]
             message: BTreeMap<&'a str, &'a str>,
             #[serde(rename = "Item", skip_serializing_if = "Option::is_none")]
-            item: Option<&'a Item>,
+            item: Option<&'a Image>,
             #[serde(rename = "CancellationReasons", skip_serializing_if = "<[_]>::is_empty")]
             reasons: &'a [CancellationReason],
         }
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn body_has_the_type_the_message_and_the_item() {
         let mut error = Error::new(ErrorKind::ConditionalCheckFailed, "no");
-        error.item = Some(Item::from([("a".to_owned(), Value::Null)]));
+        error.item = Some(crate::value::Item::from([("a".to_owned(), Value::Null)]).into());
         let expected = serde_json::json!({
             "__type": "com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException",
             "message": "no",

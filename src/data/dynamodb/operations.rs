@@ -30,8 +30,8 @@ pub(crate) trait Request: DeserializeOwned + Send {
     }
 
     /// Encodes the body of a response.
-    fn encode(response: &Self::Response) -> Vec<u8> {
-        serde_json::to_vec(response).expect("a response has only strings as keys")
+    fn encode(response: Self::Response) -> Vec<u8> {
+        serde_json::to_vec(&response).expect("a response has only strings as keys")
     }
 
     /// Returns every table that the request names. All are authorized before it runs.
@@ -201,6 +201,6 @@ impl<S: Store> Session<'_, S> {
             self.requester.authorize(table, R::LEVEL)?;
             self.database.check_arn(table)?;
         }
-        Ok(R::encode(&request.run(self).await?))
+        Ok(R::encode(request.run(self).await?))
     }
 }

@@ -13,6 +13,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -20,7 +21,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use super::parser::{Check, Parsed, Parser, UPDATE_FUNCTIONS};
 use super::path::Path;
 use crate::Error;
-use crate::value::{Item, Number, Value};
+use crate::value::{Image, Item, Number, Value};
 
 /// Maximum number of operands on the right of `IN`, as at AWS.
 const IN_OPERANDS_MAX: usize = 100;
@@ -102,6 +103,13 @@ impl Condition {
     #[must_use]
     pub fn holds(&self, item: &Item) -> bool {
         self.predicate.holds(item)
+    }
+
+    /// Like [`Self::holds`], but decodes only the attributes that the condition names.
+    #[must_use]
+    pub fn holds_for(&self, image: &Image) -> bool {
+        let names = BTreeSet::from_iter(self.attributes());
+        self.holds(&image.select(|name| names.contains(name)))
     }
 
     /// Returns the bytes that the condition may search for an item of this size.

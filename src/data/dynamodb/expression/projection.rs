@@ -1,8 +1,10 @@
 //! Projections: `path (, path)*`.
 
+use std::collections::BTreeSet;
+
 use super::parser::{Check, Parsed, Parser};
 use super::path::{Path, PathTree};
-use crate::value::Item;
+use crate::value::{Image, Item};
 
 /// The parts of an item that a read returns.
 #[derive(Debug)]
@@ -27,6 +29,13 @@ impl Projection {
     #[must_use]
     pub fn apply(&self, item: &Item) -> Item {
         self.0.project(item)
+    }
+
+    /// Like [`Self::apply`], but decodes only the attributes that the projection names.
+    #[must_use]
+    pub fn apply_to(&self, image: &Image) -> Image {
+        let names: BTreeSet<&str> = self.attributes().collect();
+        self.apply(&image.select(|name| names.contains(name))).into()
     }
 }
 

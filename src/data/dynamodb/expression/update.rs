@@ -17,7 +17,7 @@ use super::parser::{Check, Parsed, Parser};
 use super::path::{Path, PathTree};
 use crate::Error;
 use crate::key::KeySchema;
-use crate::value::{DEPTH_MAX, ITEM_BYTES_MAX, Item, Value, item_size};
+use crate::value::{DEPTH_MAX, ITEM_BYTES_MAX, Image, Item, Value, item_size};
 
 const CLAUSES: [&str; 4] = ["SET", "REMOVE", "ADD", "DELETE"];
 
@@ -112,6 +112,35 @@ impl Update {
         Ok(new)
     }
 
+    /// Like [`Self::apply`], but decodes only the attributes that the update names, and copies the bytes of the others.
+    pub fn apply_to(&self, image: &Image) -> Result<Image, Error> {
+        let old = self.named_attributes(image);
+        let new = image.splice(&old, &self.apply(&old)?);
+        SizeBudget(ITEM_BYTES_MAX).charge(new.size())?;
+        Ok(new)
+    }
+
+    /// Decodes the top-level attributes that the update reads or writes.
+    pub(crate) fn named_attributes(&self, image: &Image) -> Item {
+        let mut names = BTreeSet::new();
+        for (path, action) in &self.actions {
+            names.insert(path.attribute.as_str());
+            match action {
+                Action::Set(operand) => operand.add_attributes(&mut names),
+                Action::SetSum(left, right) | Action::SetDifference(left, right) => {
+                    left.add_attributes(&mut names);
+                    right.add_attributes(&mut names);
+                }
+                Action::Remove
+                | Action::Add(_)
+                | Action::Delete(_)
+                | Action::LegacyAdd(_)
+                | Action::LegacyDelete(_) => {}
+            }
+        }
+        image.select(|name| names.contains(name))
+    }
+
     /// Returns the values at the updated paths: `UPDATED_OLD` for the old item, and `UPDATED_NEW` for the new one.
     ///
     /// As at AWS, an index is taken literally in the new item too. An element that was set beyond the end of a list is
@@ -192,6 +221,18 @@ impl Operand {
                 }
                 Ok(Source::Lists(lists))
             }
+        }
+    }
+
+    /// Adds the top-level attributes that the operand reads.
+    fn add_attributes<'a>(&'a self, names: &mut BTreeSet<&'a str>) {
+        if let Self::Path(path) | Self::IfNotExists(path, _) = self {
+            names.insert(&path.attribute);
+        }
+        match self {
+            Self::IfNotExists(_, default) => default.add_attributes(names),
+            Self::ListAppend(pair) => pair.iter().for_each(|operand| operand.add_attributes(names)),
+            Self::Path(_) | Self::Value(_) => {}
         }
     }
 

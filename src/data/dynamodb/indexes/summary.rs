@@ -4,8 +4,6 @@
 //! projects. A reader uses it if the item still has that revision, and otherwise gets the item. A summary is thus only
 //! a cache. Writers and readers store it in the background, and nothing depends on their success.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_model::item_store::read_page;
 use quorate_model::registers::Snapshot;
@@ -17,7 +15,7 @@ use super::removal::write;
 use super::{Entry, IndexDefinition, IndexProjection};
 use crate::envelope::{Content, Envelope};
 use crate::tables::{LeasedTable, catalog};
-use crate::value::item_size;
+use crate::value::Item;
 use crate::{Error, Store};
 
 /// The size from which an item gets summaries. Their writes then add little to its own.
@@ -76,11 +74,11 @@ fn summary_of<S: Store>(table: &LeasedTable<S>, index: &IndexDefinition, envelop
     let image = envelope.content.image.as_ref()?;
     let entries = vec![envelope.content.entry_in(index)?];
     let bytes_min = ITEM_BYTES_MIN.max(SIZE_RATIO_MIN * index.shown_size(schema, image));
-    if item_size(image) < bytes_min {
+    if image.size() < bytes_min {
         return None;
     }
-    let shown = index.shown(schema, image).map(|(name, value)| (name.clone(), value.clone())).collect();
-    let content = Content { image: Some(Arc::new(shown)), entries };
+    let shown: Item = index.shown(schema, image).map(|(name, value)| (name.clone(), value.clone())).collect();
+    let content = Content { image: Some(shown.into()), entries };
     Some(Envelope { definition_version: envelope.definition_version, content, ..Envelope::default() }.encode())
 }
 

@@ -1,6 +1,5 @@
 //! The creation of entries, and of those that are missing.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use super::{Entry, IndexDefinition};
 use crate::envelope::{Content, EntryName};
 use crate::items::StoredItem;
 use crate::tables::{LeasedTable, TableDefinition};
-use crate::value::Item;
+use crate::value::{Image, Item};
 use crate::{Error, ErrorKind, InjectedBug, Store};
 
 /// Maximum number of concurrent writes of the entries of one item. A transaction writes 100 items at a time.
@@ -52,7 +51,7 @@ pub(crate) async fn add_entries<S: Store>(
     table: &LeasedTable<S>,
     address: &Address,
     basis: &StoredItem,
-    image: Option<Arc<Item>>,
+    image: Option<Image>,
 ) -> Result<Content, Error> {
     let Some(item) = &image else { return Ok(Content::default()) };
     let mut entries = Vec::new();

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::draft::{Action, ItemQuota, ItemWrite, Written, condition_failed, reserve_response};
 use crate::capacity::{Capacity, IndexCapacity};
 use crate::envelope::Envelope;
-use crate::value::{Item, item_size};
+use crate::value::{Image, Item};
 use crate::{Error, ErrorKind, ResponseQuota};
 
 const APPLIED: u8 = 0;
@@ -24,19 +24,14 @@ const ATTRIBUTES_BYTES_MAX: usize = 1 << 10;
 /// archived at once, and cannot be taken from the item.
 const DELETED_BYTES_MAX: usize = 64 << 10;
 
-/// Encodes the attributes that a write returns.
-pub(super) fn encode_attributes(attributes: Item) -> Bytes {
+fn encode_attributes(attributes: impl Into<Image>) -> Bytes {
     Envelope::of_image(0, attributes).encode()
 }
 
-/// Returns the answer for `result`, whose attributes are `returned`. There is none for an error that SDKs retry.
-pub(super) fn encode(
-    write: &ItemWrite,
-    result: &Result<Written, Error>,
-    returned: Option<&Bytes>,
-    quota: Option<&ItemQuota>,
-) -> Option<Vec<u8>> {
-    let returned = returned.cloned().unwrap_or_default();
+/// Returns the answer for `result`. There is none for an error that SDKs retry.
+pub(super) fn encode(write: &ItemWrite, result: &Result<Written, Error>, quota: Option<&ItemQuota>) -> Option<Vec<u8>> {
+    let attributes = result.as_ref().map_or_else(|error| &error.item, |written| &written.attributes);
+    let returned = attributes.clone().map(encode_attributes).unwrap_or_default();
     let tag = match result {
         Ok(_) if returned.is_empty() => return Some(Vec::new()),
         Ok(_) => APPLIED,
@@ -51,16 +46,15 @@ pub(super) fn encode(
     if returned.len() <= bytes_max {
         return Some([&[tag][..], &returned].concat());
     }
-    let updated = updated_attributes(write, &returned).unwrap_or_default();
+    let updated = attributes.as_ref().and_then(|returned| updated_attributes(write, returned)).unwrap_or_default();
     Some([&[tag | HASHED][..], &xxh3_64(&returned).to_be_bytes(), &updated].concat())
 }
 
 /// Returns those of the `returned` attributes that an update names, if they are small. Other writers of a counter or a
 /// status change the same ones.
-fn updated_attributes(write: &ItemWrite, returned: &Bytes) -> Option<Bytes> {
+fn updated_attributes(write: &ItemWrite, returned: &Image) -> Option<Bytes> {
     let Action::Update { update, .. } = &write.action else { return None };
-    let mut attributes = Envelope::decode(returned).ok()?.into_image()?;
-    attributes.retain(|name, _| update.has_target_in(name));
+    let attributes = returned.select(|name| update.has_target_in(name));
     Some(encode_attributes(attributes)).filter(|encoded| encoded.len() <= ATTRIBUTES_BYTES_MAX)
 }
 
@@ -68,7 +62,7 @@ fn updated_attributes(write: &ItemWrite, returned: &Bytes) -> Option<Bytes> {
 pub(super) fn replay(
     write: &ItemWrite,
     answer: &Bytes,
-    image: Option<&Item>,
+    image: Option<&Image>,
     response: Option<&dyn ResponseQuota>,
 ) -> Result<Written, Error> {
     let (tag, payload) = answer.split_first().map_or((APPLIED, &[][..]), |(tag, payload)| (*tag, payload));
@@ -85,8 +79,9 @@ pub(super) fn replay(
         _ => {
             let (hash, updated) = payload.split_first_chunk().ok_or_else(|| lost_attributes(is_applied))?;
             let current = if is_applied { write.returned_attributes(image, image) } else { image.cloned() };
-            let mut rebuilt = current.unwrap_or_default();
-            rebuilt.extend(decode(updated)?.unwrap_or_default());
+            let mut rebuilt = current.map(Item::from).unwrap_or_default();
+            rebuilt.extend(decode(updated)?.map(Item::from).unwrap_or_default());
+            let rebuilt = Image::from(rebuilt).undecoded();
             if xxh3_64(&encode_attributes(rebuilt.clone())).to_be_bytes() != *hash {
                 return Err(lost_attributes(is_applied));
             }
@@ -97,7 +92,7 @@ pub(super) fn replay(
     if !is_applied {
         return Err(condition_failed(attributes));
     }
-    let bytes = image.map_or(0, item_size);
+    let bytes = image.map_or(0, Image::size);
     let capacity = Capacity::write(bytes);
     Ok(Written { attributes, capacity, bytes, index_capacity: IndexCapacity::default(), is_change: true, intent: None })
 }

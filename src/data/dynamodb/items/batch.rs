@@ -107,9 +107,9 @@ struct Element<'a, S> {
 impl WriteRequest {
     fn into_write(self, options: ReturnOptions) -> Result<Arc<ItemWrite>, Error> {
         let action = match (self.put_request, self.delete_request, self.quorate_put_if_absent) {
-            (Some(put), None, None) => Action::Put(Arc::new(put.item.0)),
+            (Some(put), None, None) => Action::Put(put.item.0.into()),
             (None, Some(delete), None) => Action::Delete { key: delete.key.0 },
-            (None, None, Some(put)) => Action::PutIfAbsent(Arc::new(put.item.0)),
+            (None, None, Some(put)) => Action::PutIfAbsent(put.item.0.into()),
             _ => return Err(Error::validation("A WriteRequest must have exactly one of PutRequest and DeleteRequest")),
         };
         Ok(Arc::new(ItemWrite { action, condition: None, options }))

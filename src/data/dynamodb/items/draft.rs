@@ -1,7 +1,7 @@
 //! The effect of a write on an item, as a pure function.
 //!
 //! A *batch* here is the writes that share one compare-and-set in the queue of an item, and not a `BatchWriteItem`.
-//! They are applied to one decoded item, so a batch decodes and encodes it once.
+//! They are applied to one [`Image`], which the batch stores once.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::envelope::{Cause, EVENT_CHANGES_MAX, Step};
 use crate::expression::{Condition, Update};
 use crate::indexes::IndexDefinition;
 use crate::tables::TableDefinition;
-use crate::value::{Item, Value, item_size, json_size};
+use crate::value::{Image, Item, Value};
 use crate::{Error, ErrorKind, ResponseQuota, StorageQuota, indexes, sweeper};
 
 /// The total size of the items after which a batch takes no more writes: ten of the largest. An update copies its item,
@@ -28,9 +28,9 @@ const RECORD_BYTES: usize = 100;
 
 /// The change that a write asks for.
 pub(crate) enum Action {
-    Put(Arc<Item>),
+    Put(Image),
     /// A put that leaves an existing item as it is, and still succeeds.
-    PutIfAbsent(Arc<Item>),
+    PutIfAbsent(Image),
     Update {
         key: Item,
         update: Update,
@@ -59,7 +59,7 @@ pub(crate) struct ItemWrite {
 /// The result of a write whose condition held.
 pub(crate) struct Written {
     /// The attributes that `ReturnValues` asks for, unless there are none.
-    pub(crate) attributes: Option<Item>,
+    pub(crate) attributes: Option<Image>,
     /// The capacity in the table itself.
     pub(crate) capacity: Capacity,
     /// The size of the item after the write.
@@ -99,7 +99,7 @@ impl Action {
     }
 
     /// Returns the item that results from applying the action to `old`.
-    fn apply(&self, table: &TableDefinition, old: Option<&Arc<Item>>) -> Result<Option<Arc<Item>>, Error> {
+    fn apply(&self, table: &TableDefinition, old: Option<&Image>) -> Result<Option<Image>, Error> {
         match self {
             Self::PutIfAbsent(_) if old.is_some() => Ok(old.cloned()),
             Self::Put(item) | Self::PutIfAbsent(item) => {
@@ -108,10 +108,15 @@ impl Action {
             // As at AWS, the paths of such an update need not exist.
             Self::Update { update, .. } if old.is_none() && !update.creates_item() => Ok(None),
             Self::Update { key, update } => {
-                let old = old.map(|old| &**old);
-                let new = update.apply(old.unwrap_or(key))?;
-                indexes::check_item(table, Some(old.unwrap_or(&Item::new())), &new)?;
-                Ok(Some(Arc::new(new)))
+                let new = match old {
+                    Some(old) => update.apply_to(old)?,
+                    None => update.apply(key)?.into(),
+                };
+                // Without an index, neither image is decoded whole.
+                if !table.indexes.is_empty() {
+                    indexes::check_item(table, Some(old.map_or(&Item::new(), |old| old)), &new)?;
+                }
+                Ok(Some(new))
             }
             Self::Delete { .. } => Ok(None),
             Self::Check { .. } => Ok(old.cloned()),
@@ -128,36 +133,37 @@ impl ItemWrite {
             && self.options.values == ReturnValues::None
     }
 
-    fn check_condition(&self, old: Option<&Item>, response: Option<&dyn ResponseQuota>) -> Result<(), Error> {
+    fn check_condition(&self, old: Option<&Image>, response: Option<&dyn ResponseQuota>) -> Result<(), Error> {
         let Some(condition) = &self.condition else { return Ok(()) };
-        if condition.holds(old.unwrap_or(&Item::new())) {
+        if old.map_or_else(|| condition.holds(&Item::new()), |old| condition.holds_for(old)) {
             return Ok(());
         }
         let item = old.filter(|_| self.options.values_on_failure == ReturnValues::AllOld);
         reserve_response(response, item)?;
-        Err(condition_failed(item.cloned()))
+        Err(condition_failed(item.map(Image::undecoded)))
     }
 
-    pub(super) fn returned_attributes(&self, old: Option<&Item>, new: Option<&Item>) -> Option<Item> {
+    pub(super) fn returned_attributes(&self, old: Option<&Image>, new: Option<&Image>) -> Option<Image> {
+        let updated = |update: &Update, image| Image::from(update.updated(&update.named_attributes(image)));
         let attributes = match (self.options.values, &self.action) {
             (ReturnValues::AllOld, _) => old?.clone(),
             (ReturnValues::AllNew, _) => new?.clone(),
-            (ReturnValues::UpdatedOld, Action::Update { update, .. }) => update.updated(old?),
-            (ReturnValues::UpdatedNew, Action::Update { update, .. }) => update.updated(new?),
+            (ReturnValues::UpdatedOld, Action::Update { update, .. }) => updated(update, old?),
+            (ReturnValues::UpdatedNew, Action::Update { update, .. }) => updated(update, new?),
             _ => return None,
         };
-        (!attributes.is_empty()).then_some(attributes)
+        (attributes.size() > 0).then(|| attributes.undecoded())
     }
 }
 
 /// Returns the error of a failed condition, which carries `item`.
-pub(super) fn condition_failed(item: Option<Item>) -> Error {
+pub(super) fn condition_failed(item: Option<Image>) -> Error {
     Error { item, ..Error::new(ErrorKind::ConditionalCheckFailed, "The conditional request failed") }
 }
 
 /// Reserves the memory for a response that returns `item`.
-pub(super) fn reserve_response(quota: Option<&dyn ResponseQuota>, item: Option<&Item>) -> Result<(), Error> {
-    quota.zip(item).map_or(Ok(()), |(quota, item)| quota.reserve(json_size(item)))
+pub(super) fn reserve_response(quota: Option<&dyn ResponseQuota>, item: Option<&Image>) -> Result<(), Error> {
+    quota.zip(item).map_or(Ok(()), |(quota, item)| quota.reserve(item.to_json().len()))
 }
 
 /// The storage quota of a table, as it applies to one write.
@@ -175,15 +181,15 @@ impl ItemQuota {
     }
 
     /// Estimates the bytes that an item takes with its index entries.
-    fn stored_bytes(&self, table: &TableDefinition, item: &Item) -> usize {
+    fn stored_bytes(&self, table: &TableDefinition, item: &Image) -> usize {
         let indexes = table.indexes.iter().filter(|index| index.lists(item));
         let keys = indexes.clone().flat_map(IndexDefinition::key_attributes).filter_map(|key| item.get(&key.name));
-        item_size(item) + (1 + indexes.count()) * self.overhead + keys.map(Value::size).sum::<usize>()
+        item.size() + (1 + indexes.count()) * self.overhead + keys.map(Value::size).sum::<usize>()
     }
 
     /// Admits a change that leaves an item. Only growth counts, so that clients can still shrink items and renew locks
     /// in a full table. Stream records have a limit of their own.
-    fn admit(&mut self, table: &TableDefinition, old: Option<&Item>, new: &Item) -> Result<(), Error> {
+    fn admit(&mut self, table: &TableDefinition, old: Option<&Image>, new: &Image) -> Result<(), Error> {
         let old_bytes = old.map_or(0, |old| self.stored_bytes(table, old));
         let growth = self.stored_bytes(table, new).saturating_sub(old_bytes);
         if growth > self.admitted {
@@ -197,7 +203,7 @@ impl ItemQuota {
 /// An item with the changes that a batch has made so far.
 pub(super) struct ItemDraft {
     /// The item, or the reason why its envelope cannot be decoded.
-    image: Result<Option<Arc<Item>>, Error>,
+    image: Result<Option<Image>, Error>,
     /// The size of `image`.
     bytes: usize,
     /// The origin of the latest change.
@@ -215,8 +221,8 @@ pub(super) struct ItemDraft {
 
 impl ItemDraft {
     /// Starts a batch on the stored image, or on an envelope that cannot be decoded.
-    pub(super) fn new(image: Result<Option<Arc<Item>>, Error>) -> Self {
-        let bytes = image.iter().flatten().map(|image| item_size(image)).sum();
+    pub(super) fn new(image: Result<Option<Image>, Error>) -> Self {
+        let bytes = image.iter().flatten().map(Image::size).sum();
         Self { image, bytes, cause: Cause::User, is_changed: false, batch_bytes: 0, steps: Vec::new(), step_bytes: 0 }
     }
 
@@ -246,7 +252,7 @@ impl ItemDraft {
     }
 
     /// Returns the item as the writes so far have left it.
-    pub(super) fn image(&self) -> Option<Arc<Item>> {
+    pub(super) fn image(&self) -> Option<Image> {
         self.image.as_ref().ok()?.clone()
     }
 
@@ -263,32 +269,32 @@ impl ItemDraft {
         response: Option<&dyn ResponseQuota>,
     ) -> Result<Written, Error> {
         self.batch_bytes += self.bytes + write.condition.as_ref().map_or(0, |condition| condition.work(self.bytes));
-        let stored = match &self.image {
+        let old = match &self.image {
             Ok(image) => image.as_ref(),
             Err(_) if write.is_blind_delete() => None,
             Err(error) => return Err(error.clone()),
         };
-        let old = stored.map(|image| &**image);
         write.check_condition(old, response)?;
-        let new = write.action.apply(table, stored)?;
-        let attributes = write.returned_attributes(old, new.as_deref());
+        let new = write.action.apply(table, old)?;
+        let attributes = write.returned_attributes(old, new.as_ref());
         // Once the write is applied, it is too late to refuse it.
         reserve_response(response, attributes.as_ref())?;
-        let new_bytes = new.as_deref().map_or(0, item_size);
-        let is_change = self.image.is_err() || new.as_deref() != old;
+        let new_bytes = new.as_ref().map_or(0, Image::size);
+        let is_change = self.image.is_err() || new.as_ref() != old;
         if let (true, Some(quota), Some(new)) = (is_change, quota, &new) {
             quota.admit(table, old, new)?;
         }
         let index_capacity = match write.options.capacity {
             None | Some(ReturnConsumedCapacity::None) => IndexCapacity::default(),
-            Some(_) => IndexCapacity::write(table, old, new.as_deref()),
+            Some(_) if table.indexes.is_empty() => IndexCapacity::default(),
+            Some(_) => IndexCapacity::write(table, old.map(|old| &**old), new.as_deref()),
         };
         if is_change {
             self.is_changed = true;
             self.cause = if matches!(write.action, Action::Expire { .. }) { Cause::Ttl } else { Cause::User };
             // Both images are absent if the write removes an envelope that cannot be decoded.
-            if table.open_stream().is_some() && (stored.is_some() || new.is_some()) {
-                self.steps.push(Step { cause: self.cause, old_image: stored.cloned() });
+            if table.open_stream().is_some() && (old.is_some() || new.is_some()) {
+                self.steps.push(Step { cause: self.cause, old_image: old.cloned() });
                 self.step_bytes += self.bytes;
             }
         }

@@ -8,15 +8,14 @@ use quorate_model::registers::Snapshot;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::Address;
 use serde::{Deserialize, Serialize};
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 
-use super::draft::reserve_response;
 use super::require_distinct;
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
 use crate::expression::{Names, Parameters, Projection, check_key_paths};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableDefinition, TableName};
-use crate::value::{Item, UniqueMap, Value, item_size, json_size};
+use crate::value::{Image, Item, UniqueMap, Value};
 use crate::{Error, ResponseQuota, Session, Store};
 
 /// Maximum number of keys in a batch, as at AWS.
@@ -40,25 +39,21 @@ pub(crate) struct GetItem {
     return_consumed_capacity: Option<ReturnConsumedCapacity>,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct GetResponse {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    item: Option<Item>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    consumed_capacity: Option<ConsumedCapacity>,
-}
-
 impl Request for GetItem {
-    type Response = GetResponse;
+    /// The JSON document, into which the item is converted directly.
+    type Response = Vec<u8>;
 
     const LEVEL: AccessLevel = AccessLevel::Read;
+
+    fn encode(response: Vec<u8>) -> Vec<u8> {
+        response
+    }
 
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         std::iter::once(&self.table_name)
     }
 
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<GetResponse, Error> {
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Vec<u8>, Error> {
         let projection =
             parse_projection(self.attributes_to_get, self.projection_expression, self.expression_attribute_names)?;
         let table = session.table(&self.table_name).await?;
@@ -68,10 +63,21 @@ impl Request for GetItem {
         let mut read = LeasedReads::new(table);
         let item = read.decode(&address, &stored).await?;
         read.confirm().await?;
-        let capacity = Capacity::read(item.as_ref().map_or(0, item_size), self.consistent_read.into());
-        let item = item.map(|item| project(projection.as_ref(), item));
-        reserve_response(session.requester.response_quota().as_deref(), item.as_ref())?;
-        Ok(GetResponse { item, consumed_capacity: capacity.report(&self.table_name, self.return_consumed_capacity) })
+        let capacity = Capacity::read(item.as_ref().map_or(0, Image::size), self.consistent_read.into());
+        let mut json = Vec::with_capacity(64 + item.as_ref().map_or(0, |item| item.stored().len() * 5 / 4));
+        json.push(b'{');
+        if let Some(item) = item {
+            json.extend_from_slice(br#""Item":"#);
+            project(projection.as_ref(), item).write_json(&mut json);
+            session.requester.response_quota().map_or(Ok(()), |quota| quota.reserve(json.len()))?;
+        }
+        if let Some(capacity) = capacity.report(&self.table_name, self.return_consumed_capacity) {
+            json.extend((json.len() > 1).then_some(b','));
+            json.extend_from_slice(br#""ConsumedCapacity":"#);
+            serde_json::to_writer(&mut json, &capacity).expect("a capacity has only strings as keys");
+        }
+        json.push(b'}');
+        Ok(json)
     }
 }
 
@@ -83,9 +89,9 @@ fn parse_projection(
     Ok(Parameters { names, projection_expression, attributes_to_get, ..Parameters::default() }.parse()?.projection)
 }
 
-fn project(projection: Option<&Projection>, item: Item) -> Item {
+fn project(projection: Option<&Projection>, item: Image) -> Image {
     match projection {
-        Some(projection) => projection.apply(&item),
+        Some(projection) => projection.apply_to(&item),
         None => item,
     }
 }
@@ -114,7 +120,7 @@ impl<S: Store> LeasedReads<S> {
     }
 
     /// Returns the item that was read at `address`. It counts only after [`Self::confirm`].
-    async fn decode(&mut self, address: &Address, stored: &Snapshot) -> Result<Option<Item>, Error> {
+    async fn decode(&mut self, address: &Address, stored: &Snapshot) -> Result<Option<Image>, Error> {
         let envelope = self.table.visible(address, self.table.decode(address, stored)?).await?;
         self.version = self.version.max(envelope.definition_version);
         self.has_absent_item |= envelope.content.image.is_none();
@@ -222,12 +228,12 @@ struct ResponseBudget {
 
 impl ResponseBudget {
     /// Encodes `item` if it fits. Fails only if there is no memory for the first item, so that every response advances.
-    fn encode(&mut self, item: &Item) -> Result<Option<Box<RawValue>>, Error> {
+    fn encode(&mut self, item: &Image) -> Result<Option<Box<RawValue>>, Error> {
+        let json = item.to_raw_value();
         let used = BATCH_JSON_BYTES_MAX - self.json;
-        if let Some(Err(error)) = self.quota.as_ref().map(|quota| quota.reserve(used + json_size(item))) {
+        if let Some(Err(error)) = self.quota.as_ref().map(|quota| quota.reserve(used + json.get().len())) {
             return if used == 0 { Err(error) } else { Ok(None) };
         }
-        let json = to_raw_value(item).expect("an item has strings as keys");
         let Some(left) = self.json.checked_sub(json.get().len()) else { return Ok(None) };
         self.json = left;
         Ok(Some(json))
@@ -236,8 +242,8 @@ impl ResponseBudget {
 
 impl TableReads {
     /// Adds the result of the next key. Returns `false` instead if it exceeds the budget.
-    fn add(&mut self, item: Option<Item>, budget: &mut ResponseBudget) -> Result<bool, Error> {
-        let bytes = item.as_ref().map_or(0, item_size);
+    fn add(&mut self, item: Option<Image>, budget: &mut ResponseBudget) -> Result<bool, Error> {
+        let bytes = item.as_ref().map_or(0, Image::size);
         let Some(left) = budget.items.checked_sub(bytes) else { return Ok(false) };
         budget.items = left;
         if let Some(item) = item {

@@ -13,7 +13,7 @@ use crate::capacity::ConsumedCapacity;
 use crate::expression::{AttributeUpdate, ConditionalOperator, Expected, Names, Parameters, Update, Values};
 use crate::operations::Request;
 use crate::tables::TableName;
-use crate::value::{Item, ItemParameter, UniqueMap, Value};
+use crate::value::{Image, ItemParameter, UniqueMap, Value};
 use crate::{Error, Session, Store};
 
 /// Defines a request with the parameters that all three have, followed by its own. Serde cannot both flatten a struct
@@ -86,7 +86,7 @@ write_request!(
 );
 
 fn put(item: ItemParameter, _: Option<Update>) -> Action {
-    Action::Put(Arc::new(item.0))
+    Action::Put(item.0.into())
 }
 
 fn delete(key: UniqueMap<String, Value>, _: Option<Update>) -> Action {
@@ -101,7 +101,7 @@ fn update(key: UniqueMap<String, Value>, update: Option<Update>) -> Action {
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct WriteResponse {
     #[serde(skip_serializing_if = "Option::is_none")]
-    attributes: Option<Item>,
+    attributes: Option<Image>,
     #[serde(skip_serializing_if = "Option::is_none")]
     consumed_capacity: Option<ConsumedCapacity>,
     #[serde(skip_serializing_if = "Option::is_none")]

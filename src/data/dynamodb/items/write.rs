@@ -24,7 +24,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_model::registers::{Snapshot, UpdateBatch, UpdateDeadlines, UpdateQueue, WriteError, join_queue};
 use quorate_protocol::register::{Condition, Revision};
 use quorate_protocol::types::{Address, Instant};
@@ -39,7 +38,6 @@ use crate::indexes::{IndexKind, IndexStatus};
 use crate::receipts::{self, BatchReceipts, Invocation};
 use crate::streams::StreamStatus;
 use crate::tables::{LeasedTable, TableDefinition};
-use crate::value::Item;
 use crate::{Error, ErrorKind, InjectedBug, Receipts, Requester, ResponseQuota, Store, indexes};
 
 /// The time limit of a request. The store of a [`Session`](crate::Session) enforces it too.
@@ -94,7 +92,7 @@ impl<S: Store> LeasedTable<S> {
                 deadline,
             };
             let mut result = match join_queue(&table.store, address.clone(), deadlines, queued, serve_queue).await {
-                Ok(pending) => pending.into_result(),
+                Ok(result) => result,
                 Err(WriteError::OutcomeUnknown { .. }) if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) => continue,
                 Err(WriteError::OutcomeUnknown { cause, .. }) if has_bug(InjectedBug::ReportUnknownAsUnavailable) => {
                     Err(Error::new(ErrorKind::ServiceUnavailable, cause.to_string()))
@@ -132,6 +130,9 @@ impl<S: Store> LeasedTable<S> {
         }
     }
 }
+
+/// The result of a write, which counts only if its batch commits.
+type PendingResult = Result<Written, Error>;
 
 /// The writes that share one compare-and-set of their item.
 type WriteBatch<'a, S> = UpdateBatch<'a, S, QueuedWrite<S>, PendingResult>;
@@ -302,11 +303,11 @@ fn apply_write<S: Store>(queued: &mut QueuedWrite<S>, _: &S, change: &mut ItemCh
     // Step 1 has loaded the receipts of the oldest write. If that has timed out since, the next one may lack its own.
     let is_loaded = queued.load_cached(change);
     let output = match (&mut change.draft, queued.write.upgrade()) {
-        (Err(error), _) => PendingResult::new(Err(error.clone())),
+        (Err(error), _) => Err(error.clone()),
         (Ok(draft), Some(write)) if is_loaded => queued.apply_once(&write, &change.table, draft, &mut change.receipts),
-        _ => PendingResult::new(Err(Error::new(ErrorKind::ServiceUnavailable, "the write lost its turn; retry"))),
+        _ => Err(Error::new(ErrorKind::ServiceUnavailable, "the write lost its turn; retry")),
     };
-    if output.result.is_ok() {
+    if output.is_ok() {
         change.attempt.clone_from(&queued.attempt);
     }
     output
@@ -332,16 +333,14 @@ impl<S: Store> QueuedWrite<S> {
             table.database.stats.replayed_writes.add(1);
             draft.count_replay();
             let image = draft.image();
-            return PendingResult::new(
-                answer.and_then(|answer| answer::replay(write, &answer, image.as_deref(), response)),
-            );
+            return answer.and_then(|answer| answer::replay(write, &answer, image.as_ref(), response));
         }
-        let output = PendingResult::new(draft.apply(write, table.definition(), self.quota.as_mut(), response));
-        let is_change = matches!(output.result, Ok(Written { is_change: true, .. }));
+        let output = draft.apply(write, table.definition(), self.quota.as_mut(), response);
+        let is_change = matches!(output, Ok(Written { is_change: true, .. }));
         if self.leaves_receipt
             && let Some(invocation) = self.invocation
             && (is_change || invocation.is_repeat() && !table.has_bug(InjectedBug::RepeatWithoutReceipt))
-            && let Some(answer) = answer::encode(write, &output.result, output.returned.as_ref(), self.quota.as_ref())
+            && let Some(answer) = answer::encode(write, &output, self.quota.as_ref())
         {
             receipts.add(invocation, &answer);
         }
@@ -357,7 +356,7 @@ async fn write_entries<S: Store>(
 ) -> Result<Option<Envelope>, WriteError<S::Error>> {
     new_envelope(change).await.or_else(|error| {
         for (_, output) in batch.outputs_mut() {
-            *output = PendingResult::new(Err(error.clone()));
+            *output = Err(error.clone());
         }
         queue_error::<S>(&error).map_or(Ok(None), Err)
     })
@@ -411,7 +410,7 @@ async fn store_item<S: Store>(
     let Some(revision) = batch.write(condition, write).await? else { return Ok(None) };
     for (queued, output) in batch.outputs_mut() {
         if queued.attempt.is_some()
-            && let Ok(written) = &mut output.result
+            && let Ok(written) = output
         {
             written.intent = Some(Snapshot::new(intent.clone(), revision));
         }
@@ -439,35 +438,6 @@ async fn settle_result<S: Store>(change: &ItemChange<S>, item: StoredItem) {
         let cause = change.draft.as_ref().map_or(Cause::User, ItemDraft::cause);
         let written = WrittenItem { table: table.clone(), address: address.clone(), item, old: old.clone(), cause };
         Box::pin(written.complete(change.deadline)).await;
-    }
-}
-
-/// The result of a write whose batch has not committed yet.
-///
-/// The item to return is kept in its stored form. Decoded, it can take a hundred times the memory that was charged.
-struct PendingResult {
-    result: Result<Written, Error>,
-    returned: Option<Bytes>,
-}
-
-impl PendingResult {
-    fn new(mut result: Result<Written, Error>) -> Self {
-        let returned = returned_item(&mut result).take().map(answer::encode_attributes);
-        Self { result, returned }
-    }
-
-    fn into_result(mut self) -> Result<Written, Error> {
-        if let Some(bytes) = self.returned {
-            *returned_item(&mut self.result) = Envelope::decode(&bytes)?.into_image();
-        }
-        self.result
-    }
-}
-
-const fn returned_item(result: &mut Result<Written, Error>) -> &mut Option<Item> {
-    match result {
-        Ok(written) => &mut written.attributes,
-        Err(error) => &mut error.item,
     }
 }
 
@@ -499,31 +469,5 @@ fn add_delete_remedies(message: &mut String, table: &TableDefinition) {
         table.indexes.iter().filter(|index| index.kind == IndexKind::Global && index.status == IndexStatus::Creating)
     {
         message.extend(["; the item may need space in the new index ", &index.name, ", so delete that index first"]);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::capacity::{Capacity, IndexCapacity};
-    use crate::value::Value;
-
-    #[test]
-    fn pending_result_holds_no_decoded_item() {
-        let item = Some(Item::from([("a".to_owned(), Value::List(vec![Value::Null]))]));
-        let failed = Error { item: item.clone(), ..Error::new(ErrorKind::ConditionalCheckFailed, "failed") };
-        let written = Written {
-            attributes: item.clone(),
-            capacity: Capacity::default(),
-            index_capacity: IndexCapacity::default(),
-            bytes: 0,
-            is_change: true,
-            intent: None,
-        };
-        for result in [Ok(written), Err(failed)] {
-            let mut pending = PendingResult::new(result);
-            assert_eq!(*returned_item(&mut pending.result), None);
-            assert_eq!(*returned_item(&mut pending.into_result()), item);
-        }
     }
 }

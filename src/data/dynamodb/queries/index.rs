@@ -388,7 +388,7 @@ impl IndexPage {
         }
         let index_bytes = index.shown_size(schema, &item.image);
         if !self.fetches && index.projection != IndexProjection::All {
-            item.image.retain(|name, _| index.shows(schema, name));
+            item.image = item.image.select(|name| index.shows(schema, name)).into();
         }
         self.places.insert(entry.digest, place.clone());
         builder.add(place, &item, index_bytes, requester)

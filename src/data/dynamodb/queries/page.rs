@@ -21,8 +21,8 @@ use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BY
 use crate::items::StoredItem;
 use crate::key::{EncodedKey, KeyAttribute, KeySchema};
 use crate::tables::{LeasedTable, TableName};
-use crate::value::stored::{JsonImage, write_attributes};
-use crate::value::{Item, item_size, json_size};
+use crate::value::stored::{JsonImage, write_image};
+use crate::value::{Image, Item};
 use crate::{Error, Requester, Store};
 
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
@@ -94,7 +94,7 @@ impl Page {
 
 /// An item as a page shows it.
 pub(super) struct VisibleItem {
-    pub(super) image: Item,
+    pub(super) image: Image,
     /// The revision that was read, unless the image also depends on a transaction.
     revision: Option<Revision>,
 }
@@ -249,19 +249,18 @@ impl PageBuilder {
         requester: &dyn Requester,
     ) -> Result<(), Error> {
         let image = &item.image;
-        let passes_filter = self.filter.as_ref().is_none_or(|filter| filter.holds(image));
+        let passes_filter = self.filter.as_ref().is_none_or(|filter| filter.holds_for(image));
         let mut json = None;
         if passes_filter && self.select != Some(Select::Count) {
-            let projected = self.projection.as_ref().map(|projection| projection.apply(image));
-            let returned = projected.as_ref().unwrap_or(image);
+            let projected = self.projection.as_ref().map(|projection| projection.apply_to(image));
+            let returned = json.insert(projected.as_ref().unwrap_or(image).to_json());
             if let Some(quota) = requester.response_quota() {
-                quota.reserve(self.rows.json_bytes() + json_size(returned))?;
+                quota.reserve(self.rows.json_bytes() + returned.len())?;
             }
-            json = Some(serde_json::to_vec(returned).expect("an item has strings as keys"));
         }
         let mut key = Vec::new();
-        write_attributes(image, &self.key_names, &mut key);
-        let bytes = item_size(image);
+        write_image(&image.select(|name| self.key_names.contains(name)), &mut key);
+        let bytes = image.size();
         self.work += self.filter.as_ref().map_or(0, |filter| filter.work(bytes));
         self.rows.insert(Row { address, revision: item.revision, key, bytes, index_bytes, passes_filter, json });
         Ok(())

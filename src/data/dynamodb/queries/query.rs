@@ -47,7 +47,7 @@ impl Request for Query {
 
     const LEVEL: AccessLevel = AccessLevel::Read;
 
-    fn encode(page: &Page) -> Vec<u8> {
+    fn encode(page: Page) -> Vec<u8> {
         page.to_json()
     }
 

@@ -52,7 +52,7 @@ impl Request for Scan {
 
     const LEVEL: AccessLevel = AccessLevel::Read;
 
-    fn encode(page: &Page) -> Vec<u8> {
+    fn encode(page: Page) -> Vec<u8> {
         page.to_json()
     }
 

@@ -12,7 +12,7 @@ use super::{StreamDefinition, StreamStatus};
 use crate::envelope::{Cause, Event, Pending};
 use crate::items::Purpose;
 use crate::tables::LeasedTable;
-use crate::value::Item;
+use crate::value::Image;
 use crate::{Database, Error, InjectedBug, Store};
 
 /// The number of pages after which a search saves its progress, so that a request that times out has not been in vain.
@@ -29,7 +29,7 @@ pub(crate) async fn new_event<S: Store>(
     table: &LeasedTable<S>,
     stream: &StreamDefinition,
     address: &Address,
-    old_image: Option<Arc<Item>>,
+    old_image: Option<Image>,
     cause: Cause,
 ) -> Result<Event, Error> {
     let store = &table.store;
@@ -58,7 +58,7 @@ pub(crate) async fn publish<S: Store>(
     table: &LeasedTable<S>,
     address: &Address,
     event: &Event,
-    new_image: Option<&Arc<Item>>,
+    new_image: Option<&Image>,
 ) -> Result<(), Error> {
     // The disks of the log can be full although those of the deleted item were not.
     let freeing = new_image.is_none().then(|| table.freeing_space());

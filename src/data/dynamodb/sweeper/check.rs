@@ -18,7 +18,7 @@ use crate::envelope::Content;
 use crate::indexes::{self, EntryCheck, IndexDefinition, IndexStatus};
 use crate::items::{Purpose, StoredItem};
 use crate::tables::{LeasedTable, TableDefinition, TableId, TableName};
-use crate::value::item_size;
+use crate::value::Image;
 use crate::{Database, Error, ErrorKind, Store};
 
 /// The least time between two checks, and before the first. The tables of most tests never live that long.
@@ -148,7 +148,7 @@ async fn check_item<S: Store>(
     address: Address,
     item: StoredItem,
 ) -> Result<CheckedItem, Error> {
-    let size = |content: &Content| content.image.as_deref().map(item_size);
+    let size = |content: &Content| content.image.as_ref().map(Image::size);
     let before = item.envelope.content.clone();
     let settled = match table.settle(&address, item, Purpose::Clean).await {
         Err(error) if error.kind == ErrorKind::TransactionConflict => {

@@ -98,8 +98,6 @@ async fn read_partition<S: Store>(store: &S, partition: PartitionId) -> Result<V
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use quorate_protocol::types::WallTime;
 
     use super::*;
@@ -110,7 +108,7 @@ mod tests {
     fn envelope_is_reduced_to_the_image_that_the_records_decide() {
         let item = |text: &str| Item::from([("id".to_owned(), Value::String(text.to_owned()))]);
         let entries = vec![EntryName { index: 1, nonce: 2 }];
-        let indexed = |text| Content { image: Some(Arc::new(item(text))), entries: entries.clone() };
+        let indexed = |text| Content { image: Some(item(text).into()), entries: entries.clone() };
         let intent = |id, change| Some(Pending::Intent(Intent { attempt: Attempt { record: "r".into(), id }, change }));
         let committed = CommittedTransactions { attempts: [("r".into(), 3)].into(), items: BTreeSet::new() };
         let saved = |content, pending| {
@@ -118,7 +116,7 @@ mod tests {
             committed.keep_image(&mut stored).then_some(stored)
         };
         let plain = |text| Envelope::of_image(8, item(text)).encode();
-        let old_image = Some(Arc::new(item("earlier")));
+        let old_image = Some(item("earlier").into());
         let time = WallTime::from_millis(7);
         let event = Event { id: 4, stream: 5, slot: 6, time, cause: Cause::User, old_image, steps: Vec::new() };
         for pending in [None, intent(4, Some(indexed("later"))), intent(3, None), Some(Pending::Event(event))] {

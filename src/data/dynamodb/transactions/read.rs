@@ -14,7 +14,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers::Snapshot;
 use quorate_protocol::access::AccessLevel;
 use serde::{Deserialize, Serialize};
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 
 use super::response::{CancellationReason, CapacityKind, CapacitySums, TransactionCapacity, canceled};
 use super::{ActionItem, AttemptState, BYTES_MAX, TableSet, check_count, check_size, lease_tables, locate, read_state};
@@ -24,7 +24,7 @@ use crate::error::Violations;
 use crate::expression::{Names, Parameters, Projection};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
-use crate::value::{Item, UniqueMap, Value, item_size, json_size};
+use crate::value::{Image, UniqueMap, Value};
 use crate::{Error, InjectedBug, Session, Store};
 
 /// The number of rounds that a request always gets. The intent of a committed transaction needs that many.
@@ -120,7 +120,7 @@ async fn observe<S: Store>(
         return Ok(previous.clone());
     }
     let envelope = table.decode(&item.address, &stored)?.envelope;
-    let bytes = envelope.content.image.as_deref().map_or(0, item_size);
+    let bytes = envelope.content.image.as_ref().map_or(0, Image::size);
     let Some(Pending::Intent(intent)) = envelope.pending else {
         return Ok(Observation { stored, attempt: None, has_change: false, bytes });
     };
@@ -196,7 +196,7 @@ impl<S: Store> SnapshotRead<S> {
     }
 
     /// Returns the image that the snapshot has for an action.
-    async fn image(&mut self, position: usize) -> Result<Option<Item>, Error> {
+    async fn image(&mut self, position: usize) -> Result<Option<Image>, Error> {
         let ActionItem { table, address } = &self.items[position];
         let table = &mut self.tables.leases[*table];
         let observation = &self.observed[position];
@@ -253,14 +253,14 @@ impl Request for TransactGetItems {
         let mut json_bytes = 0;
         for (position, projection) in projections.iter().enumerate() {
             let image = read.image(position).await?;
-            sums.add_read(read.items[position].table, image.as_ref().map_or(0, item_size));
+            sums.add_read(read.items[position].table, image.as_ref().map_or(0, Image::size));
             let item = match projection {
-                Some(projection) => image.map(|image| projection.apply(&image)).filter(|item| !item.is_empty()),
+                Some(projection) => image.map(|image| projection.apply_to(&image)).filter(|item| item.size() > 0),
                 None => image,
             };
-            json_bytes += item.as_ref().map_or(0, json_size);
+            let item = item.as_ref().map(Image::to_raw_value);
+            json_bytes += item.as_ref().map_or(0, |json| json.get().len());
             quota.as_ref().map_or(Ok(()), |quota| quota.reserve(json_bytes))?;
-            let item = item.map(|item| to_raw_value(&item).expect("an item has strings as keys"));
             responses.push(ItemResponse { item });
         }
         let consumed_capacity = sums.report(&read.tables.names, CapacityKind::Read, self.return_consumed_capacity);

@@ -203,7 +203,7 @@ impl GivenAction {
         let action = match self.kind {
             ActionKind::ConditionCheck => Action::Check { key: self.item },
             ActionKind::Delete => Action::Delete { key: self.item },
-            ActionKind::Put => Action::Put(Arc::new(self.item)),
+            ActionKind::Put => Action::Put(self.item.into()),
             ActionKind::Update => Action::Update { key: self.item, update: expressions.update.unwrap_or_default() },
         };
         Ok((self.table, Arc::new(ItemWrite { action, condition: expressions.condition, options })))

@@ -25,7 +25,7 @@ use crate::capacity::ReturnConsumedCapacity;
 use crate::envelope::Attempt;
 use crate::items::{Action, ItemCollectionMetrics, ItemWrite, ReturnOptions, Written, deadlines};
 use crate::tables::{LeasedTable, TableDefinition, TableName};
-use crate::value::{item_size, json_size};
+use crate::value::Image;
 use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
 /// The age of a request from which it no longer waits for its turn. It must still have time for [`WAIT_TIMEOUT`].
@@ -79,8 +79,8 @@ impl ActionResults {
             }
             Err(error) => {
                 if let Some(item) = &error.item {
-                    self.bytes += item_size(item);
-                    self.json_bytes += json_size(item);
+                    self.bytes += item.size();
+                    self.json_bytes += item.to_json().len();
                     self.quota.as_ref().map_or(Ok(()), |quota| quota.reserve(self.json_bytes))?;
                 }
                 self.failures[position] = Some(CancellationReason::of(&error).ok_or(error)?);
@@ -363,6 +363,6 @@ impl<S: Store> Transaction<'_, S> {
 
     async fn read_size(&self, item: &ActionItem) -> Result<usize, Error> {
         let stored = self.tables.leases[item.table].get(&item.address).await?;
-        Ok(stored.envelope.content.image.as_deref().map_or(0, item_size))
+        Ok(stored.envelope.content.image.as_ref().map_or(0, Image::size))
     }
 }

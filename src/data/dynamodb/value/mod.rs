@@ -3,6 +3,7 @@
 //! Both decoders validate what they read, so a decoded [`Value`] is within the limits of depth and size. Maps and sets
 //! are ordered, which gives every value exactly one stored form and makes `==` the equality of the API.
 
+mod image;
 mod json;
 mod number;
 mod request;
@@ -14,6 +15,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+pub use image::Image;
 pub(crate) use json::json_size;
 pub use json::{ItemParameter, UniqueMap};
 pub use number::Number;

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::json::write_json_text;
-use super::{DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, NAME_BYTES_MAX, Number, Value};
+use super::{CONTAINER_BYTES, DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, NAME_BYTES_MAX, Number, Value};
 
 const TYPE_BITS: u32 = 4;
 
@@ -53,14 +53,7 @@ pub(crate) fn write_image(item: &Item, output: &mut Vec<u8>) {
     write_entries(item, output);
 }
 
-/// Appends the image that has only the attributes of `item` with these `names`.
-pub(crate) fn write_attributes(item: &Item, names: &BTreeSet<String>, output: &mut Vec<u8>) {
-    let attributes = names.iter().filter_map(|name| item.get_key_value(name));
-    write_integer(attributes.clone().count() as u64, output);
-    write_entries(attributes, output);
-}
-
-fn write_entries<'a>(map: impl IntoIterator<Item = (&'a String, &'a Value)>, output: &mut Vec<u8>) {
+pub(super) fn write_entries<'a>(map: impl IntoIterator<Item = (&'a String, &'a Value)>, output: &mut Vec<u8>) {
     for (name, value) in map {
         write_with_length(name.as_bytes(), output);
         write_value(value, output);
@@ -105,7 +98,7 @@ fn write_value(value: &Value, output: &mut Vec<u8>) {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct JsonImage {
     pub(crate) json: Vec<u8>,
-    /// The result of [`write_attributes`] for the names of the key.
+    /// The stored form of the image that has only the attributes of the key.
     pub(crate) key: Vec<u8>,
     /// The size by AWS's formula.
     pub(crate) bytes: usize,
@@ -118,11 +111,13 @@ pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     /// The size that the current image may still add, by AWS's formula.
     size_left: usize,
+    /// The name of the latest top-level attribute of the current image.
+    previous_name: Option<&'a str>,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(source: &'a Bytes) -> Self {
-        Self { source, rest: source, size_left: 0 }
+        Self { source, rest: source, size_left: 0, previous_name: None }
     }
 
     pub(crate) fn is_at_end(&self) -> bool {
@@ -159,34 +154,115 @@ impl<'a> Reader<'a> {
         None
     }
 
-    pub(crate) fn image(&mut self) -> Option<Item> {
+    /// Returns the number of attributes of the next image.
+    pub(super) fn start_image(&mut self) -> Option<usize> {
         self.size_left = ITEM_BYTES_MAX;
-        let count = self.length()?;
+        self.previous_name = None;
+        self.length()
+    }
+
+    pub(crate) fn image(&mut self) -> Option<Item> {
+        let count = self.start_image()?;
         self.entries(count, DEPTH_MAX)
     }
 
-    /// Like [`Self::image`], but converts the image without building an [`Item`]. Fails if it lacks a key attribute.
+    /// Validates an image as [`Self::image`] does. Returns its bytes, and its size by AWS's formula.
+    pub(super) fn skip_image(&mut self) -> Option<(Bytes, usize)> {
+        let start = self.rest;
+        for _ in 0..self.start_image()? {
+            self.skip_entry()?;
+        }
+        Some((self.source.slice_ref(self.read_since(start)), ITEM_BYTES_MAX - self.size_left))
+    }
+
+    /// Validates the next attribute of an image. Returns its name, and the bytes of its name and value.
+    pub(super) fn skip_entry(&mut self) -> Option<(&'a str, &'a [u8])> {
+        let start = self.rest;
+        let name = self.attribute_name()?;
+        self.skip_value(DEPTH_MAX)?;
+        Some((name, self.read_since(start)))
+    }
+
+    /// Like [`Self::image`], but builds only the wanted attributes.
+    pub(super) fn attributes(&mut self, is_wanted: impl Fn(&str) -> bool) -> Option<Item> {
+        let mut item = Item::new();
+        for _ in 0..self.start_image()? {
+            let name = self.attribute_name()?;
+            if is_wanted(name) {
+                item.insert(name.to_owned(), self.value(DEPTH_MAX)?);
+            } else {
+                self.skip_value(DEPTH_MAX)?;
+            }
+        }
+        Some(item)
+    }
+
+    /// Like [`Self::image`], but appends the image to `json`. Calls `visit` with what [`Self::skip_entry`] returns.
+    pub(super) fn write_json(&mut self, json: &mut Vec<u8>, mut visit: impl FnMut(&str, &[u8])) -> Option<()> {
+        json.reserve(self.rest.len() + self.rest.len() / 4);
+        json.push(b'{');
+        for index in 0..self.start_image()? {
+            let start = self.rest;
+            let name = self.attribute_name()?;
+            json.extend((index > 0).then_some(b','));
+            write_json_text(name, json);
+            json.push(b':');
+            self.json_value(json)?;
+            visit(name, self.read_since(start));
+        }
+        json.push(b'}');
+        Some(())
+    }
+
+    /// Converts an image for a page, in one pass. Fails if it lacks a key attribute.
     pub(crate) fn json_image(&mut self, key_names: &BTreeSet<String>) -> Option<JsonImage> {
-        self.size_left = ITEM_BYTES_MAX;
-        let mut json = Vec::with_capacity(self.rest.len() + self.rest.len() / 4);
+        let mut json = Vec::new();
         let mut key = Vec::with_capacity(64);
         write_integer(key_names.len() as u64, &mut key);
         let mut key_names = key_names.iter().peekable();
-        let mut previous = None;
-        json.push(b'{');
-        for index in 0..self.length()? {
-            let entry = self.rest;
-            let name = self.name(&mut previous)?;
-            json.extend((index > 0).then_some(b','));
-            write_json_text(name, &mut json);
-            json.push(b':');
-            self.json_value(&mut json)?;
+        self.write_json(&mut json, |name, entry| {
             if key_names.next_if(|key_name| *key_name == name).is_some() {
-                key.extend_from_slice(entry.get(..entry.len() - self.rest.len())?);
+                key.extend_from_slice(entry);
+            }
+        })?;
+        key_names.peek().is_none().then(|| JsonImage { json, key, bytes: ITEM_BYTES_MAX - self.size_left })
+    }
+
+    /// Returns the bytes that were read since `start` was the rest of the input.
+    fn read_since(&self, start: &'a [u8]) -> &'a [u8] {
+        &start[..start.len() - self.rest.len()]
+    }
+
+    fn attribute_name(&mut self) -> Option<&'a str> {
+        let mut previous = self.previous_name;
+        self.previous_name = Some(self.name(&mut previous)?);
+        self.previous_name
+    }
+
+    /// Validates a value as [`Self::value`] does. Only a set allocates.
+    fn skip_value(&mut self, levels_left: usize) -> Option<()> {
+        let start = self.rest;
+        let inner_levels = levels_left.checked_sub(1)?;
+        let header = self.integer()?;
+        let count = usize::try_from(header >> TYPE_BITS).ok()?;
+        match header % (1 << TYPE_BITS) {
+            STRING => self.text(count).and_then(|_| self.charge(count)),
+            kind @ (LIST | MAP) => {
+                self.charge(count.checked_mul(ELEMENT_BYTES)?.checked_add(CONTAINER_BYTES)?)?;
+                let mut previous = None;
+                for _ in 0..count {
+                    if kind == MAP {
+                        self.name(&mut previous)?;
+                    }
+                    self.skip_value(inner_levels)?;
+                }
+                Some(())
+            }
+            _ => {
+                self.rest = start;
+                self.value(levels_left).map(drop)
             }
         }
-        json.push(b'}');
-        key_names.peek().is_none().then(|| JsonImage { json, key, bytes: ITEM_BYTES_MAX - self.size_left })
     }
 
     fn json_value(&mut self, json: &mut Vec<u8>) -> Option<()> {

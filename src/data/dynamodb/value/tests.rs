@@ -144,15 +144,38 @@ proptest! {
         prop_assert_eq!(Envelope::decode(&envelope.encode()), Ok(envelope));
     }
 
+    /// An [`Image`] is validated without being decoded, and must accept exactly what the decoder accepts.
     #[test]
-    fn changed_envelope_is_refused_or_canonical(value in values(), place: prop::sample::Index, byte: u8) {
-        let mut bytes = envelope(value).encode().to_vec();
-        let place = place.index(bytes.len());
-        prop_assert!(Envelope::decode(&Bytes::copy_from_slice(&bytes[..place])).is_err());
-        bytes[place] = byte;
-        if let Ok(decoded) = Envelope::decode(&bytes.clone().into()) {
-            prop_assert_eq!(decoded.encode(), bytes);
+    fn changed_image_is_refused_or_agrees_with_the_decoder(value in values(), place: prop::sample::Index, byte: u8) {
+        let mut item = every_type();
+        item.insert("v".to_owned(), value);
+        let mut changed = Image::from(item).stored().to_vec();
+        let place = place.index(changed.len());
+        let truncated = Bytes::copy_from_slice(&changed[..place]);
+        changed[place] = byte;
+        for bytes in [truncated, changed.into()] {
+            let image = Image::read(&mut stored::Reader::new(&bytes));
+            let item = stored::Reader::new(&bytes).image();
+            prop_assert_eq!(&image, &item.clone().map(Image::from));
+            if let Some((image, item)) = image.zip(item) {
+                prop_assert_eq!((image.size(), image.to_json()), (item_size(&item), serde_json::to_vec(&item).unwrap()));
+                prop_assert_eq!(&*image, &item);
+            }
         }
+    }
+
+    #[test]
+    fn spliced_image_equals_the_encoding_of_the_changed_item(
+        mut item in prop::collection::btree_map("[a-f]", values(), 0..6),
+        changes in prop::collection::btree_map("[a-f]", prop::option::of(values()), 0..4),
+    ) {
+        let image = Image::from(item.clone()).undecoded();
+        let old = image.select(|name| changes.contains_key(name));
+        item.retain(|name, _| !changes.contains_key(name));
+        let new: Item = changes.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+        item.extend(new.clone());
+        let spliced = image.splice(&old, &new);
+        prop_assert_eq!((spliced.size(), spliced), (item_size(&item), Image::from(item)));
     }
 
     #[test]
@@ -167,7 +190,7 @@ proptest! {
             let expected = Envelope::decode(&bytes).ok().and_then(|envelope| {
                 let image = envelope.content.image.filter(|image| image.contains_key("n") && image.contains_key("s"))?;
                 let mut key = Vec::new();
-                stored::write_attributes(&image, &names, &mut key);
+                stored::write_image(&image.select(|name| name == "n" || name == "s"), &mut key);
                 let json = serde_json::to_vec(&*image).unwrap();
                 Some((envelope.definition_version, stored::JsonImage { json, key, bytes: item_size(&image) }))
             });
@@ -243,7 +266,7 @@ fn hostile_envelopes_are_refused() {
 #[test]
 fn two_images_of_the_worst_shapes_fit_in_two_mebibytes() {
     let set = Value::StringSet(BTreeSet::from([String::new()]));
-    let list = envelope(Value::List(vec![set.clone(); ITEM_BYTES_MAX - 4])).into_image().unwrap();
+    let list = Item::from([("v".to_owned(), Value::List(vec![set.clone(); ITEM_BYTES_MAX - 4]))]);
     let pairs = (0..128).flat_map(|first| (0..128).map(move |second| String::from_utf8(vec![first, second]).unwrap()));
     let mut short_names: Item = pairs.map(|name| (name, set.clone())).collect();
     short_names.insert("v".to_owned(), Value::List(vec![set; ITEM_BYTES_MAX - 4 - 2 * 128 * 128]));

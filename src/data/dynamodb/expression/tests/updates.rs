@@ -26,7 +26,7 @@ fn every_action_reads_the_old_item() {
         ("DELETE s :bc, x :bc", json!({"s": {"SS": ["a", "b"]}}), json!({"s": {"SS": ["a"]}})),
         ("DELETE s :bs", json!({"s": {"BS": ["Af8="]}}), json!({})),
     ] {
-        assert_eq!(update(text).apply(&item(&old)), Ok(item(&new)), "{text}");
+        assert_eq!(update(text).apply_to(&item(&old).into()), Ok(item(&new).into()), "{text}");
     }
 }
 
