@@ -98,7 +98,7 @@ sim: deps-compilers ## the simulator; ARGS='--seed 7' or ARGS='--soak --minutes 
 
 soak: soak-$(or $(SUITE),system) ## long tests; SUITE=system, s3, dynamodb, mixed, unattended or manifests
 
-bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, cassandra, etcd, dynamo, sites, moves, scale or large
+bench: bench-$(or $(SUITE),load) ## benchmarks; SUITE=load, ycsb, alternatives, etcd, dynamo, sites, moves, scale or large
 
 soak-% bench-%:
 	@echo 'there is no suite "$*"; `make help` lists them' >&2
@@ -119,11 +119,16 @@ image: build-release
 # The check for known vulnerabilities comes before the long build. Only SKIP_ADVISORIES=1 omits it.
 ADVISORIES := $(if $(filter 1,$(SKIP_ADVISORIES)),,advisories)
 
-release: $(ADVISORIES) deps-release ## all artifacts, in target/dist; `package` and `image` build one
-	make build-release LOCKED=--locked
-	mkdir -p target
+OPTIMIZED := target/optimized/quorate
+# The process tests that check histories under faults and need no third-party client.
+RELEASE_TESTS := cas_chaos:: chaos::cluster_converges_ objects::upload_ snapshots::backups_after_each_fault_
+
+release: $(ADVISORIES) deps-release ## all artifacts, with profile-guided optimization, in target/dist
+	.ci/preflight disk 8 release
 	rm -rf target/dist
-	deploy/release "$(TARGET)/release/quorate" target/dist
+	deploy/optimize $(OPTIMIZED)
+	NEW_QUORATE="$$PWD/$(OPTIMIZED)" make process FILTER='$(RELEASE_TESTS)' ARGS='--ignored --test-threads 1'
+	deploy/release $(OPTIMIZED) target/dist
 	[[ -n "$(ADVISORIES)" ]] || echo '*** release: SKIPPED the check for known vulnerabilities (SKIP_ADVISORIES=1)' >&2
 
 book: deps-book ## the manual, in target/book
@@ -282,9 +287,9 @@ bench-load: $(BUILD_SERVER)
 bench-ycsb: deps-plots $(BUILD_SERVER)
 	@exec /usr/bin/python3 -B tests/bench/ycsb.py "$(SERVER)" src/docs/images
 
-bench-cassandra: deps-cassandra deps-plots $(BUILD_SERVER)
-	@python3 -B tests/bench/cassandra/main.py "$(SERVER)" "$$(.ci/deps cassandra-path)" $(ARGS) |
-	  /usr/bin/python3 -B tests/bench/cassandra/plot.py src/docs/images/cassandra.png
+bench-alternatives: deps-cassandra deps-plots $(BUILD_SERVER)
+	@python3 -B tests/bench/alternatives/main.py "$(SERVER)" "$$(.ci/deps cassandra-path)" $(ARGS) |
+	  /usr/bin/python3 -B tests/bench/alternatives/plot.py src/docs/images/cassandra.png
 
 bench-dynamo: $(BUILD_SERVER)
 	@exec python3 -B tests/bench/dynamo.py "$(SERVER)"

@@ -12,7 +12,7 @@ const TOP_LEVEL: &str = "CHANGELOG.md Cargo.lock Cargo.toml LICENSE Makefile REA
 
 /// The direct dependencies of `protocol` and `shard`. The parts that we call use no clock, I/O, thread or entropy.
 const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrown postcard rand_core rand_xoshiro \
-                                          serde siphasher slab thiserror xxhash-rust";
+                                          serde siphasher slab smallvec thiserror xxhash-rust";
 
 /// The crates that each serve one API.
 const FRONT_ENDS: [&str; 3] = ["quorate-dynamodb-http", "quorate-http", "quorate-s3"];

@@ -25,6 +25,11 @@ impl Clock {
         Instant::from_nanos(u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
 
+    /// Converts a time of this clock for a timer.
+    pub(crate) fn to_std(self, instant: Instant) -> std::time::Instant {
+        self.started + instant.since(Instant::default())
+    }
+
     pub(crate) fn now(&self) -> Now {
         Now { instant: self.instant(), wall_time: wall_clock() }
     }

@@ -65,6 +65,7 @@
 //! | `rebalance_speed` | Speed of a rebalance, and its effect on requests |
 //! | `layout_errors` | Cluster changes that fail or are rejected |
 //! | `overload` | More requests and unread responses than a node can hold |
+//! | `allocations` | The number of allocations of each main request |
 //! | `quotas` | Storage quotas and rate quotas on every protocol |
 //! | `feed_limits` | Revoked grants, many watches, and the size of the feed logs |
 //! | `quic_fairness` | Isolation from a greedy client or unauthenticated peers over QUIC |
@@ -100,6 +101,7 @@ mod support;
 mod access;
 mod access_web;
 mod addresses;
+mod allocations;
 mod audit;
 mod backup;
 mod backup_protection;

@@ -61,7 +61,7 @@ fn package_is_complete_and_passes_strict_type_checks() {
     for arguments in [
         format!("ruff check --no-cache {package}"),
         format!("ruff format --no-cache --check {package}/examples {package}/quorate {package}/tests"),
-        format!("ruff check --no-cache '{ROOT}/tests/bench/sites' '{ROOT}/tests/bench/cassandra'"),
+        format!("ruff check --no-cache '{ROOT}/tests/bench/sites' '{ROOT}/tests/bench/alternatives'"),
         "mypy --strict --package quorate".to_owned(),
         format!("mypy --strict {package}/tests/typed_usage.py {package}/examples"),
     ] {

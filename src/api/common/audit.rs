@@ -45,8 +45,8 @@ impl PendingActions {
     pub fn start(backend: Arc<dyn Backend>, role: &Role, source: String, actions: Vec<Action>) -> Self {
         let mut pending = Self::local(backend, actions);
         (pending.role, pending.principal) = match role {
-            Role::Admin(name) => (AuditRole::Admin, name.clone()),
-            Role::Client(name) => (AuditRole::Client, name.clone()),
+            Role::Admin(name) => (AuditRole::Admin, name.to_string()),
+            Role::Client(name) => (AuditRole::Client, name.to_string()),
             Role::Node(node) => (AuditRole::Node, node.to_string()),
         };
         pending.source = source;

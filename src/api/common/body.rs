@@ -39,33 +39,24 @@ pub async fn read(
     }
     let content_length = body.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     let upload = body_budget.admit(client, content_length.unwrap_or(limit)).await?;
-    let mut first = Bytes::new();
-    let mut rest: Option<BytesMut> = None;
+    // Even a single chunk is copied. It would otherwise pin the connection's whole buffer for as long as a shard keeps
+    // the value.
+    let mut value = BytesMut::new();
     while let Some(frame) = upload.run(poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))).await? {
         let frame = frame.map_err(|error| body_error(&error))?;
         // Trailers are not part of the value.
         let Ok(chunk) = frame.into_data() else { continue };
-        let received = rest.as_ref().map_or(first.len(), BytesMut::len);
-        if received + chunk.len() > limit {
+        if value.len() + chunk.len() > limit {
             return Err(too_large(&format!("more than {limit} bytes"), limit));
         }
         upload.on_received(chunk.len());
-        match &mut rest {
-            Some(rest) => rest.extend_from_slice(&chunk),
-            // Avoid a copy if the value arrives in a single chunk.
-            None if first.is_empty() => first = chunk,
-            None => {
-                let reserved = content_length.unwrap_or(0).min(RESERVED_BYTES_MAX);
-                let mut buffer = BytesMut::with_capacity(reserved.max(first.len() + chunk.len()));
-                buffer.extend_from_slice(&first);
-                buffer.extend_from_slice(&chunk);
-                rest = Some(buffer);
-            }
+        if value.is_empty() {
+            value = BytesMut::with_capacity(content_length.unwrap_or(0).min(RESERVED_BYTES_MAX).max(chunk.len()));
         }
+        value.extend_from_slice(&chunk);
     }
-    let value = rest.map_or(first, BytesMut::freeze);
     let reservation = upload.finish(value.len());
-    Ok(BufferedBody { value, _reservation: reservation })
+    Ok(BufferedBody { value: value.freeze(), _reservation: reservation })
 }
 
 /// Returns the error for a value that exceeds the node's size limit. `found` describes the value's size.

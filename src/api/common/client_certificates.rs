@@ -57,7 +57,7 @@ mod tests {
     fn certificates_are_replaced_bounded_and_forgotten() {
         let certificates = ClientCertificates::default();
         let record = |name: i64, not_after, now| {
-            certificates.record(&Role::Client(name.to_string()), CertTime::from_unix(not_after), now);
+            certificates.record(&Role::Client(name.to_string().into()), CertTime::from_unix(not_after), now);
         };
         let expiries =
             |now| certificates.recent(now).iter().map(|(_, seen)| seen.not_after.as_unix()).collect::<Vec<_>>();

@@ -278,6 +278,14 @@ impl RegisterStore for NodeItemStore {
         self.recorded(self.shards.wait(&self.client, request)).await.is_ok()
     }
 
+    async fn run_cleanup(&self, cleanup: impl Future<Output = ()> + Send + 'static) {
+        let Ok(permit) = self.shards.cleanup_slots.clone().try_acquire_owned() else { return cleanup.await };
+        self.spawn(async move {
+            cleanup.await;
+            drop(permit);
+        });
+    }
+
     fn session(&self) -> &RegisterSession {
         &self.shards.session
     }

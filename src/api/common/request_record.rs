@@ -209,6 +209,7 @@ impl RequestRecord {
         }
         let spans = &mut self.timeline.spans;
         let kept = spans.len();
+        spans.reserve(1 + steps.spans.len());
         spans.push(span);
         spans.extend(steps.spans.iter().map(|step| Span { depth: step.depth + 1, ..*step }));
         if kept >= if span.duration() < LONG_SPAN { SHORT_SPANS_MAX } else { SPANS_MAX } {

@@ -43,6 +43,8 @@ const SMALL_REQUEST_BYTES: usize = 64 * 1024;
 /// Maximum number of requests in flight for all anonymous clients. Their client quota alone would let them queue
 /// thousands of requests ahead of signed ones.
 const ANONYMOUS_REQUESTS_MAX: usize = 32;
+/// Maximum number of cleanups in the background. Further requests wait for theirs, so that slow ones cannot pile up.
+const CLEANUPS_MAX: usize = 256;
 /// The time that an anonymous request waits for its turn.
 const ANONYMOUS_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The start of the message of a [`malformed_reply`]. Failure codes belong to the wire format, which has none for this.
@@ -115,13 +117,16 @@ pub struct ShardClient {
     retries: RetryPolicy,
     owner: TableOwner,
     anonymous_slots: Semaphore,
+    /// The permits of the cleanups that run in the background.
+    pub(crate) cleanup_slots: Arc<Semaphore>,
 }
 
 impl ShardClient {
     /// Creates a client that may read every table, and write those of `owner`.
     pub fn new(backend: Arc<dyn Backend>, retries: RetryPolicy, owner: TableOwner) -> Arc<Self> {
         let anonymous_slots = Semaphore::new(ANONYMOUS_REQUESTS_MAX);
-        Arc::new(Self { backend, session: RegisterSession::default(), retries, owner, anonymous_slots })
+        let cleanup_slots = Arc::new(Semaphore::new(CLEANUPS_MAX));
+        Arc::new(Self { backend, session: RegisterSession::default(), retries, owner, anonymous_slots, cleanup_slots })
     }
 
     /// Reads an item. Fails with `Unreadable` if any version does not match its checksum.

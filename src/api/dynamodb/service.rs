@@ -312,6 +312,8 @@ fn respond(id: RequestId, status: StatusCode, content_type: &'static str, body: 
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers = response.headers_mut();
+    // hyper reuses the map for the headers of the connection's next request.
+    headers.reserve(24);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(REQUEST_ID, request_record::id_header(id));
     headers.insert(CRC32, checksum.into());

@@ -156,7 +156,7 @@ pub(crate) fn may_see_quota(state: &AppState, principal: &Role, subject: &QuotaS
         QuotaSubject::Table(name) => state.backend.may_read(principal, Resource::Table(name.as_bytes())),
         QuotaSubject::Bucket(name) => state.backend.may_read(principal, Resource::Bucket(name)),
         QuotaSubject::DynamoDb(name) => state.backend.may_read(principal, Resource::DynamoDb(name)),
-        QuotaSubject::Principal(name) => !matches!(principal, Role::Client(own) if own != name),
+        QuotaSubject::Principal(name) => !matches!(principal, Role::Client(own) if **own != **name),
     }
 }
 

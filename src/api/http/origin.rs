@@ -85,14 +85,13 @@ impl OriginCheck {
         let Some(name) = host_name(authority) else {
             return Err(bad_input(format!("invalid Host header {:?}; send NAME or NAME:PORT", truncate(authority))));
         };
-        let name = name.to_ascii_lowercase();
-        if self.hosts.contains(&name) || is_ip_literal(&name) {
+        if is_ip_literal(name) || self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name)) {
             return Ok(());
         }
         let text = format!(
             "the Host {:?} is not a name of this node; use an IP address or one of {}, or add it to http.hosts in \
              the node's configuration",
-            truncate(&name),
+            truncate(&name.to_ascii_lowercase()),
             self.hosts.join(", ")
         );
         Err(not_allowed(text))

@@ -7,6 +7,8 @@
 //! The `percent-encoding` crate leaves invalid escapes such as `%zz` unchanged. This module rejects them, because a
 //! client with a broken encoder would otherwise store values under keys that no correct client can find.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use quorate_protocol::types::{Address, AddressError, TableName};
@@ -43,7 +45,13 @@ pub(crate) fn parse_address_under(root: &str, path: &str) -> Result<Address, Api
         )
     };
     let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
-    let mut parts = rest.split('/');
+    let copy = Bytes::copy_from_slice(rest.as_bytes());
+    // The segments without escapes share one copy of the path.
+    let decode = |part: &str, what| match part.contains('%') {
+        true => decode(part, what),
+        false => Ok(copy.slice_ref(part.as_bytes())),
+    };
+    let mut parts = str::from_utf8(&copy).expect("the bytes are those of a string").split('/');
     let table = decode(parts.next().unwrap_or_default(), "table")?;
     let Some(key) = parts.next() else {
         return Err(bad_input(format!("the path has no key; {}", usage())));
@@ -60,8 +68,8 @@ pub(crate) fn parse_address_under(root: &str, path: &str) -> Result<Address, Api
 /// Parses `{root}/{table}/{key}` into an address with an empty sort key.
 pub(crate) fn parse_key(root: &str, path: &str) -> Result<Address, ApiError> {
     let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
-    match rest.split('/').collect::<Vec<_>>().as_slice() {
-        [table, key] => address(decode(table, "table")?, decode(key, "key")?, Bytes::new()),
+    match rest.split('/').count() {
+        2 => parse_address_under(root, path),
         _ => Err(bad_input(format!("invalid path {path:?}; use exactly {root}/{{table}}/{{key}}"))),
     }
 }
@@ -118,7 +126,7 @@ fn address_error(error: AddressError) -> ApiError {
 /// Percent-decodes a path segment, rejecting invalid escapes.
 pub(crate) fn decode(part: &str, what: &str) -> Result<Bytes, ApiError> {
     match find_invalid_escape(part) {
-        None => Ok(Bytes::from(percent_decode_str(part).collect::<Vec<u8>>())),
+        None => Ok(Cow::from(percent_decode_str(part)).into_owned().into()),
         Some(found) => Err(bad_input(format!(
             "the {what} has invalid percent-encoding at {found:?}; % must be followed by two hexadecimal digits, \
              and a literal percent sign is %25"

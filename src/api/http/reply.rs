@@ -6,7 +6,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,14 +14,14 @@ use bytes::Bytes;
 use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, StoreAccounting};
 use quorate_model::json;
 use quorate_protocol::register::{Outcome, Revision};
-use quorate_protocol::version::{CausalContext, Version};
+use quorate_protocol::version::{CausalContext, Dot, Version};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Decision, Failure, GetReply, PutReply};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use crate::response::{
-    JSON, StoredJson, WRITE_ID, encode_json, header_value, json, set_context_header, with_content_type,
+    CONTEXT, JSON, StoredJson, WRITE_ID, encode_json, header_value, json, set_context_header, with_content_type,
 };
 
 pub(crate) const OCTET_STREAM: &str = "application/octet-stream";
@@ -39,7 +39,9 @@ pub(crate) struct WriteResultJson {
     /// The causal context to pass with the next write to this item.
     context: String,
     /// The unique identifier of the new version: the coordinator's actor ID and a counter.
-    dot: String,
+    #[serde(serialize_with = "serialize_dot")]
+    #[schemars(with = "String")]
+    dot: Dot,
     /// The ID with which the write can be retried.
     write_id: String,
     /// The number of versions that the item now has. More than one means that there were concurrent writes.
@@ -53,11 +55,15 @@ pub(crate) struct WriteResultJson {
     sum: Option<i64>,
 }
 
+fn serialize_dot<S: Serializer>(dot: &Dot, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(dot)
+}
+
 impl WriteResultJson {
     pub(crate) fn new(reply: &PutReply, view: Option<&View>) -> Self {
         Self {
             context: CausalContext::token_to_text(&reply.token),
-            dot: reply.dot.to_string(),
+            dot: reply.dot,
             write_id: reply.write_id.to_string(),
             versions: reply.versions,
             stored: StoredJson::new(&reply.stored.copies, view),
@@ -79,8 +85,8 @@ impl WriteResultJson {
 pub(crate) fn write_response(reply: &PutReply, view: Option<&View>) -> Response {
     let body = WriteResultJson::new(reply, view);
     let mut response = json(StatusCode::OK, &body);
-    response.headers_mut().insert(WRITE_ID, header_value(body.write_id));
-    set_context_header(response.headers_mut(), &reply.token);
+    response.headers_mut().insert(HeaderName::from_static(WRITE_ID), header_value(body.write_id));
+    response.headers_mut().insert(HeaderName::from_static(CONTEXT), header_value(body.context));
     response
 }
 
@@ -190,7 +196,8 @@ pub(crate) fn read_response(reply: GetReply, as_json: bool, charge: MemoryCharge
         (Err(many), false) => (StatusCode::MULTIPLE_CHOICES, JSON, encode_versions(&token, &many)),
     };
     let mut response = with_content_type(status, content_type, charge.attach(body));
-    response.headers_mut().insert(VERSIONS, HeaderValue::from(count));
+    let count = if count == 1 { HeaderValue::from_static("1") } else { count.into() };
+    response.headers_mut().insert(HeaderName::from_static(VERSIONS), count);
     if let Some(end) = expires_at {
         response.headers_mut().insert(EXPIRES, header_value(json::format_time(end)));
     }

@@ -1,8 +1,8 @@
 //! Bodies, content types and custom headers shared by success and error responses.
 
 use axum::body::Body;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_protocol::register::Revision;
@@ -63,6 +63,8 @@ pub(crate) fn text(content_type: &'static str, body: impl Into<Body>) -> Respons
 
 pub(crate) fn with_content_type(status: StatusCode, content_type: &'static str, body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());
+    // hyper reuses the map for the headers of the connection's next request.
+    response.headers_mut().reserve(12);
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
@@ -70,7 +72,8 @@ pub(crate) fn with_content_type(status: StatusCode, content_type: &'static str, 
 
 /// Serializes `body` as JSON with a trailing newline, for display in a terminal.
 pub(crate) fn encode_json(body: &impl Serialize) -> Bytes {
-    let mut text = serde_json::to_vec(body).expect("response bodies have only string keys and no floats");
+    let mut text = Vec::with_capacity(512);
+    serde_json::to_writer(&mut text, body).expect("response bodies have only string keys and no floats");
     text.push(b'\n');
     text.into()
 }
@@ -82,7 +85,7 @@ pub(crate) const REQUEST_ID: &str = "quorate-request-id";
 /// type sniffing.
 pub(crate) fn set_common_headers(headers: &mut HeaderMap) {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }
 
 /// Sets the `Quorate-Context` header, unless `token` is empty. If the token is a revision, also sets `ETag`.
@@ -91,7 +94,7 @@ pub(crate) fn set_context_header(headers: &mut HeaderMap, token: &[u8]) {
         headers.insert(ETAG, header_value(format!("\"{revision}\"")));
     }
     if !token.is_empty() {
-        headers.insert(CONTEXT, header_value(CausalContext::token_to_text(token)));
+        headers.insert(HeaderName::from_static(CONTEXT), header_value(CausalContext::token_to_text(token)));
     }
 }
 

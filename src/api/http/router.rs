@@ -6,7 +6,7 @@ use std::time::Instant;
 use axum::body::{Body, HttpBody as _};
 use axum::http::header::{CONNECTION, CONTENT_LENGTH};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, Request, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method, Request, StatusCode};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -81,7 +81,7 @@ async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
     }
     response::set_common_headers(response.headers_mut());
     if let Some(id) = id {
-        response.headers_mut().insert(response::REQUEST_ID, request_record::id_header(id));
+        response.headers_mut().insert(HeaderName::from_static(response::REQUEST_ID), request_record::id_header(id));
     }
     let name = if is_console { console::ROOT } else { route.map_or("(other)", Route::name) };
     let interface = route.is_some_and(Route::is_data).then_some(ClientInterface::Http);

@@ -45,7 +45,6 @@ struct RequestContext {
 }
 
 /// A request that has passed the checks that precede its operation.
-#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 enum AdmittedRequest {
     /// A health check or a CORS preflight request, which has no operation.
     Answered(Response),

@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use quorate_protocol::types::{ClusterId, NodeId, plural};
 use rustls_pki_types::CertificateDer;
@@ -27,9 +28,9 @@ pub enum Role {
     /// A server of the cluster. Only this role may send node-to-node requests.
     Node(NodeId),
     /// An application, which may use the tables and buckets that were granted to its name.
-    Client(String),
+    Client(Arc<str>),
     /// An administrator, who may change the cluster's members and partition placement and needs no grants.
-    Admin(String),
+    Admin(Arc<str>),
 }
 
 impl Role {
@@ -38,7 +39,7 @@ impl Role {
     /// # Errors
     /// Returns [`IdentityError::Name`] if the name is invalid.
     pub fn client(name: &str) -> Result<Self, IdentityError> {
-        check_name(name).map(|()| Self::Client(name.to_owned()))
+        check_name(name).map(|()| Self::Client(name.into()))
     }
 
     /// Creates the certificate role of a cluster administrator.
@@ -46,7 +47,7 @@ impl Role {
     /// # Errors
     /// Returns [`IdentityError::Name`] if the name is invalid.
     pub fn admin(name: &str) -> Result<Self, IdentityError> {
-        check_name(name).map(|()| Self::Admin(name.to_owned()))
+        check_name(name).map(|()| Self::Admin(name.into()))
     }
 
     /// Returns the kind of role: `node`, `client` or `admin`.

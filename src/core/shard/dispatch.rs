@@ -9,6 +9,7 @@
 //! The state machines interact only through this module. They share a [`ShardContext`], which depends on none of them.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::latency::PING_CORRELATION;
@@ -41,6 +42,44 @@ use crate::write_queue::{Write, WriteQueue};
 /// one epoch ahead, and needs one more to receive what this node has stored.
 const RECENT_CUTS: usize = QUIET_EPOCHS as usize - 2;
 
+/// The longest time by which a turn with only the requests of clients postpones the work that they cause for the
+/// background state machines. Polling those takes longer than a cached read.
+const BACKGROUND_DELAY_MAX: Duration = Duration::from_millis(20);
+
+/// The most demanding kind of input since the latest tick.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TurnInput {
+    /// No input. The tick is for a timer or a new setting.
+    None,
+    /// A client's request for items, or a frame between its coordinator and a replica.
+    Foreground,
+    /// Any input for which a background state machine may be waiting.
+    Other,
+}
+
+impl TurnInput {
+    pub(crate) fn of_request(frame: &Request) -> Self {
+        use Kind::{Accept, Get, Guess, Merge, Peek, Ping, PreRead, Prepare, Put, Range, RangeDigest, Read, Update};
+        match frame.kind() {
+            Some(
+                Get | Guess | Put | Update | Range | Read | PreRead | Merge | Peek | Prepare | Accept | RangeDigest
+                | Ping,
+            ) => Self::Foreground,
+            _ => Self::Other,
+        }
+    }
+
+    pub(crate) fn of_response(frame: &Frame) -> Self {
+        match Correlation::decode(frame.header.correlation) {
+            _ if frame.kind() == Some(Kind::ReplicaConfigReply) => Self::Other,
+            Correlation::Operation(_) | Correlation::Forward(_) | Correlation::Round(_) | Correlation::Range(_) => {
+                Self::Foreground
+            }
+            _ => Self::Other,
+        }
+    }
+}
+
 /// The router that owns a shard's state machines, such as request coordination and anti-entropy, and passes each input
 /// or event to the right one.
 #[derive(Debug)]
@@ -67,6 +106,11 @@ pub(crate) struct Dispatcher {
     snapshots: SnapshotCoordinator,
     pub(crate) pins: Pins,
     pub(crate) write_queue: WriteQueue,
+    pub(crate) input: TurnInput,
+    /// The time from which every tick polls the background state machines again.
+    background_due: Instant,
+    /// Whether the latest tick has left them out.
+    is_background_skipped: bool,
 }
 
 impl Dispatcher {
@@ -94,6 +138,9 @@ impl Dispatcher {
             snapshots: SnapshotCoordinator::default(),
             pins: Pins::default(),
             write_queue: WriteQueue::default(),
+            input: TurnInput::None,
+            background_due: Instant::default(),
+            is_background_skipped: false,
         }
     }
 
@@ -421,21 +468,29 @@ impl Dispatcher {
         if !env.admitted {
             return requests.min();
         }
+        let requests = requests.chain(local.files().next_wake()).chain(local.repairs().next_wake());
+        let is_unchanged = self.is_background_skipped && self.input < TurnInput::Other;
+        requests
+            .chain(if is_unchanged { Some(self.background_due) } else { self.next_background_wake(env, local) })
+            .min()
+    }
+
+    fn next_background_wake(&self, env: &ShardEnv, local: &LocalState) -> Option<Instant> {
         let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
         let hints = hints.chain(self.key_hints.next_wake());
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
         let purger = if self.may_purge() { self.purger.next_wake() } else { None };
-        let background = background.chain(purger).chain(local.scrubs().next_wake()).chain(local.files().next_wake());
-        let background = background.chain(local.repairs().next_wake());
+        let background = background.chain(purger).chain(local.scrubs().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
         let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());
-        requests.chain(hints).chain(background).chain(moves).min()
+        hints.chain(background).chain(moves).min()
     }
 
     /// Runs the due timers of every state machine in the shard. Background work runs only while the shard knows the
     /// current purge epoch and may therefore replicate.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
-        let now = cx.now();
+        let now = cx.now().instant;
+        let input = std::mem::replace(&mut self.input, TurnInput::None);
         self.poll_write_queue(cx);
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
@@ -450,6 +505,17 @@ impl Dispatcher {
         if !cx.env().admitted {
             return;
         }
+        cx.poll_repairs();
+        self.poll_stagings(cx);
+        self.is_background_skipped = input == TurnInput::Foreground && now < self.background_due;
+        if !self.is_background_skipped {
+            self.poll_background(cx);
+            let latest = now.after(BACKGROUND_DELAY_MAX);
+            self.background_due = self.next_background_wake(cx.env(), cx.local()).map_or(latest, |at| at.min(latest));
+        }
+    }
+
+    fn poll_background(&mut self, cx: &mut ShardContext<'_>) {
         self.orphan_hints.handle_tick(cx);
         self.handoff.handle_tick(cx);
         self.key_hints.handle_tick(cx);
@@ -458,13 +524,11 @@ impl Dispatcher {
         self.transfer.handle_tick(cx);
         self.anti_entropy_server.handle_tick(cx);
         self.process_events(cx);
-        if self.anti_entropy.is_due(now) {
+        if self.anti_entropy.is_due(cx.now()) {
             self.anti_entropy.handle_tick(cx);
             self.process_events(cx);
         }
         cx.poll_scrubs();
-        cx.poll_repairs();
-        self.poll_stagings(cx);
         if self.may_purge() {
             self.purger.handle_tick(cx);
         }

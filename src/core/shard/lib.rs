@@ -99,7 +99,7 @@ use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, Kind, ReplicaHealth, Request};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::dispatch::Dispatcher;
+use self::dispatch::{Dispatcher, TurnInput};
 use self::env::{ShardEnv, TurnSize};
 use self::local::{FeedLog, LocalState, ShardContext, Waiter};
 
@@ -170,6 +170,18 @@ impl Shard {
         storage: &mut dyn Storage,
         f: impl FnOnce(&mut Dispatcher, &mut ShardContext<'_>) -> T,
     ) -> T {
+        self.with_input(TurnInput::Other, now, storage, f)
+    }
+
+    /// Like [`Self::with_context`], for an input that the background state machines may not need to see at once.
+    fn with_input<T>(
+        &mut self,
+        input: TurnInput,
+        now: Now,
+        storage: &mut dyn Storage,
+        f: impl FnOnce(&mut Dispatcher, &mut ShardContext<'_>) -> T,
+    ) -> T {
+        self.dispatcher.input = self.dispatcher.input.max(input);
         let cx = &mut ShardContext::new(now, &mut self.env, &mut self.local, storage);
         let result = f(&mut self.dispatcher, cx);
         self.dispatcher.process_events(cx);
@@ -431,12 +443,14 @@ impl Shard {
         if is_full && frame.kind() != Some(Kind::Hold) {
             return self.deferred.push_back((source, frame));
         }
-        self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_request(cx, source, frame));
+        let input = TurnInput::of_request(&frame);
+        self.with_input(input, now, storage, |dispatcher, cx| dispatcher.handle_request(cx, source, frame));
     }
 
     /// Handles a peer's response to a request from this shard.
     pub fn handle_response(&mut self, now: Now, peer: PeerIndex, frame: Frame, storage: &mut dyn Storage) {
-        self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_response(cx, peer, frame));
+        let input = TurnInput::of_response(&frame);
+        self.with_input(input, now, storage, |dispatcher, cx| dispatcher.handle_response(cx, peer, frame));
     }
 
     /// Handles a frame that could not be sent because the stream to `peer` is full or has just closed.
@@ -506,7 +520,7 @@ impl Shard {
     /// Runs all timers that are due.
     pub fn handle_tick(&mut self, now: Now, storage: &mut dyn Storage) {
         self.env.poll_bulk_queues(now, &mut self.ready);
-        self.with_context(now, storage, Dispatcher::handle_tick);
+        self.with_input(TurnInput::None, now, storage, Dispatcher::handle_tick);
         while !self.deferred.is_empty() && !self.is_holding() && self.turn_bytes() <= HELD_BYTES_MAX {
             let (source, frame) = self.deferred.pop_front().expect("the queue is not empty");
             self.handle_request(now, source, frame, storage);

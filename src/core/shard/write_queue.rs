@@ -37,7 +37,6 @@ const WRITE_OVERHEAD_BYTES: usize = 256;
 
 /// A waiting frame.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "most of them are requests")]
 pub(crate) enum Write {
     /// A request for an item in this partition.
     Request(Source, PartitionId, Request),

@@ -146,7 +146,7 @@ impl Envelope {
 
     /// Returns whether the envelope holds nothing, so that its register can be deleted.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.is_vacant() && self.receipts.is_empty()
     }
 
@@ -156,7 +156,7 @@ impl Envelope {
     }
 
     /// Returns whether the envelope has pending work, or is a tombstone but for receipts that must be archived.
-    pub(crate) const fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         self.pending.is_some() || self.is_vacant() && !self.receipts.is_empty()
     }
 

@@ -435,7 +435,7 @@ impl Attributes {
             let dot = take_dot(buf)?;
             Some(VectorEntry { dot, stamp: if hlc == VectorEntry::UNREPLACED { write_stamp.hlc } else { hlc } })
         });
-        let history = VersionVector::from_sorted(entries.collect::<Option<_>>()?)?;
+        let history = VersionVector::from_sorted(entries.collect::<Option<Vec<_>>>()?)?;
         let evicted = take_hlc(buf)?;
         let expiry = VersionExpiry { is_known: seen != SEEN_UNKNOWN_EXPIRY, time: NEVER };
         buf.is_empty().then_some(Self { replaced_at, by_name, history, evicted, expiry })

@@ -120,7 +120,7 @@ impl AccessControl {
     /// Returns the principal of a bearer token.
     pub(crate) fn authenticate_token(&self, token: &str, now: WallTime) -> Result<Role, Failure> {
         self.check(|| match self.policy().token(&hash_token(token), now) {
-            Some(principal) => Ok(Role::Client(principal.to_string())),
+            Some(principal) => Ok(Role::Client(principal.into())),
             None => Err("the token is unknown, expired or revoked; create one with `quorate access token add`".into()),
         })
     }
@@ -128,7 +128,7 @@ impl AccessControl {
     /// Returns the principal and the secret of an S3 access key.
     pub(crate) fn access_key(&self, id: &str, now: WallTime) -> Result<(Role, AccessSecret), Failure> {
         self.check(|| match self.policy().access_key(id, now) {
-            Some((principal, secret)) => Ok((Role::Client(principal.to_string()), secret.clone())),
+            Some((principal, secret)) => Ok((Role::Client(principal.into()), secret.clone())),
             None => {
                 Err("the access key does not exist, has expired or was revoked; see `quorate access key list`".into())
             }

@@ -253,7 +253,7 @@ impl ControlPlane {
         let store = self.store.as_mut().expect("the store is open before the shards start");
         store.finish_boot()?;
         store.watch_files(self.fd_limits.held_files())?;
-        let default_principal = self.open_http.then(|| Role::Client(super::dev::PRINCIPAL.to_owned()));
+        let default_principal = self.open_http.then(|| Role::Client(super::dev::PRINCIPAL.into()));
         self.http = Some(HttpThread::start(&self.cx, default_principal, self.fd_limits.connections)?);
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::without_cluster(&self.shared.config)),

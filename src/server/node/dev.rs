@@ -485,7 +485,7 @@ fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
             .map_err(AuthorityError::from)?;
     }
     let ca = Authority::load(certs)?;
-    for (name, role) in [("client", Role::Client(PRINCIPAL.to_owned())), ("admin", Role::Admin("dev".to_owned()))] {
+    for (name, role) in [("client", Role::Client(PRINCIPAL.into())), ("admin", Role::Admin("dev".into()))] {
         if !certs.join(format!("{name}.crt")).exists() {
             ca.issue(name, role, LEAF_LIFETIME, now)?.replace(certs, name)?;
         }

@@ -111,7 +111,7 @@ impl Meters {
 
     fn rate_meter(&self, role: &Role) -> Option<&RateMeter> {
         let Role::Client(principal) = role else { return None };
-        self.principals.get(principal.as_str()).map(Arc::as_ref)
+        self.principals.get(&**principal).map(Arc::as_ref)
     }
 
     /// Adopts the replies of the other members to queries that were sent at `sent`.

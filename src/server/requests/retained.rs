@@ -126,7 +126,7 @@ mod tests {
     }
 
     fn principal(name: impl std::fmt::Display) -> ClientIdentity {
-        ClientIdentity::Principal(Role::Client(name.to_string()))
+        ClientIdentity::Principal(Role::Client(name.to_string().into()))
     }
 
     #[test]

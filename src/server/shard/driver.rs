@@ -27,7 +27,7 @@ use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState, deadline_of
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage, SharedStats};
 use quorate_transport::{FrameSender, MemoryBudget, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
 use slab::Slab;
-use tokio::time::{Instant as TokioInstant, Sleep};
+use tokio::time::Sleep;
 
 use super::ack_batch::AckBatch;
 use super::fair_queue::{FairQueue, PoolSlot, QueuedRequest, RequestMemory, expiry_failure};
@@ -167,13 +167,16 @@ impl<'db> ShardDriver<'db> {
         let mut inputs = Vec::new();
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            self.wait(timer.as_mut()).await;
+            let due = self.wait(timer.as_mut()).await;
             self.inbox.drain_into(&mut inputs);
+            let mut now = self.clock.now();
+            if let Some(due) = due {
+                self.reporter.record_stall(Step::Pause, due.max(self.turn_at), now.instant);
+            }
             self.turns.queued.record(inputs.len() as u64);
-            self.report_stale |= !inputs.is_empty() || self.is_due();
+            self.report_stale |= !inputs.is_empty() || self.shard.next_deadline().is_some_and(|due| due <= now.instant);
             let mut rest = inputs.drain(..);
             loop {
-                let now = self.clock.now();
                 self.refresh_link_stats(now.instant);
                 // Half of the rate remains for the writes that the shards do not limit, such as checkpoints.
                 let shares = 2 * self.inboxes.len() as u64;
@@ -198,9 +201,10 @@ impl<'db> ShardDriver<'db> {
                 }
                 // Let the network tasks send and receive between the turns of a long queue.
                 tokio::task::yield_now().await;
+                now = self.clock.now();
             }
             drop(rest);
-            self.publish_report();
+            self.publish_report(Now { instant: self.turn_at, ..now });
             self.publish_purge_progress();
             if self.is_finished() {
                 return ShardExit::Stopped;
@@ -208,24 +212,26 @@ impl<'db> ShardDriver<'db> {
         }
     }
 
-    /// Waits for new input or for the next deadline.
-    async fn wait(&mut self, mut timer: Pin<&mut Sleep>) {
+    /// Waits for new input or for the next deadline. Returns the time by which it should have woken up, if any.
+    async fn wait(&mut self, mut timer: Pin<&mut Sleep>) -> Option<Instant> {
         if self.queue.is_ready(self.request_memory()) {
-            return tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
+            return None;
         }
         let publish_at = self.report_stale.then(|| self.published_at.after(PUBLISH_INTERVAL));
         let due = self.shard.next_deadline().into_iter().chain(self.stop_at).chain(publish_at);
         let due = due.chain(self.queue.next_deadline()).min();
-        let Some(due) = due else { return self.inbox.notified().await };
         // Reuse one timer: postponing it is an atomic store, while creating and dropping one locks the runtime twice.
-        timer.as_mut().reset(TokioInstant::now() + due.since(self.clock.instant()));
+        if let Some(due) = due {
+            timer.as_mut().reset(self.clock.to_std(due).into());
+        }
         // The next turn checks both inputs and timers, so the cause of the wakeup does not matter.
         tokio::select! {
             biased;
             () = self.inbox.notified() => {}
-            () = timer => {}
+            () = timer, if due.is_some() => {}
         }
-        self.reporter.record_stall(Step::Pause, due.max(self.turn_at), self.clock.instant());
+        due
     }
 
     fn refresh_link_stats(&mut self, now: Instant) {
@@ -235,16 +241,9 @@ impl<'db> ShardDriver<'db> {
         }
     }
 
-    /// Returns whether the shard's next deadline has passed.
-    fn is_due(&mut self) -> bool {
-        let now = self.clock.instant();
-        self.shard.next_deadline().is_some_and(|due| due <= now)
-    }
-
     /// Publishes a status report if the shard has been active, normally at most once per [`PUBLISH_INTERVAL`]. When the
     /// shard goes idle, `wait` wakes up once more to publish the final state.
-    fn publish_report(&mut self) {
-        let now = self.clock.now();
+    fn publish_report(&mut self, now: Now) {
         let conditions = [
             self.shard.unverified_partitions().next().is_some(),
             self.shard.partitions_in(VoteState::Unchecked).next().is_some(),

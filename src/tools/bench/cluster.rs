@@ -302,8 +302,8 @@ impl LocalCluster {
             addresses.push(options.advertised(control));
         }
         addresses.truncate(options.nodes.into());
-        let client = issue_credentials(&ca, &dir, "client", Role::Client(principal().to_string()))?;
-        let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".to_owned()))?;
+        let client = issue_credentials(&ca, &dir, "client", Role::Client((&principal()).into()))?;
+        let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".into()))?;
         profile(&dir, &addresses).write(&dir.0.join(PROFILE_FILE))?;
         let http_token = generate_token()?.expose().to_owned();
         Ok(Self { servers, dir, addresses, client, admin, http_token, ports })

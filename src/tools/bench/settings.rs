@@ -27,6 +27,8 @@ pub const PROCESSES_MAX: u16 = 64;
 
 /// Maximum size of a value in a DynamoDB item of 400 KiB, which also holds the key.
 const DYNAMODB_VALUE_BYTES_MAX: usize = 400 * 1024 - 64;
+/// The largest object. Each request in flight holds one in memory, and clients upload larger ones in parts.
+const OBJECT_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of keys with `--verify`, which needs 12 bytes of memory per key.
 pub const VERIFIED_KEYS_MAX: u64 = 50_000_000;
@@ -210,7 +212,8 @@ impl RunSettings {
         let min = self.value.min();
         let max = self.value.max();
         let limit = match self.api {
-            Api::Native | Api::Http | Api::S3 => VALUE_BYTES_MAX,
+            Api::Native | Api::Http => VALUE_BYTES_MAX,
+            Api::S3 => OBJECT_BYTES_MAX,
             Api::DynamoDb => DYNAMODB_VALUE_BYTES_MAX,
         };
         if max > limit {

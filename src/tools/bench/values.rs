@@ -11,7 +11,6 @@
 //! The pool does not depend on the run's seed, so a run can validate the values of an earlier run.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_protocol::types::limits::VALUE_BYTES_MAX;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::rng::WorkloadRng;
@@ -47,7 +46,7 @@ pub(crate) struct ValueGenerator {
 impl ValueGenerator {
     pub(crate) fn new(size: ValueSize) -> Self {
         // Use at least 1 MiB, so that larger values from earlier runs can be validated too.
-        let mut pool = vec![0; VALUE_BYTES_MAX.min(size.max().max(1 << 20)) + POOL_OFFSETS];
+        let mut pool = vec![0; size.max().max(1 << 20) + POOL_OFFSETS];
         WorkloadRng::new(POOL_SEED, 0).fill(&mut pool);
         Self { pool: pool.into(), size }
     }

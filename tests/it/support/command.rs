@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use super::process::{PROGRAM, Process, remove_user_settings};
+use super::process::{Process, remove_user_settings, tested_program};
 use crate::{DEADLINE, wait_for_within};
 
 /// A builder for one invocation of the `quorate` binary.
@@ -83,7 +83,7 @@ impl CliCommand {
     pub(crate) fn run_with_timeout(self, deadline: Duration) -> CommandOutput {
         let command_line: Vec<_> = self.arguments.iter().map(|argument| argument.to_string_lossy()).collect();
         let command_line = format!("quorate {}", command_line.join(" "));
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(tested_program());
         remove_user_settings(&mut command);
         command.args(&self.arguments).envs(self.env);
         if let Some(directory) = &self.directory {

@@ -13,6 +13,11 @@ use crate::wait_for;
 /// The path of the binary under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 
+/// Returns the binary that runs the nodes and commands of a test cluster. `make release` sets `NEW_QUORATE`.
+pub(crate) fn tested_program() -> PathBuf {
+    std::env::var_os("NEW_QUORATE").map_or_else(|| PROGRAM.into(), PathBuf::from)
+}
+
 /// A restartable child process. All its runs append to the same log file.
 #[derive(Debug)]
 pub(crate) struct Process {
@@ -33,7 +38,7 @@ impl Process {
     pub(crate) fn new(arguments: impl IntoIterator<Item = impl Into<OsString>>, directory: &Path, log: &Path) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
         Self {
-            program: PROGRAM.into(),
+            program: tested_program(),
             arguments,
             directory: directory.to_owned(),
             log: log.to_owned(),

@@ -541,6 +541,10 @@ impl RegisterStore for SimItemStore {
         matches!(self.request(ItemRequest::Wait(request.clone())).await, ItemResponse::Waited)
     }
 
+    async fn run_cleanup(&self, cleanup: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(cleanup);
+    }
+
     fn session(&self) -> &RegisterSession {
         &self.registers
     }

@@ -90,12 +90,22 @@ impl UploadQueue {
                     break;
                 };
                 signals.admitted.notify_one();
-                self.active
-                    .insert(id, ActiveUpload { client: client.clone(), charge, due: Some(now + STALL_GRACE), signals });
+                self.activate(id, client, charge, signals, now);
             }
         }
         waiting.retain(|_, client_queue| !client_queue.is_empty());
         self.waiting = waiting;
+    }
+
+    fn activate(
+        &mut self,
+        id: u64,
+        client: &ClientIdentity,
+        charge: MemoryCharge,
+        signals: Arc<UploadSignals>,
+        now: Instant,
+    ) {
+        self.active.insert(id, ActiveUpload { client: client.clone(), charge, due: Some(now + STALL_GRACE), signals });
     }
 
     /// Tries to reserve memory for an HTTP request body, aborting one stalled upload if necessary.
@@ -154,25 +164,33 @@ impl BodyBudget {
 
     /// Waits until `bytes` of memory are reserved for a body. Fails with `Overloaded` after `ADMISSION_TIMEOUT`.
     pub(crate) async fn admit(&self, client: &ClientIdentity, bytes: usize) -> Result<Upload, Failure> {
-        let reservation = self.enqueue(client, bytes);
-        let deadline = Instant::now() + ADMISSION_TIMEOUT;
-        while !self.try_admit(reservation.id) {
-            if Instant::now() >= deadline {
+        let mut now = Instant::now();
+        let deadline = now + ADMISSION_TIMEOUT;
+        let (reservation, is_admitted) = self.enqueue(client, bytes, now);
+        while !is_admitted && !self.try_admit(reservation.id) {
+            if now >= deadline {
                 return Err(self.memory.reject(client));
             }
             // Retry even without a notification, because another upload may have become overdue.
             drop(timeout(POLL_INTERVAL, reservation.signals.admitted.notified()).await);
+            now = Instant::now();
         }
-        Ok(Upload { reservation, deadline: Instant::now() + self.timeout + transfer_time(bytes) })
+        Ok(Upload { reservation, deadline: now + self.timeout + transfer_time(bytes) })
     }
 
-    fn enqueue(&self, client: &ClientIdentity, bytes: usize) -> Reservation {
+    /// Admits a body if none is waiting and it fits, or else adds it to the queue. Returns whether it was admitted.
+    fn enqueue(&self, client: &ClientIdentity, bytes: usize, now: Instant) -> (Reservation, bool) {
         let mut queue = self.lock();
         let signals = Arc::<UploadSignals>::default();
         let id = queue.next_id;
         queue.next_id += 1;
-        queue.waiting.entry(client.clone()).or_default().insert((bytes, id), signals.clone());
-        Reservation { id, client: client.clone(), bytes, budget: self.clone(), signals }
+        let charge = if queue.waiting.is_empty() { self.memory.try_charge(client, bytes) } else { None };
+        let is_admitted = charge.is_some();
+        match charge {
+            Some(charge) => queue.activate(id, client, charge, signals.clone(), now),
+            None => drop(queue.waiting.entry(client.clone()).or_default().insert((bytes, id), signals.clone())),
+        }
+        (Reservation { id, client: client.clone(), bytes, budget: self.clone(), signals }, is_admitted)
     }
 
     /// Grants memory to waiting HTTP request bodies if possible, and returns whether the body `id` now has its memory.

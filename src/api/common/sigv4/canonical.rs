@@ -1,10 +1,12 @@
 //! The canonical form of a request, whose hash is signed.
 
+use std::borrow::Cow;
+
 use axum::http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use ring::digest::{Context, SHA256};
 
-use super::{ALGORITHM, AwsService, Signature, SigningKey, is_hex_digest, to_hex};
+use super::{ALGORITHM, AwsService, Signature, SigningKey, is_hex_digest, sorted, to_hex};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
@@ -36,7 +38,8 @@ impl SignedRequest<'_> {
             key.verify(lines.join("\n").as_bytes(), signature.hex)
         };
         let sent = self.head.uri.path();
-        let canonical = percent_encode(&percent_decode_str(sent).collect::<Vec<_>>(), ESCAPED_IN_PATH).to_string();
+        let decoded = Cow::from(percent_decode_str(sent));
+        let canonical = Cow::from(percent_encode(&decoded, ESCAPED_IN_PATH));
         // Some clients sign the path as they send it, for example with `=` unescaped. Both forms name the same key.
         matches_path(&canonical) || (sent != canonical && matches_path(sent))
     }
@@ -46,12 +49,10 @@ impl SignedRequest<'_> {
         for part in [self.head.method.as_str(), "\n", path, "\n", &self.canonical_query(signature), "\n"] {
             hasher.update(part.as_bytes());
         }
-        let mut names = signature.signed_headers.clone();
+        let sent = &signature.signed_headers;
         // In a URL, the list is itself signed, and gives the order that the signer used.
-        if !signature.is_presigned() {
-            names.sort_unstable();
-        }
-        for name in &names {
+        let names = if signature.is_presigned() { Cow::from(sent) } else { sorted(sent) };
+        for name in names.iter() {
             hasher.update(name.as_bytes());
             for (index, value) in self.head.headers.get_all(*name).iter().enumerate() {
                 hasher.update(if index == 0 { b":" } else { b"," });
@@ -59,7 +60,8 @@ impl SignedRequest<'_> {
             }
             hasher.update(b"\n");
         }
-        for part in ["\n", &names.join(";"), "\n", self.payload] {
+        let list = names.iter().flat_map(|name| [";", name]).skip(1);
+        for part in std::iter::once("\n").chain(list).chain(["\n", self.payload]) {
             hasher.update(part.as_bytes());
         }
         to_hex(hasher.finish().as_ref())

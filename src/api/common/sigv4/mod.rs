@@ -17,6 +17,7 @@ mod keys;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderMap;
@@ -265,11 +266,19 @@ impl<'a> Signature<'a> {
 
 /// Splits `SignedHeaders`. A name that is listed many times would make the node hash a large header as often.
 fn parse_header_list(list: &str) -> Result<Vec<&str>, SignatureError> {
-    let names: Vec<_> = list.split(';').take(SIGNED_HEADERS_MAX + 1).collect();
-    let mut sorted = names.clone();
-    sorted.sort_unstable();
-    let is_valid = names.len() <= SIGNED_HEADERS_MAX && sorted.is_sorted_by(|a, b| a < b);
+    let mut names = Vec::with_capacity(16);
+    names.extend(list.split(';').take(SIGNED_HEADERS_MAX + 1));
+    let is_valid = names.len() <= SIGNED_HEADERS_MAX && sorted(&names).is_sorted_by(|a, b| a < b);
     if is_valid { Ok(names) } else { Err(SignatureError::InvalidHeaderList) }
+}
+
+/// Sorts the names of headers, unless the client has done so.
+fn sorted<'a, 'b>(names: &'a [&'b str]) -> Cow<'a, [&'b str]> {
+    let mut names = Cow::from(names);
+    if !names.is_sorted() {
+        names.to_mut().sort_unstable();
+    }
+    names
 }
 
 /// Returns the value of a header that must not be repeated, because a proxy and the node might use different

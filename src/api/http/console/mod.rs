@@ -182,7 +182,7 @@ fn render_into(
     page: Page,
 ) -> Response {
     let user = match &principal {
-        Some(Role::Client(name) | Role::Admin(name)) => name.clone(),
+        Some(Role::Client(name) | Role::Admin(name)) => name.to_string(),
         Some(Role::Node(_)) | None => String::new(),
     };
     let time = format_time(state.backend.now()).get(11..19).unwrap_or_default().to_owned();

@@ -28,7 +28,7 @@ pub(super) fn grants(request: &DataRequest) -> Result<Page, ApiError> {
     let grants = metadata.access().grants().filter(|(holder, ..)| {
         is_operator(request)
             || holder.is_wildcard()
-            || matches!(&request.principal, Role::Client(name) if name == holder.as_str())
+            || matches!(&request.principal, Role::Client(name) if **name == *holder.as_str())
     });
     let rows = grants.map(|(holder, pattern, level)| {
         vec![Cell::data(holder.as_str()), Cell::data(pattern.to_string()), Cell::new(level).with_class("badge")]

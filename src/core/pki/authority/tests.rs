@@ -18,7 +18,7 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         Leaf {
-            identity: Identity { cluster: self.cluster, role: Role::Client("forged".to_owned()) },
+            identity: Identity { cluster: self.cluster, role: Role::Client("forged".into()) },
             validity,
             certificate: certificate.der().clone(),
             certificate_pem: certificate.pem(),
@@ -107,7 +107,7 @@ fn only_node_certificates_have_server_auth() {
 fn invalid_name_is_rejected() {
     let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
-    let wrong = Role::Client("../escape".to_owned());
+    let wrong = Role::Client("../escape".into());
     assert!(matches!(authority.issue("x", wrong, HOUR, now), Err(AuthorityError::Name(_))));
     let fine = Role::client("x").unwrap();
     assert!(matches!(authority.issue("a/b", fine.clone(), HOUR, now), Err(AuthorityError::Name(_))));

@@ -63,7 +63,7 @@ fn certificate_needs_exactly_one_uri() {
     let authority = Authority::generate(cluster, HOUR, CertTime::now()).unwrap();
     let uri = format!("spiffe://{CLUSTER}/client/app");
     let read = |uris: &[&str]| Identity::from_certificate(authority.forge(uris, &[]).certificate());
-    assert_eq!(read(&[&uri]).unwrap().role, Role::Client("app".to_owned()));
+    assert_eq!(read(&[&uri]).unwrap().role, Role::Client("app".into()));
     assert_eq!(read(&[]), Err(IdentityError::NoUri));
     assert_eq!(read(&[&uri, &uri]), Err(IdentityError::MultipleUris(2)));
 }

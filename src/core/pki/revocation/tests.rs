@@ -41,9 +41,8 @@ impl CertDir {
 fn only_revoked_clients_and_nodes_are_rejected() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
-    let (n2, app) =
-        (fixture.issue("n2", Role::Node(NodeId::new(2))), fixture.issue("app", Role::Client("app".to_owned())));
-    let other = fixture.issue("other", Role::Client("other".to_owned()));
+    let (n2, app) = (fixture.issue("n2", Role::Node(NodeId::new(2))), fixture.issue("app", Role::Client("app".into())));
+    let other = fixture.issue("other", Role::Client("other".into()));
     fixture.revoke(&app);
     assert_eq!(fixture.revoke(&n2).count, 2);
 
@@ -63,9 +62,9 @@ fn only_revoked_clients_and_nodes_are_rejected() {
 fn reissued_certificate_with_the_same_name_is_accepted() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
-    let stolen = fixture.issue("app", Role::Client("app".to_owned()));
+    let stolen = fixture.issue("app", Role::Client("app".into()));
     fixture.revoke(&stolen);
-    let again = fixture.authority.issue("app", Role::Client("app".to_owned()), HOUR, CertTime::now()).unwrap();
+    let again = fixture.authority.issue("app", Role::Client("app".into()), HOUR, CertTime::now()).unwrap();
     let n1 = Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap();
     assert!(n1.verify_client(&[again.certificate().clone()], CertTime::now()).is_ok());
 }
@@ -73,7 +72,7 @@ fn reissued_certificate_with_the_same_name_is_accepted() {
 #[test]
 fn revoking_twice_changes_nothing() {
     let fixture = CertDir::new();
-    let app = fixture.issue("app", Role::Client("app".to_owned()));
+    let app = fixture.issue("app", Role::Client("app".into()));
     let first = fixture.revoke(&app);
     assert!(!first.already_revoked);
     let before = fs::read(&first.crl_path).unwrap();
@@ -158,7 +157,7 @@ fn revocation_covers_exactly_the_earlier_certificates_of_the_identity() {
 fn expired_crl_still_applies() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
-    let app = fixture.issue("app", Role::Client("app".to_owned()));
+    let app = fixture.issue("app", Role::Client("app".into()));
     let long_ago = CertTime::now().before(NEXT_UPDATE * 2);
     revoke(&fixture.authority, fixture.dir.path(), app.certificate(), long_ago).unwrap();
     let n1 = Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap();
@@ -169,7 +168,7 @@ fn expired_crl_still_applies() {
 #[test]
 fn foreign_and_corrupt_crls_are_rejected() {
     let (fixture, other) = (CertDir::new(), CertDir::new());
-    let app = other.issue("app", Role::Client("app".to_owned()));
+    let app = other.issue("app", Role::Client("app".into()));
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let foreign = revoke(&fixture.authority, fixture.dir.path(), app.certificate(), CertTime::now()).unwrap_err();
     assert!(foreign.to_string().contains("was not issued by this CA"), "{foreign}");
@@ -189,8 +188,8 @@ fn foreign_and_corrupt_crls_are_rejected() {
 #[test]
 fn crl_of_one_ca_does_not_affect_the_other_ca() {
     let (old, new) = (CertDir::new(), CertDir::new());
-    let stolen = old.issue("app", Role::Client("app".to_owned()));
-    let kept = new.issue("app2", Role::Client("app2".to_owned()));
+    let stolen = old.issue("app", Role::Client("app".into()));
+    let kept = new.issue("app2", Role::Client("app2".into()));
     new.issue("n1", Role::Node(NodeId::new(1)));
     let list = old.revoke(&stolen).crl_path;
     let bundle = new.dir.path().join("both.crt");

@@ -2,8 +2,9 @@
 //!
 //! Only the hash of a token is stored. Verifying an S3 signature requires the secret itself, so every member stores it.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -84,13 +85,13 @@ impl AccessKey {
 
 /// A bearer token or the secret of an S3 access key, redacted in debug output.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct AccessSecret(String);
+pub struct AccessSecret(Arc<str>);
 
 impl AccessSecret {
     /// Wraps a plaintext secret.
     #[must_use]
-    pub const fn new(secret: String) -> Self {
-        Self(secret)
+    pub fn new(secret: String) -> Self {
+        Self(secret.into())
     }
 
     /// Returns the plaintext secret, for verifying a signature or showing it to its creator.
@@ -127,7 +128,9 @@ impl TokenHash {
     #[must_use]
     pub fn id(&self) -> String {
         let prefix = self.0.first_chunk().expect("a hash has more than 8 bytes");
-        format!("{TOKEN_ID_PREFIX}{:016X}", u64::from_be_bytes(*prefix))
+        let mut id = String::with_capacity(17);
+        write!(id, "{TOKEN_ID_PREFIX}{:016X}", u64::from_be_bytes(*prefix)).expect("a string takes any text");
+        id
     }
 }
 

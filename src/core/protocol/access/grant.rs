@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -87,25 +88,31 @@ impl FromStr for AccessLevel {
 /// The name under which a client holds grants, or `*` for all authenticated clients.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Principal(String);
+pub struct Principal(Arc<str>);
 
 impl Principal {
     /// Returns the principal `*`.
     #[must_use]
     pub fn wildcard() -> Self {
-        Self(WILDCARD.to_owned())
+        Self(WILDCARD.into())
     }
 
     /// Returns whether this is the principal `*`.
     #[must_use]
     pub fn is_wildcard(&self) -> bool {
-        self.0 == WILDCARD
+        *self.0 == *WILDCARD
     }
 
     /// Returns the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+impl From<&Principal> for Arc<str> {
+    fn from(principal: &Principal) -> Self {
+        principal.0.clone()
     }
 }
 
@@ -119,7 +126,7 @@ impl FromStr for Principal {
     type Err = GrantSyntaxError;
 
     fn from_str(text: &str) -> Result<Self, GrantSyntaxError> {
-        if text == WILDCARD || is_name(text) { Ok(Self(text.to_owned())) } else { Err(GrantSyntaxError::Principal) }
+        if text == WILDCARD || is_name(text) { Ok(Self(text.into())) } else { Err(GrantSyntaxError::Principal) }
     }
 }
 

@@ -200,6 +200,19 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         }
     }
 
+    /// Returns the rank of `peer` as the coordinator of a linearizable item.
+    ///
+    /// A peer that is late but still answers keeps its items. Another coordinator would need a `Prepare` for each, and
+    /// so would the peer afterward. Under overload, that extra work would make more replies late.
+    #[must_use]
+    pub fn proposer_rank(&self, peer: P, now: Instant) -> PeerRank {
+        let has_backlog = || self.peers.get(&peer).is_some_and(|state| now < state.backlog_until);
+        match self.rank(peer, now) {
+            PeerRank::Overdue if self.silence(peer, now).is_none() && !has_backlog() => PeerRank::Normal,
+            rank => rank,
+        }
+    }
+
     /// Returns the key by which owners are sorted: responsiveness first, and then distance. The smallest is the best.
     #[must_use]
     pub fn preference(&self, peer: P, now: Instant) -> (PeerRank, Distance) {

@@ -72,6 +72,22 @@ fn stuttering_peer_gets_no_requests_until_it_recovers() {
     }
 }
 
+/// Regression test: under overload, every late ping moved a peer's ballots to another owner and back.
+#[test]
+fn late_peer_keeps_its_ballots_while_it_answers() {
+    let ModelClient { mut tracker, now, replies } = ModelClient::warmed_up(Ping);
+    for (_, peer, correlation) in replies {
+        tracker.record_reply(peer, correlation, 0, at(now));
+    }
+    assert!(tracker.try_ping(0, at(now + 20)));
+    for ms in (22..=40).step_by(2) {
+        tracker.record_reply(0, 7, 0, at(now + ms));
+    }
+    let ranks = |ms| (tracker.rank(0, at(now + ms)), tracker.proposer_rank(0, at(now + ms)));
+    assert_eq!(ranks(41), (PeerRank::Overdue, PeerRank::Normal));
+    assert_eq!(ranks(50), (PeerRank::Overdue, PeerRank::Overdue), "a silent peer may have paused");
+}
+
 #[test]
 fn only_peer_in_use_is_found_slow_by_pinging_another() {
     for kind in [Read, Ping] {

@@ -54,12 +54,12 @@ impl Siblings {
         if self.versions.len() < 2 {
             return;
         }
-        let is_lww = |version: &&Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
-        let latest = self.versions.iter().filter(is_lww).max_by_key(|version| version.precedence());
+        let is_lww = |version: &Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
+        let latest = self.versions.iter().filter(|version| is_lww(version)).max_by_key(|version| version.precedence());
         let Some(latest) = latest.map(|version| version.dot) else { return };
         let vector = &mut self.vector;
         self.versions.retain(|version| {
-            let stays = version.dot == latest || !is_lww(&version);
+            let stays = version.dot == latest || !is_lww(version);
             if !stays {
                 vector.add(version.dot, version.hlc.max(stamp));
             }

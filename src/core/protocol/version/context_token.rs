@@ -196,7 +196,7 @@ impl CausalContext {
         if count > VECTOR_ENTRIES_MAX || body.remaining() != count * ENTRY_BYTES {
             return None;
         }
-        let entries = (0..count).map(|_| VectorEntry::decode(&mut body)).collect();
+        let entries = (0..count).map(|_| VectorEntry::decode(&mut body));
         Some(Self { vector: VersionVector::from_sorted(entries)?, own, hlc, has_open_receipt })
     }
 

@@ -20,8 +20,10 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::siblings::Versions;
 use super::{
     ConflictFlags, Dot, EvictedReceipts, Lifetime, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry,
     Version, VersionVector, WriteOrigin,
@@ -90,8 +92,11 @@ pub enum RecordError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemHeader {
     item: Siblings,
-    missing_values: Vec<Dot>,
+    missing_values: Dots,
 }
+
+/// The dots of some versions of an item.
+pub type Dots = SmallVec<[Dot; 2]>;
 
 impl Siblings {
     /// Returns the length of the encoded item record in bytes.
@@ -185,7 +190,7 @@ impl Siblings {
         let vector = decode_vector(&mut header)?;
         let count = decode_count(&mut header, "versions", MERGED_VERSIONS_MAX, VERSION_BYTES)?;
         let mut at = record.len() - payload_bytes(record)?;
-        let mut versions = Vec::with_capacity(count);
+        let mut versions = Versions::with_capacity(count);
         for _ in 0..count {
             let (mut version, length) = decode_version(&mut header)?;
             let end = at.checked_add(length).filter(|end| *end <= record.len()).ok_or(RecordError::Truncated)?;
@@ -220,8 +225,8 @@ impl ItemHeader {
         let mut header = header_of(encoded)?;
         let vector = decode_vector(&mut header)?;
         let count = decode_count(&mut header, "versions", MERGED_VERSIONS_MAX, VERSION_BYTES)?;
-        let mut versions = Vec::with_capacity(count);
-        let mut missing_values = Vec::new();
+        let mut versions = Versions::with_capacity(count);
+        let mut missing_values = Dots::new();
         for _ in 0..count {
             let (version, length) = decode_version(&mut header)?;
             if length > 0 {
@@ -262,7 +267,7 @@ impl ItemHeader {
 
     /// Splits the header into the item and the dots of its omitted values.
     #[must_use]
-    pub fn into_parts(self) -> (Siblings, Vec<Dot>) {
+    pub fn into_parts(self) -> (Siblings, Dots) {
         (self.item, self.missing_values)
     }
 }
@@ -385,7 +390,7 @@ pub(super) fn payload_bytes(record: &[u8]) -> Result<usize, RecordError> {
 
 fn decode_vector(header: &mut &[u8]) -> Result<VersionVector, RecordError> {
     let count = decode_count(header, "vector entries", VECTOR_ENTRIES_MAX, ENTRY_BYTES)?;
-    let entries = (0..count).map(|_| VectorEntry::decode(header)).collect();
+    let entries = (0..count).map(|_| VectorEntry::decode(header));
     VersionVector::from_sorted(entries).ok_or(RecordError::Canonical("vector entries are not sorted by actor"))
 }
 
@@ -445,14 +450,9 @@ fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
 }
 
 /// Builds an item from the decoded parts of `record` and the `rest` of its header.
-fn assemble(
-    record: &[u8],
-    vector: VersionVector,
-    versions: Vec<Version>,
-    rest: &[u8],
-) -> Result<Siblings, RecordError> {
+fn assemble(record: &[u8], vector: VersionVector, versions: Versions, rest: &[u8]) -> Result<Siblings, RecordError> {
     let item =
-        Siblings::from_parts(vector, versions).ok_or(RecordError::Canonical("versions are not sorted by dot"))?;
+        Siblings::from_versions(vector, versions).ok_or(RecordError::Canonical("versions are not sorted by dot"))?;
     match record.first() {
         Some(&FORMAT_REGISTER) => item.with_register(rest),
         _ => Ok(Siblings { receipts: decode_receipts(rest)?, ..item }),

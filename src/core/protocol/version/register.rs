@@ -98,7 +98,7 @@ impl Siblings {
     /// Creates the record of a proposal, which is at rest.
     pub(crate) fn proposal(id: ProposalId, version: Version, receipts: CallerReceipts, purge_at: Hlc) -> Self {
         let header = RegisterHeader { promised: id.ballot, ballot_number: id.ballot.number, purge_at, receipts };
-        let versions = vec![Version { dot: id.dot(), ..version }];
+        let versions = [Version { dot: id.dot(), ..version }].into();
         Self { versions, register: Some(Box::new(header)), ..Self::default() }
     }
 

@@ -26,6 +26,7 @@
 //! A delete is a write like any other. Its version has no value and is called a *tombstone*.
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::register::RegisterHeader;
 use super::{CausalContext, ConflictFlags, Dot, Lifetime, Receipts, VectorEntry, VersionVector, WriteOrigin};
@@ -61,13 +62,16 @@ impl Version {
     }
 }
 
+/// The versions of an item. Most items have one, which needs no allocation.
+pub(super) type Versions = SmallVec<[Version; 1]>;
+
 /// One copy of an item: its concurrent versions and the version vector of the writes that they replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Siblings {
     /// The highest replaced counter of each actor. It may also cover an earlier dot that is still among `versions`.
     pub(super) vector: VersionVector,
     /// The current versions, sorted by dot.
-    pub(super) versions: Vec<Version>,
+    pub(super) versions: Versions,
     /// The write IDs of the retried writes that have taken effect.
     pub(super) receipts: Receipts,
     /// The Paxos state of a linearizable item, which has at most one version, no vector and no receipts.
@@ -164,7 +168,7 @@ impl Siblings {
     ///
     /// A context cannot select versions individually, because it covers all earlier dots of an actor.
     pub fn replace(&mut self, stamp: Hlc, is_replaced: impl Fn(&Version) -> bool) {
-        for replaced in self.versions.extract_if(.., |version| is_replaced(version)) {
+        for replaced in self.versions.drain_filter(|version| is_replaced(version)) {
             self.vector.add(replaced.dot, stamp);
             self.receipts.close(stamp, |receipt| receipt.covered_at == Some(replaced.hlc));
         }
@@ -205,6 +209,10 @@ impl Siblings {
     /// Creates an item from decoded parts. Returns `None` unless the dots of `versions` are strictly ascending.
     #[must_use]
     pub fn from_parts(vector: VersionVector, versions: Vec<Version>) -> Option<Self> {
+        Self::from_versions(vector, versions.into())
+    }
+
+    pub(super) fn from_versions(vector: VersionVector, versions: Versions) -> Option<Self> {
         let rising = versions.windows(2).all(|pair| matches!(pair, [a, b] if a.dot < b.dot));
         rising.then_some(Self { vector, versions, ..Self::default() })
     }

@@ -269,7 +269,7 @@ fn dot(actor: u64, counter: u64) -> Dot {
 }
 
 fn item(vector: &[(u64, u64)], versions: Vec<Version>) -> Siblings {
-    let entries = vector.iter().map(|&(a, n)| VectorEntry { dot: dot(a, n), stamp: Hlc::from_bits(2) }).collect();
+    let entries = vector.iter().map(|&(a, n)| VectorEntry { dot: dot(a, n), stamp: Hlc::from_bits(2) });
     Siblings::from_parts(VersionVector::from_sorted(entries).unwrap(), versions).unwrap()
 }
 

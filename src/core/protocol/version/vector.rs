@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use smallvec::SmallVec;
+
 use super::Dot;
 use crate::types::{ActorId, Hlc};
 
@@ -28,20 +30,22 @@ impl VectorEntry {
 /// are sorted by actor, and no counter is zero.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct VersionVector {
-    entries: Vec<VectorEntry>,
+    /// An item that only its three owners have written needs no allocation.
+    entries: SmallVec<[VectorEntry; 3]>,
 }
 
 impl VersionVector {
     /// Creates an empty version vector.
     #[must_use]
-    pub const fn new() -> Self {
-        Self { entries: Vec::new() }
+    pub fn new() -> Self {
+        Self::default()
     }
 
     /// Creates a version vector from decoded entries. Returns `None` unless the actors are strictly ascending and all
     /// counters are positive.
     #[must_use]
-    pub fn from_sorted(entries: Vec<VectorEntry>) -> Option<Self> {
+    pub fn from_sorted(entries: impl IntoIterator<Item = VectorEntry>) -> Option<Self> {
+        let entries: SmallVec<[VectorEntry; 3]> = entries.into_iter().collect();
         let is_sorted = entries.is_sorted_by(|a, b| a.dot.actor() < b.dot.actor());
         (is_sorted && entries.iter().all(|entry| entry.dot.counter() > 0)).then_some(Self { entries })
     }
@@ -137,7 +141,7 @@ impl VersionVector {
 /// Collects entries in any order, keeping each actor's highest counter and timestamp. Ignores a counter of zero.
 impl FromIterator<VectorEntry> for VersionVector {
     fn from_iter<I: IntoIterator<Item = VectorEntry>>(entries: I) -> Self {
-        let mut entries = Vec::from_iter(entries);
+        let mut entries: SmallVec<[VectorEntry; 3]> = entries.into_iter().collect();
         entries.retain(|entry| entry.dot.counter() > 0);
         entries.sort_by_key(|entry| entry.dot.actor());
         entries.dedup_by(|next, kept| {

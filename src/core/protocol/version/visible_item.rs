@@ -60,7 +60,7 @@ impl Siblings {
         }
         let context = self.causal_context();
         self.versions.retain(|version| version.is_live(now));
-        VisibleItem { live: self.versions, context }
+        VisibleItem { live: self.versions.into_vec(), context }
     }
 
     /// Returns the causal context that a client receives when it reads this item.

@@ -491,13 +491,10 @@ mod tests {
                 ..Version::new(Dot::new(ActorId::new(5), 9), Hlc::from_bits(1 << 40), origin, "value".into())
             };
             change(&mut version);
-            let vector = vector
-                .iter()
-                .map(|(actor, counter)| VectorEntry {
-                    dot: Dot::new(ActorId::new(*actor), *counter),
-                    stamp: Hlc::from_bits(*counter),
-                })
-                .collect();
+            let vector = vector.iter().map(|(actor, counter)| VectorEntry {
+                dot: Dot::new(ActorId::new(*actor), *counter),
+                stamp: Hlc::from_bits(*counter),
+            });
             Siblings::from_parts(VersionVector::from_sorted(vector).unwrap(), vec![version]).unwrap()
         };
         for vector in [&[][..], &[(4, 1)], &[(5, 3)], &[(5, 12)], &[(6, 1)], &[(1, 1), (4, 2), (5, 8), (6, 7), (9, 9)]]

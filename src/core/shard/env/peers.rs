@@ -104,9 +104,9 @@ impl Peers {
         if self.is_up(peer) { self.latency.rank(peer, now) } else { PeerRank::Stalled }
     }
 
-    /// Returns whether `peer` should get the requests for the linearizable items of which it is the first owner.
-    pub(crate) fn keeps_ballots(&self, peer: PeerIndex, now: Instant) -> bool {
-        self.rank(peer, now) == PeerRank::Normal
+    /// Like [`Self::rank`], for the choice of the coordinator of a linearizable item.
+    pub(crate) fn proposer_rank(&self, peer: PeerIndex, now: Instant) -> PeerRank {
+        if self.is_up(peer) { self.latency.proposer_rank(peer, now) } else { PeerRank::Stalled }
     }
 
     pub(crate) fn distance(&self, peer: PeerIndex) -> Distance {

@@ -13,7 +13,7 @@
 //! Monotonic reads require 2R > N, such as R = 2 and N = 3. Any two reads then have an owner in common, and the first
 //! read has written back any differences before it replied. With R = 1, a read never sees a difference.
 
-use quorate_protocol::version::{ConflictPolicy, Dot, Siblings};
+use quorate_protocol::version::{ConflictPolicy, Dot, Dots, Siblings};
 
 use super::{JointQuorum, QuorumStatus, Slot, SlotSet};
 
@@ -34,7 +34,7 @@ pub(crate) enum ReplicaRead {
         /// The replica's copy, with empty values.
         item: Siblings,
         /// The dots of the versions whose values were omitted.
-        missing_values: Vec<Dot>,
+        missing_values: Dots,
         /// Whether the replica may have lost acknowledged writes, in which case its reply does not count toward R.
         unverified: bool,
     },
@@ -83,7 +83,7 @@ pub(crate) struct ReadQuorum {
     fallback_merged: Siblings,
     /// The IDs of the versions whose values a replica omitted from its reply. If such a version is empty in `merged`,
     /// its value must be fetched.
-    dots_with_values: Vec<Dot>,
+    dots_with_values: Dots,
     fetches: Vec<ValueFetch>,
     /// Whether a fallback may still reply in place of a failed owner.
     fallbacks_expected: bool,
@@ -117,7 +117,7 @@ impl ReadQuorum {
             merged: Siblings::default(),
             replies: Vec::with_capacity(quorums.slots().count()),
             fallback_merged: Siblings::default(),
-            dots_with_values: Vec::new(),
+            dots_with_values: Dots::new(),
             fetches: Vec::new(),
             fallbacks_expected: false,
             has_substitutes: false,
@@ -339,10 +339,13 @@ impl ReadQuorum {
             let unknown = self.replies.iter().filter(unknown).map(|(slot, _)| *slot).collect();
             return GetResponse::Fail { counted: self.counted(), unknown };
         }
-        let holders: Vec<Slot> = self.slots_where(|item| item.same_metadata(&self.merged));
         let differs = |item: &Siblings| !item.same_metadata(&self.merged);
         let differ = self.replies.iter().any(|(_, recorded)| recorded.item.as_ref().is_some_and(differs));
-        if differ { GetResponse::Store { holders } } else { GetResponse::Reply }
+        if differ {
+            GetResponse::Store { holders: self.slots_where(|item| !differs(item)) }
+        } else {
+            GetResponse::Reply
+        }
     }
 
     /// Returns the read repair needed by the replicas that have replied.

@@ -33,6 +33,7 @@ mod vote_collector;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_protocol::latency::PeerRank;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Instant, PartitionId};
@@ -285,7 +286,8 @@ fn choose_role(cx: &ShardContext<'_>, partition: PartitionId, key: KeyHash, head
         let has_other = env.coordinators(partition).any(|peer| env.peers.is_up(peer));
         return if has_other { Role::Forwarder } else { Role::Proposer };
     }
-    let mut earlier = earlier_owners(cx, partition).filter(|peer| env.peers.keeps_ballots(*peer, now.instant));
+    let mut earlier =
+        earlier_owners(cx, partition).filter(|peer| env.peers.proposer_rank(*peer, now.instant) == PeerRank::Normal);
     if env.contention.is_contended(key, now.instant) && earlier.next().is_some() {
         Role::Forwarder
     } else if header.is_unrouted() && earlier.any(|peer| env.peers.is_nearby(peer)) {

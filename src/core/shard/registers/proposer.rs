@@ -75,7 +75,6 @@ pub(super) struct RoundContext<'a, 'b> {
 
 /// The step of a round that a proposer is in.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "nearly every round votes, and the proposer is already boxed")]
 enum Step {
     /// No round is running.
     Idle,

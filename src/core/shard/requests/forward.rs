@@ -512,10 +512,15 @@ pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) 
 /// node without a copy can have an outdated set. Its last resort are the owners that the layout assigns.
 pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId, body: &RequestBody) -> Vec<PeerIndex> {
     let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
+    let peers = &cx.env().peers;
+    let now = cx.now().instant;
     match body {
-        _ if is_contended(cx, body) => candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant)),
+        _ if is_contended(cx, body) => candidates.sort_by_key(|peer| peers.proposer_rank(*peer, now)),
+        _ if body.address().is_some_and(|address| address.table().is_linearizable()) => {
+            candidates.sort_by_key(|peer| (peers.proposer_rank(*peer, now), peers.distance(*peer)));
+        }
         RequestBody::Put(_) if is_large(body) => candidates.sort_by_key(|peer| large_put_preference(cx, *peer)),
-        _ => candidates.sort_by_key(|peer| cx.env().peers.preference(*peer, cx.now().instant)),
+        _ => candidates.sort_by_key(|peer| peers.preference(*peer, now)),
     }
     if !cx.env().owns(partition) {
         let view = &cx.env().view;

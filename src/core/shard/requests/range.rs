@@ -950,9 +950,6 @@ fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
             ));
         }
     }
-    if u16::try_from(request.until.len()).is_err() {
-        return invalid(format!("the upper bound is too long; the limit is {} bytes", u16::MAX));
-    }
     if !request.until.is_empty() && *request.lower_bound() > request.until {
         return invalid("invalid range: the lower bound is greater than the upper bound".to_owned());
     }

@@ -20,8 +20,12 @@ use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot, Writ
 pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -> Option<usize> {
     let quorum = &operation.read.as_ref()?.quorum;
     let merged = quorum.merged();
-    let visible = merged.visible(cx.now().wall_time).with_policy(cx.env().view.policy(operation.address.table()));
+    let mut visible = merged.visible(cx.now().wall_time).with_policy(cx.env().view.policy(operation.address.table()));
     let versions = visible.live.len();
+    if versions < merged.versions().len() {
+        // The reply is charged for its values, so they must not keep the hidden ones of their record in memory.
+        visible.live.iter_mut().for_each(|version| version.value = version.value.to_vec().into());
+    }
     let token = visible.context.to_token(&operation.address, &cx.env().view.token_keys);
     let has_local_copy = quorum.is_counted(operation.local_slot) && quorum.copy_of(operation.local_slot).is_some();
     let horizon = if has_local_copy && has_all_history(cx, operation) { cx.env().purge.horizon } else { Hlc::ZERO };

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::ops::RangeInclusive;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,6 +29,10 @@ const DROPPED_PREFIX: &str = "dropped-";
 pub(super) const QUARANTINE_PREFIX: &str = "quarantine-";
 /// The number of I/O errors that are all logged. Later ones are logged ever more rarely.
 const LOGGED_ERRORS_MAX: u64 = 16;
+/// The size from which a file bypasses the page cache. A smaller one is often a whole object, which is read soon.
+const DIRECT_BYTES_MIN: usize = 512 * 1024;
+/// The alignment of the memory and the length of a direct write, which suits the sectors of all common disks.
+const DIRECT_ALIGNMENT: usize = 4_096;
 
 /// The chunk files of a node, shared by the threads that access them.
 #[derive(Debug)]
@@ -291,7 +295,7 @@ impl ChunkStore {
         let mut state = lock(&subdir);
         let path = subdir_path.join(name.to_string());
         let create = || File::options().write(true).create_new(true).mode(0o600).open(&path);
-        let mut file = match create() {
+        let file = match create() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if create_dir(&dir.path)? {
                     dir.is_durable.store(false, Ordering::Release);
@@ -301,7 +305,7 @@ impl ChunkStore {
             }
             created => created?,
         };
-        if let Err(error) = file.write_all(contents) {
+        if let Err(error) = write_contents(&file, contents) {
             // The partial file was not counted. If it stays, the scrub removes it.
             drop(fs::remove_file(&path));
             return Err(error);
@@ -451,6 +455,28 @@ impl ChunkDir for &ChunkStore {
     }
 }
 
+/// Writes a new file, with direct I/O if it is large and its file system supports that.
+///
+/// Filling new pages of the page cache would take a third of an upload's CPU time, and evict the database's pages.
+fn write_contents(file: &File, contents: &[u8]) -> io::Result<()> {
+    let mut written = 0;
+    if contents.len() >= DIRECT_BYTES_MIN && rustix::fs::fcntl_setfl(file, OFlags::DIRECT).is_ok() {
+        let blocks = &contents[..contents.len() - contents.len() % DIRECT_ALIGNMENT];
+        let mut buffer: Vec<u8> = Vec::with_capacity(DIRECT_ALIGNMENT + blocks.len());
+        let padding = buffer.as_ptr().addr().wrapping_neg() % DIRECT_ALIGNMENT;
+        buffer.resize(padding, 0);
+        buffer.extend_from_slice(blocks);
+        match file.write_all_at(&buffer[padding..], 0) {
+            Ok(()) => written = blocks.len(),
+            // The file system needs another alignment.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            Err(error) => return Err(error),
+        }
+        rustix::fs::fcntl_setfl(file, OFlags::empty())?;
+    }
+    file.write_all_at(&contents[written..], written as u64)
+}
+
 /// Appends the value in a file to `out`. Wrong contents are an error of the kind `InvalidData`.
 fn read_file(path: &Path, ChunkFile { codec, length, .. }: ChunkFile, out: &mut Vec<u8>) -> io::Result<()> {
     let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
@@ -497,4 +523,22 @@ pub(super) fn file_path(root: &Path, partition: PartitionId, name: FileName) -> 
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Memory-backed file systems refuse direct I/O, or only pretend to support it.
+    #[test]
+    fn contents_of_any_length_are_written_with_or_without_direct_io() {
+        let contents: Vec<u8> = (0..=u8::MAX).cycle().take(2 * DIRECT_BYTES_MIN + 251).skip(1).collect();
+        for directory in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
+            for length in [DIRECT_BYTES_MIN - 1, DIRECT_BYTES_MIN, DIRECT_BYTES_MIN + 1, contents.len()] {
+                let path = directory.path().join(length.to_string());
+                write_contents(&File::create_new(&path).unwrap(), &contents[..length]).unwrap();
+                assert!(fs::read(&path).unwrap() == contents[..length], "{}", path.display());
+            }
+        }
+    }
 }

@@ -260,17 +260,17 @@ impl BatchReceipts {
         self.added.push(invocation, answer);
     }
 
-    pub(crate) const fn is_changed(&self) -> bool {
+    pub(crate) fn is_changed(&self) -> bool {
         !self.added.is_empty()
     }
 
     /// Returns whether the batch has added or searched so much that other writes must wait for the next one.
-    pub(crate) const fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.added.bytes() >= BATCH_BYTES_MAX || self.added.digests.len() * self.row_bytes >= BATCH_SEARCH_BYTES_MAX
     }
 
     /// Returns whether [`Self::merge`] would archive the stored receipts.
-    pub(crate) const fn are_due(&self, is_vacant: bool) -> bool {
+    pub(crate) fn are_due(&self, is_vacant: bool) -> bool {
         let Self { stored, added, .. } = self;
         match added.digests.len() {
             0 => is_vacant && !stored.is_empty(),

@@ -30,6 +30,7 @@ use quorate_model::item_store::Attempt;
 use quorate_protocol::register::Revision;
 use quorate_protocol::types::WallTime;
 use ring::digest::{Context, SHA256};
+use smallvec::SmallVec;
 
 pub(crate) use self::archive::{ArchiveCache, BatchReceipts, archive, find_archived};
 use crate::value::stored::{Reader, write_integer, write_with_length};
@@ -80,9 +81,9 @@ fn window_start(now: WallTime) -> u64 {
 pub struct Receipts {
     /// The latest signature among `digests`.
     signed: u64,
-    digests: Vec<u64>,
+    digests: SmallVec<[u64; 4]>,
     /// The length and the bytes of the answer for each digest.
-    answers: Vec<u8>,
+    answers: SmallVec<[u8; 16]>,
     /// The item's previous receipts.
     earlier: Option<Link>,
 }
@@ -98,12 +99,12 @@ struct Link {
 
 impl Receipts {
     /// Returns whether there is no receipt. There may still be a link, which a tombstone can replace.
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.digests.is_empty()
     }
 
     /// Returns the approximate stored size.
-    pub(crate) const fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         8 * self.digests.len() + self.answers.len()
     }
 
@@ -136,13 +137,14 @@ impl Receipts {
     fn push(&mut self, invocation: Invocation, answer: &[u8]) {
         self.signed = self.signed.max(invocation.signed);
         self.digests.push(invocation.digest);
-        write_with_length(answer, &mut self.answers);
+        write_integer(answer.len() as u64, &mut self.answers);
+        self.answers.extend_from_slice(answer);
     }
 
     fn append(&mut self, later: &Self) {
         self.signed = self.signed.max(later.signed);
-        self.digests.extend(&later.digests);
-        self.answers.extend(&later.answers);
+        self.digests.extend_from_slice(&later.digests);
+        self.answers.extend_from_slice(&later.answers);
     }
 
     /// Returns the answer to an invocation. Only now are the answers validated, and a corrupt one is `Some(None)`.
@@ -169,7 +171,7 @@ impl Receipts {
     pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let signed = reader.integer()?;
         let digests = (0..reader.integer()?).map(|_| reader.array().map(u64::from_be_bytes)).collect::<Option<_>>()?;
-        let answers = reader.sized_bytes()?.to_vec();
+        let answers = SmallVec::from_slice(&reader.sized_bytes()?);
         let earlier = match reader.byte()? {
             0 => None,
             1 => Some(Link { revision: Revision::new(u64::from_be_bytes(reader.array()?)), signed: reader.integer()? }),

@@ -39,12 +39,12 @@ const NUMBER_SET: u64 = 9;
 const BINARY_SET: u64 = 10;
 
 /// Appends an integer.
-pub(crate) fn write_integer(mut integer: u64, output: &mut Vec<u8>) {
+pub(crate) fn write_integer(mut integer: u64, output: &mut impl Extend<u8>) {
     while integer >= 0x80 {
-        output.push(integer.to_le_bytes()[0] | 0x80);
+        output.extend([integer.to_le_bytes()[0] | 0x80]);
         integer >>= 7;
     }
-    output.push(integer.to_le_bytes()[0]);
+    output.extend([integer.to_le_bytes()[0]]);
 }
 
 /// Appends an image.

@@ -158,7 +158,8 @@ proptest! {
             let item = stored::Reader::new(&bytes).image();
             prop_assert_eq!(&image, &item.clone().map(Image::from));
             if let Some((image, item)) = image.zip(item) {
-                prop_assert_eq!((image.size(), image.to_json()), (item_size(&item), serde_json::to_vec(&item).unwrap()));
+                prop_assert_eq!(image.size(), item_size(&item));
+                prop_assert_eq!(image.to_json(), serde_json::to_vec(&item).unwrap());
                 prop_assert_eq!(&*image, &item);
             }
         }

@@ -5,7 +5,8 @@
 //! 3. Write the chunks, as many at a time as the shared [window](crate::chunk_window) allows.
 //! 4. [Commit](super::commit) the manifest. This starts when the body has ended, while the last chunks are in flight.
 //!    If another writer wins, write a GC record for the chunks instead.
-//! 5. Delete the upload record, and meanwhile check that the bucket still exists.
+//! 5. Check that the bucket still exists, and meanwhile delete the upload record. A node replies without waiting for
+//!    that delete. If it is lost, object GC finds the record, and keeps the chunks that the manifest references.
 //!
 //! A small object is stored inline and has no upload record. A put that fails abandons its upload, so that its chunks
 //! do not stay until object GC finds the upload idle.
@@ -174,9 +175,11 @@ impl<I: RegisterStore> ObjectStore<I> {
             Err(ObjectError::NoSuchUpload) => return Err(ObjectError::UploadAbandoned),
             Err(_) => false,
         };
-        let delete_record = OptionFuture::from(is_finished.then(|| self.delete_register(lease.address)));
+        let store = self.clone();
+        let delete_record = async move { drop(store.delete_register(lease.address).await) };
+        let delete_record = OptionFuture::from(is_finished.then(|| self.items.run_cleanup(delete_record)));
         let keep_bucket = OptionFuture::from(outcome.is_ok().then(|| self.keep_bucket(bucket, created)));
-        drop(join(delete_record, keep_bucket).await);
+        join(delete_record, keep_bucket).await;
         self.committed_info((bucket, name), manifest, outcome?).await
     }
 

@@ -72,6 +72,12 @@ pub trait RegisterStore: ItemStore {
         std::future::ready(None)
     }
 
+    /// Runs `cleanup`, on which the caller's result does not depend. A node only starts it, in a task of its own. By
+    /// default, it runs to its end, because the process may be about to exit.
+    fn run_cleanup(&self, cleanup: impl Future<Output = ()> + Send + 'static) -> impl Future<Output = ()> + Send {
+        cleanup
+    }
+
     /// Returns the state that all clones of this store share.
     fn session(&self) -> &RegisterSession;
 

@@ -175,6 +175,7 @@ fn forwarded_read_outlives_one_of_the_two_owners_that_have_it() {
         let owners = ranked_owners(&s.cluster, &s.k);
         s.cluster.nodes[owners[2]].disk.slow = true;
         let id = send_unrouted_read(&mut s, owners[2]);
+        s.cluster.nodes[owners[2]].disk.slow = false;
         // The first owner times out, so the second one also gets the request.
         s.cluster.advance(Duration::from_secs(4));
         match is_graceful {

@@ -1,4 +1,7 @@
-"""Three local nodes of Quorate or of Cassandra, with three replicas and mutual TLS between the nodes."""
+"""Three local nodes of Quorate, Cassandra or MinIO.
+
+The first two keep three replicas, and use mutual TLS between their nodes. MinIO keeps 1.5 copies, and uses no TLS.
+"""
 
 import contextlib
 import http.client
@@ -8,6 +11,7 @@ import re
 import socket
 import subprocess
 import time
+import urllib.request
 from pathlib import Path
 
 # Each node has a loopback address of its own, because all nodes of Cassandra must use the same ports.
@@ -21,6 +25,7 @@ listen = "{host}:7400"
 durability = "{durability}"
 tls = {{ certificate = "certs/n{node}.crt", key = "certs/n{node}.key", ca = "certs/ca.crt" }}
 http = {{ listen = "{host}:7480" }}
+s3 = {{ listen = "{host}:7490", tls = "off" }}
 dynamodb = {{ listen = "{host}:7491", tls = "off" }}
 storage = {{ memory = "4 GiB", disk_reserve = "1 GiB" }}
 shards = {shards}
@@ -121,6 +126,8 @@ class Cluster:
 
 
 class Quorate(Cluster):
+    S3_ENDPOINTS = tuple(f"http://{host}:7490" for host in HOSTS)
+
     def create(self, program):
         """Starts the cluster, and returns the credentials of a client as environment variables."""
         self.program = program
@@ -139,7 +146,7 @@ class Quorate(Cluster):
         files = 'certificate = "certs/admin.crt"\nkey = "certs/admin.key"\nca = "certs/ca.crt"\n'
         (self.directory / "admin.toml").write_text(f'nodes = ["{HOSTS[0]}:7400"]\n{files}')
         access = [program, "--profile=admin.toml", "access"]
-        self.run(*access, "grant", "ycsb", "admin", "table:*", "dynamodb:*")
+        self.run(*access, "grant", "ycsb", "admin", "table:*", "bucket:*", "dynamodb:*")
         token = json.loads(self.run(*access, "token", "add", "ycsb", "--json"))
         key = json.loads(self.run(*access, "key", "add", "ycsb", "--json"))
         return {
@@ -155,6 +162,31 @@ class Quorate(Cluster):
         with contextlib.closing(http.client.HTTPConnection(host, 7480, timeout=10)) as connection:
             connection.request("GET", "/readyz")
             return connection.getresponse().status == 200
+
+
+class Minio(Cluster):
+    # MinIO tells the nodes of one machine apart by their ports.
+    S3_ENDPOINTS = tuple(f"http://127.0.0.1:{9100 + node}" for node in range(len(HOSTS)))
+    USER = "benchmark"
+
+    def create(self):
+        """Starts the cluster, and returns the credentials of a client as environment variables."""
+        for node in range(len(HOSTS)):
+            self.start(node)
+        self.wait_until_ready()
+        return {"AWS_ACCESS_KEY_ID": self.USER, "AWS_SECRET_ACCESS_KEY": self.USER}
+
+    def command(self, node):
+        # The first setting lets the drives be on the root file system.
+        settings = ["MINIO_CI_CD=on", f"MINIO_ROOT_USER={self.USER}", f"MINIO_ROOT_PASSWORD={self.USER}"]
+        settings += ["MINIO_BROWSER=off", "MINIO_UPDATE=off"]
+        drives = [f"{endpoint}{self.directory}/n{number}" for number, endpoint in enumerate(self.S3_ENDPOINTS)]
+        address = self.S3_ENDPOINTS[node].removeprefix("http://")
+        return ["env", *settings, "minio", "server", "--certs-dir=certs", f"--address={address}", *drives]
+
+    def is_ready(self, host):
+        with urllib.request.urlopen(f"{self.S3_ENDPOINTS[HOSTS.index(host)]}/minio/health/cluster", timeout=10):
+            return True
 
 
 class Cassandra(Cluster):

@@ -39,8 +39,23 @@ public class Ycsb {
     static final String UNIQUE_TABLE = "uniquetable";
     static final ObjectMapper JSON = new ObjectMapper();
 
+    /** The records that a round uses. */
+    public enum Keys {
+        /** The loaded records, which are written again and again. */
+        LOADED,
+        /** New records, whose inserts require that they are absent. */
+        UNIQUE,
+        /** New records. */
+        NEW,
+        /** The records of the API's latest round with new ones, each once. */
+        COLD
+    }
+
     /** One measurement. Without a mix, it loads the records. Without a rate, each reply starts the next request. */
-    public record Round(String api, double[] mix, double seconds, double rate) {}
+    public record Round(String api, double[] mix, Keys keys, double seconds, double rate) {}
+
+    /** The numbers of consecutive keys. */
+    record KeyRange(long first, long count) {}
 
     /** A request to the node with an index. */
     interface Request<T> {
@@ -246,14 +261,14 @@ public class Ycsb {
         }
     }
 
-    /** Returns the workload of a round. Conditional inserts number their keys from {@code firstNewKey}. */
-    static CoreWorkload workload(Round round, long firstNewKey) throws WorkloadException {
+    /** Returns the workload of a round. Inserts number their keys from the end of {@code keys}. */
+    static CoreWorkload workload(Round round, KeyRange keys) throws WorkloadException {
         var properties = new Properties();
-        boolean hasInserts = round.mix != null && round.mix[3] > 0;
-        properties.put("table", hasInserts ? UNIQUE_TABLE : TABLE);
-        properties.put("recordcount", String.valueOf(hasInserts ? firstNewKey : RECORDS));
+        properties.put("table", round.keys == Keys.UNIQUE ? UNIQUE_TABLE : TABLE);
+        properties.put("insertstart", String.valueOf(keys.first));
+        properties.put("recordcount", String.valueOf(keys.first + keys.count));
         properties.put("operationcount", "0");
-        properties.put("requestdistribution", "zipfian");
+        properties.put("requestdistribution", round.keys == Keys.COLD ? "sequential" : "zipfian");
         var operations = List.of("read", "update", "readmodifywrite", "insert");
         for (int index = 0; round.mix != null && index < operations.size(); index++) {
             properties.put(operations.get(index) + "proportion", String.valueOf(round.mix[index]));
@@ -264,8 +279,9 @@ public class Ycsb {
         return workload;
     }
 
-    /** Runs a round. With a rate, a latency counts from the time at which its request was due. */
-    static Map<String, Number> run(Round round, CoreWorkload workload, Binding binding) throws InterruptedException {
+    /** Runs at most {@code limit} requests. With a rate, a latency counts from the time at which its request was due. */
+    static Map<String, Number> run(Round round, CoreWorkload workload, Binding binding, long limit)
+            throws InterruptedException {
         var recorder = new Recorder(3);
         var tickets = new AtomicLong();
         var failed = new AtomicLong();
@@ -275,7 +291,7 @@ public class Ycsb {
             while (true) {
                 long ticket = tickets.getAndIncrement();
                 long due = round.rate == 0 ? System.nanoTime() : start + Math.round(ticket * 1e9 / round.rate);
-                if (round.mix == null ? ticket >= RECORDS : due - start > round.seconds * 1e9) return;
+                if (ticket >= limit || round.mix != null && due - start > round.seconds * 1e9) return;
                 try {
                     TimeUnit.NANOSECONDS.sleep(due - System.nanoTime());
                     if (round.mix == null) workload.doInsert(binding, null);
@@ -308,10 +324,19 @@ public class Ycsb {
         var bindings = Map.of(
                 "CQL", new CqlBinding(hosts), "HTTP", new HttpBinding(hosts), "DynamoDB", new DynamoDbBinding(hosts));
         long firstNewKey = RECORDS;
+        var inserted = new HashMap<String, KeyRange>();
         for (var lines = new Scanner(System.in); lines.hasNextLine(); ) {
             var round = JSON.readValue(lines.nextLine(), Round.class);
-            var result = run(round, workload(round, firstNewKey), bindings.get(round.api));
-            firstNewKey += result.get("count").longValue() + result.get("failed").longValue();
+            var keys = switch (round.keys) {
+                case LOADED -> new KeyRange(0, RECORDS);
+                case UNIQUE, NEW -> new KeyRange(0, firstNewKey);
+                case COLD -> inserted.remove(round.api);
+            };
+            long limit = round.mix == null || round.keys == Keys.COLD ? keys.count : Long.MAX_VALUE;
+            var result = run(round, workload(round, keys), bindings.get(round.api), limit);
+            long requests = result.get("count").longValue() + result.get("failed").longValue();
+            if (round.keys == Keys.NEW) inserted.put(round.api, new KeyRange(firstNewKey, requests));
+            firstNewKey += requests;
             System.out.println(JSON.writeValueAsString(result));
         }
         System.exit(0);

@@ -1,4 +1,4 @@
-"""Compares Quorate with Apache Cassandra under YCSB's core workloads, and prints Markdown tables.
+"""Compares Quorate with Apache Cassandra under YCSB's core workloads, and with MinIO. Prints Markdown tables.
 
 Both clusters run throughout, and take turns in short rounds, so that a noisy machine affects them alike.
 src/docs/reference/benchmarks.md describes the method.
@@ -6,6 +6,7 @@ src/docs/reference/benchmarks.md describes the method.
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -16,18 +17,25 @@ import time
 from pathlib import Path
 from statistics import median
 
-from clusters import HOSTS, Cassandra, Quorate
+from clusters import HOSTS, Cassandra, Minio, Quorate
 
 APIS = ("CQL", "HTTP", "DynamoDB")
-# YCSB's proportions of reads, updates, read-modify-writes and inserts. Inserts are conditional, except in the load.
+# YCSB's proportions of reads, updates, read-modify-writes and inserts, and the `Keys` of Ycsb.java.
 WORKLOADS = {
-    "A": (0.5, 0.5, 0, 0),
-    "B": (0.95, 0.05, 0, 0),
-    "C": (1, 0, 0, 0),
-    "F": (0.5, 0, 0.5, 0),
-    "Updates": (0, 1, 0, 0),
-    "Insert if absent": (0, 0, 0, 1),
+    "A": ((0.5, 0.5, 0, 0), "LOADED"),
+    "B": ((0.95, 0.05, 0, 0), "LOADED"),
+    "C": ((1, 0, 0, 0), "LOADED"),
+    "F": ((0.5, 0, 0.5, 0), "LOADED"),
+    "Updates": ((0, 1, 0, 0), "LOADED"),
+    "Inserts": ((0, 0, 0, 1), "NEW"),
+    "Cold updates": ((0, 1, 0, 0), "COLD"),
+    "Insert if absent": ((0, 0, 0, 1), "UNIQUE"),
 }
+# The operation, the size of an object in KiB, and the number of requests in flight.
+OBJECT_WORKLOADS = [
+    *((operation, kib, in_flight) for kib in (4, 64) for in_flight in (1, 64) for operation in ("put", "get")),
+    *((operation, 32 << 10, 1) for operation in ("put", "get")),
+]
 # The share of Cassandra's CPU time that its JIT compiler may still take when the warm-up ends.
 JIT_SHARE_MAX = 0.05
 # The time for the third replica to finish the writes of a round.
@@ -67,7 +75,8 @@ class Comparison:
         return self.cassandra if api == "CQL" else self.quorate
 
     def start_round(self, api, workload, seconds=0, rate=0):
-        request = {"api": api, "mix": WORKLOADS.get(workload), "seconds": seconds, "rate": rate}
+        mix, keys = WORKLOADS.get(workload, (None, "LOADED"))
+        request = {"api": api, "mix": mix, "keys": keys, "seconds": seconds, "rate": rate}
         print(json.dumps(request), file=self.client.stdin, flush=True)
 
     def finish_round(self):
@@ -147,17 +156,47 @@ class Comparison:
             print_row(api, *figures, f"{cpu / result['count'] * 1e6:,.0f} us", result["failed"], restart)
 
 
-def print_rust_client(args, waits_for_fsync):
-    """Runs our own load generator, which replaces whole values and passes their contexts, and so does less work."""
-    print_header("Rust client, not comparable", "Per second", "Server CPU", "Failed")
-    options = [f"--durability={'sync' if waits_for_fsync else 'interval'}", f"--duration={args.seconds:.0f}s"]
-    for name in "abcf":
-        command = [args.program, "bench", "run", "--local", "--json", f"--dir={args.dir}", f"--workload={name}"]
-        [run] = json.loads(subprocess.check_output(command + options))["runs"]
-        failed = sum(run["operations"]["all"]["errors"].values())
-        count = run["operations"]["all"]["count"] - failed
-        cpu_us = sum(process["cpu_us"] for process in run["processes"] if process["is_server"])
-        print_row(name.upper(), f"{count / run['seconds']:,.0f}", f"{cpu_us / count:.0f} us", failed)
+def measure_objects(args, cluster, credentials, workload):
+    """Runs one round of our own load generator. The result has the median time and the server CPU in milliseconds."""
+    operation, kib, in_flight = workload
+    options = [f"--endpoint={','.join(cluster.S3_ENDPOINTS)}", f"--table=objects-{kib}", f"--mix={operation}"]
+    options += [f"--value-size={kib << 10}", f"--in-flight={in_flight}", f"--keys={4 if kib > 1024 else 256}"]
+    options += [f"--duration={args.seconds:.0f}s", "--warmup=0s", "--timeout=30s", "--json"]
+    command = [args.program, "bench", "run", "--api=s3", *options]
+    with subprocess.Popen(command, env=credentials, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as load:
+        # The generator writes all objects first.
+        log = list(itertools.takewhile(lambda line: "measurement started" not in line, load.stderr))
+        before = cluster.counters()["cpu"]
+        report, errors = load.communicate()
+    if load.returncode != 0:
+        raise RuntimeError(f"the load generator failed: {''.join(log)}{errors}")
+    time.sleep(SETTLE_SECONDS)
+    [run] = json.loads(report)["runs"]
+    totals = run["operations"]["all"]
+    return {
+        "rate": totals["count"] / run["seconds"],
+        "time": median(micros for micros, count in totals["latency"] for _ in range(count)) / 1e3,
+        "cpu": (cluster.counters()["cpu"] - before) / totals["count"] * 1e3,
+        "failed": sum(totals["errors"].values()),
+    }
+
+
+def print_objects(args):
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=args.dir))).resolve()
+        minio = stack.enter_context(contextlib.closing(Minio(directory / "minio", True)))
+        quorate = stack.enter_context(contextlib.closing(Quorate(directory / "quorate", True)))
+        credentials = {minio: minio.create(), quorate: quorate.create(str(args.program))}
+        print_header("Request", "KiB", "In flight", "Store", "Per second", "Median time", "Server CPU", "Failed")
+        for workload in OBJECT_WORKLOADS:
+            results = {cluster: [] for cluster in credentials}
+            for _ in range(args.rounds):
+                for cluster, rounds in results.items():
+                    rounds.append(measure_objects(args, cluster, credentials[cluster], workload))
+            for cluster, rounds in results.items():
+                middle = {name: median(result[name] for result in rounds) for name in rounds[0]}
+                figures = f"{middle['rate']:,.0f}", f"{middle['time']:.2f} ms", f"{middle['cpu']:.3f} ms"
+                print_row(*workload, type(cluster).__name__, *figures, sum(result["failed"] for result in rounds))
 
 
 def jit_share(results):
@@ -185,7 +224,7 @@ def main():
             comparison.warm_up()
             comparison.print_workloads()
             comparison.print_failover()
-        print_rust_client(args, mode == "wait")
+    print_objects(args)
 
 
 if __name__ == "__main__":

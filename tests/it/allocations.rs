@@ -1,0 +1,173 @@
+//! The number of allocations that three nodes make for each main request.
+//!
+//! A change of 2% in CPU time is lost in the noise, but a count is not. The nodes run in this process, which must run
+//! no other test. The client repeats one request at a time without allocating, and the median hides background work.
+
+#![expect(clippy::unwrap_used, reason = "the helpers belong to one test")]
+
+use std::alloc::System;
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::sync::mpsc;
+
+use quorate_bench::cluster::PortBlock;
+use quorate_bench::store::{AccessKey, Signer};
+use quorate_protocol::formats::FormatLevel;
+use quorate_server::BuildInfo;
+use quorate_server::node::dev::{self, DevCluster, DevOptions};
+use rustix::process::{Signal, getpid, kill_process};
+use serde_json::{Value, json};
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+/// The highest count of each request. Each is about a tenth above the usual one, which the test prints.
+const LIMITS: [(&str, usize); 8] = [
+    ("get", 48),
+    ("put", 146),
+    ("record update", 184),
+    ("GetItem", 76),
+    ("PutItem", 204),
+    ("UpdateItem", 204),
+    ("Query", 400),
+    ("S3 put", 325),
+];
+/// The number of keys per request. They have different first owners, so their requests are forwarded or not.
+const KEYS: usize = 12;
+const ROUNDS: usize = 15;
+
+struct Client {
+    cluster: DevCluster,
+    signer: Signer,
+}
+
+fn encode(address: SocketAddr, line: &str, headers: &[(&str, String)], body: &str) -> (SocketAddr, String) {
+    let headers: Vec<String> = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    let length = body.len();
+    (
+        address,
+        format!("{line} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n{}\r\n{body}", headers.concat()),
+    )
+}
+
+/// Sends a request, and reads its response into `buffer`.
+fn exchange(stream: &mut TcpStream, request: &str, buffer: &mut [u8]) {
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut filled = 0;
+    loop {
+        filled += Some(stream.read(&mut buffer[filled..]).unwrap()).filter(|read| *read > 0).expect("a response");
+        let Some((head, body)) = str::from_utf8(&buffer[..filled]).unwrap().split_once("\r\n\r\n") else { continue };
+        let mut headers = head.lines().filter_map(|line| line.split_once(": "));
+        let length = headers.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
+        if length.and_then(|(_, length)| length.parse().ok()) == Some(body.len()) {
+            return assert!(head.starts_with("HTTP/1.1 200"), "{request}\n{head}\n{body}");
+        }
+    }
+}
+
+impl Client {
+    fn dynamodb(&self, operation: &str, mut body: Value) -> (SocketAddr, String) {
+        body["TableName"] = json!("items");
+        let body = body.to_string();
+        let headers = self.signer.sign_dynamodb("localhost", operation, body.as_bytes());
+        encode(self.cluster.dynamodb.unwrap(), "POST /", &headers, &body)
+    }
+
+    fn s3_put(&self, target: &str, body: &str) -> (SocketAddr, String) {
+        let headers = self.signer.sign_s3("localhost", "PUT", target);
+        encode(self.cluster.s3.as_ref().unwrap().0, &format!("PUT {target}"), &headers, body)
+    }
+
+    /// Returns a request for one of ten items of `key`, each with ten attributes of 100 bytes. A write stores `round`.
+    fn request(&self, name: &str, key: usize, round: usize) -> (SocketAddr, String) {
+        let http = |line: String, body: &str| encode(self.cluster.http[0], &line, &[], body);
+        let text = format!("{round:0100}");
+        let primary =
+            json!({"pk": {"S": key.to_string()}, "sk": {"N": if round < 10 { round } else { 0 }.to_string()}});
+        let mut item = primary.clone();
+        (0..10).for_each(|field| item[format!("field{field}")] = json!({"S": text}));
+        let values = |value: &Value| json!({":v": value});
+        match name {
+            "get" => http(format!("GET /v1/kv/values/{key}"), ""),
+            "put" => http(format!("PUT /v1/kv/values/{key}"), &text.repeat(10)),
+            "record update" => {
+                http(format!("PATCH /v1/record/records/{key}"), &json!({"set": {"a": text}}).to_string())
+            }
+            "GetItem" => self.dynamodb(name, json!({"Key": primary})),
+            "PutItem" => self.dynamodb(name, json!({"Item": item})),
+            "UpdateItem" => {
+                let values = values(&json!({"S": format!("{round:x<100}")}));
+                let update = "SET field3 = :v";
+                self.dynamodb(
+                    name,
+                    json!({"Key": primary, "UpdateExpression": update, "ExpressionAttributeValues": values}),
+                )
+            }
+            "Query" => {
+                let values = values(&primary["pk"]);
+                self.dynamodb(name, json!({"KeyConditionExpression": "pk = :v", "ExpressionAttributeValues": values}))
+            }
+            _ => self.s3_put(&format!("/objects/{key}"), &text.repeat(10)),
+        }
+    }
+
+    /// Returns the allocations of all threads during `requests`, per request.
+    fn count(requests: &[(SocketAddr, String)]) -> usize {
+        let mut stream = TcpStream::connect(requests[0].0).unwrap();
+        let mut buffer = vec![0; 64 << 10];
+        let allocations = || ALLOCATOR.stats().allocations + ALLOCATOR.stats().reallocations;
+        // The first request also pays for the connection.
+        exchange(&mut stream, &requests[0].1, &mut buffer);
+        let before = allocations();
+        requests[1..].iter().for_each(|(_, request)| exchange(&mut stream, request, &mut buffer));
+        (allocations() - before) / (requests.len() - 1).max(1)
+    }
+
+    fn median(&self, name: &str) -> usize {
+        let round = |round| (0..=KEYS).map(|key| self.request(name, key, round)).collect::<Vec<_>>();
+        let mut counts: Vec<usize> = (0..10 + ROUNDS).map(|number| Self::count(&round(number))).skip(10).collect();
+        *counts.select_nth_unstable(ROUNDS / 2).1
+    }
+}
+
+#[test]
+#[ignore = "system"]
+fn main_requests_stay_within_their_allocations() {
+    let directory = tempfile::tempdir().unwrap();
+    let ports = PortBlock::reserve().unwrap();
+    let options = DevOptions {
+        dir: directory.path().to_owned(),
+        nodes: 3,
+        listen: Ipv4Addr::LOCALHOST.into(),
+        hosts: Vec::new(),
+        base_port: ports.first(),
+        shards: 1,
+        durability: "sync".to_owned(),
+        purge_after_ms: None,
+        s3_key: None,
+        build: BuildInfo { version: "test", commit: "", format_level: FormatLevel::LATEST },
+    };
+    let (ready, started) = mpsc::channel();
+    let nodes = std::thread::spawn(move || dev::run(&options, |cluster| ready.send(cluster.clone()).unwrap()).unwrap());
+    let cluster: DevCluster = started.recv().unwrap();
+    let (_, id, secret) = cluster.s3.clone().unwrap();
+    let signer = Signer::new(AccessKey { id, secret, session_token: None, region: "us-east-1".to_owned() });
+    let client = Client { cluster, signer };
+    let table = json!({
+        "BillingMode": "PAY_PER_REQUEST",
+        "KeySchema": [{"AttributeName": "pk", "KeyType": "HASH"}, {"AttributeName": "sk", "KeyType": "RANGE"}],
+        "AttributeDefinitions":
+            [{"AttributeName": "pk", "AttributeType": "S"}, {"AttributeName": "sk", "AttributeType": "N"}],
+    });
+    Client::count(&[client.dynamodb("CreateTable", table)]);
+    Client::count(&[client.s3_put("/objects", "")]);
+    client.median("put");
+    client.median("PutItem");
+
+    let counts = LIMITS.map(|(name, limit)| (name, client.median(name), limit));
+    kill_process(getpid(), Signal::TERM).unwrap();
+    nodes.join().unwrap();
+    println!("request, allocations, limit: {counts:?}");
+    assert!(counts.iter().all(|(_, count, limit)| count <= limit), "a request allocates more than before: {counts:?}");
+}
