@@ -8,6 +8,7 @@ import http.client
 import json
 import os
 import re
+import secrets
 import socket
 import subprocess
 import time
@@ -126,7 +127,7 @@ class Cluster:
 
 
 class Quorate(Cluster):
-    S3_ENDPOINTS = tuple(f"http://{host}:7490" for host in HOSTS)
+    s3_endpoints = tuple(f"http://{host}:7490" for host in HOSTS)
 
     def create(self, program):
         """Starts the cluster, and returns the credentials of a client as environment variables."""
@@ -165,27 +166,29 @@ class Quorate(Cluster):
 
 
 class Minio(Cluster):
-    # MinIO tells the nodes of one machine apart by their ports.
-    S3_ENDPOINTS = tuple(f"http://127.0.0.1:{9100 + node}" for node in range(len(HOSTS)))
     USER = "benchmark"
 
     def create(self):
         """Starts the cluster, and returns the credentials of a client as environment variables."""
+        # In a container, MinIO refuses loopback addresses. It tells the nodes of one machine apart by their ports.
+        host = self.run("hostname", "--all-ip-addresses").split()[0]
+        self.s3_endpoints = [f"http://{host}:{9100 + node}" for node in range(len(HOSTS))]
+        self.secret = secrets.token_hex(16)
         for node in range(len(HOSTS)):
             self.start(node)
         self.wait_until_ready()
-        return {"AWS_ACCESS_KEY_ID": self.USER, "AWS_SECRET_ACCESS_KEY": self.USER}
+        return {"AWS_ACCESS_KEY_ID": self.USER, "AWS_SECRET_ACCESS_KEY": self.secret}
 
     def command(self, node):
         # The first setting lets the drives be on the root file system.
-        settings = ["MINIO_CI_CD=on", f"MINIO_ROOT_USER={self.USER}", f"MINIO_ROOT_PASSWORD={self.USER}"]
+        settings = ["MINIO_CI_CD=on", f"MINIO_ROOT_USER={self.USER}", f"MINIO_ROOT_PASSWORD={self.secret}"]
         settings += ["MINIO_BROWSER=off", "MINIO_UPDATE=off"]
-        drives = [f"{endpoint}{self.directory}/n{number}" for number, endpoint in enumerate(self.S3_ENDPOINTS)]
-        address = self.S3_ENDPOINTS[node].removeprefix("http://")
+        drives = [f"{endpoint}{self.directory}/n{number}" for number, endpoint in enumerate(self.s3_endpoints)]
+        address = self.s3_endpoints[node].removeprefix("http://")
         return ["env", *settings, "minio", "server", "--certs-dir=certs", f"--address={address}", *drives]
 
     def is_ready(self, host):
-        with urllib.request.urlopen(f"{self.S3_ENDPOINTS[HOSTS.index(host)]}/minio/health/cluster", timeout=10):
+        with urllib.request.urlopen(f"{self.s3_endpoints[HOSTS.index(host)]}/minio/health/cluster", timeout=10):
             return True
 
 

@@ -159,7 +159,7 @@ class Comparison:
 def measure_objects(args, cluster, credentials, workload):
     """Runs one round of our own load generator. The result has the median time and the server CPU in milliseconds."""
     operation, kib, in_flight = workload
-    options = [f"--endpoint={','.join(cluster.S3_ENDPOINTS)}", f"--table=objects-{kib}", f"--mix={operation}"]
+    options = [f"--endpoint={','.join(cluster.s3_endpoints)}", f"--table=objects-{kib}", f"--mix={operation}"]
     options += [f"--value-size={kib << 10}", f"--in-flight={in_flight}", f"--keys={4 if kib > 1024 else 256}"]
     options += [f"--duration={args.seconds:.0f}s", "--warmup=0s", "--timeout=30s", "--json"]
     command = [args.program, "bench", "run", "--api=s3", *options]
@@ -217,6 +217,7 @@ def main():
         parser.error("--rounds and --seconds must be at least 1")
     # Exit through the handlers that stop the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    print_objects(args)
     for mode in [args.fsync] if args.fsync else ["wait", "periodic"]:
         print(f"\n### {'Both wait' if mode == 'wait' else 'Neither waits'} for the fsync")
         with contextlib.ExitStack() as stack:
@@ -224,7 +225,6 @@ def main():
             comparison.warm_up()
             comparison.print_workloads()
             comparison.print_failover()
-    print_objects(args)
 
 
 if __name__ == "__main__":
