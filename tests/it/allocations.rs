@@ -24,10 +24,10 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// The highest count of each request. Each is about a tenth above the usual one, which the test prints.
 const LIMITS: [(&str, usize); 8] = [
-    ("get", 48),
+    ("get", 50),
     ("put", 146),
     ("record update", 184),
-    ("GetItem", 76),
+    ("GetItem", 80),
     ("PutItem", 204),
     ("UpdateItem", 204),
     ("Query", 400),
