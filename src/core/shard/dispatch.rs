@@ -43,7 +43,7 @@ use crate::write_queue::{Write, WriteQueue};
 const RECENT_CUTS: usize = QUIET_EPOCHS as usize - 2;
 
 /// The longest time by which a turn with only the requests of clients postpones the work that they cause for the
-/// background state machines. Polling those takes longer than a cached read.
+/// background state machines.
 const BACKGROUND_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// The most demanding kind of input since the latest tick.
