@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_history::register::{self as history, CheckError, RegisterHistory, WriteHandle};
-use quorate_model::item_store::Attempt;
+use quorate_model::item_store::{Attempt, drop_corrupt_items};
 use quorate_model::registers::WriteError;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, Expiry, Hlc, WallTime, WriteId};
@@ -286,7 +286,7 @@ impl RegisterWorkload {
         let operation = self.clients[client].operation.take().expect("the client has sent a request");
         match response {
             ItemResponse::Get(reply) => self.record_read(sim, client, &operation, Some(&reply)),
-            ItemResponse::Range(page) => self.record_range(sim, client, &operation, &page),
+            ItemResponse::Range(page) => self.record_range(sim, client, &operation, page),
             // A scan may list a deleted item, but must not omit a present one.
             ItemResponse::Scan(page) => {
                 let key = sim.oracle.items[operation.item].key.as_bytes();
@@ -380,12 +380,14 @@ impl RegisterWorkload {
         self.clients[client].revisions.insert(operation.item, revision);
     }
 
-    fn record_range(&mut self, sim: &mut SimCluster, client: usize, operation: &Operation, page: &RangeReply) {
+    fn record_range(&mut self, sim: &mut SimCluster, client: usize, operation: &Operation, mut page: RangeReply) {
         let RegisterRequest::Range(request) = &operation.request else { unreachable!("only a range returns a page") };
+        // A shard leaves the checksums of a page on which two owners agree to the client.
+        drop_corrupt_items(request, &mut page);
         let sort = sim.oracle.items[operation.item].address.sort();
         match page.items.iter().find(|(returned, _)| returned == sort) {
             Some((_, Some(reply))) => self.record_read(sim, client, operation, Some(reply)),
-            None if page.end && !is_skipped(request.grouping.as_ref(), page, sort) => {
+            None if page.end && !is_skipped(request.grouping.as_ref(), &page, sort) => {
                 self.record_read(sim, client, operation, None);
             }
             // The item needs a separate read, follows another item of its group, or is on a later page.
