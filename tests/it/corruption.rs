@@ -295,8 +295,11 @@ fn corrupt_database_is_reported_until_it_is_salvaged() {
     fs::write(&obstacle, "").expect("failed to write the file");
     cluster.start_node(1);
     wait_for_rows(&cluster.http(1), 3);
-    let status = wait_for_agreement(&cluster, "client.toml", &[0], CORRUPT_DATABASE);
-    assert!(status.contains("n2 has corrupt or unreadable data in 1 partition"), "{status}");
+    // The reads have repaired their rows, so the finding names no partition until the shard has examined the file.
+    wait_for_slowly("the finding names the partition", || {
+        let status = wait_for_agreement(&cluster, "client.toml", &[0], CORRUPT_DATABASE);
+        if status.contains("n2 has corrupt or unreadable data in 1 partition") { Ok(()) } else { Err(status) }
+    });
     fs::remove_file(obstacle).expect("failed to remove the file");
     wait_until_salvaged(&cluster, 1);
 }
