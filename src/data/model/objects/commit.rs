@@ -73,6 +73,17 @@ impl CommitOutcome {
     }
 }
 
+/// A requested change of an object.
+struct Commit<'a> {
+    bucket: &'a BucketName,
+    name: &'a ObjectName,
+    condition: &'a ObjectCondition,
+    /// The new manifest, or `None` for a delete.
+    new: Option<&'a Manifest>,
+    /// The write that stores `new`.
+    change: Change,
+}
+
 impl ObjectCondition {
     fn check<E: std::error::Error>(
         &self,
@@ -141,20 +152,29 @@ impl<I: RegisterStore> ObjectStore<I> {
         new: Option<&Manifest>,
         preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
-        self.commit_after(ready(Ok(())), (bucket, name), condition, new, preserved_time).await
+        self.commit_after(ready(Ok(())), None, (bucket, name), condition, new, preserved_time).await
     }
 
     /// Like [`Self::commit`], but runs the first steps while `content` stores the chunks or the part list of `new`.
+    ///
+    /// `known` is the result of step 1, if the caller has already read the manifest.
     pub(super) async fn commit_after(
         &self,
         content: impl Future<Output = Result<(), StoreError<I>>> + Send,
+        known: Option<GetReply>,
         (bucket, name): (&BucketName, &ObjectName),
         condition: &ObjectCondition,
         new: Option<&Manifest>,
         preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
         let mut target = self.target(manifest_address(bucket, name));
-        let result = self.try_commit(&mut target, content, (bucket, name), condition, new, preserved_time).await;
+        let change = new.map_or(Change::Delete, |new| Change::Put {
+            value: new.encode(),
+            expires_at: Expiry::NEVER,
+            preserved_time,
+        });
+        let commit = Commit { bucket, name, condition, new, change };
+        let result = self.try_commit(&mut target, content, known, commit).await;
         let ends_without_write = match &result {
             Ok(outcome) => matches!(outcome, CommitOutcome::AlreadyAbsent | CommitOutcome::Superseded),
             // This condition is not the client's. The next attempt reads the object again, and may succeed.
@@ -171,16 +191,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         target: &mut Target<'_, I>,
         content: impl Future<Output = Result<(), StoreError<I>>> + Send,
-        (bucket, name): (&BucketName, &ObjectName),
-        condition: &ObjectCondition,
-        new: Option<&Manifest>,
-        preserved_time: Option<Hlc>,
+        known: Option<GetReply>,
+        Commit { bucket, name, condition, new, change }: Commit<'_>,
     ) -> Result<CommitOutcome, StoreError<I>> {
-        let change = new.map_or(Change::Delete, |new| Change::Put {
-            value: new.encode(),
-            expires_at: Expiry::NEVER,
-            preserved_time,
-        });
         let may_create = matches!(condition, ObjectCondition::None | ObjectCondition::Absent);
         let known = if may_create && new.is_some_and(|new| new.upload().is_none()) {
             // Creating an inline object involves no chunks, so it needs no read.
@@ -189,7 +202,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 decided => return condition.outcome(&decided, new),
             }
         } else {
-            None
+            known
         };
         let first_steps = async {
             let found = match known {

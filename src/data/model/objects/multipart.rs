@@ -235,7 +235,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut labels = record.multipart.clone().unwrap_or_default();
         labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
-        let info = match self.commit_after(list, (bucket, name), condition, Some(&manifest), preserved_time).await {
+        let outcome = self.commit_after(list, None, (bucket, name), condition, Some(&manifest), preserved_time).await;
+        let info = match outcome {
             Ok(outcome) => ObjectInfo::new(name, manifest, outcome.modified(self.items.now())),
             Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
             Err(error) => return Err(error),

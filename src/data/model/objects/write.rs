@@ -1,7 +1,7 @@
 //! Writing objects.
 //!
 //! 1. Find the bucket. Object GC visits only buckets that exist or have existed.
-//! 2. Write an upload record.
+//! 2. Write an upload record. If the body has already ended, meanwhile read the manifest for step 4.
 //! 3. Write the chunks, as many at a time as the shared [window](crate::chunk_window) allows.
 //! 4. [Commit](super::commit) the manifest. This starts when the body has ended, while the last chunks are in flight.
 //!    If another writer wins, write a GC record for the chunks instead.
@@ -134,7 +134,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         let id = self.items.random_id();
         let now = self.items.now().as_millis();
-        let reserved = if first.len() < CHUNK_BYTES { 1 } else { RESERVED_INITIAL };
+        let has_ended = first.len() < CHUNK_BYTES;
+        let reserved = if has_ended { 1 } else { RESERVED_INITIAL };
         let upload = Upload {
             name: name.to_string(),
             id,
@@ -145,15 +146,19 @@ impl<I: RegisterStore> ObjectStore<I> {
             checksum: None,
         };
         let address = upload_address(bucket, name, id);
-        self.create_register(address.clone(), upload.encode()).await?;
+        let early_read = OptionFuture::from(has_ended.then(|| self.read(manifest_address(bucket, name))));
+        let (recorded, known) = join(self.create_register(address.clone(), upload.encode()), early_read).await;
+        recorded?;
         let mut lease = UploadLease { address, extent: id, reserved, touched: now };
         let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
         let committed = async {
+            let known = known.transpose()?;
             let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
             let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
             labels.headers.extend(headers);
             let manifest = Manifest { size, etag, labels, content: ManifestContent::Extent(id), is_unconditional };
-            match self.commit_after(writes.finish(), (bucket, name), condition, Some(&manifest), preserved_time).await {
+            let content = writes.finish();
+            match self.commit_after(content, known, (bucket, name), condition, Some(&manifest), preserved_time).await {
                 Err(error @ ObjectError::Store(_)) => Err(error),
                 outcome => Ok((manifest, outcome)),
             }

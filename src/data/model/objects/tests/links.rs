@@ -33,7 +33,7 @@ fn zeros(size: usize) -> impl ByteSource {
 
 #[test]
 fn operations_take_few_round_trips_in_sequence() {
-    for (size, create, replace) in [(1 << 10, 4, 4), (64 << 10, 8, 7), (4 << 20, 8, 7)] {
+    for (size, create, replace) in [(1 << 10, 4, 4), (64 << 10, 7, 6), (4 << 20, 8, 7)] {
         let fixture = Fixture::with_link(0);
         assert_eq!([(); 2].map(|()| fixture.round_trips(fixture.upload("a", zeros(size)))), [create, replace]);
         let get = async {
