@@ -3,7 +3,7 @@
 //! ```text
 //!   inbox --> request --within its client quota--> shard --reply--> slot released
 //!                \--> the requester's queue --> shard, once there is room; the smallest user goes first
-//!                            \--> "overloaded" after half of the time budget; the request has no effect
+//!                            \--> "overloaded" after its wait; the request has no effect
 //! ```
 //!
 //! Admission counts all requests of a node together, but a shard has lower limits for some kinds of request, and
@@ -11,6 +11,10 @@
 //! limit, and a requester may use at most as much of a pool as remains free
 //! ([`client_quota`](quorate_transport::client_quota)). Further requests wait, so a burst is not rejected. Admission
 //! bounds their number and size.
+//!
+//! A request waits for at most half of its time budget. Once a client's request has waited that long, the client sends
+//! more than the shard can serve, and long waits only delay both replies and errors. Its requests then wait for at most
+//! [`OVERLOAD_WAIT_MAX`], until its queue is empty. This follows CoDel as adapted to servers (Maurer, "Fail at Scale").
 //!
 //! A request of a client can wait for a forwarded request on another node, and both can wait for a page from a third.
 //! Each [`Stage`] has its own pools, so that the nodes cannot fill them with requests that wait for each other.
@@ -40,6 +44,9 @@ const REGISTER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of range reads of clients, and of pages for peers. The same limits apply to scans. A coordinated
 /// request takes two of the shard's 512 slots, so the three stages add up to that number.
 const PAGE_REQUESTS_MAX: usize = 128;
+/// The longest wait in the queue of a client that overloads the shard. It is not zero, because a refusal costs CPU time
+/// too, and a client without backoff sends its next request as soon as it has the error.
+const OVERLOAD_WAIT_MAX: Duration = Duration::from_millis(250);
 /// The interval at which waiting requests are checked for the end of their wait.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -128,6 +135,8 @@ pub(super) struct QueuedRequest {
 struct RequesterQueue {
     started: PoolUsage,
     waiting: VecDeque<QueuedRequest>,
+    /// Whether a request of a client has expired since `waiting` was last empty.
+    is_overloaded: bool,
 }
 
 /// The state of a shard's memory budget for requests in flight.
@@ -207,6 +216,7 @@ impl FairQueue {
             self.totals.add(&mut queue.started, &slot);
             return Some((request, Some(slot)));
         }
+        queue.is_overloaded &= !queue.waiting.is_empty();
         queue.waiting.push_back(request);
         self.waiting += 1;
         None
@@ -254,20 +264,24 @@ impl FairQueue {
         (self.waiting > 0).then(|| self.expired_at.after(EXPIRY_INTERVAL))
     }
 
-    /// Removes the requests that have waited for half of their time budget. Their senders can still try another node.
+    /// Removes the requests that have waited for as long as they may. Their senders can still try another node.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<QueuedRequest> {
         let mut expired = Vec::new();
         if self.next_deadline().is_none_or(|due| now < due) {
             return expired;
         }
         self.expired_at = now;
-        self.queues.retain(|_, queue| {
+        self.queues.retain(|(pool, _), queue| {
             for request in std::mem::take(&mut queue.waiting) {
+                let waited = now.since(request.source.arrived);
                 let remaining = deadline_of(request.source, &request.frame.header).since(now);
-                match now.since(request.source.arrived) < remaining {
-                    true => queue.waiting.push_back(request),
-                    false => expired.push(request),
+                if waited < remaining && !(queue.is_overloaded && waited >= OVERLOAD_WAIT_MAX) {
+                    queue.waiting.push_back(request);
+                    continue;
                 }
+                // A request with a short time budget can expire in a queue that is still healthy.
+                queue.is_overloaded |= pool.stage == Stage::Client && waited >= 2 * OVERLOAD_WAIT_MAX;
+                expired.push(request);
             }
             queue.started.requests > 0 || !queue.waiting.is_empty()
         });
@@ -278,8 +292,8 @@ impl FairQueue {
 
 /// Returns the error for a request from [`FairQueue::take_expired`].
 pub(super) fn expiry_failure() -> Failure {
-    let text = "shard overloaded: the request waited for half of its timeout and was not started; a client may use at \
-        most as many of a shard's slots and bytes as remain free; retry with backoff, or send fewer requests at once";
+    let text = "shard overloaded: the request waited too long and was not started; a client may use at most as many \
+        of a shard's slots and bytes as remain free; retry with backoff, or send fewer requests at once";
     Failure::overloaded(text, RETRY_AFTER)
 }
 
@@ -362,5 +376,25 @@ mod tests {
         assert!(queue.take_expired(at(40)).is_empty());
         assert_eq!(queue.take_expired(at(50)).len(), 1);
         assert!(queue.queues.is_empty() && queue.next_deadline().is_none());
+    }
+
+    #[test]
+    fn wait_is_short_from_the_first_expiry_until_the_queue_is_empty() {
+        let [permit, _] = permits();
+        let mut queue = FairQueue::new(16 * MIB);
+        let at = |millis| Instant::default().after(Duration::from_millis(millis));
+        let push_at = |queue: &mut FairQueue, millis, memory| {
+            let source = Source { id: SourceId::new(0), arrived: at(millis) };
+            let request = QueuedRequest { source, frame: frame(Kind::Range, "").into() };
+            queue.push(source.arrived, permit.requester(), request, memory).is_some()
+        };
+        assert!(push_at(&mut queue, 0, Available));
+        assert!([0, 200, 400].into_iter().all(|millis| !push_at(&mut queue, millis, Full)));
+        assert!(queue.take_expired(at(470)).is_empty());
+        assert_eq!(queue.take_expired(at(500)).len(), 2);
+        assert_eq!(queue.take_expired(at(650)).len(), 1);
+
+        assert!(!push_at(&mut queue, 700, Full));
+        assert!(queue.take_expired(at(1_100)).is_empty());
     }
 }
