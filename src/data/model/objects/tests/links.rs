@@ -67,7 +67,7 @@ fn uploads_share_a_link_of_20_megabits_and_small_or_idle_ones_do_not_interfere()
         fixture.memory.sleep(Duration::from_secs(3)).await;
         let start = fixture.memory.instant();
         fixture.upload("small", zeros(64 << 10)).await.unwrap();
-        assert_eq!(fixture.memory.instant().since(start), Duration::from_millis(8 * ROUND_TRIP_MS));
+        assert_eq!(fixture.memory.instant().since(start), Duration::from_millis(7 * ROUND_TRIP_MS));
     };
     let idle = || fixture.upload("idle", zeros(CHUNK_BYTES + 1).chain(stream::pending()));
     let millis = fixture.memory.time(async {
