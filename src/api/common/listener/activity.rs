@@ -11,8 +11,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody};
-use axum::http::HeaderValue;
-use axum::http::header::CONNECTION;
+use axum::http::header::{CONNECTION, EXPECT};
+use axum::http::{HeaderValue, Request, Version};
 use axum::response::Response;
 use bytes::{Buf, Bytes};
 use hyper::body::{Frame, SizeHint};
@@ -56,6 +56,8 @@ pub(crate) struct ConnectionActivity {
     /// The number of header bytes received so far for the current HTTP request. Once the headers are complete, it holds
     /// [`HEADER_COMPLETE`] until the response.
     header_bytes: AtomicUsize,
+    /// The number of bytes at the end of [`CONTINUE`] that must be written before the response.
+    unsent_continue_bytes: AtomicUsize,
     /// Whether to close the connection after the next response.
     close_after_response: AtomicBool,
     /// Whether the listener is waiting for the current response in order to close the connection.
@@ -70,6 +72,7 @@ pub(crate) struct ConnectionActivity {
 const HEADER_COMPLETE: usize = usize::MAX;
 /// The size up to which a response body is sent at once, so that tracking it is not worth an allocation.
 const UNTRACKED_BYTES_MAX: u64 = 16 * 1024;
+const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 impl ConnectionActivity {
     /// Creates the state of a new connection. `changed` is notified whenever the connection becomes idle.
@@ -84,6 +87,7 @@ impl ConnectionActivity {
             is_authenticated: AtomicBool::new(false),
             principal: AtomicU64::new(0),
             header_bytes: AtomicUsize::new(0),
+            unsent_continue_bytes: AtomicUsize::new(0),
             close_after_response: AtomicBool::new(false),
             is_shutting_down: AtomicBool::new(false),
             evicted: Notify::new(),
@@ -144,6 +148,33 @@ impl ConnectionActivity {
             HEADER_COMPLETE => 0,
             bytes => bytes,
         }
+    }
+
+    /// Handles the forms of the `Expect` header that hyper ignores.
+    pub(crate) fn handle_expectation(&self, request: &Request<impl HttpBody>) {
+        let mut values = request.headers().get_all(EXPECT).iter().map(HeaderValue::as_bytes);
+        match (values.next(), values.next()) {
+            (None | Some([]), None) => {}
+            (Some(value), None)
+                if value.eq_ignore_ascii_case(b"100-continue") && request.version() == Version::HTTP_11 =>
+            {
+                if request.body().is_end_stream() {
+                    self.unsent_continue_bytes.store(CONTINUE.len(), Ordering::Relaxed);
+                }
+            }
+            // HTTP/1.0 has no interim responses, and hyper sends none for a list of expectations.
+            _ => self.set_close_after_response(),
+        }
+    }
+
+    /// Returns the part of a `100 Continue` that must be written before the response. It is usually empty.
+    pub(crate) fn unsent_continue(&self) -> &'static [u8] {
+        &CONTINUE[CONTINUE.len() - self.unsent_continue_bytes.load(Ordering::Relaxed)..]
+    }
+
+    /// Records that the first `bytes` bytes of [`Self::unsent_continue`] were written.
+    pub(crate) fn on_continue_sent(&self, bytes: usize) {
+        self.unsent_continue_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Marks the connection to be closed after its next response.

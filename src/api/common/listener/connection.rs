@@ -23,6 +23,12 @@
 //! Many clients read the response only after they have sent the whole body. Closing a socket with unread data makes the
 //! kernel send a reset, and such a client would never see the error. The write half is therefore shut down first, and
 //! incoming data is discarded for as long as it arrives at the minimum upload rate (a lingering close).
+//!
+//! # `Expect: 100-continue`
+//!
+//! A request with this header gets the 100, or its connection is closed with the response. Otherwise botocore misreads
+//! the next response. hyper sends the 100 when the handler first reads the body, so a rejected upload is never sent,
+//! and counts as unread. hyper sends none for an empty body ([`ConnectionActivity::handle_expectation`]).
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -398,6 +404,7 @@ impl ListenerContext {
             let activity = peer.activity.clone();
             let recorder = RequestRecorder::default();
             let is_head = request.method() == Method::HEAD;
+            activity.handle_expectation(&request);
             let request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone(), &recorder)));
             let is_draining = self.draining.load(Ordering::Relaxed);
             let mut response = router.clone().route(peer.clone(), request);

@@ -1,4 +1,4 @@
-//! Disconnects clients that stop reading, and records I/O activity.
+//! Disconnects clients that stop reading, records I/O activity, and writes the `100 Continue` that hyper omits.
 //!
 //! hyper limits how long a client may take to send request headers, but not how long it may take to read the response.
 //! A client that requests a large item and never reads it would hold its permit and the response's memory forever.
@@ -45,6 +45,21 @@ impl<T> WriteTimeoutStream<T> {
     }
 }
 
+impl<T: AsyncWrite + Unpin> WriteTimeoutStream<T> {
+    /// Writes [`ConnectionActivity::unsent_continue`]. This cannot split the previous response, because hyper flushes
+    /// that before it parses the next request.
+    fn poll_continue(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let unsent @ [_, ..] = self.activity.unsent_continue() {
+            let result = Pin::new(&mut self.stream).poll_write(cx, unsent);
+            match ready!(self.poll_timeout(cx, result))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                bytes => self.activity.on_continue_sent(bytes),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl<T: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_read(cx, buffer);
@@ -57,6 +72,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<T> {
 
 impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_continue(cx))?;
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.poll_timeout(cx, result)
     }
@@ -66,6 +82,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<T> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_continue(cx))?;
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.poll_timeout(cx, result)
     }
@@ -75,6 +92,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_continue(cx))?;
         let result = Pin::new(&mut self.stream).poll_flush(cx);
         self.poll_timeout(cx, result)
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use quorate_frontend::fake_node::ScriptedReply;
 use quorate_frontend::{HEADER_BYTES_MAX, HttpTimeouts, LINGER, fake_node};
 
-use super::client::{DEADLINE, TestResponse, call, connect, exchange, get, put, read_reply};
+use super::client::{DEADLINE, TestRequest, TestResponse, call, connect, exchange, get, put, read_reply};
 use super::{TestServer, open_config, wait_for};
 use crate::ListenerConfig;
 
@@ -150,6 +150,51 @@ fn connection_survives_a_refusal_that_leaves_nothing_unread() {
         let response = exchange(connect(server.address), &[refused.to_bytes(), get("/healthz").to_bytes()].concat());
         assert!(response.status >= 400 && response.text().ends_with("ok\n"), "{response:?}");
     }
+}
+
+/// Regression test: botocore waited for the idle timeout after an empty upload that got no 100.
+#[test]
+fn expectation_gets_100_continue_or_a_closed_connection() {
+    let server = TestServer::open();
+    let expect = |request: TestRequest| request.header("Connection", "keep-alive").header("Expect", "100-Continue");
+    let chunked = |target| put(target, "0\r\n\r\n").header("Transfer-Encoding", "chunked");
+    let send = |request: &[u8]| exchange(connect(server.address), &[request, &get("/healthz").to_bytes()].concat());
+    for (request, status) in [
+        (put("/v1/kv/t/k", ""), 200),
+        (put("/v1/kv/t/k", "x"), 200),
+        (chunked("/v1/kv/t/k"), 200),
+        (put("/nowhere", ""), 404),
+        (get("/healthz"), 200),
+    ] {
+        let interim = send(&expect(request).to_bytes());
+        TestResponse::parse(&interim.assert_status(100).body).assert_status(status);
+        assert!(interim.text().ends_with("ok\n") && !interim.text().contains("100 Continue"), "{interim:?}");
+    }
+    let empty = expect(put("/v1/kv/t/k", ""));
+    for request in [
+        expect(chunked("/nowhere")).to_bytes(),
+        expect(get("/healthz").body("ignored")).to_bytes(),
+        empty.clone().header("Expect", "other").to_bytes(),
+        empty.clone().header("Content-Length", "invalid").to_bytes(),
+        String::from_utf8(empty.to_bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0").into_bytes(),
+    ] {
+        let response = send(&request);
+        let is_announced = response.header("connection").is_some_and(|value| value.starts_with("close"));
+        assert!(is_announced && !response.text().contains("HTTP/"), "{response:?}");
+    }
+}
+
+#[test]
+fn continue_does_not_split_the_response_to_a_pipelined_request() {
+    let server = TestServer::open();
+    for _ in 0..16 {
+        server.send(&put("/v1/kv/t/k?sibling=true", vec![7; fake_node::VALUE_BYTES_MAX])).assert_status(200);
+    }
+    let large = get("/v1/kv/t/k").header("Connection", "keep-alive");
+    let empty = put("/v1/kv/t/empty", "").header("Expect", "100-continue");
+    let response = exchange(connect(server.address), &[large.to_bytes(), empty.to_bytes()].concat());
+    let length: usize = response.header("content-length").unwrap().parse().unwrap();
+    assert!(response.body[length..].starts_with(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 "));
 }
 
 #[test]
