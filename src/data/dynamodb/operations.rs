@@ -18,7 +18,7 @@ const STREAMS_TARGET: &str = "DynamoDBStreams_20120810";
 
 /// The parameters of one operation. Implementations refuse unknown fields.
 pub(crate) trait Request: DeserializeOwned + Send {
-    /// The body of a successful response.
+    /// The body of a successful response, or `()` for an operation without output.
     type Response: Serialize;
 
     /// The level that the caller needs on each of [`Self::tables`].
@@ -29,9 +29,11 @@ pub(crate) trait Request: DeserializeOwned + Send {
         decode_request(body)
     }
 
-    /// Encodes the body of a response.
+    /// Encodes the body of a response. It is empty for an operation without output, as at AWS. The SDK for Go does not
+    /// read such a body, and would find the checksum of any other one wrong.
     fn encode(response: Self::Response) -> Vec<u8> {
-        serde_json::to_vec(&response).expect("a response has only strings as keys")
+        let json = serde_json::to_vec(&response).expect("a response has only strings as keys");
+        if json == b"null" { Vec::new() } else { json }
     }
 
     /// Returns every table that the request names. All are authorized before it runs.

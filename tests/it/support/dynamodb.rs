@@ -96,6 +96,7 @@ impl DynamoDbClient {
         let headers = self.sign(operation, body, time);
         let headers = headers.each_ref().map(|(name, value)| (*name, value.as_str()));
         match self.http.try_request("POST", "/", &headers, body) {
+            Ok(response) if response.status == 200 && response.body.is_empty() => Ok(Json::Null),
             Ok(response) if response.status == 200 => Ok(response.json()),
             Ok(response) => Err(DynamoDbError::from_response(&response)),
             Err(message) => Err(DynamoDbError { status: 0, name: String::new(), message }),

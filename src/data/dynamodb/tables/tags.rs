@@ -82,14 +82,14 @@ pub(crate) struct TagResource {
 }
 
 impl Request for TagResource {
-    type Response = Json;
+    type Response = ();
     const LEVEL: AccessLevel = AccessLevel::Admin;
 
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         iter::once(&self.resource_arn)
     }
 
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<(), Error> {
         let tags = parse_tags(self.tags)?;
         if tags.is_empty() {
             return Err(Error::validation("At least one Tag needs to be provided as Input."));
@@ -99,7 +99,7 @@ impl Request for TagResource {
             check_size(&table.tags)
         };
         catalog::alter_table(session, &self.resource_arn, &mut add).await?;
-        Ok(json!({}))
+        Ok(())
     }
 }
 
@@ -112,14 +112,14 @@ pub(crate) struct UntagResource {
 }
 
 impl Request for UntagResource {
-    type Response = Json;
+    type Response = ();
     const LEVEL: AccessLevel = AccessLevel::Admin;
 
     fn tables(&self) -> impl Iterator<Item = &TableName> {
         iter::once(&self.resource_arn)
     }
 
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<(), Error> {
         match self.tag_keys.len() {
             0 => return Err(Error::validation("At least one Tag Key needs to be provided as Input.")),
             1..=TAGS_MAX => {}
@@ -135,7 +135,7 @@ impl Request for UntagResource {
             Ok(())
         };
         catalog::alter_table(session, &self.resource_arn, &mut remove).await?;
-        Ok(json!({}))
+        Ok(())
     }
 }
 

@@ -84,7 +84,7 @@ impl TestNode {
     pub(crate) async fn call_as(&self, requester: &dyn Requester, operation: &str, body: Json) -> Result<Json, Error> {
         let operation = *Operation::ALL.iter().find(|known| known.name() == operation).expect("unknown operation");
         let response = self.session(requester).call(operation, body.to_string().as_bytes()).await?;
-        Ok(serde_json::from_slice(&response).unwrap())
+        Ok(if response.is_empty() { Json::Null } else { serde_json::from_slice(&response).unwrap() })
     }
 }
 

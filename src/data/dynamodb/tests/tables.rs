@@ -242,7 +242,7 @@ fn tags_are_replaced_removed_and_limited() {
         let tags: Vec<_> = keys.map(|key| json!({"Key": format!("{key:02}"), "Value": value})).collect();
         with(resource.clone(), &json!({"Tags": tags}))
     };
-    assert_eq!(cluster.call("TagResource", tags(0..50, "old")), Ok(json!({})));
+    assert_eq!(cluster.call("TagResource", tags(0..50, "old")), Ok(Json::Null));
     cluster.call("TagResource", tags(1..50, "\u{e9}t\u{e9}")).unwrap();
     assert_invalid(&cluster, "TagResource", &tags(50..51, ""), "at most 50 tags");
     assert_invalid(&cluster, "TagResource", &tags(0..50, &"v".repeat(256)), "10240 bytes");

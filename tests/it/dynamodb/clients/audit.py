@@ -70,11 +70,14 @@ def send(operation, request):
     SIGNER.add_auth(signed)
     connection.request("POST", "/", signed.data, dict(signed.headers))
     response = connection.getresponse()
-    body = json.loads(response.read() or "{}")
+    text = response.read()
+    body = json.loads(text or "{}")
     assert response.status == (400 if "__type" in body else 200), f"{operation} {request}: {response.status} {body}"
     if "__type" in body:
         return body | {"error": body["__type"].split("#")[1], "message": body.get("message", body.get("Message", ""))}
-    if shape := OPERATIONS[operation].output_shape:
+    shape = OPERATIONS[operation].output_shape
+    assert bool(text) == bool(shape), f"the response to {operation} is {text}"
+    if shape:
         list(walk(f"the response to {operation}", shape, body))
     return body
 
