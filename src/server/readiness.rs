@@ -42,6 +42,8 @@ pub(crate) struct Readiness {
     connecting_since: OnceLock<Instant>,
     /// Whether the node has been ready. From then on, the restart of another member does not affect it.
     was_ready: AtomicBool,
+    /// Whether `quorate dev` has created its access keys and buckets. A production node ignores it.
+    is_set_up: AtomicBool,
     draining: Arc<AtomicBool>,
 }
 
@@ -59,6 +61,10 @@ impl Readiness {
     /// Returns the time for which the node has been connecting to the other members.
     pub(crate) fn connecting_for(&self, now: Instant) -> Duration {
         self.connecting_since.get().map_or(Duration::ZERO, |since| now.since(*since))
+    }
+
+    pub(crate) fn finish_setup(&self) {
+        self.is_set_up.store(true, Ordering::Release);
     }
 
     pub(crate) fn start_drain(&self) {
@@ -87,6 +93,9 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     let state = &shared.readiness;
     if state.draining.load(Ordering::Relaxed) {
         return Err("it is shutting down".to_owned());
+    }
+    if shared.mode.is_development() && !state.is_set_up.load(Ordering::Acquire) {
+        return Err("`quorate dev` is still setting up the cluster".to_owned());
     }
     check_health(shared)?;
     let view = shared.view().ok_or_else(|| state.waiting_reason(&shared.config))?;

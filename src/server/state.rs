@@ -45,6 +45,7 @@ use crate::health::SharedHealth;
 use crate::limits::admission::Admission;
 use crate::metrics::activity::{ActivityLog, file_system_id};
 use crate::metrics::process::ProcessSampler;
+use crate::node::NodeMode;
 use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::{DiskMeasurement, DiskSpaceMonitor};
 use crate::quota::QuotaControl;
@@ -90,6 +91,7 @@ pub(crate) const URL_SETTING: &str = "url";
 pub(crate) struct NodeShared {
     pub(crate) build: BuildInfo,
     pub(crate) config: ServerConfig,
+    pub(crate) mode: NodeMode,
     /// The shard count that this node would derive with an empty data directory, or `None` if `shards` is set.
     pub(crate) derived_shards: Option<u16>,
     pub(crate) node: NodeId,
@@ -214,6 +216,7 @@ impl NodeShared {
             requests: RequestLog::new(&config),
             build,
             config,
+            mode: NodeMode::Production,
             derived_shards: None,
             node,
             cluster,

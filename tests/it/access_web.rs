@@ -82,7 +82,7 @@ fn text(response: &HttpResponse) -> String {
 fn assert_reader_response(name: &str, method: &str, resource: &str, response: &HttpResponse) {
     let level = match method {
         "GET" | "HEAD" => "read",
-        _ if ["/v1/tables/{table}", "DeletePublicAccessBlock"].contains(&name) => "admin",
+        _ if name == "/v1/tables/{table}" || name.ends_with("PublicAccessBlock") => "admin",
         _ if name.split_once("Bucket").is_some_and(|(_, configuration)| !configuration.is_empty()) => "admin",
         _ => "write",
     };

@@ -71,12 +71,12 @@ impl Client {
         body["TableName"] = json!("items");
         let body = body.to_string();
         let headers = self.signer.sign_dynamodb("localhost", operation, body.as_bytes());
-        encode(self.cluster.dynamodb.unwrap(), "POST /", &headers, &body)
+        encode(self.cluster.dynamodb, "POST /", &headers, &body)
     }
 
     fn s3_put(&self, target: &str, body: &str) -> (SocketAddr, String) {
         let headers = self.signer.sign_s3("localhost", "PUT", target);
-        encode(self.cluster.s3.as_ref().unwrap().0, &format!("PUT {target}"), &headers, body)
+        encode(self.cluster.s3, &format!("PUT {target}"), &headers, body)
     }
 
     /// Returns a request for one of ten items of `key`, each with ten attributes of 100 bytes. A write stores `round`.
@@ -145,13 +145,16 @@ fn main_requests_stay_within_their_allocations() {
         shards: 1,
         durability: "sync".to_owned(),
         purge_after_ms: None,
-        s3_key: None,
+        keys: Vec::new(),
+        buckets: Vec::new(),
+        accepts_aes256: false,
         build: BuildInfo { version: "test", commit: "", format_level: FormatLevel::LATEST },
     };
     let (ready, started) = mpsc::channel();
     let nodes = std::thread::spawn(move || dev::run(&options, |cluster| ready.send(cluster.clone()).unwrap()).unwrap());
     let cluster: DevCluster = started.recv().unwrap();
-    let (_, id, secret) = cluster.s3.clone().unwrap();
+    let id = cluster.key.id().to_owned();
+    let secret = cluster.key.secret().expose().to_owned();
     let signer = Signer::new(AccessKey { id, secret, session_token: None, region: "us-east-1".to_owned() });
     let client = Client { cluster, signer };
     let table = json!({

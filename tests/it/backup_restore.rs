@@ -51,7 +51,7 @@ fn restored_bucket_is_public_and_expires_objects_only_on_request() {
     let config = || runtime.block_on(objects.bucket_config(&bucket)).unwrap().1;
     let rule = LifecycleRule { is_enabled: true, expiration: Some(Expiration::Days(9)), ..LifecycleRule::default() };
     let (cors, lifecycle) = (vec![CorsRule::default()], vec![rule]);
-    let saved = BucketConfig { acl: BucketAcl::PublicRead, policy: None, cors, lifecycle };
+    let saved = BucketConfig { acl: BucketAcl::PublicRead, cors, lifecycle, ..BucketConfig::default() };
     site.put_object("photos/a", b"a");
     runtime.block_on(objects.configure_bucket(&bucket, |config| config.clone_from(&saved))).unwrap();
     wait_for("the change is audited", || {
@@ -330,7 +330,7 @@ fn text_from_users_is_escaped_unless_it_is_piped_data() {
     let runtime = runtime();
     let objects = site.cluster.client(&runtime).objects();
     site.put_object("photos/a", text.as_bytes());
-    let policy = PublicReadPolicy { document: String::new(), patterns: vec![text.to_owned()] };
+    let policy = PublicReadPolicy { patterns: vec![text.to_owned()], ..PublicReadPolicy::default() };
     let bucket = BucketName::new("photos").unwrap();
     runtime.block_on(objects.configure_bucket(&bucket, |config| config.policy = Some(policy.clone()))).unwrap();
     site.run(&format!("put k {text}"));

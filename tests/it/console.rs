@@ -190,6 +190,7 @@ fn dynamodb_items_with_the_longest_hostile_keys_are_paged_and_opened() {
     clients[0].call("UpdateTimeToLive", ttl).unwrap();
     let first = page(&http, "/console/dynamodb-table?table=long");
     assert!(first.contains(">expiry<"), "{first}");
+    assert_eq!(between(&first, "<h2>", "</h2>").unwrap(), "Items in hash order");
     let pages: Vec<_> =
         std::iter::successors(Some(first), |html| follow(html, "rel=\"next\" href=\"")).take(9).collect();
     assert!(pages.len() == 2 && pages.concat().matches(">entry").count() == 30);
@@ -370,7 +371,7 @@ fn no_request_leaves_the_origin() {
 #[ignore = "system"]
 fn dev_cluster_prints_a_console_that_needs_no_login() {
     let mut dev = DevProcess::new(&["--nodes", "1"]);
-    let http = HttpClient::new(between(&dev.start(), "console http://", "/console\n").unwrap().parse().unwrap());
+    let http = HttpClient::new(between(&dev.start(), "console     http://", "/console\n").unwrap().parse().unwrap());
     let directory = dev.dir.path();
     shell(&format!("'{PROGRAM}' table create carts"), directory).expect_code(0);
     wait_for_text(&http, "/console/audit", &["carts"]);

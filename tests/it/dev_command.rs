@@ -2,15 +2,17 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate_bench::cluster::PortBlock;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::support::command::{CommandOutput, shell};
+use crate::support::backup::{Repository, Site};
+use crate::support::command::{CommandOutput, shell, shell_with_timeout};
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, item_path};
-use crate::support::process::{Process, Signal};
+use crate::support::process::{PROGRAM, Process, Signal};
 use crate::support::s3::S3Client;
 use crate::wait_for;
 
@@ -56,20 +58,32 @@ impl DevProcess {
     fn run(&self, line: &str) -> CommandOutput {
         shell(line, self.dir.path())
     }
+
+    /// Returns the address whose port is `offset` above the base port.
+    fn address(&self, offset: u16) -> SocketAddr {
+        SocketAddr::new(self.ports.control(0).ip(), self.ports.first() + offset)
+    }
+}
+
+/// Runs a shell command against a new cluster, with its `aws.env` and an empty home directory. It must succeed.
+pub(crate) fn run_in_dev_cluster(arguments: &[&str], line: &str) {
+    let mut dev = DevProcess::new(arguments);
+    dev.start();
+    let line = format!("unset $(env | grep -o '^AWS_[A-Z0-9_]*'); export HOME=$PWD; . .quorate/aws.env && {line}");
+    shell_with_timeout(&line, dev.dir.path(), Duration::from_secs(300)).expect_code(0);
 }
 
 /// Returns the commands that the startup banner suggests.
 fn suggested_commands(banner: &str) -> Vec<String> {
     let after = banner.split("try these in another terminal:").nth(1).unwrap_or_else(|| panic!("{banner}"));
-    let lines = after.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("press Ctrl-C"));
-    lines.map(str::to_owned).collect()
+    after.lines().filter_map(|line| line.strip_prefix("  ")).map(str::to_owned).collect()
 }
 
 /// Adds and removes a fourth node, and checks that the next added node does not reuse its name.
 fn check_add_and_remove(dev: &DevProcess, add: &str, directory: &Path) {
     let added = dev.run(add).expect_code(0).text();
     assert!(added.contains("replicas to move: 48 of 192") && added.contains("n4 joined the cluster"), "{added}");
-    let admin = format!("{} --profile {}/admin.toml", crate::support::process::PROGRAM, directory.display());
+    let admin = format!("{PROGRAM} --profile {}/admin.toml", directory.display());
     let watch = format!("{admin} cluster progress --watch");
     dev.run(&watch).expect_code(0);
     let remove = add.split(" #").next().unwrap_or_default().replace("dev add", "dev remove n4");
@@ -96,38 +110,29 @@ fn data_directory(banner: &str) -> PathBuf {
 #[test]
 #[ignore = "system"]
 fn ephemeral_cluster_runs_its_suggested_commands_and_leaves_no_files() {
-    let mut dev = DevProcess::new(&["--ephemeral"]);
+    let mut dev = DevProcess::new(&["--ephemeral", "--bucket", "photos"]);
     let banner = dev.start();
-    for node in 0..3 {
-        let (quic, http) = (dev.ports.control(node), dev.ports.http(node));
-        assert!(banner.contains(&format!("quic {quic}/udp   http http://{http}")), "{banner}");
+    let value = |name: &str| banner.lines().find_map(|line| line.trim().strip_prefix(name)).unwrap().trim();
+    let key = json!({ "access_key": value("access key"), "secret_key": value("secret key") });
+    assert_eq!([value("s3"), value("dynamodb")], [90, 91].map(|offset| format!("http://{}", dev.address(offset))));
+    DynamoDbClient::new(dev.address(91), &key).create_table("things");
+    for node_port in [1, 21] {
+        let tables = DynamoDbClient::new(dev.address(node_port), &key).call("ListTables", json!({}));
+        assert_eq!(tables, Ok(json!({ "TableNames": ["things"] })));
     }
-    let variable = |name: &str| banner.split_whitespace().find_map(|word| word.strip_prefix(name)).unwrap();
-    let key = json!({ "access_key": variable("AWS_ACCESS_KEY_ID="), "secret_key": variable("AWS_SECRET_ACCESS_KEY=") });
-    let dynamodb = |node| SocketAddr::new(dev.ports.control(node).ip(), dev.ports.control(node).port() + 1);
-    assert!(banner.contains(&format!("aws --endpoint-url http://{} dynamodb list-tables", dynamodb(0))), "{banner}");
-    DynamoDbClient::new(dynamodb(0), &key).create_table("things");
-    let tables = DynamoDbClient::new(dynamodb(2), &key).call("ListTables", json!({}));
-    assert_eq!(tables, Ok(json!({ "TableNames": ["things"] })));
     let commands = suggested_commands(&banner);
-    let [put, get, status, read, write, add] = commands.as_slice() else {
-        panic!("expected six commands: {commands:?}")
-    };
-    dev.run(put).expect_code(0);
-    assert_eq!(dev.run(get).expect_code(0).text(), "hello, world");
-    let status_text = dev.run(status).expect_code(0).text();
-    assert!(["n1", "n2", "n3", "64/64"].iter().all(|needle| status_text.contains(needle)), "{status_text}");
-    let response = dev.run(read).expect_code(0).text();
-    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("hello, world"), "{response}");
-    assert!(response.to_lowercase().contains("quorate-context: "), "{response}");
-    let response = dev.run(write).expect_code(0).json();
+    let [list, put, get, add] = commands.as_slice() else { panic!("expected four commands: {commands:?}") };
+    let buckets = dev.run(&format!("aws() {{ python-aws -m awscli \"$@\"; }}; {list}")).expect_code(0).text();
+    assert!(buckets.ends_with(" photos\n"), "{buckets}");
+    let response = dev.run(put).expect_code(0).json();
     assert_eq!(response["stored"]["fallbacks"], 0, "{response}");
-    // The writes were not concurrent, so `get` returns only the last one.
-    assert_eq!(dev.run(get).expect_code(0).text(), "from curl");
+    assert_eq!(dev.run(get).expect_code(0).text(), "hello");
+    // Creating the table was audited, but nothing was printed.
+    assert_eq!(dev.process.log(), banner);
 
     let directory = data_directory(&banner);
     check_add_and_remove(&dev, add, &directory);
-    assert_eq!(dev.run(get).expect_code(0).text(), "from curl");
+    assert_eq!(dev.run(get).expect_code(0).text(), "hello");
     assert!(directory.join("client.toml").exists(), "{}", directory.display());
     dev.stop();
     assert!(!directory.exists(), "{} is left behind", directory.display());
@@ -139,7 +144,7 @@ fn cluster_in_a_directory_keeps_its_data_between_runs() {
     let mut dev = DevProcess::new(&["--dir", "kept", "--shards", "2"]);
     let banner = dev.start();
     assert!(banner.contains("(new)"), "{banner}");
-    let get = suggested_commands(&banner).get(1).cloned().unwrap_or_else(|| panic!("{banner}"));
+    let get = suggested_commands(&banner).get(2).cloned().unwrap_or_else(|| panic!("{banner}"));
     let target = item_path("default", "greeting");
     for node in 0..20 {
         let http = HttpClient::new(dev.ports.http(node % 3));
@@ -159,7 +164,7 @@ fn cluster_in_a_directory_keeps_its_data_between_runs() {
     }
     // A second process on the same directory and ports fails with an error, and the first keeps running.
     let port = dev.ports.first();
-    let line = format!("{} dev --dir kept --base-port {port}", crate::support::process::PROGRAM);
+    let line = format!("{PROGRAM} dev --dir kept --base-port {port}");
     let second = dev.run(&line);
     assert_ne!(second.code, Some(0), "{second}");
     second.expect_stderr(&["in use"]);
@@ -186,8 +191,7 @@ fn banner_and_benchmark_warn_exactly_if_the_build_is_not_optimized() {
     let warning = "not the optimized build; for load tests, run `make build`";
     assert_eq!(banner.contains(warning), cfg!(debug_assertions), "{banner}");
 
-    let program = crate::support::process::PROGRAM;
-    let output = dev.run(&format!("{program} bench run --keys 10 --rate 10 --warmup 0s --duration 1s 2>&1")).text();
+    let output = dev.run(&format!("{PROGRAM} bench run --keys 10 --rate 10 --warmup 0s --duration 1s 2>&1")).text();
     let warning = format!("this command and the cluster are {warning}");
     assert_eq!(output.contains(&warning), cfg!(debug_assertions), "{output}");
     dev.stop();
@@ -199,7 +203,7 @@ fn start_cleans_up_a_node_that_left_just_before_the_process_was_killed() {
     let mut dev = DevProcess::new(&["--nodes", "2", "--durability", "os"]);
     dev.start();
     let dir = dev.dir.path().join(".quorate");
-    dev.run(&format!("{} dev remove n2", crate::support::process::PROGRAM)).expect_code(0);
+    dev.run(&format!("{PROGRAM} dev remove n2")).expect_code(0);
     // A node keeps running for at least a second after it has recorded its own removal.
     wait_for("n2 has recorded its removal", || {
         let status = HttpClient::new(dev.ports.http(0)).get("/v1/cluster/status").json();
@@ -232,20 +236,19 @@ fn start_finishes_an_interrupted_setup_and_an_interrupted_clean_up() {
 #[ignore = "system"]
 fn cluster_restarts_with_another_listen_address() {
     let mut dev = DevProcess::new(&[]);
-    let program = crate::support::process::PROGRAM;
     dev.start();
-    dev.run(&format!("{program} put greeting hello")).expect_code(0);
+    dev.run(&format!("{PROGRAM} put greeting hello")).expect_code(0);
     dev.stop();
     dev.process.add_argument("--listen=127.0.0.2");
-    assert!(dev.start().contains("quic 127.0.0.2:"));
-    assert_eq!(dev.run(&format!("{program} get greeting")).expect_code(0).text(), "hello");
+    assert!(dev.start().contains("http://127.0.0.2:"));
+    assert_eq!(dev.run(&format!("{PROGRAM} get greeting")).expect_code(0).text(), "hello");
 }
 
 #[test]
 fn administrative_commands_need_no_flags_on_a_dev_cluster() {
     let mut dev = DevProcess::new(&[]);
     dev.start();
-    let run = |arguments: &str| dev.run(&format!("{} {arguments}", crate::support::process::PROGRAM));
+    let run = |arguments: &str| dev.run(&format!("{PROGRAM} {arguments}"));
     run("access revoke '*' 'table:*'").expect_code(0);
     // Data commands still use the client's certificate.
     run("put greeting hello").expect_code(8);
@@ -262,7 +265,7 @@ fn chosen_access_keys_are_added_once_and_never_replaced() {
     let mut dev = DevProcess::new(&["--nodes", "1", "--access-key", "first", "--secret-file", "secret"]);
     dev.run("echo 'one/two+3' > secret").expect_code(0);
     assert!(!dev.start().contains("one/two+3"));
-    let key = format!("{} access key", crate::support::process::PROGRAM);
+    let key = format!("{PROGRAM} access key");
     let add = |principal, id, secret| {
         dev.run(&format!("echo '{secret}' | {key} add {principal} --access-key {id} --secret-file - --json"))
     };
@@ -274,7 +277,9 @@ fn chosen_access_keys_are_added_once_and_never_replaced() {
         ("web", "Test-1", "different", "another secret"),
         ("web", "a/b", "one/two+3", "invalid access key ID"),
         ("web", "T0123456789ABCDEF", "one/two+3", "invalid access key ID"),
+        ("web", "ab", "one/two+3", "invalid access key ID"),
         ("web", "new", "short", "invalid secret"),
+        ("web", "minioadmin", "minioadmin", "invalid secret"),
         ("web", "new", "two\nlong-lines", "invalid secret"),
     ] {
         add(principal, id, secret).expect_code(1).expect_stderr(&[error]);
@@ -289,4 +294,83 @@ fn chosen_access_keys_are_added_once_and_never_replaced() {
     dev.process.start();
     assert_eq!(dev.process.wait().code(), Some(1));
     assert!(dev.process.log().contains("was revoked"));
+}
+
+#[test]
+#[ignore = "system"]
+fn suite_with_fixed_keys_and_buckets_works_before_and_after_a_crash() {
+    let keys = ["--access-key=a:b", "--access-key=minioadmin:minioadmin", "--access-key=local:not: needed"];
+    let others = ["--bucket=private", "--bucket=minio:public", "--accept-aes256", "--listen=0.0.0.0"];
+    let mut dev = DevProcess::new(&[keys.as_slice(), &others].concat());
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/dev_command.py");
+    for next_run in ["--bucket=added:public", "--access-key=a:other"] {
+        let banner = dev.start();
+        assert!(
+            banner.contains("warning: listening on 0.0.0.0") && banner.contains("nothing is encrypted"),
+            "{banner}"
+        );
+        assert!(banner.lines().map(|line| line.len().div_ceil(80).max(1)).sum::<usize>() < 24, "{banner}");
+        wait_for("the cluster is ready", || {
+            let status = HttpClient::new(dev.address(90)).get("/_health").status;
+            if status == 200 { Ok(()) } else { Err(status.to_string()) }
+        });
+        dev.run(&format!(". .quorate/aws.env && python-aws -B '{script}'")).expect_code(0);
+        dev.process.kill();
+        dev.process.add_argument(next_run);
+    }
+    dev.process.start();
+    assert_eq!(dev.process.wait().code(), Some(1));
+    assert!(dev.process.log().contains("cannot add the access key a"), "{}", dev.process.log());
+}
+
+#[test]
+#[ignore = "system"]
+fn health_check_passes_only_once_the_keys_and_buckets_exist() {
+    let mut dev = DevProcess::new(&["--nodes", "1", "--access-key", "a:b", "--bucket", "photos:public"]);
+    let s3 = S3Client::new(dev.address(90), &json!({ "access_key": "a", "secret_key": "b" }));
+    dev.process.start();
+    while !s3.http.try_request("GET", "/minio/health/live", &[], b"").is_ok_and(|response| response.status == 200) {
+        assert!(dev.process.is_running(), "{}", dev.process.log());
+    }
+    s3.request("GET", "/photos?policy=", None, b"").expect(200);
+}
+
+#[test]
+#[ignore = "system"]
+fn production_refuses_weak_keys_from_a_backup_or_a_data_directory() {
+    let keys = [("a", "b", 403), ("minioadmin", "minioadmin", 403), ("strong", "one/two+3", 200)];
+    let check_keys = |address| {
+        for (id, secret, status) in keys {
+            let client = S3Client::new(address, &json!({ "access_key": id, "secret_key": secret }));
+            client.request("GET", "/", None, b"").expect(status);
+        }
+    };
+    let mut dev = DevProcess::new(&["--nodes", "1"]);
+    for (id, secret, _) in keys {
+        dev.process.add_argument(format!("--access-key={id}:{secret}"));
+    }
+    dev.start();
+    let repository = Repository::local();
+    let dir = dev.dir.path().join(".quorate");
+    repository.command("create").env("QUORATE_PROFILE", dir.join("admin.toml")).run().expect_code(0);
+    dev.stop();
+
+    let site = Site::small();
+    let restored = site.backup(&repository, "restore latest --yes").run().expect_code(0);
+    restored.expect_stderr(&["the access key a is not restored", "the access key minioadmin is not restored"]);
+    assert!(!site.run("access key list").text().contains("minioadmin"));
+    check_keys(site.cluster.s3_address(0));
+
+    let config = format!(
+        "name = 'n1'\ndata_dir = 'n1'\nlisten = '{0}'\nhttp.listen = '{1}'\ns3 = {{ listen = '{0}', tls = 'off' }}\n\
+         tls = {{ certificate = 'certs/n1.crt', key = 'certs/n1.key', ca = 'certs/ca.crt' }}\n",
+        dev.address(0),
+        dev.ports.http(0)
+    );
+    std::fs::write(dir.join("n1.toml"), config).unwrap();
+    let mut server = Process::new(["server", "--config", "n1.toml"], &dir, &dir.join("n1.log"));
+    server.start();
+    server.wait_for_log(" listening on ");
+    check_keys(dev.address(0));
+    HttpClient::new(dev.address(0)).get("/minio/health/live").expect(403);
 }

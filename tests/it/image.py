@@ -3,6 +3,7 @@
 import http.client
 import json
 import random
+import re
 import shlex
 import shutil
 import socket
@@ -109,7 +110,7 @@ def probe_by_pod_address(engine):
     dev.wait_for_log("press Ctrl-C")
     assert request(dev, "/v1/kv/default/k", host="dev", body="value")[0] == 200
     assert dev.exec("quorate", "get", "k").stdout == "value"
-    assert "AccessDenied" in request(dev, "/", port=7400)[1]
+    assert "AccessDenied" in request(dev, "/", port=7490)[1]
     check_backup_cron_job(kubelet, dev)
     dev.stop()
 
@@ -121,10 +122,10 @@ def check_backup_cron_job(kubelet, dev):
     key = find_json(dev.exec(*"quorate access key add dev --json".split()).stdout)
     signature = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{key['access_key']}:{key['secret_key']}"]
     signature += ["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--data", ""]
-    run("curl", "--fail-with-body", "--noproxy", "*", *signature, "--request", "PUT", f"http://{dev.ip}:7400/backups")
+    run("curl", "--fail-with-body", "--noproxy", "*", *signature, "--request", "PUT", f"http://{dev.ip}:7490/backups")
     settings = {
         "QUORATE_BACKUP_REPOSITORY": "s3://backups/daily",
-        "AWS_ENDPOINT_URL": f"http://{dev.ip}:7400",
+        "AWS_ENDPOINT_URL": f"http://{dev.ip}:7490",
         "AWS_ALLOW_HTTP": "true",
         "AWS_ACCESS_KEY_ID": key["access_key"],
         "AWS_SECRET_ACCESS_KEY": key["secret_key"],
@@ -260,6 +261,41 @@ def compose_services_keep_their_data_across_down_and_up(engine):
     targets = dict(group["targets"][0].split(":") for group in job["static_configs"])
     for name, node in nodes.items():
         assert request(node, "/metrics", int(targets[name]), name)[0] == 200
+
+
+def compose_file_of_the_development_page_serves_both_apis(engine):
+    page = (DEPLOY.parent / "src/docs/guide/development.md").read_text()
+    services = yaml.safe_load(re.search(r"```yaml\n(.*?)```", page, re.DOTALL)[1])["services"]
+    service, app = services["quorate"], services["app"]["environment"]
+    assert service["image"] == engine.tag
+    assert {f"{port.split(':')[-1]}/tcp" for port in service["ports"]} <= set(engine.config["ExposedPorts"])
+    [(volume, target)] = [text.split(":") for text in service["volumes"]]
+    run("cp", "--archive", engine.root + target, volume)
+
+    def up():
+        dev = Container(engine, "quorate", shlex.split(service["command"]), mounts=[(engine.dir / volume, target, "rw")])
+        dev.wait_for("it is healthy", lambda: dev.exec(*service["healthcheck"]["test"][1:]).returncode == 0)
+        return dev
+
+    def call(api, path, *options):
+        """Sends a request as the service `app`."""
+        key = f"{app['AWS_ACCESS_KEY_ID']}:{app['AWS_SECRET_ACCESS_KEY']}"
+        signature = ["--aws-sigv4", f"aws:amz:{app['AWS_REGION']}:{api}", "--user", key]
+        url = app[f"AWS_ENDPOINT_URL_{api.upper()}"] + path
+        network = ["--noproxy", "*", "--connect-to", f"quorate::{dev.ip}:"]
+        return run("curl", "--fail-with-body", *network, *signature, *options, url)
+
+    dev = up()
+    for path in "/uploads/cat", "/invoices/1":
+        call("s3", path, "-XPUT", "-dcontent", "-Hx-amz-content-sha256: UNSIGNED-PAYLOAD")
+    headers = ["-Hcontent-type: application/x-amz-json-1.0", "-Hx-amz-target: DynamoDB_20120810.ListTables"]
+    assert json.loads(call("dynamodb", "/", "-d{}", *headers)) == {"TableNames": []}
+    dev.stop()
+    dev = up()
+    assert request(dev, "/uploads/cat", 7490, "localhost") == (200, "content")
+    assert request(dev, "/invoices/1", 7490, "localhost")[0] == 403
+    assert request(dev, "/minio/health/live", 7490, "quorate")[0] == 200
+    assert request(dev, "/console", host="localhost")[0] == 200
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-//! Runs the container image under runc, as `deploy/kubernetes` and `deploy/compose.yaml` describe it.
+//! Runs the container image under runc, as `deploy/kubernetes`, `deploy/compose.yaml` and the manual describe it.
 //!
 //! The scenarios are in `image.py`. Each builds the image with buildah, and runs in namespaces of its own, which needs
 //! root or `sudo -n`.
@@ -44,4 +44,10 @@ fn pods_restart_on_new_addresses_without_a_failed_write() {
 #[ignore = "system"]
 fn compose_services_keep_their_data_across_down_and_up() {
     run("compose_services_keep_their_data_across_down_and_up");
+}
+
+#[test]
+#[ignore = "system"]
+fn compose_file_of_the_development_page_serves_both_apis() {
+    run("compose_file_of_the_development_page_serves_both_apis");
 }

@@ -45,7 +45,7 @@ fn readme_works_as_typed_on_a_dev_cluster() {
     let (_, examples) = readme.split_once("\n```console\n").expect("the README has no example");
     let (examples, _) = examples.split_once("```sh\n").expect("the Python example does not follow");
     let mut page = format!("```console\n{examples}");
-    for offset in [0, 1, 80, 81] {
+    for offset in [80, 81] {
         page = page.replace(&format!(".1:{}", 7400 + offset), &format!(".1:{}", dev.ports.first() + offset));
     }
     run(&page, dev.dir.path());

@@ -73,6 +73,11 @@ pub trait Backend: Debug + Send + Sync {
     /// Returns the principal and the secret of an access key.
     fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure>;
 
+    /// Returns whether this is a node of `quorate dev`, which tolerates what test suites send to emulators.
+    fn is_development(&self) -> bool {
+        false
+    }
+
     /// Checks that the access policy is in effect, for a client that needs no token or access key.
     fn require_policy(&self) -> Result<(), Failure>;
 

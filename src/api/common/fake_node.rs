@@ -556,7 +556,7 @@ impl Backend for FakeBackend {
     }
 
     fn may_read(&self, _: &Role, resource: Resource<'_>) -> bool {
-        resource == Resource::Bucket("photos")
+        matches!(resource, Resource::Bucket(name) if name.starts_with("photos"))
     }
 
     fn view(&self) -> Option<Arc<View>> {

@@ -187,6 +187,11 @@ impl DynamoDbService {
         let backend = &self.shared.backend;
         backend.view().ok_or_else(Failure::uninitialized)?;
         validate_http(request)?;
+        let has_token = request.headers.get_all("x-amz-security-token").iter().any(|token| !token.is_empty());
+        if has_token && !backend.is_development() {
+            let message = "session tokens (X-Amz-Security-Token) are not supported by Quorate; unset AWS_SESSION_TOKEN";
+            return Err(Rejection::UnrecognizedClient.with(message));
+        }
         let operation = Operation::from_target(single_header(&request.headers, "x-amz-target")?.unwrap_or_default())?;
         *label = operation.name();
         request_record::update(|record| {
@@ -278,10 +283,6 @@ fn validate_http(request: &Parts) -> Result<(), RequestError> {
     if headers.get_all(CONTENT_ENCODING).iter().any(|encoding| encoding != "identity") {
         let message = "Content-Encoding is not supported by Quorate; turn off the compression of requests";
         return Err(Error::validation(message).into());
-    }
-    if headers.get_all("x-amz-security-token").iter().any(|token| !token.is_empty()) {
-        let message = "session tokens (X-Amz-Security-Token) are not supported by Quorate; unset AWS_SESSION_TOKEN";
-        return Err(Rejection::UnrecognizedClient.with(message));
     }
     Ok(())
 }

@@ -204,6 +204,19 @@ async fn signature_is_valid_for_fifteen_minutes_in_both_directions() {
 }
 
 #[tokio::test]
+async fn operation_without_output_has_an_empty_body() {
+    let node = TestNode::start();
+    let created: Json = serde_json::from_str(&node.send_as_peer(create_table()).await.0["200 ".len()..]).unwrap();
+    let arn = &created["TableDescription"]["TableArn"];
+    for (operation, body) in [
+        ("TagResource", json!({ "ResourceArn": arn, "Tags": [{ "Key": "a", "Value": "b" }] })),
+        ("UntagResource", json!({ "ResourceArn": arn, "TagKeys": ["a"] })),
+    ] {
+        assert_eq!(node.send_as_peer(Unsigned::new(operation, &body).sign()).await.0, "200 ");
+    }
+}
+
+#[tokio::test]
 async fn forged_request_does_not_count_toward_the_principal() {
     let node = TestNode::start();
     let other_body = || list_tables().sign().map(|_| Body::from(r#"{"Limit":1}"#));
@@ -216,6 +229,7 @@ async fn forged_request_does_not_count_toward_the_principal() {
     ] {
         let (response, is_authenticated) = node.send_as_peer(request).await;
         assert!(response.contains("#InvalidSignatureException") && !is_authenticated, "{response}");
+        assert!(response.contains("no proxy changes"), "{response}");
         assert!(response.split(|c: char| !c.is_ascii_hexdigit()).all(|word| word.len() < 16), "{response}");
     }
     assert_eq!(node.backend.submitted(), 0);

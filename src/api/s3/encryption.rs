@@ -1,13 +1,14 @@
 //! Server-side encryption with keys that the server manages (SSE-S3).
 //!
 //! Quorate encrypts nothing itself. With `storage.encrypted`, the operator states that the node's volumes do, which
-//! covers every object. So the node reports AES256 everywhere, and stores nothing per object or bucket. KMS and
+//! covers every object. So the node reports AES256 everywhere, and stores no algorithm per object or bucket. KMS and
 //! customer keys promise that access needs a key, and are always refused.
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use quorate_model::objects::InertSetting;
 
-use crate::buckets::{require_bucket, unconfigured};
+use crate::buckets::{configure, read_config, unconfigured};
 use crate::error::{S3Result, invalid_argument, s3_error};
 use crate::request::{S3Request, header_text};
 use crate::response;
@@ -48,41 +49,53 @@ fn require_encrypted(shared: &S3Shared, name: &str) -> S3Result<()> {
     if shared.is_encrypted() {
         return Ok(());
     }
-    Err(s3_error!(
-        NotImplemented,
-        "{name} is not supported unless the node's volumes are encrypted and storage.encrypted is set; nothing was \
-         changed"
-    ))
+    let condition = match shared.backend.is_development() {
+        true => "`quorate dev` runs with --accept-aes256",
+        false => "the node's volumes are encrypted and storage.encrypted is set",
+    };
+    Err(s3_error!(NotImplemented, "{name} is not supported unless {condition}; nothing was changed"))
 }
 
 pub(super) async fn get(request: &S3Request) -> S3Result<Response> {
     if !request.shared.is_encrypted() {
         return unconfigured::get(request).await;
     }
-    require_bucket(request).await?;
+    let has_bucket_key = read_config(request).await?.inert.contains(&InertSetting::BucketKeyEnabled);
     let mut xml = XmlWriter::new("ServerSideEncryptionConfiguration");
     xml.open("Rule").open("ApplyServerSideEncryptionByDefault").text("SSEAlgorithm", ALGORITHM).close();
-    Ok(xml.text("BucketKeyEnabled", "false").close().respond())
+    Ok(xml.value("BucketKeyEnabled", &has_bucket_key).close().respond())
 }
 
 /// Handles `PutBucketEncryption`, which can only confirm the configuration that every bucket has.
 pub(super) async fn put(request: &S3Request) -> S3Result<Response> {
     require_encrypted(&request.shared, "PutBucketEncryption")?;
-    request
-        .xml("ServerSideEncryptionConfiguration")
-        .await?
-        .fields(|fields| fields.required("Rule")?.fields(check_rule))?;
-    require_bucket(request).await?;
+    let document = request.xml("ServerSideEncryptionConfiguration").await?;
+    set_bucket_key(request, document.fields(|fields| fields.required("Rule")?.fields(parse_rule))?).await?;
     Ok(response::empty(StatusCode::OK))
 }
 
-fn check_rule(rule: &mut XmlFields) -> S3Result<()> {
-    // Bucket keys apply only to KMS, and the only type that can be blocked is SSE-C, which is always refused.
-    rule.value::<bool>("BucketKeyEnabled")?;
-    rule.optional("BlockedEncryptionTypes")?;
-    let Some(default) = rule.optional("ApplyServerSideEncryptionByDefault")? else { return Ok(()) };
-    default.fields(|default| {
-        check_algorithm("SSEAlgorithm", &default.required("SSEAlgorithm")?.text()?)?;
-        default.refuse_unless_empty(&["KMSMasterKeyID"])
+pub(super) async fn delete(request: &S3Request) -> S3Result<Response> {
+    set_bucket_key(request, false).await?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+async fn set_bucket_key(request: &S3Request, is_enabled: bool) -> S3Result<()> {
+    configure(request, format!("bucket-key={is_enabled}"), |config| {
+        config.inert.remove(&InertSetting::BucketKeyEnabled);
+        config.inert.extend(is_enabled.then_some(InertSetting::BucketKeyEnabled));
     })
+    .await
+}
+
+/// Checks a rule, and returns whether it enables bucket keys.
+fn parse_rule(rule: &mut XmlFields) -> S3Result<bool> {
+    // The only type that can be blocked is SSE-C, which is always refused.
+    rule.optional("BlockedEncryptionTypes")?;
+    if let Some(default) = rule.optional("ApplyServerSideEncryptionByDefault")? {
+        default.fields(|default| {
+            check_algorithm("SSEAlgorithm", &default.required("SSEAlgorithm")?.text()?)?;
+            default.refuse_unless_empty(&["KMSMasterKeyID"])
+        })?;
+    }
+    Ok(rule.value("BucketKeyEnabled")? == Some(true))
 }

@@ -75,7 +75,7 @@ impl KeyEncoding {
             if format != EntryFormat::WithoutOwner {
                 xml.account("Owner");
             }
-            xml.value("Size", &info.size).text("StorageClass", "STANDARD");
+            xml.value("Size", &info.size).text("StorageClass", info.labels.storage_class());
             xml.optional("VersionId", is_version.then_some(NULL_VERSION)).close();
         }
     }

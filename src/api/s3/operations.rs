@@ -7,7 +7,7 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 
 use crate::address::{ADDRESSING_HINT, S3Address};
-use crate::buckets::{acl, cors, lifecycle, policy, unconfigured};
+use crate::buckets::{access_block, acl, cors, lifecycle, policy, tags, unconfigured};
 use crate::error::{S3Result, s3_error};
 use crate::objects::COPY_SOURCE;
 use crate::query::Query;
@@ -19,7 +19,7 @@ use crate::{buckets, encryption, lists, multipart, objects};
 pub(super) enum AccessRule {
     /// The principal needs `read` on the bucket.
     Read,
-    /// Like `Read`, unless the bucket's configuration makes the object or the listing public.
+    /// Like `Read`, unless the bucket's configuration makes the request public.
     ReadOrPublic,
     /// The principal needs `write` on the bucket.
     Write,
@@ -111,11 +111,10 @@ operations! {
         ["delimiter", "encoding-type", "key-marker", "max-uploads", "prefix", "upload-id-marker"], [];
 
     ListBuckets: GET Service "", Filtered, buckets::list, buckets::LIST_PARAMETERS, [];
-    CreateBucket: PUT Bucket "", Write, buckets::create, [], [BODY, ACL];
+    CreateBucket: PUT Bucket "", Write, buckets::create, [], [BODY, ACL, &[access_block::OWNERSHIP]];
     HeadBucket: HEAD Bucket "", ReadOrPublic, buckets::head, [], [];
     DeleteBucket: DELETE Bucket "", Write, buckets::delete, [], [];
-    GetBucketLocation: GET Bucket "location", Read, buckets::location, [], [];
-    GetBucketVersioning: GET Bucket "versioning", Read, buckets::versioning, [], [];
+    GetBucketLocation: GET Bucket "location", ReadOrPublic, buckets::location, [], [];
 
     GetBucketAcl: GET Bucket "acl", Read, acl::get, [], [];
     PutBucketAcl: PUT Bucket "acl", Admin, acl::put, [], [BODY, ACL];
@@ -127,10 +126,21 @@ operations! {
     DeleteBucketPolicy: DELETE Bucket "policy", Admin, policy::delete, [], [];
     GetBucketEncryption: GET Bucket "encryption", Read, encryption::get, [], [];
     PutBucketEncryption: PUT Bucket "encryption", Admin, encryption::put, [], [BODY];
+    DeleteBucketEncryption: DELETE Bucket "encryption", Admin, encryption::delete, [], [];
     GetBucketLifecycleConfiguration: GET Bucket "lifecycle", Read, lifecycle::get, [], [];
-    PutBucketLifecycleConfiguration: PUT Bucket "lifecycle", Admin, lifecycle::put, [], [BODY];
+    PutBucketLifecycleConfiguration: PUT Bucket "lifecycle", Admin, lifecycle::put,
+        [], [BODY, &[lifecycle::TRANSITION_SIZE]];
     DeleteBucketLifecycle: DELETE Bucket "lifecycle", Admin, lifecycle::delete, [], [];
     GetBucketPolicyStatus: GET Bucket "policyStatus", Read, policy::status, [], [];
+    GetPublicAccessBlock: GET Bucket "publicAccessBlock", Read, access_block::get, [], [];
+    PutPublicAccessBlock: PUT Bucket "publicAccessBlock", Admin, access_block::put, [], [BODY];
+    DeletePublicAccessBlock: DELETE Bucket "publicAccessBlock", Admin, access_block::delete, [], [];
+    GetBucketOwnershipControls: GET Bucket "ownershipControls", Read, access_block::get_ownership, [], [];
+    PutBucketOwnershipControls: PUT Bucket "ownershipControls", Admin, access_block::put_ownership, [], [BODY];
+    DeleteBucketOwnershipControls: DELETE Bucket "ownershipControls", Admin, access_block::delete_ownership, [], [];
+    GetBucketTagging: GET Bucket "tagging", Read, tags::get, [], [];
+    PutBucketTagging: PUT Bucket "tagging", Admin, tags::put, [], [BODY];
+    DeleteBucketTagging: DELETE Bucket "tagging", Admin, tags::delete, [], [];
     GetObjectAcl: GET Object "acl", Read, acl::get_for_object, ["versionId"], [];
     PutObjectAcl: PUT Object "acl", Write, acl::put_for_object, ["versionId"], [BODY, ACL];
 
@@ -138,23 +148,23 @@ operations! {
     GetBucketAccelerateConfiguration: GET Bucket "accelerate", Read, unconfigured::get, [], [];
     GetBucketLogging: GET Bucket "logging", Read, unconfigured::get, [], [];
     GetBucketNotificationConfiguration: GET Bucket "notification", Read, unconfigured::get, [], [];
-    GetBucketOwnershipControls: GET Bucket "ownershipControls", Read, unconfigured::get, [], [];
     GetBucketReplication: GET Bucket "replication", Read, unconfigured::get, [], [];
     GetBucketRequestPayment: GET Bucket "requestPayment", Read, unconfigured::get, [], [];
-    GetBucketTagging: GET Bucket "tagging", Read, unconfigured::get, [], [];
+    GetBucketVersioning: GET Bucket "versioning", Read, unconfigured::get, [], [];
     GetBucketWebsite: GET Bucket "website", Read, unconfigured::get, [], [];
     GetObjectLockConfiguration: GET Bucket "object-lock", Read, unconfigured::get, [], [];
-    GetPublicAccessBlock: GET Bucket "publicAccessBlock", Read, unconfigured::get, [], [];
     ListBucketAnalyticsConfigurations: GET Bucket "analytics", Read, unconfigured::get, ["id"], [];
     ListBucketIntelligentTieringConfigurations: GET Bucket "intelligent-tiering", Read, unconfigured::get, ["id"], [];
     ListBucketInventoryConfigurations: GET Bucket "inventory", Read, unconfigured::get, ["id"], [];
     ListBucketMetricsConfigurations: GET Bucket "metrics", Read, unconfigured::get, ["id"], [];
-    DeleteBucketEncryption: DELETE Bucket "encryption", Admin, unconfigured::delete, [], [];
-    DeleteBucketOwnershipControls: DELETE Bucket "ownershipControls", Admin, unconfigured::delete, [], [];
+    PutBucketAbac: PUT Bucket "abac", Admin, unconfigured::put, [], [BODY];
+    PutBucketAccelerateConfiguration: PUT Bucket "accelerate", Admin, unconfigured::put, [], [BODY];
+    PutBucketLogging: PUT Bucket "logging", Admin, unconfigured::put, [], [BODY];
+    PutBucketNotificationConfiguration: PUT Bucket "notification", Admin, unconfigured::put, [], [BODY];
+    PutBucketRequestPayment: PUT Bucket "requestPayment", Admin, unconfigured::put, [], [BODY];
+    PutBucketVersioning: PUT Bucket "versioning", Admin, unconfigured::put, [], [BODY];
     DeleteBucketReplication: DELETE Bucket "replication", Admin, unconfigured::delete, [], [];
-    DeleteBucketTagging: DELETE Bucket "tagging", Admin, unconfigured::delete, [], [];
     DeleteBucketWebsite: DELETE Bucket "website", Admin, unconfigured::delete, [], [];
-    DeletePublicAccessBlock: DELETE Bucket "publicAccessBlock", Admin, unconfigured::delete, [], [];
     GetObjectLegalHold: GET Object "legal-hold", Read, unconfigured::object_lock, ["versionId"], [];
     GetObjectRetention: GET Object "retention", Read, unconfigured::object_lock, ["versionId"], [];
 }
@@ -174,7 +184,7 @@ const BODY: &[&str] = &["x-amz-checksum-", "x-amz-sdk-checksum-algorithm", "x-am
 const ACL: &[&str] = &["x-amz-acl"];
 /// The response of an operation that lists this header has it too.
 const ENCRYPTION: &[&str] = &[encryption::HEADER];
-const NEW_OBJECT: &[&str] = &["x-amz-meta-", "x-amz-tagging", encryption::HEADER];
+const NEW_OBJECT: &[&str] = &["x-amz-acl", "x-amz-meta-", "x-amz-tagging", encryption::HEADER];
 const CONDITIONS: &[&str] = &["if-match", "if-none-match"];
 const SOURCE: &[&str] = &[
     COPY_SOURCE,
@@ -300,7 +310,7 @@ mod tests {
             ("PUT /abc/k", ("if-unmodified-since", "x")),
             ("PUT /abc/k", ("content-range", "bytes 1-2/3")),
             ("PUT /abc/k", ("x-amz-future", "x")),
-            ("PUT /abc/k", ("x-amz-acl", "public-read")),
+            ("PUT /abc/k", ("x-amz-grant-read", "id=other")),
             ("POST /abc/k?uploads", ("x-amz-storage-class", "GLACIER")),
             ("PUT /abc/k", ("x-amz-checksum-sha512", "AA==")),
             ("GET /abc/k", ("x-amz-server-side-encryption-customer-key", "x")),

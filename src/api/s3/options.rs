@@ -14,12 +14,13 @@
 //! An ignored option is removed from the request, so that code that several handlers share cannot act on it.
 
 use axum::http::HeaderMap;
+use quorate_model::objects::ObjectLabels;
 
 use crate::address::ADDRESSING_HINT;
-use crate::buckets::{OWNER, acl, lifecycle};
+use crate::buckets::{OWNER, acl};
 use crate::checksum::validate_checksum_headers;
 use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
-use crate::objects::check_version_id;
+use crate::objects::{STORAGE_CLASSES, check_version_id};
 use crate::operations::{OPERATIONS, Operation, SUBRESOURCES, Scope};
 use crate::query::Query;
 
@@ -48,10 +49,12 @@ const ALL: &[&str] = &[];
 const CREATE_OBJECT: &[&str] = &["PutObject", "PostObject", "CopyObject", "CreateMultipartUpload"];
 const SET_ACL: &[&str] =
     &["PutObject", "PostObject", "CopyObject", "CreateMultipartUpload", "CreateBucket", "PutBucketAcl", "PutObjectAcl"];
+/// The grantee of public access, with and without quotes.
+const ALL_USERS: [&str; 2] =
+    ["uri=http://acs.amazonaws.com/groups/global/AllUsers", "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\""];
 /// The headers of features that Quorate lacks, each with the operations to which it applies and the accepted values.
 /// The first row whose name matches decides.
 const LIMITED: &[(&str, &[&str], &[&str])] = &[
-    ("x-amz-acl", SET_ACL, &["private", "bucket-owner-full-control", "bucket-owner-read"]),
     ("x-amz-bucket-namespace", &["CreateBucket"], &["global"]),
     ("x-amz-bucket-object-lock-enabled", &["CreateBucket"], &["false"]),
     ("x-amz-bypass-governance-retention", ALL, &["false", "true"]),
@@ -60,22 +63,22 @@ const LIMITED: &[(&str, &[&str], &[&str])] = &[
     ("x-amz-copy-source-server-side-encryption-", ALL, &[]),
     ("x-amz-expected-bucket-owner", ALL, &[OWNER]),
     (acl::GRANT_FULL_CONTROL, SET_ACL, &["id=quorate", "id=\"quorate\""]),
+    (acl::GRANT_READ, SET_ACL, &ALL_USERS),
     ("x-amz-grant-", SET_ACL, &[]),
-    ("x-amz-mfa", &["DeleteObject", "DeleteObjects"], &[]),
+    ("x-amz-mfa", &["DeleteObject", "DeleteObjects", "PutBucketVersioning"], &[]),
     ("x-amz-object-annotation-directive", &["CopyObject"], &["COPY", "EXCLUDE"]),
     ("x-amz-object-lock-event-hold", CREATE_OBJECT, &["OFF"]),
     ("x-amz-object-lock-legal-hold", CREATE_OBJECT, &["OFF"]),
     ("x-amz-object-lock-", CREATE_OBJECT, &[]),
-    ("x-amz-object-ownership", &["CreateBucket"], &["ObjectWriter", "BucketOwnerPreferred", "BucketOwnerEnforced"]),
     ("x-amz-optional-object-attributes", ALL, &["RestoreStatus"]),
     ("x-amz-request-payer", ALL, &["requester"]),
     ("x-amz-security-token", ALL, &[]),
-    ("x-amz-server-side-encryption-bucket-key-enabled", CREATE_OBJECT, &["false"]),
+    ("x-amz-server-side-encryption-bucket-key-enabled", CREATE_OBJECT, &["false", "true"]),
     ("x-amz-server-side-encryption-", ALL, &[]),
+    ("x-amz-skip-destination-validation", ALL, &["false", "true"]),
     ("x-amz-source-expected-bucket-owner", &["CopyObject", "UploadPartCopy"], &[OWNER]),
-    ("x-amz-storage-class", CREATE_OBJECT, &["STANDARD"]),
+    (ObjectLabels::STORAGE_CLASS, CREATE_OBJECT, &STORAGE_CLASSES),
     ("x-amz-website-redirect-location", CREATE_OBJECT, &[]),
-    (lifecycle::TRANSITION_SIZE, &["PutBucketLifecycleConfiguration"], &[lifecycle::TRANSITION_SIZE_DEFAULT]),
 ];
 
 /// Returns whether a header has this name. A pattern that ends with a hyphen is a prefix.

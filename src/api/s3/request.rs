@@ -17,6 +17,7 @@ use crate::address::{AddressingStyle, S3Address};
 use crate::auth::{S3Caller, Trailers};
 use crate::checksum::{BodyHasher, ExpectedChecksums};
 use crate::error::{S3Result, body_error, invalid_argument, s3_error};
+use crate::operations::Operation;
 use crate::query::Query;
 use crate::response::url_encode;
 use crate::state::S3Shared;
@@ -32,6 +33,7 @@ pub(super) type BodyStream = BoxStream<'static, io::Result<Bytes>>;
 pub(super) struct S3Request {
     pub(super) shared: Arc<S3Shared>,
     pub(super) caller: S3Caller,
+    pub(super) operation: &'static Operation,
     /// A hash that identifies the presigned URL or form of the request, if it has one.
     pub(super) presigned: Option<u128>,
     /// The identity that the request shares with its other attempts, if it has one.

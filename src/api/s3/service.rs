@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use axum::body::HttpBody as _;
 use axum::extract::Request;
-use axum::http::header::CONTENT_LENGTH;
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
@@ -29,6 +29,9 @@ use crate::{encryption, keep_alive, transfer};
 
 /// The path of the readiness check for load balancers. No bucket can have this name.
 const HEALTH_PATH: &str = "/_health";
+/// The health checks of `MinIO`. They are also objects of a bucket `minio`, so only a development node answers them.
+const MINIO_HEALTH_PATHS: [&str; 4] =
+    ["/minio/health/live", "/minio/health/ready", "/minio/health/cluster", "/minio/health/cluster/read"];
 
 /// The state that all S3 requests of a node share.
 struct S3Service {
@@ -49,7 +52,6 @@ enum AdmittedRequest {
     /// A health check or a CORS preflight request, which has no operation.
     Answered(Response),
     Operation {
-        operation: &'static Operation,
         request: S3Request,
         /// The size of the body, if it is known.
         body_bytes: Option<u64>,
@@ -69,12 +71,19 @@ impl Router for S3Service {
     }
 
     fn is_monitoring_path(&self, path: &str) -> bool {
-        path == HEALTH_PATH
+        path == HEALTH_PATH || (self.shared.backend.is_development() && MINIO_HEALTH_PATHS.contains(&path))
     }
 
     fn is_monitoring(&self, request: &Request) -> bool {
-        // With a bucket in the host name, the path names an object.
-        request.uri().path() == HEALTH_PATH && self.address(request).is_err()
+        if !self.is_monitoring_path(request.uri().path()) || !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return false;
+        }
+        // The path names an object if the host name has a bucket, or if it is valid and the request is signed.
+        let Ok(address) = self.address(request) else { return true };
+        let is_presigned = request.uri().query().is_some_and(|query| query.contains("Signature="));
+        address.style != AddressingStyle::VirtualHosted
+            && !is_presigned
+            && !request.headers().contains_key(AUTHORIZATION)
     }
 
     fn encode_error(&self, failure: Failure) -> Response<Bytes> {
@@ -96,7 +105,7 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     let mut context = RequestContext { route: "s3 (other)", cors: None };
     let admitted = service.admit(&peer, request, &mut context).await;
     let operation = match &admitted {
-        Ok(AdmittedRequest::Operation { operation, .. }) => Some(*operation),
+        Ok(AdmittedRequest::Operation { request, .. }) => Some(request.operation),
         _ => None,
     };
     let is_copy = operation.is_some_and(Operation::is_copy);
@@ -158,13 +167,11 @@ impl S3Service {
     ) -> S3Result<AdmittedRequest> {
         let method = request.method().clone();
         auth::join_repeated_headers(request.headers_mut());
-        let mut address = match self.address(&request) {
-            Err(_) if request.uri().path() == HEALTH_PATH && matches!(method, Method::GET | Method::HEAD) => {
-                context.route = HEALTH_PATH;
-                return self.health().map(AdmittedRequest::Answered);
-            }
-            address => address?,
-        };
+        if self.is_monitoring(&request) {
+            context.route = HEALTH_PATH;
+            return self.health().map(AdmittedRequest::Answered);
+        }
+        let mut address = self.address(&request)?;
         if let Some(bucket) = &address.bucket {
             // With an unknown host name, the first segment of the path may be part of a key.
             if !matches!(address.style, AddressingStyle::AssumedPath(_)) {
@@ -194,11 +201,22 @@ impl S3Service {
             }
             _ => auth::verify_request(&self.shared, request, &address, &mut query)?,
         };
+        if self.shared.backend.is_development() {
+            // The signature covers the token, so it can be dropped only now.
+            signed.headers.remove("x-amz-security-token");
+        }
         // Anonymous requests must not cause status 501, which counts as a server error.
         let operation = operation.map_err(|error| if signed.key_id.is_some() { error } else { auth::unsigned() })?;
-        let caller =
-            S3Caller::authorize_request(&self.shared, peer, signed.key_id, &signed.headers, operation, &address)
-                .await?;
+        let caller = S3Caller::authorize_request(
+            &self.shared,
+            peer,
+            signed.key_id,
+            &signed.headers,
+            operation,
+            &address,
+            &query,
+        )
+        .await?;
         caller.filter_options(operation, &mut query, &mut signed.headers)?;
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));
@@ -209,6 +227,7 @@ impl S3Service {
         let request = S3Request {
             shared,
             caller,
+            operation,
             presigned: signed.presigned,
             invocation,
             address,
@@ -217,21 +236,22 @@ impl S3Service {
             trailers,
             body,
         };
-        Ok(AdmittedRequest::Operation { operation, request, body_bytes })
+        Ok(AdmittedRequest::Operation { request, body_bytes })
     }
 
     async fn run(&self, admitted: AdmittedRequest) -> S3Result<Response> {
-        let (operation, request, body_bytes) = match admitted {
+        let (request, body_bytes) = match admitted {
             AdmittedRequest::Answered(response) => return Ok(response),
-            AdmittedRequest::Operation { operation, request, body_bytes } => (operation, request, body_bytes),
+            AdmittedRequest::Operation { request, body_bytes } => (request, body_bytes),
         };
+        let operation = request.operation;
         self.host_names.check(&request).await?;
         if let (AddressingStyle::AssumedPath(_), Some(bucket)) = (&request.address.style, &request.address.bucket) {
             request_record::update(|record| record.add_resource(bucket.as_str().as_bytes()));
         }
         let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
-        let response = request.caller.run(operation, &request).await?;
+        let response = request.caller.run(&request).await?;
         transfer::charge_response(&request, &operation.method, charge, response).await
     }
 

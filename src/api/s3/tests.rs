@@ -5,21 +5,19 @@ use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use quorate_config::ByteSize;
 use quorate_config::memory_plan::BufferKind;
 use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::HttpPeer;
 use quorate_frontend::audit::AuditOutcome;
-use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, wall_clock};
+use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN, sign_v4, wall_clock};
+use quorate_frontend::sigv4::{ALGORITHM, format_date, hex_digest};
 use quorate_model::objects::{BucketName, ObjectStore};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::FailureCode;
-use ring::hmac;
 
 use crate::S3Shared;
-use crate::response::url_encode;
+use crate::response::to_system_time;
 
 pub(crate) fn open() -> (FakeBackend, Arc<S3Shared>) {
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
@@ -29,30 +27,31 @@ pub(crate) fn open() -> (FakeBackend, Arc<S3Shared>) {
     (node.clone(), S3Shared::new(Arc::new(node), Some(config)))
 }
 
-/// Sends a request with a presigned URL of version 2, which is the simplest signature.
-pub(crate) async fn send(s3: &Arc<S3Shared>, method: &str, path: &str, body: &str) -> Response<String> {
-    send_with_headers(s3, method, path, body, &[]).await
+/// Sends a signed request. `target` is a path, with at most one subresource.
+pub(crate) async fn send(s3: &Arc<S3Shared>, method: &str, target: &str, body: &str) -> Response<String> {
+    send_with_headers(s3, method, target, body, &[]).await
 }
 
-async fn send_with_headers(
+pub(crate) async fn send_with_headers(
     s3: &Arc<S3Shared>,
     method: &str,
-    path: &str,
+    target: &str,
     body: &str,
     headers: &[(&str, &str)],
 ) -> Response<String> {
-    let expires = wall_clock().as_millis() / 1_000 + 3_600;
-    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, SECRET.as_bytes());
-    let signed = headers.iter().filter(|(name, _)| name.starts_with("x-amz-"));
-    let signed = signed.map(|(name, value)| format!("{name}:{value}\n")).collect::<Vec<_>>().concat();
-    let signature = STANDARD.encode(hmac::sign(&key, format!("{method}\n\n\n{expires}\n{signed}{path}").as_bytes()));
-    let request = headers
-        .iter()
-        .fold(Request::builder(), |request, (name, value)| request.header(*name, *value))
-        .method(method)
-        .uri(format!("{path}?AWSAccessKeyId={TOKEN}&Expires={expires}&Signature={}", url_encode(&signature)))
-        .body(body.to_owned());
-    route(s3, request.unwrap()).await
+    let date = format_date(to_system_time(wall_clock()));
+    let scope = format!("{}/any/s3/aws4_request", &date[..8]);
+    let mut headers = [headers, &[("host", "localhost"), ("x-amz-date", &date)]].concat();
+    headers.sort_unstable();
+    let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", value, "\n"]).collect();
+    let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
+    let resource = target.split_once('?').map_or(format!("{target}\n"), |(path, name)| format!("{path}\n{name}="));
+    let hash = hex_digest(format!("{method}\n{resource}\n{lines}\n{names}\nUNSIGNED-PAYLOAD").as_bytes());
+    let signature = sign_v4(SECRET, &scope, &format!("{ALGORITHM}\n{date}\n{scope}\n{hash}"));
+    let authorization = format!("{ALGORITHM} Credential={TOKEN}/{scope},SignedHeaders={names},Signature={signature}");
+    headers.extend([("authorization", &*authorization), ("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]);
+    let request = headers.iter().fold(Request::builder(), |request, (name, value)| request.header(*name, *value));
+    route(s3, request.method(method).uri(target).body(body.to_owned()).unwrap()).await
 }
 
 /// Adds the host and the length to a request, and returns its response.
@@ -142,7 +141,7 @@ async fn denied_request_reaches_no_shard_and_is_audited_if_administrative() {
 #[tokio::test]
 async fn stored_times_follow_the_corrected_clock() {
     let (node, s3) = open();
-    let corrected = WallTime::from_millis(wall_clock().as_millis() - 3_600_000);
+    let corrected = WallTime::from_millis(wall_clock().as_millis() - 600_000);
     node.set_time(corrected);
     assert_eq!(send(&s3, "PUT", "/photos", "").await.status(), 200);
     let created = ObjectStore::new(s3.node_store()).find_bucket(&BucketName::new("photos").unwrap()).await;

@@ -145,15 +145,17 @@ impl XmlFields {
 
     /// Fails with `NotImplemented` if a child has one of these names, which are valid at AWS.
     pub(super) fn refuse(&self, names: &[&str]) -> S3Result<()> {
-        match self.0.children.iter().find(|child| names.contains(&&*child.name)) {
-            Some(child) => Err(s3_error!(
-                NotImplemented,
-                "{} in {} is not supported; nothing was changed",
-                child.name,
-                self.0.name
-            )),
-            None => Ok(()),
-        }
+        self.refuse_child(self.0.children.iter().find(|child| names.contains(&&*child.name)))
+    }
+
+    /// Fails with `NotImplemented` if any child is left.
+    pub(super) fn refuse_rest(&self) -> S3Result<()> {
+        self.refuse_child(self.0.children.first())
+    }
+
+    fn refuse_child(&self, child: Option<&XmlElement>) -> S3Result<()> {
+        let Some(XmlElement { name, .. }) = child else { return Ok(()) };
+        Err(s3_error!(NotImplemented, "{name:.64} in {} is not supported; nothing was changed", self.0.name))
     }
 
     /// Like [`Self::refuse`], but takes those children that are empty. Filters and conditions must not use this method,

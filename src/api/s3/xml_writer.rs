@@ -74,8 +74,14 @@ impl XmlWriter {
         texts.iter().fold(self, |xml, text| xml.text(name, text))
     }
 
+    /// Writes a time in whole seconds, which is all that the header `Last-Modified` can hold. Clients compare the two.
     pub(super) fn time(&mut self, name: &str, at: WallTime) -> &mut Self {
-        self.value(name, &humantime::format_rfc3339_millis(to_system_time(at)))
+        let seconds = WallTime::from_millis(at.as_millis() / 1_000 * 1_000);
+        self.value(name, &humantime::format_rfc3339_millis(to_system_time(seconds)))
+    }
+
+    pub(super) fn tag(&mut self, key: &str, value: &str) -> &mut Self {
+        self.open("Tag").text("Key", key).text("Value", value).close()
     }
 
     /// Writes an ETag in literal quotes. A restore can store any text in it.

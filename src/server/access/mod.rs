@@ -16,9 +16,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 use quorate_frontend::RateLimitedLog;
 use quorate_pki::Role;
 use quorate_pki::secrets::hash_token;
-use quorate_protocol::access::{AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource};
+use quorate_protocol::access::{AccessKey, AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode};
+
+use crate::node::NodeMode;
 
 mod frames;
 
@@ -125,9 +127,13 @@ impl AccessControl {
         })
     }
 
-    /// Returns the principal and the secret of an S3 access key.
-    pub(crate) fn access_key(&self, id: &str, now: WallTime) -> Result<(Role, AccessSecret), Failure> {
+    /// Returns the principal and the secret of an S3 access key. A production node refuses a weak key, which it has if
+    /// its data directory is from a development cluster.
+    pub(crate) fn access_key(&self, id: &str, now: WallTime, mode: NodeMode) -> Result<(Role, AccessSecret), Failure> {
         self.check(|| match self.policy().access_key(id, now) {
+            Some((_, secret)) if !mode.is_development() && AccessKey::check_strength(id, secret).is_err() => {
+                Err("the access key is valid only in `quorate dev`; create one with `quorate access key add`".into())
+            }
             Some((principal, secret)) => Ok((Role::Client(principal.into()), secret.clone())),
             None => {
                 Err("the access key does not exist, has expired or was revoked; see `quorate access key list`".into())

@@ -79,7 +79,11 @@ impl Backend for NodeShared {
     }
 
     fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
-        self.access.access_key(id, self.clock.now().wall_time)
+        self.access.access_key(id, self.clock.now().wall_time, self.mode)
+    }
+
+    fn is_development(&self) -> bool {
+        self.mode.is_development()
     }
 
     fn require_policy(&self) -> Result<(), Failure> {

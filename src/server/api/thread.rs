@@ -5,6 +5,7 @@
 //! stored values: data requests, the console, object GC and the purges of DynamoDB tables.
 
 use std::io;
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use tokio::sync::{oneshot, watch};
 use super::monitor::NodeMonitor;
 use crate::cluster::rpc::ControlContext;
 use crate::error::NodeError;
+use crate::node::NodeMode;
 use crate::shard::driver::STOP_TIMEOUT;
 
 /// Maximum time to wait for the HTTP thread to stop: slightly more than its own timeout for draining requests.
@@ -69,21 +71,31 @@ impl HttpThread {
             let monitor = monitor.clone();
             Box::new(move || monitor.readiness().is_ok())
         };
+        let second_s3_port = match shared.mode {
+            NodeMode::Development { second_s3_port } => second_s3_port,
+            NodeMode::Production => None,
+        };
         if let Some(config) = &config.s3 {
             let tls = tls_source("S3", config.listen, &config.tls, &cx.credentials, shared.s3_certificate.clone())?;
-            let socket = BoundSocket::tcp(config.listen, tls, "[s3] listen")?;
             let health = shared.health.clone();
             let is_node_ready = is_ready();
             let can_serve = Box::new(move || is_node_ready() && !health.state().has_fault(NodeComponent::ChunkDisk));
-            let header_memory = shared.memory_budget(BufferKind::S3Headers);
-            services.push(Service { socket, router: s3.router(can_serve), header_memory });
+            let router = s3.router(can_serve);
+            for address in with_second_port(config.listen, second_s3_port) {
+                let socket = BoundSocket::tcp(address, tls.clone(), "[s3] listen")?;
+                let header_memory = shared.memory_budget(BufferKind::S3Headers);
+                services.push(Service { socket, router: router.clone(), header_memory });
+            }
         }
         if let Some(config) = &config.dynamodb {
             let certificate = shared.dynamodb_certificate.clone();
             let tls = tls_source("DynamoDB", config.listen, &config.tls, &cx.credentials, certificate)?;
-            let socket = BoundSocket::tcp(config.listen, tls, "[dynamodb] listen")?;
-            let header_memory = shared.memory_budget(BufferKind::DynamoDbHeaders);
-            services.push(Service { socket, router: dynamodb.router(is_ready()), header_memory });
+            let router = dynamodb.router(is_ready());
+            for address in with_second_port(config.listen, second_s3_port.map(|port| port + 1)) {
+                let socket = BoundSocket::tcp(address, tls.clone(), "[dynamodb] listen")?;
+                let header_memory = shared.memory_budget(BufferKind::DynamoDbHeaders);
+                services.push(Service { socket, router: router.clone(), header_memory });
+            }
         }
         let stop = watch::Sender::new(false);
         let threads = WorkerThreads::start(worker_count())?;
@@ -137,6 +149,11 @@ impl HttpThread {
             tracing::warn!("timed out waiting for the HTTP server to stop; continuing the shutdown");
         }
     }
+}
+
+/// Returns `address`, and the same IP address with `port` if there is one.
+fn with_second_port(address: SocketAddr, port: Option<u16>) -> impl Iterator<Item = SocketAddr> {
+    std::iter::once(address).chain(port.map(|port| SocketAddr::new(address.ip(), port)))
 }
 
 /// Returns one worker for every two cores, which leaves the others to the shards and the storage engine.

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! An action never waits for the table, because an administrator must be able to repair a cluster that has no quorum.
-//! The line bypasses `tracing`, so that no log level, filter or format applies to it.
+//! The line bypasses `tracing`, so that no log level, filter or format applies to it. A node of `quorate dev` writes an
+//! ordinary log event instead, to keep the terminal quiet.
 //!
 //! # Limitations
 //!
@@ -24,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::log_queue::{self, LinePriority};
+use crate::node::NodeMode;
 use crate::state::NodeShared;
 
 mod describe;
@@ -66,7 +68,8 @@ pub(crate) fn record(shared: &NodeShared, time: WallTime, event: AuditEvent) {
         let full_target = event.target.escape_default();
         tracing::warn!(principal = event.principal, action = event.action, %full_target, "an audit entry is abridged");
     }
-    shared.audit.record(AuditEntry { time, node: shared.config.name.clone(), event: AuditEvent { target, ..event } });
+    let entry = AuditEntry { time, node: shared.config.name.clone(), event: AuditEvent { target, ..event } };
+    shared.audit.record(entry, shared.mode);
 }
 
 /// Records an action of the node itself, or of an operator on its machine through a file, a flag or a signal.
@@ -113,12 +116,17 @@ struct AuditState {
 }
 
 impl AuditLog {
-    fn record(&self, entry: AuditEntry) {
+    fn record(&self, entry: AuditEntry, mode: NodeMode) {
         if !self.lock().admit(&entry.event, Instant::now()) {
             return;
         }
-        let priority = if entry.event.role.is_operator() { LinePriority::High } else { LinePriority::Normal };
-        log_queue::write_stderr(escape_output(log_line(&entry).as_bytes()).as_bytes(), priority);
+        if mode.is_development() {
+            let AuditEvent { principal, action, target, outcome, .. } = &entry.event;
+            tracing::info!(node = entry.node, principal, action, target, ?outcome, "audit");
+        } else {
+            let priority = if entry.event.role.is_operator() { LinePriority::High } else { LinePriority::Normal };
+            log_queue::write_stderr(escape_output(log_line(&entry).as_bytes()).as_bytes(), priority);
+        }
         self.lock().enqueue(entry);
         self.appended.notify_one();
     }

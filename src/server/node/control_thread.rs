@@ -49,13 +49,32 @@ use crate::shard::thread::{ShardStartup, ShardThread, ShardThreadOptions, reload
 use crate::state::NodeShared;
 use crate::{backups, entropy};
 
+/// The purpose for which a node runs. No setting selects it, so a node of `quorate server` is always in production.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeMode {
+    /// A node of `quorate server`.
+    Production,
+    /// A node of `quorate dev`. It serves `http.listen` without a bearer token, accepts weak access keys, ignores
+    /// session tokens and answers `MinIO`'s health checks.
+    Development {
+        /// A second port of the S3 API. The DynamoDB API then also listens on the next one.
+        second_s3_port: Option<u16>,
+    },
+}
+
+impl NodeMode {
+    pub(crate) const fn is_development(self) -> bool {
+        matches!(self, Self::Development { .. })
+    }
+}
+
 /// Options for starting a node.
 #[derive(Debug)]
 pub struct NodeOptions {
     /// The node's configuration.
     pub config: ServerConfig,
-    /// Whether requests on `http.listen` without a bearer token have the principal `dev`. Only for `quorate dev`.
-    pub open_http: bool,
+    /// The purpose of the node.
+    pub mode: NodeMode,
     /// Whether the data directory is trusted although it may lack acknowledged writes or hold deleted values.
     pub accept_loss: bool,
     /// The callback that is notified of the node's startup phases.
@@ -71,7 +90,6 @@ const RESET_SECRET: &str = "reset-secret";
 
 /// The state of a node's control thread, which handles administration and gossip, owns the database and manages the
 /// node's other threads.
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct ControlPlane {
     pub(super) shared: Arc<NodeShared>,
     pub(super) cx: ControlContext,
@@ -88,7 +106,6 @@ pub(super) struct ControlPlane {
     pub(super) policy_fetches: PolicyFetches,
     /// The number of CRL entries in the store.
     pub(super) stored_serials: usize,
-    open_http: bool,
     pub(super) accept_loss: bool,
     unclean_start: bool,
     http: Option<HttpThread>,
@@ -127,7 +144,7 @@ impl ControlPlane {
         fd_limits: FdLimits,
         commands: mpsc::Sender<ControlCommand>,
     ) -> Result<Self, NodeError> {
-        let NodeOptions { mut config, open_http, accept_loss, phase_reporter, nodes: _, build } = options;
+        let NodeOptions { mut config, mode, accept_loss, phase_reporter, nodes: _, build } = options;
         phase_reporter.enter(NodePhase::ReadingCertificates);
         let files = config.tls.clone();
         let (reloader, credentials) = CertReloader::load(files.clone(), CertTime::now())?;
@@ -160,6 +177,7 @@ impl ControlPlane {
         }
         let process = (boot.generation, boot.disk, disk_epoch);
         let mut shared = NodeShared::new(config, (node, cluster), process, clock, build);
+        shared.mode = mode;
         shared.derived_shards = derived_shards;
         shared.storage_stats = store.stats();
         shared.compaction = store.compaction();
@@ -216,7 +234,6 @@ impl ControlPlane {
             accept_loss,
             unclean_start: !boot.clean,
             spec,
-            open_http,
             http: None,
             accepting: None,
             policy_fetches: PolicyFetches::new(),
@@ -253,7 +270,7 @@ impl ControlPlane {
         let store = self.store.as_mut().expect("the store is open before the shards start");
         store.finish_boot()?;
         store.watch_files(self.fd_limits.held_files())?;
-        let default_principal = self.open_http.then(|| Role::Client(super::dev::PRINCIPAL.into()));
+        let default_principal = self.shared.mode.is_development().then(|| Role::Client(super::dev::PRINCIPAL.into()));
         self.http = Some(HttpThread::start(&self.cx, default_principal, self.fd_limits.connections)?);
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::without_cluster(&self.shared.config)),

@@ -4,12 +4,17 @@
 //!   DIR/certs/   ca, n1 n2 n3 .., client, admin   created once
 //!   DIR/n1 n2 .. data directories                 kept between runs
 //!   DIR/client.toml, admin.toml                   profiles for the command line
-//!   DIR/aws.env                                   the access key, as variables for the AWS CLI
+//!   DIR/aws.env                                   the endpoints and the access key, as variables for AWS clients
 //! ```
 //!
 //! The node certificates define the set of nodes. When `quorate dev add` creates one, the running cluster starts that
 //! node. The files of a node that has left the cluster are deleted, and its number is never reused. The cleanup begins
 //! by renaming the certificate to `NAME.removed`, so any later start can finish it.
+//!
+//! The first eight nodes serve S3 and DynamoDB on the TCP ports that have the numbers of their first two UDP ports. The
+//! first node also serves them on the ports that are usual in production, which clients are told to use.
+//!
+//! No node is ready, and no profile is written, before the access keys and the buckets exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,7 +23,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use quorate_config::{ConfigError, Profile, ServerConfig};
+use quorate_frontend::{NodeItemStore, RetryPolicy, ShardClient};
+use quorate_model::objects::{BucketConfig, BucketName, ObjectError, ObjectStore, PublicReadPolicy};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::secrets::generate_access_key;
 use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Role};
@@ -27,11 +35,11 @@ use quorate_protocol::ring::{
     ClusterMetadata, DEFAULT_WEIGHT, LayoutError, Member, RingParameters, Roster, RosterError,
 };
 use quorate_protocol::settings::{Setting, SettingError};
-use quorate_protocol::types::ClusterId;
+use quorate_protocol::types::{ClusterId, TableOwner};
 use quorate_protocol::wire::{ClusterSpec, Failure};
 
 use super::startup_phase::PhaseReporter;
-use super::{Node, NodeError, NodeOptions};
+use super::{Node, NodeError, NodeMode, NodeOptions};
 use crate::BuildInfo;
 use crate::clock::Clock;
 
@@ -45,6 +53,8 @@ const REMOVED_EXTENSION: &str = "removed";
 const PORT_STEP: u16 = 10;
 /// The offset of the first node's HTTP port from the base port. The other nodes use the following ports.
 const HTTP_OFFSET: u16 = 80;
+/// The offset of the cluster's S3 port from the base port. The DynamoDB port is the next one.
+const S3_OFFSET: u16 = 90;
 /// The principal of the client certificate, of the S3 access key, and of HTTP requests without a token.
 pub(super) const PRINCIPAL: &str = "dev";
 /// Maximum time to wait at startup for the nodes to connect to each other.
@@ -69,27 +79,38 @@ pub struct DevOptions {
     pub durability: String,
     /// The `purge_after` setting to store in the cluster, in milliseconds.
     pub purge_after_ms: Option<u64>,
-    /// The S3 access key to add, instead of a random one.
-    pub s3_key: Option<AccessKey>,
+    /// The access keys to add, instead of a random one.
+    pub keys: Vec<AccessKey>,
+    /// The buckets to create unless they exist.
+    pub buckets: Vec<DevBucket>,
+    /// Whether the S3 API accepts and reports `AES256`, although nothing is encrypted.
+    pub accepts_aes256: bool,
     /// The version and commit of the binary.
     pub build: BuildInfo,
 }
 
+/// A bucket that a development cluster has from its start.
+#[derive(Debug, Clone)]
+pub struct DevBucket {
+    /// The name of the bucket.
+    pub name: BucketName,
+    /// Whether to set the policy that lets anyone list and download its objects. Otherwise, its policy is unchanged.
+    pub is_public: bool,
+}
+
 /// The addresses and credentials for connecting to a running development cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct DevCluster {
     /// The path of the client profile.
     pub profile: PathBuf,
-    /// The names of the nodes, ordered by node number.
-    pub names: Vec<String>,
-    /// The control address of each node.
-    pub nodes: Vec<SocketAddr>,
-    /// The HTTP address of each node.
+    /// The HTTP address of each node, ordered by node number.
     pub http: Vec<SocketAddr>,
-    /// The first node's S3 address, with an access key ID and its secret.
-    pub s3: Option<(SocketAddr, String, String)>,
-    /// The DynamoDB address of the same node, which accepts the same key.
-    pub dynamodb: Option<SocketAddr>,
+    /// The address of the S3 API.
+    pub s3: SocketAddr,
+    /// The address of the DynamoDB API.
+    pub dynamodb: SocketAddr,
+    /// The access key in `aws.env`.
+    pub key: AccessKey,
     /// Whether the directory already contained a cluster from an earlier run.
     pub reused: bool,
 }
@@ -116,9 +137,15 @@ pub enum DevError {
     /// Certificates cannot be created or loaded.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// The chosen S3 access key conflicts with a key of an earlier run.
-    #[error(transparent)]
-    AccessKey(#[from] AccessKeyError),
+    /// A chosen access key conflicts with another one, or with a key of an earlier run.
+    #[error("cannot add the access key {id}: {error}; a new --dir has no keys of earlier runs")]
+    AccessKey { id: String, error: AccessKeyError },
+    /// A bucket may lack its policy, or may not exist. The next start tries again.
+    #[error("failed to set up the bucket {name}: {error}")]
+    Bucket { name: BucketName, error: Box<ObjectError<Failure>> },
+    /// A bucket of an earlier run must not become public. It is unchanged.
+    #[error("cannot make the bucket {0} public; start without :public, and delete its public access block")]
+    PublicAccessBlocked(BucketName),
     /// A client profile cannot be written, or a node's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -167,13 +194,13 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     delete_removed_nodes(&options.dir, &certs)?;
     let reused = !node_numbers(&certs)?.is_empty();
     make_certificates(&certs, if reused { 0 } else { options.nodes })?;
-    let mut runner = DevRunner { options, certs, nodes: BTreeMap::new(), s3_key: (String::new(), String::new()) };
+    let mut runner = DevRunner { options, certs, nodes: BTreeMap::new(), first_node: 0, key: None };
     let started = runner.start().and_then(|()| runner.bootstrap()).and_then(|()| {
         runner.wait_until_connected()?;
         runner.store_purge_after()?;
-        runner.s3_key = runner.ensure_access()?;
-        runner.write_aws_variables()?;
-        let cluster = runner.write_profiles(reused)?;
+        let key = runner.ensure_access()?;
+        runner.create_buckets()?;
+        let cluster = runner.publish(key, reused)?;
         runner.wait(|| ready(&cluster))
     });
     runner.nodes.values().for_each(Node::stop);
@@ -199,8 +226,10 @@ struct DevRunner<'a> {
     certs: PathBuf,
     /// The running nodes by node number, starting at 1.
     nodes: BTreeMap<u16, Node>,
-    /// The ID and secret of the S3 access key of `dev`.
-    s3_key: (String, String),
+    /// The number of the node that started first, and has the cluster's S3 and DynamoDB ports.
+    first_node: u16,
+    /// The access key in `aws.env`, or `None` until the cluster is set up.
+    key: Option<AccessKey>,
 }
 
 impl DevRunner<'_> {
@@ -214,10 +243,13 @@ impl DevRunner<'_> {
             if self.nodes.contains_key(&number) {
                 continue;
             }
-            let config = node_config(self.options, &self.certs, number)?;
+            if self.nodes.is_empty() {
+                self.first_node = number;
+            }
+            let mut addresses = self.s3_addresses(number);
             let options = NodeOptions {
-                config,
-                open_http: true,
+                config: node_config(self.options, &self.certs, number, addresses.next())?,
+                mode: NodeMode::Development { second_s3_port: addresses.next().map(|address| address.port()) },
                 accept_loss: false,
                 phase_reporter: PhaseReporter::default(),
                 nodes,
@@ -236,6 +268,14 @@ impl DevRunner<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the S3 addresses of a node, beginning with the one that clients should use.
+    fn s3_addresses(&self, number: u16) -> impl Iterator<Item = SocketAddr> + use<> {
+        let usual = Some(cluster_s3_address(self.options)).filter(|_| number == self.first_node);
+        // The control ports of later nodes have the numbers of HTTP ports.
+        let own = control_address(self.options, number).ok().filter(|_| number <= HTTP_OFFSET / PORT_STEP);
+        usual.into_iter().chain(own)
     }
 
     /// Creates the development cluster if none exists. Otherwise, makes members that lost their data directory join
@@ -293,8 +333,10 @@ impl DevRunner<'_> {
         if added {
             self.start()?;
         }
-        if added || !finished.is_empty() {
-            self.write_profiles(true)?;
+        if (added || !finished.is_empty())
+            && let Some(key) = self.key.clone()
+        {
+            self.publish(key, true)?;
         }
         Ok(())
     }
@@ -307,7 +349,10 @@ impl DevRunner<'_> {
         delete_removed_nodes(&self.options.dir, &self.certs)
     }
 
-    fn write_profiles(&self, reused: bool) -> Result<DevCluster, DevError> {
+    /// Lets the nodes become ready, and writes the files for clients. Scripts wait for `client.toml`, so it comes last.
+    fn publish(&mut self, key: AccessKey, reused: bool) -> Result<DevCluster, DevError> {
+        self.key = Some(key.clone());
+        self.nodes.values().for_each(|node| node.shared.readiness.finish_setup());
         let certs = fs::canonicalize(&self.certs).map_err(|source| DevError::file(&self.certs, source))?;
         let numbers = || self.nodes.keys().copied();
         let nodes: Vec<SocketAddr> =
@@ -326,25 +371,27 @@ impl DevRunner<'_> {
             };
             profile.write(&path).map(|()| path)
         };
-        let profile = write("client.toml", "client")?;
+        // If the first node was removed, the cluster's ports are closed until the next start.
+        let s3 = numbers().find_map(|number| self.s3_addresses(number).next());
+        let s3 = s3.unwrap_or_else(|| cluster_s3_address(self.options));
+        self.write_aws_variables(&key, s3)?;
         write("admin.toml", "admin")?;
-        let s3 = numbers().find_map(|number| s3_address(self.options, number));
-        let dynamodb = s3.map(dynamodb_address);
-        let (id, secret) = self.s3_key.clone();
-        let s3 = s3.map(|address| (address, id, secret));
-        Ok(DevCluster { profile, names: numbers().map(node_name).collect(), nodes, http, s3, dynamodb, reused })
+        let profile = write("client.toml", "client")?;
+        Ok(DevCluster { profile, http, s3, dynamodb: dynamodb_address(s3), key, reused })
     }
 
-    /// Writes a shell script that makes AWS clients use the access key. A session token would belong to another key.
-    fn write_aws_variables(&self) -> Result<(), DevError> {
+    /// Writes a shell script that makes AWS clients use the cluster. A session token would belong to another key.
+    fn write_aws_variables(&self, key: &AccessKey, s3: SocketAddr) -> Result<(), DevError> {
         let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
-        let (id, secret) = &self.s3_key;
+        let dynamodb = dynamodb_address(s3);
         let text = format!(
             "export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}\n\
              export AWS_REGION=us-east-1 AWS_DEFAULT_REGION=us-east-1\n\
+             export AWS_ENDPOINT_URL=http://{s3} AWS_ENDPOINT_URL_S3=http://{s3} AWS_ALLOW_HTTP=true\n\
+             export AWS_ENDPOINT_URL_DYNAMODB=http://{dynamodb} AWS_ENDPOINT_URL_DYNAMODB_STREAMS=http://{dynamodb}\n\
              unset AWS_SESSION_TOKEN AWS_PROFILE\n",
-            quote(id),
-            quote(secret)
+            quote(key.id()),
+            quote(key.secret().expose())
         );
         let path = self.options.dir.join("aws.env");
         fs::write(&path, text).map_err(|source| DevError::file(&path, source))
@@ -366,33 +413,70 @@ impl DevRunner<'_> {
         Ok(())
     }
 
-    /// Gives every client full access, unless an administrator has changed those grants. Returns the ID and secret of
-    /// the S3 access key of `dev`, creating one if there is none.
-    fn ensure_access(&self) -> Result<(String, String), DevError> {
+    /// Gives every client full access, unless an administrator has changed those grants, and adds the chosen access
+    /// keys. Returns the first of them. Without any, returns a key that `dev` already has, or a new random one.
+    fn ensure_access(&self) -> Result<AccessKey, DevError> {
         let metadata = self.merged_metadata()?;
-        let policy = metadata.access();
-        let mut change = AccessPolicy::full_access(&Principal::wildcard());
+        let mut policy = metadata.access().clone().join(AccessPolicy::full_access(&Principal::wildcard()));
         let now = Clock::start().now().wall_time;
-        let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == PRINCIPAL);
-        let existing = own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id, now)?.1.clone())));
-        let principal = PRINCIPAL.parse().expect("the name is valid");
-        let (id, secret) = match (&self.options.s3_key, existing) {
-            (Some(key), _) => {
-                policy.find_key(&principal, key, now)?;
-                (key.id().to_owned(), key.secret().clone())
-            }
-            (None, Some(existing)) => existing,
-            (None, None) => generate_access_key()?,
+        let principal: Principal = PRINCIPAL.parse().expect("the name is valid");
+        let existing = policy
+            .credentials()
+            .filter(|(_, credential)| credential.principal == principal)
+            .find_map(|(id, _)| AccessKey::new(id.to_owned(), policy.access_key(id, now)?.1.clone()).ok());
+        let first = if let Some(key) = self.options.keys.first().cloned().or(existing) {
+            key
+        } else {
+            let (id, secret) = generate_access_key()?;
+            AccessKey::new(id, secret).expect("a generated key is valid")
         };
-        if policy.access_key(&id, now).is_none() {
-            change = change.join(AccessPolicy::new_access_key(principal, id.clone(), secret.clone(), now));
+        for key in self.options.keys.iter().chain([&first]) {
+            let id = key.id().to_owned();
+            match policy.find_key(&principal, key, now) {
+                Ok(Some(_)) => {}
+                Ok(None) => {
+                    policy =
+                        policy.join(AccessPolicy::new_access_key(principal.clone(), id, key.secret().clone(), now));
+                }
+                Err(error) => return Err(DevError::AccessKey { id, error }),
+            }
         }
         for node in self.nodes.values() {
             // A node that is not a member yet receives the policy when it joins. `poll_nodes` reports one that failed.
-            node.merge_metadata(metadata.clone().with_access(change.clone()));
+            node.merge_metadata(metadata.clone().with_access(policy.clone()));
         }
-        Ok((id, secret.expose().to_owned()))
+        Ok(first)
     }
+
+    fn create_buckets(&self) -> Result<(), DevError> {
+        let member = self.nodes.values().find(|node| node.is_member());
+        let node = member.ok_or_else(|| DevError::Create(Failure::uninitialized()))?;
+        let runtime = super::run::runtime().map_err(|source| DevError::node("dev".to_owned(), source.into()))?;
+        let shards = ShardClient::new(node.shared.clone(), RetryPolicy::Persistent, TableOwner::ObjectStore);
+        let objects = ObjectStore::new(NodeItemStore::for_node(shards));
+        let creations = self.options.buckets.iter().map(|bucket| create_bucket(&objects, bucket));
+        runtime.block_on(try_join_all(creations)).map(drop)
+    }
+}
+
+async fn create_bucket(objects: &ObjectStore<NodeItemStore>, bucket: &DevBucket) -> Result<(), DevError> {
+    let name = &bucket.name;
+    let failed = |error| DevError::Bucket { name: name.clone(), error: Box::new(error) };
+    match objects.create_bucket(name).await {
+        Err(ObjectError::BucketExists(_)) => {}
+        result => result.map_err(failed)?,
+    }
+    if !bucket.is_public {
+        return Ok(());
+    }
+    let set_policy = |config: &mut BucketConfig| {
+        if config.public_access_block.is_some_and(|block| block.block_public_policy || block.restrict_public_buckets) {
+            return Err(DevError::PublicAccessBlocked(name.clone()));
+        }
+        config.policy = Some(PublicReadPolicy::download(name));
+        Ok(())
+    };
+    objects.try_configure_bucket(name, set_policy).await.map_err(failed)?
 }
 
 /// Deletes the files of all nodes that are marked as removed. The marker is deleted last, so this is safe to repeat.
@@ -420,25 +504,28 @@ fn control_address(options: &DevOptions, number: u16) -> Result<SocketAddr, DevE
 }
 
 fn http_address(options: &DevOptions, number: u16) -> Result<SocketAddr, DevError> {
-    node_address(options.listen, options.base_port + HTTP_OFFSET, 1, number)
+    // The HTTP ports skip the cluster's S3 and DynamoDB ports.
+    let skipped = if number > S3_OFFSET - HTTP_OFFSET { 2 } else { 0 };
+    node_address(options.listen, options.base_port + HTTP_OFFSET + skipped, 1, number)
 }
 
 /// Returns the address of node `number`, where the ports of the nodes start at `first_port` and are `step` apart.
-/// A node that listens on a wildcard address is reached over loopback.
 fn node_address(listen: IpAddr, first_port: u16, step: u16, number: u16) -> Result<SocketAddr, DevError> {
     let port = (number - 1).checked_mul(step).and_then(|offset| first_port.checked_add(offset));
-    let ip = match listen {
+    Ok((reachable_ip(listen), port.ok_or(DevError::NodePorts(number))?).into())
+}
+
+/// Returns the address at which clients reach a node. That is loopback if it listens on a wildcard address.
+fn reachable_ip(listen: IpAddr) -> IpAddr {
+    match listen {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
         ip => ip,
-    };
-    Ok((ip, port.ok_or(DevError::NodePorts(number))?).into())
+    }
 }
 
-/// Returns the S3 address of a development node. S3 listens on TCP with the same port number as the node's UDP control
-/// port. Returns `None` for node numbers above eight, whose S3 ports would collide with the HTTP ports.
-fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
-    control_address(options, number).ok().filter(|_| number <= HTTP_OFFSET / PORT_STEP)
+fn cluster_s3_address(options: &DevOptions) -> SocketAddr {
+    (reachable_ip(options.listen), options.base_port + S3_OFFSET).into()
 }
 
 /// Returns the DynamoDB address of the development node with this S3 address: the next TCP port.
@@ -504,12 +591,17 @@ fn issue_nodes(ca: &Authority, certs: &Path, numbers: std::ops::Range<u16>) -> R
 }
 
 /// Builds the server configuration of a development node.
-fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<ServerConfig, DevError> {
+fn node_config(
+    options: &DevOptions,
+    certs: &Path,
+    number: u16,
+    s3: Option<SocketAddr>,
+) -> Result<ServerConfig, DevError> {
     let certs = fs::canonicalize(certs).map_err(|source| DevError::file(certs, source))?;
     let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
     let name = node_name(number);
     let files = CredentialFiles::named(&certs, &name);
-    let apis = s3_address(options, number).map_or_else(String::new, |address| {
+    let apis = s3.map_or_else(String::new, |address| {
         let listen = SocketAddr::new(options.listen, address.port());
         format!(
             "[s3]\nlisten = \"{listen}\"\ntls = \"off\"\ndomain = \"localhost\"\n\
@@ -522,7 +614,8 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     let text = format!(
         "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\n\
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\nhosts = {}\n\
-         [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n{apis}",
+         [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n\
+         encrypted = {}\n{apis}",
         quoted(&dir.join(&name)),
         control_address(options, number)?,
         options.shards,
@@ -532,6 +625,7 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
         quoted(&files.ca),
         http_address(options, number)?,
         toml::Value::from(options.hosts.clone()),
+        options.accepts_aes256,
     );
     let mut config = ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?;
     config.listen.set_ip(options.listen);

@@ -36,7 +36,7 @@ use crate::node::startup_phase::NodePhase;
 use crate::shard::thread::ShardThread;
 use crate::state::NodeShared;
 
-pub use control_thread::NodeOptions;
+pub use control_thread::{NodeMode, NodeOptions};
 
 pub use crate::error::{NodeError, StaleRemedy};
 

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::{
-    AccessLevel, AccessPolicy, Credential, Principal, QuotaSubject, Quotas, ResourcePattern, RevokedCertificates,
+    AccessKey, AccessLevel, AccessPolicy, Credential, Principal, QuotaSubject, Quotas, ResourcePattern,
+    RevokedCertificates,
 };
 use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::WallTime;
@@ -45,6 +46,15 @@ impl AccessSnapshot {
         Self { omitted_credentials: self.credentials.len(), credentials: BTreeMap::new(), ..self }
     }
 
+    /// Returns the IDs of the access keys that only a development cluster accepts. They are never restored.
+    pub(crate) fn weak_keys(&self) -> impl Iterator<Item = &String> {
+        self.credentials.iter().filter(|(id, credential)| is_weak(id, credential)).map(|(id, _)| id)
+    }
+
+    fn strong_credentials(&self) -> impl Iterator<Item = (&String, &Credential)> {
+        self.credentials.iter().filter(|(id, credential)| !is_weak(id, credential))
+    }
+
     /// Returns the change that adds what `current` has no entry for. A restore thus never undoes a revocation.
     pub(crate) fn additions(&self, current: &AccessPolicy, now: WallTime) -> AccessPolicy {
         let known: BTreeSet<_> = current.grant_entries().map(|(principal, pattern, _)| (principal, pattern)).collect();
@@ -53,7 +63,7 @@ impl AccessSnapshot {
             current.grant_change(principal, std::slice::from_ref(pattern), Some(*level), now)
         });
         let known: BTreeSet<_> = current.credential_entries().map(|(id, _)| id).collect();
-        let credentials = self.credentials.iter().filter(|(id, _)| !known.contains(id.as_str()));
+        let credentials = self.strong_credentials().filter(|(id, _)| !known.contains(id.as_str()));
         let credentials =
             credentials.map(|(id, credential)| AccessPolicy::new_credential(id.clone(), credential.clone()));
         let known: BTreeMap<_, _> = current.revoked_certificates().iter().collect();
@@ -70,7 +80,7 @@ impl AccessSnapshot {
         let grants = self.grants.iter().filter(|(who, pattern, level)| policy.level(who, pattern) != Some(*level));
         let present: BTreeMap<_, _> = policy.credentials().collect();
         let credentials =
-            self.credentials.iter().filter(|(id, credential)| present.get(id.as_str()) != Some(credential));
+            self.strong_credentials().filter(|(id, credential)| present.get(id.as_str()) != Some(credential));
         let quotas = self.quotas.iter().filter(|(subject, limit)| policy.quotas().limit(subject) != Some(*limit));
         grants
             .map(|(principal, pattern, level)| format!("the grant `{principal} {level} {pattern}`"))
@@ -78,6 +88,10 @@ impl AccessSnapshot {
             .chain(quotas.map(|(subject, _)| format!("the quota of {subject}")))
             .collect()
     }
+}
+
+fn is_weak(id: &str, credential: &Credential) -> bool {
+    credential.secret().is_some_and(|secret| AccessKey::check_strength(id, secret).is_err())
 }
 
 #[cfg(test)]
@@ -99,14 +113,14 @@ mod tests {
     fn restore_adds_unknown_entries_and_keeps_revocations() {
         let shop: Principal = "shop".parse().unwrap();
         let now = WallTime::from_millis(5);
-        let key = AccessPolicy::new_access_key(shop.clone(), "Q1".into(), AccessSecret::new("secret".into()), now);
+        let key = AccessPolicy::new_access_key(shop.clone(), "Q12".into(), AccessSecret::new("password".into()), now);
         let policy = AccessPolicy::full_access(&shop).join(key);
         let snapshot = AccessSnapshot::of(&policy);
         assert_eq!(snapshot.absent_from(&snapshot.additions(&AccessPolicy::default(), now)), [""; 0]);
 
         let revoked = policy.grant_change(&shop, &["table:*".parse().unwrap()], None, now);
-        let revoked = revoked.join(AccessPolicy::credential_revocation("Q1".into()));
+        let revoked = revoked.join(AccessPolicy::credential_revocation("Q12".into()));
         let restored = snapshot.additions(&revoked, WallTime::from_millis(9)).join(revoked);
-        assert_eq!(snapshot.absent_from(&restored), ["the grant `shop admin table:*`", "the credential Q1 of shop"]);
+        assert_eq!(snapshot.absent_from(&restored), ["the grant `shop admin table:*`", "the credential Q12 of shop"]);
     }
 }

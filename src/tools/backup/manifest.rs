@@ -19,8 +19,9 @@ use crate::segment::IndexEntry;
 use crate::verify::invalid_manifest;
 
 /// The format of new manifests, and the highest that this version reads. Format 2 added DynamoDB tables and ordered
-/// tables. Format 3 added snapshots, missing items, the quorums of tables and further cluster settings.
-pub(crate) const MANIFEST_FORMAT: u64 = 3;
+/// tables. Format 3 added snapshots, missing items, the quorums of tables and further cluster settings. Format 4 added
+/// public access blocks and the tags of lifecycle rules, which an older reader must not ignore.
+pub(crate) const MANIFEST_FORMAT: u64 = 4;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
 /// must not make the manifest exceed the size of a file.

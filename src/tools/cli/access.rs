@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -157,18 +157,23 @@ pub(super) struct AccessKeyArgs {
 impl AccessKeyArgs {
     /// Reads and validates the key, if one was given.
     pub(super) fn read(self) -> anyhow::Result<Option<AccessKey>> {
-        /// More than any valid secret, so that a wrong file is rejected without being read to its end.
-        const READ_BYTES_MAX: u64 = 1024;
         let Some((id, path)) = self.access_key.zip(self.secret_file) else { return Ok(None) };
-        let mut text = String::new();
-        let read = match path.to_str() {
-            Some("-") => io::stdin().take(READ_BYTES_MAX).read_to_string(&mut text),
-            _ => File::open(&path).and_then(|file| file.take(READ_BYTES_MAX).read_to_string(&mut text)),
-        };
-        // The path is not repeated, because it may be a secret that was passed by mistake.
-        read.context("cannot read --secret-file")?;
-        Ok(Some(AccessKey::new(id, AccessSecret::new(text.trim_end_matches(['\r', '\n']).to_owned()))?))
+        Ok(Some(AccessKey::new(id, read_secret(&path)?)?))
     }
+}
+
+/// Reads the file of `--secret-file`.
+pub(super) fn read_secret(path: &Path) -> anyhow::Result<AccessSecret> {
+    /// More than any valid secret, so that a wrong file is rejected without being read to its end.
+    const READ_BYTES_MAX: u64 = 1024;
+    let mut text = String::new();
+    let read = match path.to_str() {
+        Some("-") => io::stdin().take(READ_BYTES_MAX).read_to_string(&mut text),
+        _ => File::open(path).and_then(|file| file.take(READ_BYTES_MAX).read_to_string(&mut text)),
+    };
+    // The path is not repeated, because it may be a secret that was passed by mistake.
+    read.context("cannot read --secret-file")?;
+    Ok(AccessSecret::new(text.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
 /// The arguments for listing grants or credentials.
@@ -292,6 +297,7 @@ fn warn_of_higher_grants(
 
 fn add_chosen_key(key: &AccessKey, args: &AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let id = key.id();
+    AccessKey::check_strength(id, key.secret())?;
     let principal = args.principal.clone();
     let json = args.json;
     session::run(args.member.clone(), connector, async |session| {

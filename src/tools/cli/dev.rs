@@ -1,28 +1,29 @@
 //! `quorate dev`: runs a development cluster in a single process.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use quorate_config::server::LogFormat;
+use quorate_model::objects::BucketName;
+use quorate_protocol::access::{AccessKey, AccessSecret};
 use quorate_protocol::settings::Setting;
 use quorate_server::node::dev;
-use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
+use quorate_server::node::dev::{DevBucket, DevCluster, DevOptions, NODES_MAX};
 
-use super::access::AccessKeyArgs;
+use super::access::read_secret;
 use super::build_info::{self, BUILD, USE_RELEASE_BUILD};
 use super::cluster::{self, DesiredChange};
 use super::connection::Connector;
-use super::exit_code::{CommandOutcome, UnknownOutcome};
+use super::exit_code::{CommandOutcome, UnknownOutcome, UsageError};
 use super::output::print_queued;
 
 /// Run a local development cluster until Ctrl-C.
 ///
 /// Creates certificates and a client profile, and prints the addresses of the web console and of the APIs.
 /// Other commands find the profile in `./.quorate` without any flags. HTTP requests need no credentials, and every
-/// client may use all data, so use `quorate server` in production.
+/// client may use all data, so use `quorate server` in production. See src/docs/guide/development.md.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DevArgs {
@@ -44,7 +45,8 @@ pub(crate) struct DevArgs {
     /// DNS name at which HTTP clients reach the nodes, such as the name of the container; may be repeated.
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
-    /// Control port (UDP) of the first node. Each further node adds 10, and HTTP ports start 80 higher.
+    /// Control port (UDP) of the first node. Each further node adds 10. HTTP ports start 80 higher, S3 is 90 higher and
+    /// DynamoDB 91.
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     base_port: u16,
     /// Number of shards per node. Each shard runs on its own thread.
@@ -56,8 +58,18 @@ pub(crate) struct DevArgs {
     /// Minimum time to keep tombstones, 1s to 30days. The cluster keeps it for later runs. Default: 1h.
     #[arg(long, value_name = "TIME", value_parser = parse_purge_after)]
     purge_after: Option<u64>,
-    #[command(flatten)]
-    s3_key: AccessKeyArgs,
+    /// Access key for S3 and DynamoDB, however short; may be repeated. Default: a random one.
+    #[arg(long = "access-key", value_name = "ID[:SECRET]")]
+    access_keys: Vec<String>,
+    /// File with the secret of each --access-key that lacks one, or - for standard input.
+    #[arg(long, value_name = "FILE", requires = "access_keys")]
+    secret_file: Option<PathBuf>,
+    /// Bucket to create unless it exists; may be repeated. With :public, anyone may list and download its objects.
+    #[arg(long = "bucket", value_name = "NAME[:public]", value_parser = parse_bucket)]
+    buckets: Vec<DevBucket>,
+    /// Accept and report S3's server-side encryption with AES256, but encrypt nothing.
+    #[arg(long)]
+    accept_aes256: bool,
     /// Level of the log on standard error.
     #[arg(long, value_name = "LEVEL", default_value = "error", value_parser = ["error", "warn", "info", "debug"])]
     log: String,
@@ -86,10 +98,30 @@ fn parse_purge_after(text: &str) -> anyhow::Result<u64> {
     cluster::parse_value(Setting::PurgeAfter, text)
 }
 
+fn parse_bucket(text: &str) -> anyhow::Result<DevBucket> {
+    let public = text.strip_suffix(":public");
+    let name = public.unwrap_or(text);
+    anyhow::ensure!(!name.contains(':'), "expected NAME or NAME:public");
+    Ok(DevBucket { name: BucketName::new(name)?, is_public: public.is_some() })
+}
+
+/// Returns the keys of `--access-key`. Errors do not repeat an argument, because it may hold a secret.
+fn read_keys(args: &DevArgs) -> anyhow::Result<Vec<AccessKey>> {
+    let from_file = args.secret_file.as_deref().map(read_secret).transpose()?;
+    let keys = args.access_keys.iter().map(|text| match (text.split_once(':'), &from_file) {
+        (Some((id, secret)), _) => Ok(AccessKey::new(id.to_owned(), AccessSecret::new(secret.to_owned()))?),
+        (None, Some(secret)) => Ok(AccessKey::new(text.clone(), secret.clone())?),
+        (None, None) => Err(UsageError("--access-key has no secret; use ID:SECRET or --secret-file".into()).into()),
+    });
+    keys.collect()
+}
+
 fn node_count_parser() -> clap::builder::RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..=i64::from(NODES_MAX))
 }
 
+/// The number of buckets that the startup text names, so that it fits on one screen.
+const LISTED_BUCKETS_MAX: usize = 4;
 /// The default directory of a development cluster.
 const DEFAULT_DIR: &str = ".quorate";
 /// The time that `dev add` waits for the new node to start.
@@ -107,9 +139,10 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
     super::log::start_queues()?;
     super::log::init(None, &args.log, LogFormat::Text);
     quorate_storage::set_private_umask();
+    let keys = read_keys(&args)?;
     let temporary = args.ephemeral.then(EphemeralDir::new).transpose()?;
     let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.0.clone());
-    let DevArgs { nodes, listen, hosts, base_port, shards, durability, purge_after, .. } = args;
+    let DevArgs { nodes, listen, hosts, base_port, shards, durability, purge_after, buckets, .. } = args;
     let options = DevOptions {
         dir: dir.clone(),
         nodes,
@@ -119,7 +152,9 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
         shards,
         durability,
         purge_after_ms: purge_after,
-        s3_key: args.s3_key.read()?,
+        keys,
+        buckets,
+        accepts_aes256: args.accept_aes256,
         build: BUILD,
     };
     print_queued(&format!("starting a cluster in {} ...\n", dir.display()));
@@ -194,62 +229,60 @@ impl Drop for EphemeralDir {
     }
 }
 
+/// Returns the startup text. Together with the lines before it, it fits a terminal of 24 lines.
 fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String {
-    let dir = &options.dir;
-    let mut text = String::new();
     let kept = match (ephemeral, cluster.reused) {
         (true, _) => "removed on exit",
         (false, true) => "reused from an earlier run",
         (false, false) => "new",
     };
-    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
-    let count = match cluster.names.len() {
+    let count = match cluster.http.len() {
         1 => "one node".to_owned(),
         3 => "three nodes".to_owned(),
         count => format!("{count} nodes"),
     };
-    line(format!("\n  a cluster of {count} is running; data and certificates in {} ({kept})\n", dir.display()));
-    for (name, (node, http)) in cluster.names.iter().zip(cluster.nodes.iter().zip(&cluster.http)) {
-        line(format!("  {name:<4} quic {node}/udp   http http://{http}"));
-    }
-    if let Some((s3, id, secret)) = &cluster.s3 {
-        // A secret from a file must not end up in the log of a container.
-        let secret = if options.s3_key.is_some() { "..." } else { secret };
-        line(format!("\n  s3   http://{s3}   access key {id}   secret key {secret}"));
-        let keys = format!("AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret} AWS_DEFAULT_REGION=us-east-1");
-        line(format!("       {keys} aws --endpoint-url http://{s3} s3 mb s3://photos"));
-        // SDKs use path-style addressing for an IP address. That works even where `*.localhost` does not resolve.
-        if s3.ip().is_loopback() {
-            line(format!("       virtual-hosted: http://localhost:{0}, as in http://photos.localhost:{0}", s3.port()));
-        }
-        if let Some(dynamodb) = cluster.dynamodb {
-            line(format!("\n  dynamodb http://{dynamodb}   with the same key"));
-            line(format!("       {keys} aws --endpoint-url http://{dynamodb} dynamodb list-tables"));
-        }
-    }
-    // Commands find the profile in ./.quorate without `--profile`.
-    let profile = match dir == Path::new(".quorate") {
-        true => String::new(),
-        false => format!(" --profile {}", cluster.profile.display()),
-    };
-    let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
     let http = cluster.http.first().map(ToString::to_string).unwrap_or_default();
-    line(format!("\n  console http://{http}/console"));
-    if build_info::is_debug(BUILD.version) {
-        line(format!("\n  this is not the optimized build; {USE_RELEASE_BUILD}"));
-    } else if let Some(warning) = build_info::deployment_warning() {
-        line(format!("\n  {warning}"));
+    // A chosen secret must not end up in the log of a container.
+    let secret = if options.keys.is_empty() { cluster.key.secret().expose() } else { "(as given)" };
+    let mut lines = vec![
+        format!("a cluster of {count} is running ({kept})\n"),
+        format!("  s3          http://{}", cluster.s3),
+        format!("  dynamodb    http://{}", cluster.dynamodb),
+        format!("  console     http://{http}/console"),
+        format!("  access key  {}", cluster.key.id()),
+        format!("  secret key  {secret}"),
+    ];
+    match options.buckets.as_slice() {
+        [] => {}
+        buckets if buckets.len() > LISTED_BUCKETS_MAX => lines.push(format!("  buckets     {}", buckets.len())),
+        buckets => {
+            let describe = |bucket: &DevBucket| match bucket.is_public {
+                true => format!("{} (public)", bucket.name),
+                false => bucket.name.to_string(),
+            };
+            lines.push(format!("  buckets     {}", buckets.iter().map(describe).collect::<Vec<_>>().join(", ")));
+        }
     }
-    line("\n  try these in another terminal:\n".to_owned());
-    line(format!("    {program}{profile} put greeting 'hello, world'"));
-    line(format!("    {program}{profile} get greeting"));
-    line(format!("    {program}{profile} status"));
-    line(format!("    curl -i http://{http}/v1/kv/default/greeting"));
-    line(format!("    curl -X PUT --data-binary 'from curl' http://{http}/v1/kv/default/greeting"));
-    let dir_option = if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) };
-    line(format!(
-        "    {program} dev add{dir_option}            # add a node and rebalance; undo with `dev remove NAME`"
-    ));
-    line("\n  press Ctrl-C to stop".to_owned());
-    text
+    if options.accepts_aes256 {
+        lines.push("  AES256 is accepted and reported, but nothing is encrypted".to_owned());
+    }
+    // Commands find the default directory without an option.
+    let dir = options.dir.display();
+    let is_default = options.dir == Path::new(DEFAULT_DIR);
+    let profile = if is_default { String::new() } else { format!(" --profile {}", cluster.profile.display()) };
+    let dir_option = if is_default { String::new() } else { format!(" --dir {dir}") };
+    let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
+    lines.extend([
+        "\ntry these in another terminal:".to_owned(),
+        format!("  . {dir}/aws.env && aws s3 ls"),
+        format!("  curl -X PUT -d hello http://{http}/v1/kv/default/greeting"),
+        format!("  {program}{profile} get greeting"),
+        format!("  {program} dev add{dir_option}   # add a node\n"),
+    ]);
+    if build_info::is_debug(BUILD.version) {
+        lines.push(format!("this is not the optimized build; {USE_RELEASE_BUILD}"));
+    } else {
+        lines.extend(build_info::deployment_warning());
+    }
+    lines.join("\n") + "\npress Ctrl-C to stop\n"
 }

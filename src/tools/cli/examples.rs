@@ -17,6 +17,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[
             ("quorate dev", "Run three local nodes, with data and certificates in .quorate"),
             ("quorate dev --ephemeral --log warn", "Run a temporary cluster and log warnings"),
+            ("quorate dev --access-key test:test --bucket uploads:public", "Serve a test suite with a fixed key"),
             ("quorate dev --listen 0.0.0.0", "Accept connections from outside a container"),
         ],
     ),
@@ -268,7 +269,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     (
         "dynamodb import",
         &[
-            ("quorate dynamodb import Orders exports --endpoint-url http://127.0.0.1:7401", "Import from a directory"),
+            ("quorate dynamodb import Orders exports --endpoint-url http://127.0.0.1:7491", "Import from a directory"),
             (
                 "quorate dynamodb import Orders s3://exports/orders --endpoint-url https://n1:7491,https://n2:7491",
                 "Import from a bucket, through a second node if the first one fails",
@@ -277,7 +278,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ),
     (
         "dynamodb export",
-        &[("quorate dynamodb export Orders exports --endpoint-url http://127.0.0.1:7401", "Export to a directory")],
+        &[("quorate dynamodb export Orders exports --endpoint-url http://127.0.0.1:7491", "Export to a directory")],
     ),
     (
         "dynamodb trim-stream",

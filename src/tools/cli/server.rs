@@ -15,7 +15,7 @@ use quorate_server::BuildInfo;
 use quorate_server::node::reload::ConfigReloader;
 use quorate_server::node::run::Signals;
 use quorate_server::node::startup_phase::PhaseReporter;
-use quorate_server::node::{Node, NodeError, NodeOptions};
+use quorate_server::node::{Node, NodeError, NodeMode, NodeOptions};
 
 use super::build_info::{self, BUILD};
 use super::config::source_name;
@@ -105,7 +105,8 @@ fn run_node(args: &ServerArgs, mut signals: Signals) -> anyhow::Result<()> {
     let accept_loss = args.accept_loss;
     let phases = PhaseReporter::default();
     let build = BuildInfo { format_level: build_info::format_level(), ..BUILD };
-    let options = NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, build };
+    let options =
+        NodeOptions { config, mode: NodeMode::Production, accept_loss, phase_reporter: phases, nodes: 1, build };
     let ready = |node: &Node| {
         let state = node.membership();
         let shards = plural(node.shards(), "shard");

@@ -131,9 +131,8 @@ fn commands_of_the_migration_guide_work() {
     old.start();
     let ports = PortBlock::reserve().unwrap();
     let line = format!(
-        "unset $(env | grep -o '^AWS_[A-Z0-9_]*'); . .quorate/aws.env; export AWS_ENDPOINT_URL_S3=http://127.0.0.1:{}; \
+        "unset $(env | grep -o '^AWS_[A-Z0-9_]*'); . .quorate/aws.env; \
          PATH=$(dirname '{PROGRAM}'):$PATH python-aws '{}/tests/it/dynamodb/clients/transfer.py' {}",
-        old.ports.first(),
         env!("CARGO_MANIFEST_DIR"),
         ports.first()
     );

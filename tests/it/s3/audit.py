@@ -41,7 +41,7 @@ HONORED = {
     "DeleteObjects": "Delete.Objects.(Key|VersionId|ETag) Delete.Quiet=(True|False)",
     "GetObjectAttributes": "ObjectAttributes=(ETag|Checksum|ObjectParts|StorageClass|ObjectSize)",
     "GetObjectAttributes ListParts": "MaxParts PartNumberMarker",
-    "PutObjectTagging": "Tagging.TagSet.(Key|Value)",
+    "Put(Bucket|Object)Tagging CreateBucket": "(Tagging.TagSet|CreateBucketConfiguration.Tags).(Key|Value)",
     "ListObjects ListObjectsV2 ListObjectVersions ListMultipartUploads": "Delimiter EncodingType=url Prefix",
     "ListObjects": "MaxKeys Marker",
     "ListObjectsV2": "MaxKeys ContinuationToken FetchOwner=(True|False) StartAfter",
@@ -59,27 +59,35 @@ HONORED = {
     "PutBucketCors": "CORSConfiguration.CORSRules.(ID|Allowed(Headers|Methods|Origins)|ExposeHeaders|MaxAgeSeconds)",
     "PutBucketPolicy": "Policy",
     "PutBucketLifecycleConfiguration": """.*Rules.(ID|Prefix|Status=(Enabled|Disabled)|Expiration.(Date|Days))
-        .*Filter(.And)?.(Prefix|ObjectSize(Greater|Less)Than) .*AbortIncompleteMultipartUpload.DaysAfterInitiation""",
+        .*Filter(.And)?.(Prefix|ObjectSize(Greater|Less)Than|Tags?.(Key|Value))
+        .*AbortIncompleteMultipartUpload.DaysAfterInitiation""",
+    "PutPublicAccessBlock": "PublicAccessBlockConfiguration.(Block|Ignore|Restrict)Public(Acls|Policy|Buckets)=.*",
+    "CreateBucket PutBucketOwnershipControls": ".*ObjectOwnership=(ObjectWriter|BucketOwner(Preferred|Enforced))",
     "GetBucket.*Configuration": "Id",
 }
 # The members that are accepted because they ask for what the server does anyway, or only describe another member.
 REDUNDANT = {
-    ".*": """ACL=(private|bucket-owner-read|bucket-owner-full-control) RequestPayer=requester StorageClass=STANDARD
-        BypassGovernanceRetention=.* Expected(Source)?BucketOwner GrantFullControl BucketKeyEnabled=False
+    ".*": """ACL=(private|bucket-owner-read|bucket-owner-full-control) RequestPayer=requester
+        StorageClass=(STANDARD|REDUCED_REDUNDANCY|(STANDARD|ONEZONE)_IA|INTELLIGENT_TIERING|GLACIER_IR)
+        BypassGovernanceRetention=.* Expected(Source)?BucketOwner GrantFullControl BucketKeyEnabled=.*
         ObjectLock(LegalHoldStatus|EventHold)=OFF OptionalObjectAttributes=RestoreStatus""",
     "CreateBucket": """CreateBucketConfiguration.LocationConstraint=.* ObjectLockEnabledForBucket=False
-        ObjectOwnership=.* BucketNamespace=global""",
+        BucketNamespace=global""",
     "CopyObject": "AnnotationDirective=(COPY|EXCLUDE)",
     "ListBuckets": "BucketRegion",
     # These lists are always empty.
     "ListBucket(Analytics|IntelligentTiering|Inventory|Metrics)Configurations": "ContinuationToken",
     "PutBucketAcl PutObjectAcl": ".*DisplayName .*Grantee.Type=.*",
     "PutBucketPolicy": "ConfirmRemoveSelfBucketAccess=.*",
-    "PutBucketLifecycleConfiguration": """.*ExpiredObjectDeleteMarker=False
-        TransitionDefaultMinimumObjectSize=all_storage_classes_128K""",
+    "PutBucketLifecycleConfiguration": """.*ExpiredObjectDeleteMarker=.* TransitionDefaultMinimumObjectSize=.*
+        .*NoncurrentVersionExpiration.(NoncurrentDays|NewerNoncurrentVersions)""",
+    "PutBucket(Abac|AccelerateConfiguration|Versioning)": ".*(Status|MFADelete)=(Disabled|Suspended)",
+    "PutBucketNotificationConfiguration": "SkipDestinationValidation=.*",
+    "PutBucketRequestPayment": ".*Payer=BucketOwner",
 }
 # Operations that send the same request as another one.
 ALIASES = {"GetBucketLifecycle", "GetBucketNotification", "ListDirectoryBuckets", "PutBucketLifecycle"}
+ALIASES |= {"PutBucketNotification"}
 # The operation of S3 Object Lambda. Its path is an invalid bucket name.
 OTHER_SERVICES = {"WriteGetObjectResponse"}
 
@@ -100,6 +108,7 @@ SAMPLES = {
     "GrantFullControl": "id=quorate",
     "ID": "quorate",
     "IfNoneMatch": "*",
+    "Payer": "BucketOwner",
     "Policy": json.dumps({"Version": "2012-10-17", "Statement": [STATEMENT]}),
     # `bucket_config.py` covers the only supported group, which is AllUsers.
     "URI": "http://acs.amazonaws.com/groups/s3/LogDelivery",
@@ -130,7 +139,7 @@ def minimal(name, shape):
         return {member: minimal(member, shape.members[member]) for member in needed}
     if shape.type_name == "list":
         return [minimal(name, shape.member)]
-    return choices(shape)[0] if choices(shape) else SAMPLES.get(name, DEFAULTS[shape.type_name])
+    return SAMPLES.get(name) or (choices(shape)[0] if choices(shape) else DEFAULTS[shape.type_name])
 
 
 def variants(name, shape):

@@ -130,7 +130,7 @@ for body in (b"small", bytes(1 << 20), iter([b"two", b"chunks"]), bytes(32 << 20
 assert not response.will_close
 
 # Unsupported operations return 501.
-for method, query in (("PUT", "versioning"), ("PUT", "website"), ("DELETE", "future")):
+for method, query in (("PUT", "replication"), ("PUT", "website"), ("DELETE", "future")):
     found = request(method, f"/vault?{query}", signed(method, f"/vault?{query}") | {"content-length": "0"})
     expect_error(found, 501, "NotImplemented", "is not supported")
 print("done")

@@ -102,7 +102,7 @@ def check_policy():
 
 
 def check_cached_configuration_does_not_apply_to_a_new_bucket():
-    s3.create_bucket(Bucket="again", ACL="public-read")
+    s3.create_bucket(Bucket="again", ACL="public-read", ObjectOwnership="ObjectWriter")
     s3.put_bucket_policy(Bucket="again", Policy=policy("again"))
     statuses = lambda: [unsigned("GET", target, node=2).status for target in ["/again", "/again/pub/a"]]
     assert statuses() == [200, 404]
@@ -169,9 +169,9 @@ def check_lifecycle():
     assert put(dated, aged, disabled) is None
     assert (put(), put(aged, aged)) == ("MalformedXML", "InvalidArgument")
     for change, code in [
-        ({"Filter": {"Tag": {"Key": "a", "Value": "b"}}}, "NotImplemented"),
+        ({"Filter": {"Tag": {"Key": "aws:a", "Value": "b"}}}, "InvalidTag"),
         ({"Filter": {"And": {}}}, "MalformedXML"),
-        ({"Filter": {"And": {"Tags": [{"Key": "a", "Value": "b"}]}}}, "NotImplemented"),
+        ({"Filter": {"And": {"Tags": [{"Key": "a", "Value": "b"}] * 2}}}, "InvalidTag"),
         ({"Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}, "NotImplemented"),
         ({"Filter": dated["Filter"] | {"Prefix": "a"}}, "MalformedXML"),
         ({"Prefix": "a"}, "MalformedXML"),

@@ -1,9 +1,14 @@
-//! SDKs, data tools and a browser that are given only an endpoint and an access key.
+//! SDKs, storage drivers, tools and a browser that are given only an endpoint and an access key.
 //!
 //! `make soak SUITE=s3` installs them into the directory `S3_CLIENTS`.
 
 use super::S3Cluster;
+use crate::dev_command::run_in_dev_cluster;
 use crate::support::cluster::{ClusterOptions, TestCluster};
+
+const APPLICATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3/applications");
+/// Makes `q` the name of the endpoint for `mc`.
+const MC_ALIAS: &str = "mc alias set -- q $AWS_ENDPOINT_URL $AWS_ACCESS_KEY_ID $AWS_SECRET_ACCESS_KEY";
 
 /// Runs a shell command against a new cluster whose endpoint is a host name.
 /// `$ADDRESS` is for clients that cannot resolve the subdomains of `localhost`.
@@ -17,12 +22,19 @@ fn run(line: &str) {
     // Node.js looks for packages next to the script, so the scripts run from the cluster's directory.
     let setup = format!(
         "export AWS_ENDPOINT_URL=http://localhost:{} AWS_ENDPOINT_URL_DYNAMODB=http://{} AWS_REGION=us-east-1; \
-         ADDRESS={address} APPLICATIONS={root}/tests/it/s3/applications MANUAL={root}/src/docs/guide/s3-clients.md; \
+         export MC_CONFIG_DIR=mc; \
+         ADDRESS={address} APPLICATIONS={APPLICATIONS} MANUAL={root}/src/docs/guide/s3-clients.md; \
          cp {root}/tests/it/s3/*.mjs {root}/tests/it/s3/*.py . && ln -s \"${{S3_CLIENTS:?}}/node_modules\"",
         address.port(),
         s3.cluster.dynamodb_address(0)
     );
     s3.run(&format!("{setup} && {line}")).expect_code(0);
+}
+
+/// Like [`run`], after `mc` has created the bucket `media` and made `path` public.
+fn run_with_public(path: &str, line: &str) {
+    let publish = format!("{MC_ALIAS} && mc mb q/media && mc anonymous set download q/{path}");
+    run(&format!("AWS_ENDPOINT_URL=http://$ADDRESS && {publish} && {line}"));
 }
 
 #[test]
@@ -83,4 +95,38 @@ fn go_sdk_uploads_copies_lists_and_downloads() {
 #[ignore = "soak-s3"]
 fn s3fs_fuse_moves_copies_and_extracts_files_with_their_attributes() {
     run("sh -ex $APPLICATIONS/s3fs_fuse.sh");
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn strapi_and_medusa_publish_files_under_a_public_prefix() {
+    run_with_public("media/uploads/", "node --input-type=module <$APPLICATIONS/strapi_and_medusa.mjs");
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn django_publishes_files_under_a_public_prefix() {
+    run_with_public("media/uploads/", "python-data $APPLICATIONS/django_storages.py");
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn rails_publishes_files_in_a_public_bucket() {
+    run_with_public("media", "ruby $APPLICATIONS/active_storage.rb");
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn mc_manages_public_access_and_lifecycle_rules_of_a_dev_cluster() {
+    run_in_dev_cluster(&["--access-key=minioadmin:minioadmin"], &format!("{MC_ALIAS} && sh -ex {APPLICATIONS}/mc.sh"));
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn ansible_uploads_private_and_public_files_to_a_dev_cluster() {
+    let arguments = ["--bucket=private", "--bucket=media:public", "--accept-aes256"];
+    run_in_dev_cluster(
+        &arguments,
+        &format!("LC_ALL=C.UTF-8 python-data -m ansible playbook {APPLICATIONS}/ansible.yml"),
+    );
 }

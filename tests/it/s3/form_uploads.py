@@ -62,6 +62,7 @@ for version in ("s3", "s3v4"):
     post(form({"x-amz-object-lock-mode": "COMPLIANCE"}), 501, "x-amz-object-lock-mode")
     post(form({"if-none-match": "*"}), 501, "if-none-match")
     post(form({"acl": "public-read-write"}), 501, "acl")
+    post(form({"acl": "public-read"}), 501, "needs a bucket policy")
 
     found = s3.get_object(Bucket="forms", Key="in/a b.png")
     assert found["Body"].read() == data and found["ETag"] == stored.headers["etag"]

@@ -29,7 +29,7 @@ grep PreconditionFailed refused
 tofu plan -detailed-exitcode
 """
 
-text = pathlib.Path(manual).read_text().replace("127.0.0.1:7400", address)
+text = pathlib.Path(manual).read_text().replace("127.0.0.1:7490", address)
 blocks = re.findall(r"```(\w*)\n(.*?)```", text, re.DOTALL)
 steps = [code if language == "sh" else f"{COMMANDS[language]} <<'END'\n{code}END\n" for language, code in blocks]
 sys.exit(subprocess.call(["sh", "-exc", "".join([SETUP, *steps, LOCK_TEST])]))

@@ -23,17 +23,15 @@ MOTO_INTERNAL = ["multiple_accounts_server", "s3_auth", "s3_config", "s3_file_ha
 FORCED = ["test_generate_presigned_url_for_multipart_upload", "test_root_dir_with_empty_name_works"]
 # Maps features from src/docs/guide/s3.md#unsupported-features to a pattern for the messages that refuse them.
 UNSUPPORTED = {
-    "versioning": r"\?versioning|NoncurrentVersion|ExpiredObjectDeleteMarker",
+    "versioning": "in VersioningConfiguration",
     "object lock": "object-lock",
     "server-side encryption": "[Ee]ncryption",
     "website hosting": "website",
-    "notifications": r"\?notification",
+    "notifications": "in NotificationConfiguration",
     "storage classes": r"x-amz-storage-class|\?restore|Transition in Rule",
-    "accounts and regions": "ownership|x-amz-bucket-namespace|bucket-region",
-    "other policies and ACLs": r"a policy can only|x-amz-acl|x-amz-grant-|a Grant of|on an object|\?publicAccessBlock",
-    "bucket tags": r"/BUCKET\?tagging",
-    "lifecycle filters by tag": "Tag in Filter",
-    "services around the store": r"\?(accelerate|inventory|logging|replication|select)",
+    "accounts and regions": "x-amz-bucket-namespace|bucket-region",
+    "other policies and ACLs": "a policy can only|x-amz-acl|x-amz-grant-|a Grant of|on an object",
+    "services around the store": r"\?(inventory|replication|select)|in (Accelerate|BucketLogging)",
 }
 BY_NAME = "buckets are listed by name, as in Amazon S3"
 # Maps each reason to the names of the tests that fail because of it.
@@ -51,7 +49,6 @@ EXPECTED_FAILURES = {
     "a lifecycle rule needs an action, as in Amazon S3": "test_lifecycle_delete test_lifecycle_empty_configuration",
     "a checksum is returned with its type, as in Amazon S3": "test_get_attributes_checksum",
     "x-amz-object-attributes is required, as in Amazon S3": "test_get_attributes_last_modified",
-    "there is only one owner, so ownership controls are not stored": "test_create_bucket_with_ownership",
     "an empty continuation token starts a listing, like any other empty marker": """
         test_list_objects_v2_common_invalid_continuation_token""",
     "a presigned URL is valid only for the signed method and headers, as in Amazon S3": """

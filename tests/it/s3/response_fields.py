@@ -20,26 +20,24 @@ from client import client, supported_operations
 OMITTED = {
     "a bucket without versioning has none": """.*Object(Attributes|Tagging)?.(VersionId|DeleteMarker)
         .*CopySourceVersionId (.*Upload|UploadPart.*|ListParts).VersionId .*Uploads.Uploads.VersionId
-        .*(Deleted.DeleteMarker.*|DeleteMarkers) GetBucketVersioning.*""",
+        .*(Deleted.DeleteMarker.*|DeleteMarkers)""",
     "storage.encrypted is off; see encryption.py": ".*(ServerSideEncryption|SSE.*|BucketKeyEnabled)",
     "objects are not locked": "(Get|Head)Object.ObjectLock.* GetObject(LegalHold|Retention).*",
-    "the header is absent for STANDARD": "(Get|Head)Object.StorageClass",
     "no object is archived": ".*(Restore|RestoreStatus|ArchiveStatus)",
     "requests are free": ".*RequestCharged",
     "the feature cannot be configured": """.*(ReplicationStatus|WebsiteRedirectLocation)
-        GetBucket(Encryption|OwnershipControls|Replication|Tagging|Website|Logging).*
-        GetBucket(Accelerate|Analytics|IntelligentTiering|Inventory|Metrics|Notification)Configuration.*
-        GetObjectLockConfiguration.* GetPublicAccessBlock.* ListBucket.*Configurations..*(List|ContinuationToken)""",
+        GetBucket(Encryption|Replication|Website|Logging).*
+        GetBucket(Analytics|IntelligentTiering|Inventory|Metrics|Notification)Configuration.*
+        GetObjectLockConfiguration.* ListBucket.*Configurations..*(List|ContinuationToken)""",
     "only directory buckets have it": "PutObject.Size .*(BucketArn|BucketLocationType|BucketLocationName)",
     "the algorithm is refused": ".*Checksum(MD5|SHA512|XXHASH.*)",
     "only a composite checksum lists its parts": "GetObjectAttributes.ObjectParts.Parts.ChecksumCRC64NVME",
-    "the element is refused in a request": """.*Grantee.EmailAddress GetObjectAcl.Grants.Grantee.URI
-        .*Rules.(Transitions|Noncurrent.*|Filter.Tag|Filter.And.Tags|Expiration.ExpiredObjectDeleteMarker)""",
+    "the element is refused in a request": ".*Grantee.EmailAddress .*Rules.(NoncurrentVersion)?Transitions",
     "it would cost every request a read of the lifecycle rules": r"\w+.(Expiration|AbortDate|AbortRuleId)",
     "only a restore can store such metadata; labels.rs has the test": ".*MissingMeta",
 }
 # Amazon S3 differs from its own reference here.
-STATUS = {"PutBucketPolicy": 204}
+STATUS = {"PutBucketPolicy": 204, "PutBucketTagging": 204}
 ALGORITHMS = ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"]
 
 s3 = client()
@@ -130,8 +128,19 @@ def check_objects():
         for read in ["GetObject", "HeadObject"]:
             found = call(read, Key="copy", ChecksumMode="ENABLED")
             assert (stored | put | {"ContentLength": 4, "TagCount": 1}).items() <= found.items(), found
-            assert found["LastModified"] == copied["LastModified"].replace(microsecond=0)
+            assert found["LastModified"] == copied["LastModified"]
         call("GetObjectAttributes", Key=KEY, ObjectAttributes=["ETag", "Checksum", "ObjectSize", "StorageClass"])
+    cheap = {"Key": "copy", "StorageClass": "REDUCED_REDUNDANCY"}
+    call("CopyObject", **cheap, CopySource=SOURCE)
+    replies = [call(read, Key="copy") for read in ["GetObject", "HeadObject"]]
+    replies += [call("GetObjectAttributes", Key="copy", ObjectAttributes=["StorageClass"])]
+    replies += call("ListObjectsV2", Prefix="copy")["Contents"]
+    upload = {"Key": "copy", "UploadId": call("CreateMultipartUpload", **cheap)["UploadId"]}
+    replies += [call("ListParts", **upload), *call("ListMultipartUploads")["Uploads"]]
+    assert [reply["StorageClass"] for reply in replies] == [cheap["StorageClass"]] * 6
+    call("AbortMultipartUpload", **upload)
+    call("CopyObject", Key="copy", CopySource=SOURCE | {"Key": "copy"}, MetadataDirective="REPLACE")
+    assert "StorageClass" not in call("HeadObject", Key="copy")
     tags = [{"Key": "c", "Value": "d"}]
     call("PutObjectTagging", Key=KEY, Tagging={"TagSet": tags})
     assert call("GetObjectTagging", Key=KEY)["TagSet"] == tags
@@ -187,7 +196,8 @@ def check_listings():
 
 
 def check_buckets():
-    call("CreateBucket", Bucket="responses-2", CreateBucketConfiguration={"Tags": []})
+    call("CreateBucket", Bucket="responses-2", CreateBucketConfiguration={"Tags": [{"Key": "a", "Value": "b"}]})
+    assert call("GetBucketTagging", Bucket="responses-2")["TagSet"] == [{"Key": "a", "Value": "b"}]
     assert call("HeadBucket") == {"BucketRegion": "us-east-1", "AccessPointAlias": False}
     call("ListBuckets", Prefix="responses", MaxBuckets=1, BucketRegion="us-east-1")
     assert "BucketRegion" not in call("ListBuckets")["Buckets"][0]
@@ -196,15 +206,37 @@ def check_buckets():
     statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::responses/a"}
     call("PutBucketPolicy", Policy=json.dumps({"Statement": statement}))
     call("PutBucketAcl", ACL="public-read")
+    call("PutObject", Key="a", ACL="public-read")
+    call("GetObjectAcl", Key="a")
+    switches = {"BlockPublicAcls": False, "IgnorePublicAcls": False, "RestrictPublicBuckets": False}
+    for setting, member, value in [
+        ("PublicAccessBlock", "PublicAccessBlockConfiguration", switches | {"BlockPublicPolicy": True}),
+        ("BucketOwnershipControls", "OwnershipControls", {"Rules": [{"ObjectOwnership": "ObjectWriter"}]}),
+        ("BucketTagging", "Tagging", {"TagSet": [{"Key": "a", "Value": "b"}]}),
+        ("BucketAbac", "AbacStatus", {"Status": "Disabled"}),
+        ("BucketAccelerateConfiguration", "AccelerateConfiguration", {"Status": "Suspended"}),
+        ("BucketLogging", "BucketLoggingStatus", {}),
+        ("BucketNotificationConfiguration", "NotificationConfiguration", {}),
+        ("BucketRequestPayment", "RequestPaymentConfiguration", {"Payer": "BucketOwner"}),
+        ("BucketVersioning", "VersioningConfiguration", {"Status": "Suspended", "MFADelete": "Disabled"}),
+    ]:
+        call(f"Put{setting}", **{member: value})
+        assert call(f"Get{setting}") in (value, {member: value}), setting
     cors = {"ID": "a", "AllowedHeaders": ["a"], "AllowedMethods": ["GET"], "AllowedOrigins": ["a"], "MaxAgeSeconds": 1}
     call("PutBucketCors", CORSConfiguration={"CORSRules": [cors | {"ExposeHeaders": ["a"]}]})
     conditions = {"Prefix": "a", "ObjectSizeGreaterThan": 1, "ObjectSizeLessThan": 9}
-    filters = [{"And": conditions}, *({name: value} for name, value in conditions.items())]
+    tags = [{"Key": "b", "Value": "1"}, {"Key": "a", "Value": ""}]
+    filters = [{"And": conditions | {"Tags": tags}}, {"And": {"Tags": tags[:1]}}, {"Tag": tags[0]}]
+    filters += [{name: value} for name, value in conditions.items()]
     rules = [{"Filter": filter, "Expiration": {"Days": 1}} for filter in filters]
+    noncurrent = {"NoncurrentVersionExpiration": {"NoncurrentDays": 1, "NewerNoncurrentVersions": 2}}
+    rules.append({"Filter": {"Prefix": ""}, "Expiration": {"ExpiredObjectDeleteMarker": True}} | noncurrent)
     abort = {"AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}}
-    rules.append({"Prefix": "a", "Expiration": {"Date": "2030-01-01"}} | abort)
-    rules = [rule | {"Status": "Disabled"} for rule in rules]
-    call("PutBucketLifecycleConfiguration", LifecycleConfiguration={"Rules": rules})
+    rules.append({"Prefix": "a", "Expiration": {"Date": datetime(2030, 1, 1, tzinfo=timezone.utc)}} | abort)
+    rules = [rule | {"Status": "Disabled", "ID": str(number)} for number, rule in enumerate(rules)]
+    size = {"TransitionDefaultMinimumObjectSize": "varies_by_storage_class"}
+    call("PutBucketLifecycleConfiguration", LifecycleConfiguration={"Rules": rules}, **size)
+    assert call("GetBucketLifecycleConfiguration") == {"Rules": rules} | size
 
 
 def check_errors():
@@ -254,7 +286,7 @@ def check_errors():
 
 KEY = "\u00e4 +%41<"
 SOURCE = {"Bucket": "responses", "Key": KEY}
-call("CreateBucket", ObjectOwnership="BucketOwnerEnforced")
+call("CreateBucket", ObjectOwnership="BucketOwnerPreferred")
 check_objects()
 check_multipart_uploads()
 check_listings()

@@ -110,7 +110,7 @@ pub enum SignatureError {
     UrlExpired,
     #[error(
         "The request signature we calculated does not match the signature you provided. Check your secret key, and \
-         that no proxy changes the Host header."
+         that no proxy changes the path, the query or a signed header, such as Host or Accept-Encoding."
     )]
     Mismatch,
 }

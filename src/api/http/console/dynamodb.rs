@@ -191,7 +191,7 @@ impl Description {
         })
     }
 
-    fn facts(&self) -> Vec<(String, Cell)> {
+    fn panel(&self) -> Panel {
         let table = &self.0;
         let throughput = &table["ProvisionedThroughput"];
         let billing = match table["BillingModeSummary"]["BillingMode"] == "PAY_PER_REQUEST" {
@@ -209,7 +209,8 @@ impl Description {
             ("Capacity (not enforced)", Cell::new(billing)),
             ("ID", Cell::data(text(&table["TableId"]))),
         ];
-        keys.chain(others).map(|(name, value)| (name.to_owned(), value)).collect()
+        let facts = keys.chain(others).map(|(name, value)| (name.to_owned(), value)).collect();
+        Panel::new("Definition", vec![Element::Facts(facts)])
     }
 }
 
@@ -251,16 +252,17 @@ async fn list_elements(request: &DataRequest, page: &Json) -> Vec<Element> {
 pub(super) async fn table(request: &DataRequest) -> Result<Page, ApiError> {
     let name = request.query.text("table")?;
     let panels = match Description::read(request, &name).await {
-        Ok(table) => {
-            let mut panels = vec![Panel::new("Definition", vec![Element::Facts(table.facts())])];
-            if table.serves_items() {
-                let swept = sweeper_panels(request, &name).await;
-                panels.extend(swept.unwrap_or_else(|error| vec![Panel::new("Sweeper", vec![Element::error(error)])]));
-                panels.push(Panel::new("Open an item", vec![Element::KeyLookup(name.clone(), lookup_fields(&table))]));
-                panels.push(Panel::new("Items in hash order", scan(request, &name, &table).await?));
-            }
+        Ok(table) if table.serves_items() => {
+            let mut panels = vec![
+                Panel::new("Items in hash order", scan(request, &name, &table).await?),
+                Panel::new("Open an item", vec![Element::KeyLookup(name.clone(), lookup_fields(&table))]),
+                table.panel(),
+            ];
+            let swept = sweeper_panels(request, &name).await;
+            panels.extend(swept.unwrap_or_else(|error| vec![Panel::new("Sweeper", vec![Element::error(error)])]));
             panels
         }
+        Ok(table) => vec![table.panel()],
         Err(error) => vec![Panel::new("", notice(error)?)],
     };
     Ok(Page::new(SECTION, &name, "", &panels).with_parent(SECTION, Link::to("dynamodb")))

@@ -167,13 +167,21 @@ impl Element {
         query: &Query,
         link: &Link,
     ) -> Result<Vec<Self>, ApiError> {
+        let (rows, next) = Self::select_page(rows, query, link)?;
+        Ok([Self::table(columns, rows)].into_iter().chain(next).collect())
+    }
+
+    /// Like [`Self::paged_table`], for entries from which the caller has yet to build the rows.
+    pub(super) fn select_page<T>(
+        entries: impl Iterator<Item = T>,
+        query: &Query,
+        link: &Link,
+    ) -> Result<(Vec<T>, Option<Self>), ApiError> {
         let skip: usize = query.parsed("skip")?.unwrap_or_default();
-        let mut rows = rows.skip(skip);
-        let mut elements = vec![Self::table(columns, rows.by_ref().take(PAGE_ROWS.into()))];
-        elements.extend(
-            rows.next().map(|_| Self::NextPage(link.with("skip", (skip + usize::from(PAGE_ROWS)).to_string()))),
-        );
-        Ok(elements)
+        let mut entries = entries.skip(skip);
+        let page: Vec<_> = entries.by_ref().take(PAGE_ROWS.into()).collect();
+        let next = entries.next().map(|_| Self::NextPage(link.with("skip", (skip + page.len()).to_string())));
+        Ok((page, next))
     }
 }
 

@@ -30,6 +30,7 @@ use self::public::PublicAccess;
 pub(super) use self::signature::{copy_query_headers, join_repeated_headers, verify_request};
 use crate::address::S3Address;
 use crate::buckets::acl::canned_acl;
+use crate::buckets::audit_action;
 use crate::encryption;
 use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error};
 use crate::objects::{CopySource, open};
@@ -66,6 +67,7 @@ impl S3Caller {
         headers: &HeaderMap,
         operation: &Operation,
         address: &S3Address,
+        query: &Query,
     ) -> S3Result<Self> {
         let signer = key_id.map(|id| find_key(shared, &id).map(|(principal, _)| (id, principal))).transpose()?;
         let mut caller =
@@ -77,7 +79,7 @@ impl S3Caller {
         if let (AccessRule::ReadOrPublic, Some(bucket)) = (operation.access, &address.bucket)
             && !caller.may_read(bucket)
         {
-            caller.public = match PublicAccess::find(shared, bucket, address.key.as_ref()).await {
+            caller.public = match PublicAccess::find(shared, operation, address, query).await {
                 // Grants are checked without a quorum, so a principal still learns which one it lacks.
                 Err(_) if !caller.is_anonymous() => None,
                 found => found?,
@@ -137,7 +139,8 @@ impl S3Caller {
     }
 
     /// Runs the handler of an operation, and withholds what the sender may not see.
-    pub(super) async fn run(&self, operation: &Operation, request: &S3Request) -> S3Result<Response> {
+    pub(super) async fn run(&self, request: &S3Request) -> S3Result<Response> {
+        let operation = request.operation;
         let Some(public) = &self.public else { return (operation.handler)(request).await };
         Box::pin(async {
             // A caller that may only list the bucket learns whether the key exists, but not the result of a condition.
@@ -148,6 +151,11 @@ impl S3Caller {
             public.filter(request, result).await
         })
         .await
+    }
+
+    /// Returns whether the request is allowed only because it is public.
+    pub(super) const fn has_public_access(&self) -> bool {
+        self.public.is_some()
     }
 
     pub(super) const fn is_anonymous(&self) -> bool {
@@ -164,10 +172,7 @@ impl S3Caller {
         let action = match operation.name {
             "CreateBucket" => "bucket.create",
             "DeleteBucket" => "bucket.delete",
-            "PutBucketAcl" => "bucket.acl",
-            "PutBucketCors" | "DeleteBucketCors" => "bucket.cors",
-            "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => "bucket.lifecycle",
-            "PutBucketPolicy" | "DeleteBucketPolicy" => "bucket.policy",
+            _ if operation.access == AccessRule::Admin => audit_action(operation.subresource),
             _ => return,
         };
         if let Some(bucket) = address.bucket.as_ref().filter(|_| !self.is_anonymous()) {

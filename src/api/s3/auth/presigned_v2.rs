@@ -10,7 +10,7 @@ use ring::hmac;
 
 use super::find_key;
 use super::payload::{CONTENT_SHA256, UNSIGNED_PAYLOAD};
-use super::signature::{AMZ_PREFIX, wrong_signature};
+use super::signature::AMZ_PREFIX;
 use crate::address::{AddressingStyle, S3Address};
 use crate::error::{S3Result, s3_error};
 use crate::operations::SUBRESOURCES;
@@ -49,24 +49,32 @@ pub(super) fn verify(shared: &S3Shared, request: &Parts, address: &S3Address, qu
     if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != UNSIGNED_PAYLOAD) {
         return Err(s3_error!(InvalidRequest, "{CONTENT_SHA256} requires signature version 4"));
     }
-    // The holder of a URL can add or remove an unsigned subresource, and so choose another operation. `list-type` only
-    // selects the format of a listing.
-    let is_unsigned = |name: &str| name != "list-type" && !SIGNED_SUBRESOURCES.contains(&name);
-    if let Some(name) = SUBRESOURCES.iter().find(|name| query.contains(name) && is_unsigned(name)) {
+    let key_id = key_id.to_owned();
+    query.remove_if(|name| PARAMETERS.contains(&name));
+    if let Some((name, _)) = query.iter().find(|(name, value)| is_unsigned_subresource(address, name, value)) {
         return Err(s3_error!(
             InvalidRequest,
             "signature version 2 does not cover the parameter {name}; use version 4"
         ));
     }
-    let key_id = key_id.to_owned();
-    query.remove_if(|name| PARAMETERS.contains(&name));
     Ok(key_id)
+}
+
+/// Returns whether the holder of a URL could choose another operation by adding or removing this parameter.
+fn is_unsigned_subresource(address: &S3Address, name: &str, value: &str) -> bool {
+    // `list-type` only selects the format of a listing.
+    if name == "list-type" || name.starts_with(AMZ_PREFIX) || SIGNED_SUBRESOURCES.contains(&name) {
+        return false;
+    }
+    // `GetObject` ignores unknown parameters, but one without a value may be a subresource that AWS has added.
+    SUBRESOURCES.contains(&name) || (value.is_empty() && address.key.is_some() && name.starts_with(char::is_alphabetic))
 }
 
 /// Verifies the base64 version 2 `signature` of `message` in constant time.
 pub(super) fn verify_hmac(secret: &AccessSecret, message: &[u8], signature: &str) -> S3Result<()> {
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.expose().as_bytes());
-    hmac::verify(&key, message, &STANDARD.decode(signature).unwrap_or_default()).map_err(|_| wrong_signature())
+    hmac::verify(&key, message, &STANDARD.decode(signature).unwrap_or_default())
+        .map_err(|_| SignatureError::Mismatch.into())
 }
 
 fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Query) -> Vec<u8> {

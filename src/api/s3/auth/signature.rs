@@ -97,19 +97,10 @@ pub(super) fn add_header(headers: &mut HeaderMap, name: &str, value: &str) -> S3
     }
 }
 
-pub(super) fn wrong_signature() -> S3Error {
-    s3_error!(
-        SignatureDoesNotMatch,
-        "The request signature we calculated does not match the signature you provided. Check your key and signing \
-         method."
-    )
-}
-
 impl From<SignatureError> for S3Error {
     fn from(error: SignatureError) -> Self {
         let code = match error {
-            SignatureError::Mismatch => return wrong_signature(),
-            SignatureError::WrongScopeDate => S3ErrorCode::SignatureDoesNotMatch,
+            SignatureError::Mismatch | SignatureError::WrongScopeDate => S3ErrorCode::SignatureDoesNotMatch,
             SignatureError::TooOld { .. } | SignatureError::TooNew { .. } => S3ErrorCode::RequestTimeTooSkewed,
             SignatureError::UrlExpired => S3ErrorCode::AccessDenied,
             SignatureError::MissingQueryParameter(_) | SignatureError::InvalidLifetime => {
@@ -212,7 +203,9 @@ fn parse_signature<'a>(query: &'a Query, headers: &'a HeaderMap) -> S3Result<Sig
 /// Rejects a version 4 signature that omits a header that it must cover.
 fn check_signed_headers(signature: &Signature<'_>, query: &Query, headers: &HeaderMap) -> S3Result<()> {
     let listed: BTreeSet<_> = signature.signed_headers().iter().copied().collect();
-    let unsigned = |name| s3_error!(AccessDenied, "header {name} must be included in the request signature");
+    let unsigned = |name| {
+        s3_error!(AccessDenied, "header {name} must be included in the request signature; a proxy must not add it")
+    };
     if !listed.contains("host") {
         return Err(unsigned("host"));
     }

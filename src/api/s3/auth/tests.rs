@@ -168,9 +168,12 @@ async fn version_2_url_with_an_unsigned_subresource_is_refused() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;
     let expires = u32::MAX;
-    for (method, path, subresource) in
-        [("GET", PATH, "retention"), ("GET", "/photos", "policyStatus"), ("DELETE", "/photos", "encryption")]
-    {
+    for (method, path, subresource) in [
+        ("GET", PATH, "retention"),
+        ("GET", PATH, "future"),
+        ("GET", "/photos", "policyStatus"),
+        ("DELETE", "/photos", "encryption"),
+    ] {
         let signature = url_encode(&sign_v2(&format!("{method}\n\n\n{expires}\n{path}")));
         let url = format!("{path}?{subresource}&AWSAccessKeyId={TOKEN}&Expires={expires}&Signature={signature}");
         let request = Request::builder().method(method).uri(url).body(String::new()).unwrap();
@@ -205,4 +208,15 @@ async fn changed_truncated_or_oversized_body_stores_nothing() {
     let mut downgraded = signer.signed_chunks("-TRAILER").map(|_| signer.unsigned_chunks().into_body());
     downgraded.headers_mut().insert("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER".parse().unwrap());
     assert_refused(&s3, downgraded, "SignatureDoesNotMatch").await;
+}
+
+#[tokio::test]
+async fn error_for_a_rewritten_header_mentions_the_proxy() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    for (name, needle) in [("host", "no proxy changes"), ("x-amz-meta-added", "a proxy must not add it")] {
+        let mut request = Signer::at(wall_clock().as_millis() / 1_000).hashed();
+        request.headers_mut().insert(name, "127.0.0.1:1".parse().unwrap());
+        assert_refused(&s3, request, needle).await;
+    }
 }

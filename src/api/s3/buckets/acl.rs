@@ -1,13 +1,16 @@
-//! Access control lists. A bucket is `private` or `public-read`, and an object is always `private`.
+//! Access control lists. A bucket is `private` or `public-read`.
 //!
-//! All principals with a grant appear as one owner.
+//! Objects have no ACL of their own. An object is `public-read` if the bucket's policy makes it public, and a request
+//! can only confirm that. All principals with a grant appear as one owner.
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use quorate_model::objects::BucketAcl;
+use quorate_model::objects::{BucketAcl, BucketConfig, PublicRead};
 
-use super::{OWNER, configure, read_config};
-use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error, to_s3_error};
+use super::access_block::{blocked, check_public_acl};
+use super::{OWNER, cached_config, policy, read_config, try_configure};
+use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error};
+use crate::objects::open;
 use crate::request::{S3Request, header_text};
 use crate::response;
 use crate::xml::XmlFields;
@@ -16,37 +19,85 @@ use crate::xml_writer::XmlWriter;
 const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 /// A header that the operation table accepts only if it names the owner, so that it is equivalent to `private`.
 pub(crate) const GRANT_FULL_CONTROL: &str = "x-amz-grant-full-control";
+/// A header that the operation table accepts only if it names all users, so that it is equivalent to `public-read`.
+pub(crate) const GRANT_READ: &str = "x-amz-grant-read";
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
-    Ok(describe(read_config(request).await?.acl))
+    Ok(describe(read_config(request).await?.effective_acl()))
 }
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
-    set(request, requested_acl(request).await?).await?;
+    let acl = requested_acl(request).await?;
+    try_configure(request, acl, |config| apply(config, acl)).await?;
     Ok(response::empty(StatusCode::OK))
 }
 
-pub(super) async fn set(request: &S3Request, acl: BucketAcl) -> S3Result<()> {
-    configure(request, "bucket.acl", acl, |config| config.acl = acl).await
+/// Sets the ACL of a bucket, unless its configuration forbids that.
+pub(super) fn apply(config: &mut BucketConfig, acl: BucketAcl) -> S3Result<()> {
+    config.acl = acl;
+    if acl == BucketAcl::PublicRead { check_public_acl(config) } else { Ok(()) }
 }
 
+/// Handles `GetObjectAcl`. It reports `public-read` exactly if `PutObjectAcl` would accept that.
 pub(crate) async fn get_for_object(request: &S3Request) -> S3Result<Response> {
-    request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)?;
-    Ok(describe(BucketAcl::Private))
+    open(request).await?;
+    let is_public = check_public_key(request, &read_config(request).await?).is_ok();
+    Ok(describe(if is_public { BucketAcl::PublicRead } else { BucketAcl::Private }))
 }
 
-/// Handles `PutObjectAcl`, which can only confirm the ACL that every object has.
+/// Handles `PutObjectAcl`, which changes nothing.
 pub(crate) async fn put_for_object(request: &S3Request) -> S3Result<Response> {
-    if requested_acl(request).await? == BucketAcl::PublicRead {
-        return Err(unsupported("public-read on an object"));
-    }
-    request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)?;
+    let acl = requested_acl(request).await?;
+    open(request).await?;
+    confirm(request, acl).await?;
     Ok(response::empty(StatusCode::OK))
+}
+
+/// Fails if the headers of a request ask for an ACL that its new object would not have.
+pub(crate) async fn check_new_object(request: &S3Request) -> S3Result<()> {
+    confirm(request, canned_acl(&request.headers)?.unwrap_or_default()).await
+}
+
+/// Fails if `acl` is public, but the request's key is not.
+async fn confirm(request: &S3Request, acl: BucketAcl) -> S3Result<()> {
+    if acl == BucketAcl::Private {
+        return Ok(());
+    }
+    Box::pin(async {
+        // All configurations are in one partition, which must not get a read per upload. A refusal needs that read,
+        // because the client may have just set the policy through another node.
+        match cached_config(&request.shared, request.bucket()).await?.as_deref() {
+            Some((_, config)) if check_public_key(request, config).is_ok() => Ok(()),
+            _ => check_public_key(request, &read_config(request).await?),
+        }
+    })
+    .await
+}
+
+/// Fails unless `config` makes the request's key public, and lets a request state that in an ACL.
+fn check_public_key(request: &S3Request, config: &BucketConfig) -> S3Result<()> {
+    check_public_acl(config)?;
+    if config.public_access_block.is_some_and(|block| block.restrict_public_buckets) {
+        return Err(blocked("RestrictPublicBuckets", "public objects"));
+    }
+    if config.allows(&PublicRead::Object(request.key().clone())) {
+        return Ok(());
+    }
+    let (prefix, document) = policy::extend(request.bucket(), config.policy.as_ref(), request.key());
+    let keys = if prefix.is_empty() { "the whole bucket".to_owned() } else { format!("all keys under {prefix}") };
+    // With status 501, s3cmd skips the ACL of a copy instead of failing.
+    Err(s3_error!(
+        NotImplemented,
+        "public-read on an object needs a bucket policy that makes its key public; nothing was changed; to publish \
+         {keys}, set this policy: {document}"
+    ))
 }
 
 /// Refuses a canned ACL together with a grant, as Amazon S3 does.
 pub(crate) fn validate_headers(headers: &HeaderMap) -> S3Result<()> {
-    match header_text(headers, "x-amz-acl").and(header_text(headers, GRANT_FULL_CONTROL)) {
+    match header_text(headers, "x-amz-acl")
+        .and(header_text(headers, GRANT_FULL_CONTROL).or(header_text(headers, GRANT_READ)))
+    {
         Some(_) => Err(s3_error!(InvalidRequest, "Specifying both Canned ACLs and Header Grants is not allowed")),
         None => Ok(()),
     }
@@ -55,6 +106,7 @@ pub(crate) fn validate_headers(headers: &HeaderMap) -> S3Result<()> {
 /// Parses the ACL in the headers.
 pub(crate) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
     match header_text(headers, "x-amz-acl") {
+        None if header_text(headers, GRANT_READ).is_some() => Ok(Some(BucketAcl::PublicRead)),
         None => Ok(header_text(headers, GRANT_FULL_CONTROL).map(|_| BucketAcl::Private)),
         Some("private" | "bucket-owner-full-control" | "bucket-owner-read") => Ok(Some(BucketAcl::Private)),
         Some("public-read") => Ok(Some(BucketAcl::PublicRead)),

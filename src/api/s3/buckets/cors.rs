@@ -27,13 +27,12 @@ const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let rules = parse_rules(request.xml("CORSConfiguration").await?)?;
-    configure(request, "bucket.cors", format!("rules={}", rules.len()), |config| config.cors.clone_from(&rules))
-        .await?;
+    configure(request, format!("rules={}", rules.len()), |config| config.cors.clone_from(&rules)).await?;
     Ok(response::empty(StatusCode::OK))
 }
 
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
-    configure(request, "bucket.cors", "none", |config| config.cors.clear()).await?;
+    configure(request, "none", |config| config.cors.clear()).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 

@@ -6,11 +6,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use quorate_frontend::system::random;
 use quorate_model::json::format_time;
-use quorate_model::objects::{BucketConfig, Expiration, LifecycleRule, ObjectName};
+use quorate_model::objects::{BucketConfig, Expiration, InertSetting, LifecycleRule, NoncurrentExpiration, ObjectName};
 use quorate_protocol::types::WallTime;
 
 use super::{configure, not_configured, read_config};
 use crate::error::{S3Result, invalid_argument, s3_error};
+use crate::objects::parse_tag_list;
 use crate::query::parse_iso_time;
 use crate::request::S3Request;
 use crate::response::{self, set_header};
@@ -21,26 +22,38 @@ const RULES_MAX: usize = BucketConfig::LIFECYCLE_RULES_MAX;
 /// The maximum length of a rule's ID, as in Amazon S3.
 const ID_CHARS_MAX: usize = 255;
 const DAY_SECONDS: u64 = 86_400;
-/// A header that only affects transitions. Terraform sends its default value, and waits until it reads that back.
+/// A header that only affects transitions. Terraform sends it, and waits until it reads the same value back.
 pub(crate) const TRANSITION_SIZE: &str = "x-amz-transition-default-minimum-object-size";
-pub(crate) const TRANSITION_SIZE_DEFAULT: &str = "all_storage_classes_128K";
+const TRANSITION_SIZE_DEFAULT: &str = "all_storage_classes_128K";
+const TRANSITION_SIZE_VARIES: &str = "varies_by_storage_class";
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
+    let size = request.header_choice(TRANSITION_SIZE, &[TRANSITION_SIZE_DEFAULT, TRANSITION_SIZE_VARIES])?;
     let rules = parse_rules(request.xml("LifecycleConfiguration").await?)?;
-    configure(request, "bucket.lifecycle", summarize(&rules), |config| config.lifecycle.clone_from(&rules)).await?;
+    configure(request, summarize(&rules), |config| {
+        clear(config);
+        config.lifecycle.clone_from(&rules);
+        config.inert.extend((size == Some(TRANSITION_SIZE_VARIES)).then_some(InertSetting::TransitionSizeVaries));
+    })
+    .await?;
     request.shared.lifecycle_changed.send_replace(Some(request.bucket().clone()));
     let mut response = response::empty(StatusCode::OK);
-    set_header(response.headers_mut(), TRANSITION_SIZE, TRANSITION_SIZE_DEFAULT);
+    set_header(response.headers_mut(), TRANSITION_SIZE, size.unwrap_or(TRANSITION_SIZE_DEFAULT));
     Ok(response)
 }
 
+fn clear(config: &mut BucketConfig) {
+    config.lifecycle.clear();
+    config.inert.remove(&InertSetting::TransitionSizeVaries);
+}
+
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
-    configure(request, "bucket.lifecycle", "none", |config| config.lifecycle.clear()).await?;
+    configure(request, "none", clear).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
-    let rules = read_config(request).await?.lifecycle;
+    let BucketConfig { lifecycle: rules, inert, .. } = read_config(request).await?;
     if rules.is_empty() {
         return Err(not_configured(
             request,
@@ -53,15 +66,23 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
         write_rule(&mut xml, rule);
     }
     let mut response = xml.respond();
-    set_header(response.headers_mut(), TRANSITION_SIZE, TRANSITION_SIZE_DEFAULT);
+    let varies = inert.contains(&InertSetting::TransitionSizeVaries);
+    set_header(
+        response.headers_mut(),
+        TRANSITION_SIZE,
+        if varies { TRANSITION_SIZE_VARIES } else { TRANSITION_SIZE_DEFAULT },
+    );
     Ok(response)
 }
 
 /// Describes the rules for the audit log.
 fn summarize(rules: &[LifecycleRule]) -> String {
-    let expirations = rules.iter().filter(|rule| rule.is_enabled).filter_map(|rule| match rule.expiration? {
-        Expiration::Days(days) => Some(format!(" {}*={days}d", rule.prefix)),
-        Expiration::Date(date) => Some(format!(" {}*={}", rule.prefix, format_time(date))),
+    let expirations = rules.iter().filter(|rule| rule.is_enabled).filter_map(|rule| {
+        let due = match rule.expiration? {
+            Expiration::Days(days) => format!("{days}d"),
+            Expiration::Date(date) => format_time(date),
+        };
+        Some(format!(" {}*{}={due}", rule.prefix, if rule.tags.is_empty() { "" } else { "(tagged)" }))
     });
     format!("rules={}{}", rules.len(), expirations.collect::<String>())
 }
@@ -87,11 +108,14 @@ fn validate_rule(rule: &LifecycleRule) -> S3Result<()> {
     if !rule.prefix.is_empty() {
         ObjectName::new(&rule.prefix).map_err(|error| s3_error!(InvalidRequest, "invalid Prefix: {error}"))?;
     }
-    if rule.expiration.is_none() && rule.abort_upload_days.is_none() {
+    let concerns_versions = rule.noncurrent.is_some() || rule.removes_delete_markers.is_some();
+    if rule.expiration.is_none() && rule.abort_upload_days.is_none() && !concerns_versions {
         return Err(s3_error!(InvalidRequest, "At least one action needs to be specified in a rule"));
     }
-    if rule.abort_upload_days.is_some() && rule.larger_than.or(rule.smaller_than).is_some() {
-        return Err(s3_error!(InvalidRequest, "AbortIncompleteMultipartUpload cannot be combined with a size filter"));
+    let needs_object = rule.larger_than.or(rule.smaller_than).is_some() || !rule.tags.is_empty();
+    if needs_object && (rule.abort_upload_days.is_some() || rule.removes_delete_markers == Some(true)) {
+        let actions = "AbortIncompleteMultipartUpload and ExpiredObjectDeleteMarker";
+        return Err(s3_error!(InvalidRequest, "{actions} cannot be combined with a filter by size or tag"));
     }
     if rule.smaller_than.is_some_and(|upper| upper <= rule.larger_than.unwrap_or(0)) {
         return Err(s3_error!(InvalidRequest, "ObjectSizeLessThan must be above 0 and above ObjectSizeGreaterThan"));
@@ -100,7 +124,7 @@ fn validate_rule(rule: &LifecycleRule) -> S3Result<()> {
 }
 
 fn parse_rule(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
-    fields.refuse(&["Transition", "NoncurrentVersionTransition", "NoncurrentVersionExpiration"])?;
+    fields.refuse(&["Transition", "NoncurrentVersionTransition"])?;
     let filter = match (fields.text("Prefix")?, fields.optional("Filter")?) {
         (Some(prefix), None) => LifecycleRule { prefix, ..LifecycleRule::default() },
         (None, Some(filter)) => filter.fields(parse_filter)?,
@@ -114,16 +138,23 @@ fn parse_rule(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
     let id = fields.text("ID")?.filter(|id| !id.is_empty());
     let id = id.unwrap_or_else(|| format!("{:016x}", u64::from_be_bytes(random())));
     let expiration = fields.optional("Expiration")?.map(|element| element.fields(parse_expiration)).transpose()?;
-    let abort = fields.optional("AbortIncompleteMultipartUpload")?;
-    let abort_upload_days =
-        abort.map(|element| element.fields(|children| parse_days(children, "DaysAfterInitiation"))).transpose()?;
-    Ok(LifecycleRule { id, is_enabled, expiration, abort_upload_days, ..filter })
+    let (expiration, removes_delete_markers) = expiration.unwrap_or_default();
+    let noncurrent = fields.optional("NoncurrentVersionExpiration")?;
+    let noncurrent = noncurrent.map(|element| element.fields(parse_noncurrent)).transpose()?;
+    let abort_upload_days = match fields.optional("AbortIncompleteMultipartUpload")? {
+        Some(abort) => {
+            let days = abort.fields(|abort| parse_positive(abort, "DaysAfterInitiation"))?;
+            Some(days.ok_or_else(|| malformed("DaysAfterInitiation is missing"))?)
+        }
+        None => None,
+    };
+    Ok(LifecycleRule { id, is_enabled, expiration, abort_upload_days, noncurrent, removes_delete_markers, ..filter })
 }
 
 /// Returns a rule that has only the conditions of a `Filter`.
 fn parse_filter(filter: &mut XmlFields) -> S3Result<LifecycleRule> {
     if let Some(and) = filter.optional("And")? {
-        let rule = and.fields(parse_conditions)?;
+        let rule = LifecycleRule { has_and: true, ..and.fields(parse_conditions)? };
         return if condition_count(&rule) == 0 { Err(malformed("And needs a condition")) } else { Ok(rule) };
     }
     let rule = parse_conditions(filter)?;
@@ -131,7 +162,7 @@ fn parse_filter(filter: &mut XmlFields) -> S3Result<LifecycleRule> {
 }
 
 fn parse_conditions(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
-    fields.refuse(&["Tag"])?;
+    let tags = parse_tag_list(fields)?;
     let mut size = |name| {
         let size = fields.value::<i64>(name)?.map(u64::try_from).transpose();
         size.map_err(|_| s3_error!(InvalidRequest, "{name} cannot be negative"))
@@ -139,29 +170,48 @@ fn parse_conditions(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
     let larger_than = size("ObjectSizeGreaterThan")?;
     let smaller_than = size("ObjectSizeLessThan")?;
     let prefix = fields.text("Prefix")?.unwrap_or_default();
-    Ok(LifecycleRule { prefix, has_filter: true, larger_than, smaller_than, ..LifecycleRule::default() })
+    Ok(LifecycleRule { prefix, has_filter: true, tags, larger_than, smaller_than, ..LifecycleRule::default() })
 }
 
 fn condition_count(rule: &LifecycleRule) -> usize {
-    usize::from(!rule.prefix.is_empty()) + rule.larger_than.iter().chain(&rule.smaller_than).count()
+    usize::from(!rule.prefix.is_empty()) + rule.tags.len() + rule.larger_than.iter().chain(&rule.smaller_than).count()
 }
 
-fn parse_expiration(fields: &mut XmlFields) -> S3Result<Expiration> {
-    if fields.value("ExpiredObjectDeleteMarker")? == Some(true) {
-        return Err(s3_error!(NotImplemented, "ExpiredObjectDeleteMarker is not supported; nothing was changed"));
+/// Parses an `Expiration`. Returns the time at which objects expire, and its `ExpiredObjectDeleteMarker`.
+fn parse_expiration(fields: &mut XmlFields) -> S3Result<(Option<Expiration>, Option<bool>)> {
+    let removes_markers = fields.value("ExpiredObjectDeleteMarker")?;
+    let expiration = match fields.value::<String>("Date")? {
+        Some(date) => Some(parse_date(&date)?),
+        None => parse_positive(fields, "Days")?.map(Expiration::Days),
+    };
+    match (expiration, removes_markers) {
+        (None, None) | (Some(_), Some(true)) => {
+            Err(malformed("an Expiration needs one of Days, Date and ExpiredObjectDeleteMarker"))
+        }
+        parsed => Ok(parsed),
     }
-    let Some(text) = fields.value::<String>("Date")? else { return parse_days(fields, "Days").map(Expiration::Days) };
-    let date = parse_iso_time(&text).ok_or_else(|| malformed("invalid value in Date"))?;
+}
+
+fn parse_noncurrent(fields: &mut XmlFields) -> S3Result<NoncurrentExpiration> {
+    let days = parse_positive(fields, "NoncurrentDays")?;
+    let newer_versions = parse_positive(fields, "NewerNoncurrentVersions")?;
+    days.or(newer_versions).ok_or_else(|| malformed("NoncurrentDays is missing"))?;
+    Ok(NoncurrentExpiration { days, newer_versions })
+}
+
+fn parse_date(text: &str) -> S3Result<Expiration> {
+    let date = parse_iso_time(text).ok_or_else(|| malformed("invalid value in Date"))?;
     let seconds = u64::try_from(date.unix_timestamp()).ok();
     let midnight = seconds.filter(|seconds| seconds.is_multiple_of(DAY_SECONDS) && date.microsecond() == 0);
-    let seconds = midnight.ok_or_else(|| invalid_argument("Date", &text, "'Date' must be at midnight GMT"))?;
+    let seconds = midnight.ok_or_else(|| invalid_argument("Date", text, "'Date' must be at midnight GMT"))?;
     Ok(Expiration::Date(WallTime::from_millis(seconds * 1_000)))
 }
 
-fn parse_days(fields: &mut XmlFields, name: &str) -> S3Result<u32> {
-    let days: i32 = fields.required(name)?.value()?;
-    let positive = u32::try_from(days).ok().filter(|days| *days > 0);
-    positive.ok_or_else(|| invalid_argument(name, days, &format!("'{name}' must be a positive integer")))
+fn parse_positive(fields: &mut XmlFields, name: &str) -> S3Result<Option<u32>> {
+    match fields.value::<i32>(name)? {
+        Some(number @ ..=0) => Err(invalid_argument(name, number, &format!("'{name}' must be a positive integer"))),
+        number => Ok(number.map(i32::unsigned_abs)),
+    }
 }
 
 fn write_rule(xml: &mut XmlWriter, rule: &LifecycleRule) {
@@ -169,17 +219,24 @@ fn write_rule(xml: &mut XmlWriter, rule: &LifecycleRule) {
     if let Some(days) = rule.abort_upload_days {
         xml.open("AbortIncompleteMultipartUpload").value("DaysAfterInitiation", &days).close();
     }
-    if let Some(expiration) = rule.expiration {
-        match expiration {
-            Expiration::Days(days) => xml.open("Expiration").value("Days", &days).close(),
-            Expiration::Date(date) => xml.open("Expiration").time("Date", date).close(),
+    if rule.expiration.is_some() || rule.removes_delete_markers.is_some() {
+        xml.open("Expiration");
+        match rule.expiration {
+            Some(Expiration::Days(days)) => xml.value("Days", &days),
+            Some(Expiration::Date(date)) => xml.time("Date", date),
+            None => xml,
         };
+        xml.optional("ExpiredObjectDeleteMarker", rule.removes_delete_markers).close();
+    }
+    if let Some(NoncurrentExpiration { days, newer_versions }) = rule.noncurrent {
+        xml.open("NoncurrentVersionExpiration").optional("NoncurrentDays", days);
+        xml.optional("NewerNoncurrentVersions", newer_versions).close();
     }
     if rule.has_filter {
         xml.open("Filter");
         match condition_count(rule) {
             0 => xml.text("Prefix", ""),
-            1 => write_conditions(xml, rule),
+            1 if !rule.has_and => write_conditions(xml, rule),
             _ => write_conditions(xml.open("And"), rule).close(),
         };
         xml.close();
@@ -190,5 +247,6 @@ fn write_rule(xml: &mut XmlWriter, rule: &LifecycleRule) {
 
 fn write_conditions<'a>(xml: &'a mut XmlWriter, rule: &LifecycleRule) -> &'a mut XmlWriter {
     xml.optional("ObjectSizeGreaterThan", rule.larger_than).optional("ObjectSizeLessThan", rule.smaller_than);
-    xml.optional("Prefix", (!rule.prefix.is_empty()).then_some(&rule.prefix))
+    xml.optional("Prefix", (!rule.prefix.is_empty()).then_some(&rule.prefix));
+    rule.tags.iter().fold(xml, |xml, (key, value)| xml.tag(key, value))
 }

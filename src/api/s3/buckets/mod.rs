@@ -1,12 +1,15 @@
 //! S3 bucket operations.
 
+pub(super) mod access_block;
 pub(super) mod acl;
 mod cache;
 pub(super) mod cors;
 pub(super) mod lifecycle;
 pub(super) mod policy;
+pub(super) mod tags;
 pub(super) mod unconfigured;
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use axum::http::StatusCode;
@@ -32,28 +35,37 @@ pub(super) const OWNER: &str = "quorate";
 pub(super) const LIST_PARAMETERS: [&str; 4] = ["bucket-region", "continuation-token", "max-buckets", "prefix"];
 
 pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
-    let acl = acl::canned_acl(&request.headers)?;
-    let ownership = request.header("x-amz-object-ownership").unwrap_or_default();
-    if acl == Some(BucketAcl::PublicRead) && ownership.eq_ignore_ascii_case("BucketOwnerEnforced") {
-        let message = "BucketOwnerEnforced disables ACLs; omit either it or public-read";
-        return Err(s3_error!(InvalidBucketAclWithObjectOwnership, "{message}"));
-    }
-    let region = match request.optional_xml("CreateBucketConfiguration").await? {
+    let acl = acl::canned_acl(&request.headers)?.unwrap_or_default();
+    let ownership = request.header(access_block::OWNERSHIP).map(access_block::parse_ownership).transpose()?;
+    access_block::check_ownership(acl, ownership)?;
+    let (region, tags) = match request.optional_xml("CreateBucketConfiguration").await? {
         Some(document) => document.fields(|configuration| {
-            configuration.refuse_unless_empty(&["Bucket", "Location", "Tags"])?;
-            configuration.text("LocationConstraint")
+            configuration.refuse_unless_empty(&["Bucket", "Location"])?;
+            let tags = configuration.optional("Tags")?.map(tags::parse).transpose()?;
+            Ok((configuration.text("LocationConstraint")?, tags.unwrap_or_default()))
         })?,
-        None => None,
+        None => (None, BTreeMap::new()),
     };
     let action = request.caller.start_action("bucket.create", request.bucket().as_str());
-    match audited(action, request.objects().create_bucket(request.bucket()).await) {
+    let is_new = match audited(action, request.objects().create_bucket(request.bucket()).await) {
         // In the default AWS region, us-east-1, re-creating one's own bucket succeeds.
-        Err(ObjectError::BucketExists(_)) if region.is_none_or(|region| region.is_empty()) => {}
-        result => result.map_err(to_s3_error)?,
-    }
-    // An existing bucket is not reset to `private`, because the caller may lack the admin level.
-    if acl == Some(BucketAcl::PublicRead) {
-        acl::set(request, BucketAcl::PublicRead).await?;
+        Err(ObjectError::BucketExists(_)) if region.is_none_or(|region| region.is_empty()) => false,
+        result => result.map(|()| true).map_err(to_s3_error)?,
+    };
+    // A second change would pass for a retry of the first, so all settings are stored in one.
+    let edit = |config: &mut BucketConfig| {
+        // The caller may lack the admin level. Even a bucket that is new to a late retry can have a configuration.
+        if is_new && config.is_default() {
+            config.ownership = ownership;
+            config.tags.clone_from(&tags);
+        } else if (ownership.is_some() && ownership != config.ownership) || (!tags.is_empty() && tags != config.tags) {
+            return Err(to_s3_error(ObjectError::BucketExists(request.bucket().clone())));
+        }
+        if acl == BucketAcl::PublicRead { acl::apply(config, acl) } else { Ok(()) }
+    };
+    if acl == BucketAcl::PublicRead || ownership.is_some() || !tags.is_empty() {
+        let ownership = request.header(access_block::OWNERSHIP).unwrap_or("none");
+        try_configure(request, format!("acl={acl} ownership={ownership} tags={}", tags.len()), edit).await?;
     }
     let mut response = response::empty(StatusCode::OK);
     set_header(response.headers_mut(), LOCATION, format!("/{}", request.bucket()));
@@ -78,12 +90,6 @@ pub(super) async fn delete(request: &S3Request) -> S3Result<Response> {
 pub(super) async fn location(request: &S3Request) -> S3Result<Response> {
     require_bucket(request).await?;
     Ok(XmlWriter::new("LocationConstraint").respond())
-}
-
-/// Handles `GetBucketVersioning` by reporting that versioning was never enabled.
-pub(super) async fn versioning(request: &S3Request) -> S3Result<Response> {
-    require_bucket(request).await?;
-    Ok(XmlWriter::new("VersioningConfiguration").respond())
 }
 
 /// Lists the buckets that the request's principal may read.
@@ -123,21 +129,49 @@ pub(super) async fn require_bucket(request: &S3Request) -> S3Result<()> {
 }
 
 /// Reads the current configuration of the request's bucket, bypassing the cache.
-async fn read_config(request: &S3Request) -> S3Result<BucketConfig> {
+pub(super) async fn read_config(request: &S3Request) -> S3Result<BucketConfig> {
     Ok(request.objects().bucket_config(request.bucket()).await.map_err(to_s3_error)?.1)
 }
 
-/// Changes the configuration of the request's bucket, and records `action` with `summary` in the audit log.
-async fn configure(
+/// Returns the action in the audit log of an operation that changes a bucket's configuration.
+pub(super) fn audit_action(subresource: &str) -> &'static str {
+    match subresource {
+        "acl" => "bucket.acl",
+        "cors" => "bucket.cors",
+        "lifecycle" => "bucket.lifecycle",
+        "policy" => "bucket.policy",
+        _ => "bucket.configure",
+    }
+}
+
+/// Changes the configuration of the request's bucket, and records that with `summary` in the audit log.
+pub(super) async fn configure(
     request: &S3Request,
-    action: &'static str,
     summary: impl Display,
     edit: impl Fn(&mut BucketConfig) + Send,
 ) -> S3Result<()> {
-    let action = request.caller.start_action(action, &format!("{} {summary}", request.bucket()));
-    let result = request.objects().configure_bucket(request.bucket(), edit).await;
+    let edit = move |config: &mut BucketConfig| {
+        edit(config);
+        Ok(())
+    };
+    try_configure(request, summary, edit).await
+}
+
+/// Like [`configure`], for a change that the current configuration can forbid.
+async fn try_configure(
+    request: &S3Request,
+    summary: impl Display,
+    edit: impl Fn(&mut BucketConfig) -> S3Result<()> + Send,
+) -> S3Result<()> {
+    let name = audit_action(request.operation.subresource);
+    let action = request.caller.start_action(name, &format!("{} {summary}", request.bucket()));
+    let result = request.objects().try_configure_bucket(request.bucket(), edit).await;
     request.shared.bucket_configs.invalidate(request.bucket());
-    audited(action, result).map_err(to_s3_error)
+    if let Ok(Err(refusal)) = result {
+        action.finish(AuditOutcome::Denied, None);
+        return Err(refusal);
+    }
+    audited(action, result.map(drop)).map_err(to_s3_error)
 }
 
 /// Returns the error for a part of the configuration that the request's bucket does not have.

@@ -32,7 +32,8 @@ macro_rules! error_codes {
 }
 
 error_codes! {
-    BAD_REQUEST: AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest BadRequest EntityTooLarge
+    BAD_REQUEST: AccessControlListNotSupported
+        AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest BadRequest EntityTooLarge
         EntityTooSmall IncompleteBody InvalidArgument InvalidBucketAclWithObjectOwnership InvalidBucketName
         InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidTag InvalidURI
         KeyTooLongError MalformedACLError MalformedPOSTRequest MalformedPolicy MalformedXML MaxMessageLengthExceeded

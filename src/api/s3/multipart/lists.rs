@@ -31,7 +31,7 @@ pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
         xml.open("Part").checksum(checksum).etag(&part.etag).time("LastModified", WallTime::from_millis(part.modified));
         xml.value("PartNumber", &part.number).value("Size", &part.extent.size).close();
     }
-    Ok(xml.text("StorageClass", "STANDARD").text("UploadId", id).respond())
+    Ok(xml.text("StorageClass", upload.multipart.unwrap_or_default().storage_class()).text("UploadId", id).respond())
 }
 
 pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
@@ -66,7 +66,7 @@ pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
     for (name, upload) in uploads {
         write_mode(xml.open("Upload"), upload.checksum.as_ref());
         xml.time("Initiated", WallTime::from_millis(upload.created)).account("Initiator");
-        xml.text("Key", &encoding.encode(&name)).account("Owner").text("StorageClass", "STANDARD");
+        xml.text("Key", &encoding.encode(&name)).account("Owner").text("StorageClass", &upload.storage_class);
         xml.text("UploadId", &format_id(upload.id)).close();
     }
     Ok(xml.respond())

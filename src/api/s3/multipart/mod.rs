@@ -12,6 +12,7 @@ pub(super) use lists::{list_parts, list_uploads};
 use quorate_model::objects::{ChecksumMode, ChecksumType, ListedPart, ObjectError, PARTS_MAX, Upload};
 use quorate_protocol::types::WallTime;
 
+use crate::buckets::acl;
 use crate::checksum::{
     ALGORITHM_HEADER, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, parse_algorithm,
     parse_type, type_name,
@@ -65,6 +66,7 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     let mode = parse_mode(request)?;
     labels.tags = parse_tags(request)?;
     let target = (request.bucket(), request.key());
+    acl::check_new_object(request).await?;
     UploadSpace::reserve(request, 0).await?;
     let id = request.objects().create_upload(target, labels, mode.clone()).await.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("InitiateMultipartUploadResult");

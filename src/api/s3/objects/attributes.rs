@@ -43,7 +43,7 @@ pub(crate) async fn attributes(request: &S3Request) -> S3Result<Response> {
         write_parts(&mut xml, &object, size, marker);
     }
     xml.optional("ObjectSize", names.contains(&"ObjectSize").then_some(info.size));
-    xml.optional("StorageClass", names.contains(&"StorageClass").then_some("STANDARD"));
+    xml.optional("StorageClass", names.contains(&"StorageClass").then_some(info.labels.storage_class()));
     let mut response = match evaluate_read(&request.headers, info) {
         ReadCondition::Failed(header) => return Err(precondition_failed(header)),
         ReadCondition::NotModified(_) => response::empty(StatusCode::NOT_MODIFIED),

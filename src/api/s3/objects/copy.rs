@@ -3,11 +3,13 @@
 use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
-use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectName};
+use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName};
 
 use super::conditions::check_copy_source;
+use super::labels::set_storage_class;
 use super::{body_stream, check_version_id, parse_labels, parse_tags, write_condition};
 use crate::address::{bucket_name, object_name};
+use crate::buckets::acl;
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
@@ -56,12 +58,13 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let names = CopySource::parse(&request.headers)?;
     let is_same_object = target == (&names.bucket, &names.key);
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
+    acl::check_new_object(request).await?;
     let source = open_copy_source(request).await;
     if source.as_ref().is_err_and(|error| error.status.is_client_error()) {
         request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)?;
     }
     let source = source?;
-    let sets_storage = request.header("x-amz-storage-class").or(request.header(encryption::HEADER)).is_some();
+    let sets_storage = request.header(ObjectLabels::STORAGE_CLASS).or(request.header(encryption::HEADER)).is_some();
     if is_same_object && !replaces && !sets_storage {
         return Err(s3_error!(
             InvalidRequest,
@@ -70,6 +73,7 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
         ));
     }
     let mut labels = if replaces { parse_labels(&request.headers)? } else { source.info().labels.clone() };
+    set_storage_class(&mut labels, &request.headers);
     labels.tags = match request.header_choice("x-amz-tagging-directive", &["COPY", "REPLACE"])? {
         Some("REPLACE") => parse_tags(request)?,
         _ => source.info().labels.tags.clone(),

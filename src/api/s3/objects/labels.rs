@@ -10,10 +10,14 @@ use quorate_model::objects::ObjectLabels;
 
 use crate::checksum::checksum_name;
 use crate::error::{S3Result, s3_error, to_s3_error};
+use crate::request::header_text;
 
 /// Request headers that are stored with an object and returned when it is read.
 pub(crate) const STORED_HEADERS: [&str; 6] =
     ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
+/// The classes whose objects are readable at once. They ask for no more than `STANDARD`, and are all stored like it.
+pub(crate) const STORAGE_CLASSES: [&str; 6] =
+    ["STANDARD", "REDUCED_REDUNDANCY", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"];
 /// The header name prefix of user-defined object metadata.
 const METADATA_PREFIX: &str = "x-amz-meta-";
 /// The content type of objects that were uploaded without one.
@@ -41,8 +45,20 @@ pub(crate) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
             labels.headers.insert(name.to_owned(), stored);
         }
     }
+    set_storage_class(&mut labels, headers);
     labels.validate().map_err(|error| to_s3_error(error.into()))?;
     Ok(labels)
+}
+
+/// Gives an object the storage class in the request headers, or else `STANDARD`.
+pub(super) fn set_storage_class(labels: &mut ObjectLabels, headers: &HeaderMap) {
+    match header_text(headers, ObjectLabels::STORAGE_CLASS)
+        .map(str::to_ascii_uppercase)
+        .filter(|class| class != "STANDARD")
+    {
+        Some(class) => labels.headers.insert(ObjectLabels::STORAGE_CLASS.to_owned(), class),
+        None => labels.headers.remove(ObjectLabels::STORAGE_CLASS),
+    };
 }
 
 /// Removes [`AWS_CHUNKED`] from a list of codings, and keeps the others as they were written.

@@ -15,10 +15,10 @@ pub(super) use attributes::attributes;
 pub(super) use conditions::write_condition;
 pub(super) use copy::{COPY_SOURCE, CopySource, copy, open_copy_source};
 pub(super) use delete::{delete, delete_many};
-pub(super) use labels::{STORED_HEADERS, parse_labels};
+pub(super) use labels::{STORAGE_CLASSES, STORED_HEADERS, parse_labels};
 pub(super) use put::{post, put, require_length};
 pub(super) use read::{body_stream, get, head, open};
-pub(super) use tags::{delete_tags, get_tags, parse_tags, put_tags};
+pub(super) use tags::{delete_tags, describe_tags, get_tags, parse_tag_list, parse_tags, put_tags};
 
 use crate::error::{S3Result, invalid_argument};
 

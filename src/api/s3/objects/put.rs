@@ -5,6 +5,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 
 use super::{parse_labels, parse_tags, write_condition};
+use crate::buckets::acl;
 use crate::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::request::{S3Request, header_text};
@@ -75,6 +76,7 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     let expected = request.checksums();
     let hasher =
         BodyHasher::with_algorithms(&expected, expected.algorithm().or(parse_algorithm(&request.headers)?).as_slice());
+    acl::check_new_object(request).await?;
     let space = UploadSpace::for_body(request).await?;
     let target = (request.bucket(), request.key());
     let body = hasher.wrap(space.wrap(request.take_body()));

@@ -37,8 +37,18 @@ pub(crate) async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>>
     request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)
 }
 
-/// Returns the status and headers of a read, with the selected byte range in place of the body.
+/// Returns the status and headers of a read, with the selected byte range in place of the body. The response to a
+/// public read has the generation of the object's bucket as an extension, if the object records it.
 fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Response<Range<u64>>> {
+    let mut response = evaluate(request, object)?;
+    if let Some(generation) = object.bucket_generation().filter(|_| request.caller.has_public_access()) {
+        response.extensions_mut().insert(generation);
+    }
+    Ok(response)
+}
+
+/// Evaluates the conditions and the range of a read.
+fn evaluate(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Response<Range<u64>>> {
     let info = object.info();
     let part = request.query.get("partNumber").map(part_number).transpose()?;
     let range = match evaluate_read(&request.headers, info) {
@@ -66,7 +76,7 @@ fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
         add_checksum(&mut headers, object, part.map(usize::from), &range.bytes);
     }
     // Public read access does not include tags.
-    if !info.labels.tags.is_empty() && request.caller.may_read(request.bucket()) {
+    if !info.labels.tags.is_empty() && !request.caller.has_public_access() {
         headers.insert("x-amz-tagging-count", info.labels.tags.len().into());
     }
     if let Some(count) = range.parts_count {

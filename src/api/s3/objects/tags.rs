@@ -1,27 +1,33 @@
 //! The operations on an object's tags, and the tags of a new object.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use quorate_model::objects::{LabelError, validate_tag};
 
 use super::read::open;
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::Query;
 use crate::request::S3Request;
 use crate::response;
-use crate::xml::XmlElement;
+use crate::xml::{XmlElement, XmlFields};
 use crate::xml_writer::XmlWriter;
 
 const TAGGING: &str = "x-amz-tagging";
 
 pub(crate) async fn get_tags(request: &S3Request) -> S3Result<Response> {
+    Ok(describe_tags(&open(request).await?.info().labels.tags))
+}
+
+/// Returns the response that lists the tags of an object or a bucket.
+pub(crate) fn describe_tags(tags: &BTreeMap<String, String>) -> Response {
     let mut xml = XmlWriter::new("Tagging");
     xml.open("TagSet");
-    for (key, value) in &open(request).await?.info().labels.tags {
-        xml.open("Tag").text("Key", key).text("Value", value).close();
+    for (key, value) in tags {
+        xml.tag(key, value);
     }
-    Ok(xml.close().respond())
+    xml.close().respond()
 }
 
 pub(crate) async fn put_tags(request: &S3Request) -> S3Result<Response> {
@@ -50,12 +56,21 @@ pub(crate) fn parse_tags(request: &S3Request) -> S3Result<BTreeMap<String, Strin
 }
 
 fn parse_document(tagging: XmlElement) -> S3Result<BTreeMap<String, String>> {
-    let mut tags = BTreeMap::new();
-    for tag in tagging.fields(|tagging| tagging.required("TagSet"))?.fields(|set| Ok(set.all("Tag")))? {
-        let (key, value) = tag.fields(|tag| Ok((tag.required("Key")?.text()?, tag.required("Value")?.text()?)))?;
-        if tags.insert(key, value).is_some() {
+    Ok(tagging.fields(|tagging| tagging.required("TagSet"))?.fields(parse_tag_list)?.into_iter().collect())
+}
+
+/// Takes and validates all `Tag` elements, and returns their keys and values in document order.
+pub(crate) fn parse_tag_list(fields: &mut XmlFields) -> S3Result<Vec<(String, String)>> {
+    let mut keys = BTreeSet::new();
+    let mut tags = Vec::new();
+    for tag in fields.all("Tag") {
+        let (key, value) =
+            tag.fields(|tag| Ok((tag.required("Key")?.text()?, tag.text("Value")?.unwrap_or_default())))?;
+        if !keys.insert(key.clone()) {
             return Err(s3_error!(InvalidTag, "Cannot provide multiple Tags with the same key"));
         }
+        validate_tag(&key, &value).map_err(|error| to_s3_error(LabelError::Tags(error).into()))?;
+        tags.push((key, value));
     }
     Ok(tags)
 }

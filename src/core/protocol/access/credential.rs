@@ -3,7 +3,6 @@
 //! Only the hash of a token is stored. Verifying an S3 signature requires the secret itself, so every member stores it.
 
 use std::fmt::{self, Write as _};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -13,12 +12,14 @@ use crate::types::WallTime;
 
 /// The first character of the ID of a bearer token, which 16 hexadecimal digits follow.
 const TOKEN_ID_PREFIX: char = 'T';
-/// The valid lengths of an access key ID. The minimum is that of `MinIO`, so that clients can keep their keys.
-const KEY_ID_LENGTHS: RangeInclusive<usize> = 3..=128;
-/// The valid lengths of the secret of an access key, with the minimum of `MinIO`.
-const KEY_SECRET_LENGTHS: RangeInclusive<usize> = 8..=128;
+/// The maximum length of the ID and of the secret of an access key.
+const KEY_BYTES_MAX: usize = 128;
+/// The minimum length of an access key ID in production. It is that of `MinIO`, so that clients can keep their keys.
+const KEY_ID_BYTES_MIN: usize = 3;
+/// The minimum length of a secret in production, which is also that of `MinIO`.
+const KEY_SECRET_BYTES_MIN: usize = 8;
 
-/// An S3 access key whose ID and secret an operator has chosen.
+/// An S3 access key whose ID and secret an operator has chosen. It may be too weak for production.
 #[derive(Debug, Clone)]
 pub struct AccessKey {
     id: String,
@@ -30,13 +31,22 @@ pub struct AccessKey {
 pub enum AccessKeyError {
     /// The ID would not survive in a signed request, or has the form of a token's ID.
     #[error(
-        "invalid access key ID; use 3 to 128 letters, digits, '.', '_' and '-', starting with a letter or digit, but \
-         not T and 16 hexadecimal digits, which identifies a token"
+        "invalid access key ID; use up to 128 letters, digits, '.', '_' and '-', starting with a letter or digit, \
+         but not T and 16 hexadecimal digits, which identifies a token"
     )]
     InvalidId,
     /// The secret has an invalid length or character.
-    #[error("invalid secret; use 8 to 128 printable ASCII characters without spaces")]
+    #[error("invalid secret; use one line of up to 128 printable ASCII characters")]
     InvalidSecret,
+    /// The ID is too short for production.
+    #[error("invalid access key ID; use at least 3 characters; only `quorate dev --access-key` takes fewer")]
+    WeakId,
+    /// The secret is too easy to guess for production.
+    #[error(
+        "invalid secret; use at least 8 characters without spaces, and not the ID; only `quorate dev --access-key` \
+         takes a weaker secret"
+    )]
+    WeakSecret,
     /// A key with the ID was revoked.
     #[error("this access key ID was revoked and cannot be used again; choose another ID")]
     Revoked,
@@ -57,17 +67,32 @@ impl AccessKey {
     /// # Errors
     /// Returns [`AccessKeyError::InvalidId`] or [`AccessKeyError::InvalidSecret`].
     pub fn new(id: String, secret: AccessSecret) -> Result<Self, AccessKeyError> {
-        let is_valid_id = KEY_ID_LENGTHS.contains(&id.len())
+        let is_valid_id = id.len() <= KEY_BYTES_MAX
             && id.starts_with(|c: char| c.is_ascii_alphanumeric())
             && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
             && CredentialKind::of_id(&id) == CredentialKind::Key;
         if !is_valid_id {
             return Err(AccessKeyError::InvalidId);
         }
-        if !KEY_SECRET_LENGTHS.contains(&secret.0.len()) || !secret.0.bytes().all(|b| b.is_ascii_graphic()) {
+        if !(1..=KEY_BYTES_MAX).contains(&secret.0.len()) || !secret.0.bytes().all(|b| matches!(b, b' '..=b'~')) {
             return Err(AccessKeyError::InvalidSecret);
         }
         Ok(Self { id, secret })
+    }
+
+    /// Checks that a key is strong enough for production. Only the nodes of `quorate dev` accept a weak key.
+    ///
+    /// # Errors
+    /// Returns [`AccessKeyError::WeakId`] or [`AccessKeyError::WeakSecret`].
+    pub fn check_strength(id: &str, secret: &AccessSecret) -> Result<(), AccessKeyError> {
+        if id.len() < KEY_ID_BYTES_MIN {
+            return Err(AccessKeyError::WeakId);
+        }
+        // The ID is in every presigned URL.
+        if secret.0.len() < KEY_SECRET_BYTES_MIN || secret.0.contains(' ') || *secret.0 == *id {
+            return Err(AccessKeyError::WeakSecret);
+        }
+        Ok(())
     }
 
     /// Returns the access key ID.
@@ -220,7 +245,8 @@ impl Credential {
     }
 
     /// Returns the secret if the credential is an S3 access key.
-    pub(super) const fn secret(&self) -> Option<&AccessSecret> {
+    #[must_use]
+    pub const fn secret(&self) -> Option<&AccessSecret> {
         match &self.verifier {
             Verifier::Key(secret) | Verifier::ExpiringKey { secret, .. } => Some(secret),
             Verifier::Token { .. } => None,

@@ -13,6 +13,7 @@ use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
+use super::buckets::config::BucketGeneration;
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::record::{self, FormatError};
 use super::tags::{TAG_BYTES_MAX, TagError, validate_tags};
@@ -85,6 +86,8 @@ pub(super) struct Manifest {
     pub(super) content: ManifestContent,
     /// Whether the write of this manifest had no condition, and so did not depend on the previous object.
     pub(super) is_unconditional: bool,
+    /// The bucket that the put found before it wrote this manifest. The completion of a multipart upload reads none.
+    pub(super) generation: Option<BucketGeneration>,
 }
 
 /// The first fields of a [`Manifest`], which are all that a listing needs.
@@ -137,6 +140,15 @@ impl From<String> for ObjectDigest {
 }
 
 impl ObjectLabels {
+    /// The header with an object's storage class, which has no effect. It is absent for `STANDARD`.
+    pub const STORAGE_CLASS: &str = "x-amz-storage-class";
+
+    /// Returns the storage class with which the object was written.
+    #[must_use]
+    pub fn storage_class(&self) -> &str {
+        self.headers.get(Self::STORAGE_CLASS).map_or("STANDARD", String::as_str)
+    }
+
     /// Creates object metadata that consists only of a `content-type` header.
     #[cfg(test)]
     pub(super) fn with_content_type(content_type: &str) -> Self {
@@ -243,6 +255,7 @@ mod tests {
             labels: ObjectLabels::with_content_type("text/plain"),
             content,
             is_unconditional: true,
+            generation: None,
         }
     }
 

@@ -59,8 +59,11 @@ mod usage;
 mod write;
 
 pub use buckets::ListedBucket;
-pub use buckets::config::{BucketAcl, BucketConfig, BucketGeneration, CorsRule, PublicReadPolicy};
-pub use buckets::lifecycle::{Expiration, LifecycleCursor, LifecycleRule, LifecycleStats};
+pub use buckets::config::{BucketConfig, BucketGeneration, CorsRule, InertSetting};
+pub use buckets::lifecycle::{Expiration, LifecycleCursor, LifecycleRule, LifecycleStats, NoncurrentExpiration};
+pub use buckets::public_access::{
+    BucketAcl, ListingCondition, ListingParameter, ObjectOwnership, PublicAccessBlock, PublicRead, PublicReadPolicy,
+};
 pub use chunking::ByteSource;
 pub use commit::ObjectCondition;
 pub use error::ObjectError;
@@ -78,7 +81,7 @@ pub use read::{Object, ObjectInfo, manifest_address, object_at};
 pub use record::FormatError;
 pub use restore::ObjectSnapshot;
 pub use store::ObjectStore;
-pub use tags::TagError;
+pub use tags::{TagError, validate_tag};
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
 pub use usage::added_bytes;

@@ -234,7 +234,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let list = self.create_register(part_list_address(upload, list_hash), listed);
         let mut labels = record.multipart.clone().unwrap_or_default();
         labels.headers.extend(headers);
-        let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
+        let is_unconditional = *condition == ObjectCondition::None;
+        let manifest = Manifest { size, etag, labels, content, is_unconditional, generation: None };
         let outcome = self.commit_after(list, None, (bucket, name), condition, Some(&manifest), preserved_time).await;
         let info = match outcome {
             Ok(outcome) => ObjectInfo::new(name, manifest, outcome.modified(self.items.now())),

@@ -13,6 +13,7 @@ use quorate_protocol::types::{Address, Consistency, Hlc, OBJECTS_TABLE, WallTime
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, GetRequest};
 
+use super::buckets::config::BucketGeneration;
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, ChunkSlice, Extent, chunk_address, slices};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels, PartList};
@@ -51,6 +52,7 @@ pub struct Object<I> {
     name: ObjectName,
     info: ObjectInfo,
     write_time: Hlc,
+    generation: Option<BucketGeneration>,
     data: ObjectData,
     /// The time at which the reader last checked whether this version is still current.
     checked_at: WallTime,
@@ -136,6 +138,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             objects: self.clone(),
             bucket: bucket.clone(),
             name: name.clone(),
+            generation: manifest.generation,
             info: ObjectInfo::new(name, manifest, version.write_time().wall_time()),
             write_time: version.write_time(),
             data,
@@ -173,6 +176,11 @@ pub(super) fn references_upload(found: &GetReply, upload: u128) -> Result<bool, 
 }
 
 impl<I: RegisterStore> Object<I> {
+    /// Returns the generation of the bucket into which the object was put, if the object records it.
+    pub const fn bucket_generation(&self) -> Option<BucketGeneration> {
+        self.generation
+    }
+
     /// Returns the object's name, size, ETag and other properties.
     #[must_use]
     pub const fn info(&self) -> &ObjectInfo {

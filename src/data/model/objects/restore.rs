@@ -75,7 +75,8 @@ impl ObjectSnapshot {
         let etag = self.etag.clone();
         let mut labels = self.labels.clone();
         validate_tags(&std::mem::take(&mut labels.tags)).map_err(|_| "its tags are invalid")?;
-        let largest = Manifest { size: self.size, etag, labels, content, is_unconditional: true }.encode();
+        let largest =
+            Manifest { size: self.size, etag, labels, content, is_unconditional: true, generation: None }.encode();
         if largest.len() + TAG_BYTES_MAX > MANIFEST_BYTES_MAX || Manifest::decode(&largest).is_err() {
             return Err("its size, ETag or metadata exceeds the limit");
         }

@@ -53,18 +53,22 @@ pub(super) fn validate_tags(tags: &BTreeMap<String, String>) -> Result<(), TagEr
     if tags.len() > TAGS_MAX {
         return Err(TagError::TooMany(tags.len()));
     }
+    tags.iter().try_for_each(|(key, value)| validate_tag(key, value))
+}
+
+/// Checks the key and the value of one tag.
+pub fn validate_tag(key: &str, value: &str) -> Result<(), TagError> {
     let is_allowed = |c: char| c.is_alphanumeric() || (c.is_whitespace() && !c.is_control()) || PUNCTUATION.contains(c);
     let is_valid = |text: &str, max| text.encode_utf16().count() <= max && text.chars().all(is_allowed);
-    for (key, value) in tags {
-        if key.is_empty() || !is_valid(key, KEY_LENGTH_MAX) {
-            return Err(TagError::InvalidKey(key.chars().take(KEY_LENGTH_MAX + 1).collect()));
-        } else if key.starts_with("aws:") {
-            return Err(TagError::ReservedKey);
-        } else if !is_valid(value, VALUE_LENGTH_MAX) {
-            return Err(TagError::InvalidValue(key.clone()));
-        }
+    if key.is_empty() || !is_valid(key, KEY_LENGTH_MAX) {
+        Err(TagError::InvalidKey(key.chars().take(KEY_LENGTH_MAX + 1).collect()))
+    } else if key.starts_with("aws:") {
+        Err(TagError::ReservedKey)
+    } else if !is_valid(value, VALUE_LENGTH_MAX) {
+        Err(TagError::InvalidValue(key.to_owned()))
+    } else {
+        Ok(())
     }
-    Ok(())
 }
 
 impl<I: RegisterStore> ObjectStore<I> {

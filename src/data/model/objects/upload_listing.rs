@@ -37,6 +37,8 @@ pub struct ListedUpload {
     pub created: u64,
     /// The kind of checksum that the object will have.
     pub checksum: Option<ChecksumMode>,
+    /// The storage class that the object will have.
+    pub storage_class: String,
 }
 
 /// One page of the multipart uploads of a bucket.
@@ -73,12 +75,15 @@ impl<I: RegisterStore> ObjectStore<I> {
             let (items, rest) = self.read_page(range).await?;
             next = rest;
             for (_, found) in items {
-                let upload = Upload::of(&found)?.filter(|upload| upload.multipart.is_some());
-                let Some(Upload { name, id, created, checksum, .. }) = upload else { continue };
+                let upload = Upload::of(&found)?;
+                let Some(Upload { name, id, created, checksum, multipart: Some(labels), .. }) = upload else {
+                    continue;
+                };
                 let Some(suffix) = name.strip_prefix(prefix) else { continue };
+                let storage_class = labels.storage_class().to_owned();
                 let (position, entry) = match suffix.split_once(delimiter).filter(|_| !delimiter.is_empty()) {
                     Some((group, _)) => ((format!("{prefix}{group}{delimiter}"), None), None),
-                    None => ((name, Some((created, id))), Some(ListedUpload { id, created, checksum })),
+                    None => ((name, Some((created, id))), Some(ListedUpload { id, created, checksum, storage_class })),
                 };
                 if position > after {
                     smallest.insert(position, entry);

@@ -115,14 +115,16 @@ impl<I: RegisterStore> ObjectStore<I> {
         digest: impl FnOnce() -> io::Result<S> + Send,
         preserved_time: Option<Hlc>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let created = self.find_bucket(bucket).await?;
+        let (created, generation) = self.find_record(bucket).await?;
+        let generation = Some(generation);
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         let is_unconditional = *condition == ObjectCondition::None;
         if first.len() < INLINE_BYTES_MAX {
             let size = first.len() as u64;
             let content = ManifestContent::Inline(first.clone());
-            let manifest = Manifest { size, etag: String::new(), labels: labels.clone(), content, is_unconditional };
+            let manifest =
+                Manifest { size, etag: String::new(), labels: labels.clone(), content, is_unconditional, generation };
             if manifest.encode().len() + DIGEST_BYTES_MAX <= INLINE_BYTES_MAX {
                 let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
                 labels.headers.extend(headers);
@@ -156,9 +158,10 @@ impl<I: RegisterStore> ObjectStore<I> {
             let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
             let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
             labels.headers.extend(headers);
-            let manifest = Manifest { size, etag, labels, content: ManifestContent::Extent(id), is_unconditional };
-            let content = writes.finish();
-            match self.commit_after(content, known, (bucket, name), condition, Some(&manifest), preserved_time).await {
+            let content = ManifestContent::Extent(id);
+            let manifest = Manifest { size, etag, labels, content, is_unconditional, generation };
+            let stored = writes.finish();
+            match self.commit_after(stored, known, (bucket, name), condition, Some(&manifest), preserved_time).await {
                 Err(error @ ObjectError::Store(_)) => Err(error),
                 outcome => Ok((manifest, outcome)),
             }

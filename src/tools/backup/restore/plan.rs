@@ -78,6 +78,12 @@ impl<'a> RestorePlan<'a> {
             for entry in access.absent_from(&change.join(session.policy().clone())) {
                 progress.warn(format!("{entry} is not restored, because the cluster has changed or revoked it"));
             }
+            for id in access.weak_keys() {
+                progress.warn(format!(
+                    "the access key {id} is not restored, because it is too weak for production; add another with \
+                     `quorate access key add`"
+                ));
+            }
             if let omitted @ 1.. = access.omitted_credentials {
                 progress.warn(format!("the backup is not encrypted, so it lacks {}", plural(omitted, "credential")));
             }

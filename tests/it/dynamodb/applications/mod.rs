@@ -5,6 +5,7 @@
 mod vault;
 
 use super::clients::{run, run_in_new_cluster};
+use crate::dev_command::run_in_dev_cluster;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 
 /// Lets Node.js find its packages from the current directory.
@@ -97,6 +98,14 @@ fn langgraph_resumes_from_its_checkpoints() {
 #[ignore = "soak-dynamodb"]
 fn electrodb_updates_and_queries_two_entities_in_one_table() {
     run_javascript("electrodb.mjs");
+}
+
+#[test]
+#[ignore = "soak-dynamodb"]
+fn dynamodb_admin_manages_a_table_of_a_dev_cluster_with_its_default_credentials() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/dynamodb/applications/dynamodb_admin.mjs");
+    let node = "env -i PATH=\"$PATH\" DYNAMO_ENDPOINT=$AWS_ENDPOINT_URL_DYNAMODB node --input-type=module";
+    run_in_dev_cluster(&["--access-key=key:secret"], &format!("{LINK_PACKAGES} && {node} <{script}"));
 }
 
 #[test]

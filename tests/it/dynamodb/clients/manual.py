@@ -16,7 +16,7 @@ COMMANDS = {"sh": ". /dev/stdin", "python": "python-aws", "js": "node --input-ty
 SETUP = 'unset ${!AWS_ENDPOINT_URL*} AWS_REGION AWS_DEFAULT_REGION; aws() { python-aws -m awscli "$@"; }\n'
 
 manual = (pathlib.Path(__file__).parents[4] / "src/docs/guide/dynamodb.md").read_text()
-manual = manual.replace("http://127.0.0.1:7401", os.environ["AWS_ENDPOINT_URL_DYNAMODB"])
+manual = manual.replace("http://127.0.0.1:7491", os.environ["AWS_ENDPOINT_URL_DYNAMODB"])
 text = "".join(manual.split(f"\n## {section}\n")[1].split("\n## ")[0] for section in SECTIONS)
 blocks = re.findall(r"```(\w+)\n(.*?)```(?:\s*```text\n(.*?)```)?", text, re.DOTALL)
 blocks = [block for block in blocks if block[0] in sys.argv[1:]]

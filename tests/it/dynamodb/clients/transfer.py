@@ -99,7 +99,7 @@ def run_guide(port):
     s3.create_bucket(Bucket="photos")
     s3.put_object(Bucket="photos", Key="cat", Body=b"cat", Metadata={"owner": "ada"})
     guide = (pathlib.Path(__file__).parents[4] / "src/docs/guide/migrating.md").read_text()
-    guide = re.sub(r"\b740([01])\b", lambda match: str(port + int(match[1])), guide)
+    guide = guide.replace("--base-port 7400", f"--base-port {port}")
     blocks = re.findall(r"```(sh|hcl)\n(.*?)```", guide, re.DOTALL)
     steps = [code if language == "sh" else f"cat >main.tf <<'END'\n{code}END\n" for language, code in blocks]
     setup = """

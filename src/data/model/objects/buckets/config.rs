@@ -1,10 +1,11 @@
-//! The configuration of a bucket: public access, CORS rules and lifecycle rules.
+//! The configuration of a bucket: public access, CORS rules, lifecycle rules and tags.
 //!
 //! The configuration is one linearizable item, separate from the bucket record that every put reads. It names the
 //! [`BucketGeneration`] for which it was written, and is ignored for any other. A new bucket therefore never inherits
 //! the configuration of a deleted one, even if the cleanup was interrupted or a write was delayed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::fmt;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use quorate_protocol::wire::{GetReply, RangeRequest};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::LifecycleRule;
+use super::public_access::{BucketAcl, ObjectOwnership, PublicAccessBlock, PublicReadPolicy};
 use super::{CONFIGS_KEY, bucket_address};
 use crate::objects::error::ObjectError;
 use crate::objects::invocation::TargetWrite;
@@ -32,8 +34,17 @@ const BUCKET_CONFIG: &str = "bucket configuration";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketGeneration(Hlc);
 
+impl BucketGeneration {
+    /// Returns the generation of the bucket record that a read has found, if any.
+    pub(super) fn of(found: &GetReply) -> Option<Self> {
+        found.versions.first().map(|version| Self(version.write_time()))
+    }
+}
+
 /// The settings of a bucket. By default, a bucket is private and has no rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+// The backups of 0.4.0 lack some fields.
+#[serde(default)]
 pub struct BucketConfig {
     /// The canned ACL.
     pub acl: BucketAcl,
@@ -43,35 +54,29 @@ pub struct BucketConfig {
     pub cors: Vec<CorsRule>,
     /// The lifecycle rules. All enabled ones apply.
     pub lifecycle: Vec<LifecycleRule>,
+    /// The public access block.
+    pub public_access_block: Option<PublicAccessBlock>,
+    /// The ownership control.
+    pub ownership: Option<ObjectOwnership>,
+    /// The bucket's tags, which have no effect.
+    pub tags: BTreeMap<String, String>,
+    /// The other settings without an effect.
+    pub inert: BTreeSet<InertSetting>,
 }
 
-/// A canned ACL of a bucket.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BucketAcl {
-    /// Listing the bucket requires a grant.
-    #[default]
-    Private,
-    /// Anyone may list the bucket. As in Amazon S3, this does not make its objects readable.
-    PublicRead,
-}
-
-/// A bucket policy that lets anyone read some objects.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublicReadPolicy {
-    /// The JSON document as it was submitted.
-    pub document: String,
-    /// The names of the public objects. A trailing `*` matches any suffix.
-    pub patterns: Vec<String>,
-}
-
-impl PublicReadPolicy {
-    /// Returns whether anyone may read the object `name`.
-    #[must_use]
-    pub fn allows(&self, name: &str) -> bool {
-        self.patterns
-            .iter()
-            .any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix)))
-    }
+/// A setting that asks for nothing. It is stored because provisioning tools wait until they read it back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum InertSetting {
+    /// Transfer acceleration is suspended.
+    AccelerationSuspended,
+    /// Versioning, which was never enabled, is suspended.
+    VersioningSuspended,
+    /// MFA delete is disabled.
+    MfaDeleteDisabled,
+    /// Bucket keys, which concern only the unsupported encryption with KMS, are enabled.
+    BucketKeyEnabled,
+    /// The minimum size for transitions, of which there are none, varies by storage class.
+    TransitionSizeVaries,
 }
 
 /// A rule that lets web pages of other origins send requests to a bucket. It grants no access by itself.
@@ -110,7 +115,7 @@ impl BucketConfig {
     #[must_use]
     pub fn deactivated(&self) -> Self {
         let lifecycle = self.lifecycle.iter().map(|rule| LifecycleRule { is_enabled: false, ..rule.clone() }).collect();
-        Self { acl: BucketAcl::Private, policy: None, cors: self.cors.clone(), lifecycle }
+        Self { acl: BucketAcl::Private, policy: None, lifecycle, ..self.clone() }
     }
 
     /// Decodes the value of a configuration item.
@@ -143,24 +148,6 @@ impl fmt::Display for BucketConfig {
     }
 }
 
-impl fmt::Display for BucketAcl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Private => "private",
-            Self::PublicRead => "public-read",
-        })
-    }
-}
-
-impl fmt::Display for PublicReadPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The audit log truncates long entries, so the broadest patterns come first.
-        let mut patterns = self.patterns.clone();
-        patterns.sort_by_key(|pattern| (!pattern.ends_with('*'), pattern.len()));
-        write!(f, "public={}", patterns.join(",").escape_debug())
-    }
-}
-
 fn config_address(name: Bytes) -> Address {
     Address::new(BUCKET_CONFIGS_TABLE.into(), CONFIGS_KEY.into(), name).expect("a bucket name fits in a sort key")
 }
@@ -182,8 +169,7 @@ impl BucketName {
 impl<I: RegisterStore> ObjectStore<I> {
     /// Returns the generation of a bucket, or `None` if the bucket does not exist.
     pub async fn bucket_generation(&self, name: &BucketName) -> Result<Option<BucketGeneration>, StoreError<I>> {
-        let found = self.read_record(name).await?;
-        Ok(found.versions.first().map(|version| BucketGeneration(version.write_time())))
+        Ok(BucketGeneration::of(&self.read_record(name).await?))
     }
 
     /// Returns the generation and the configuration of a bucket.
@@ -199,6 +185,19 @@ impl<I: RegisterStore> ObjectStore<I> {
         name: &BucketName,
         edit: impl Fn(&mut BucketConfig) + Send,
     ) -> Result<(), StoreError<I>> {
+        let edit = move |config: &mut BucketConfig| {
+            edit(config);
+            Ok::<_, Infallible>(())
+        };
+        self.try_configure_bucket(name, edit).await.map(drop)
+    }
+
+    /// Like [`Self::configure_bucket`], but changes nothing and returns the error of `edit` if that fails.
+    pub async fn try_configure_bucket<E>(
+        &self,
+        name: &BucketName,
+        edit: impl Fn(&mut BucketConfig) -> Result<(), E> + Send,
+    ) -> Result<Result<(), E>, StoreError<I>> {
         let mut target = self.target(config_address(name.to_key()));
         for _ in 0..CAS_ATTEMPTS_MAX {
             let (found, generation) = self.read_config(name).await?;
@@ -208,7 +207,9 @@ impl<I: RegisterStore> ObjectStore<I> {
                 Err(FormatError::Malformed { .. }) => BucketConfig::default(),
                 config => config?,
             };
-            edit(&mut config);
+            if let Err(error) = edit(&mut config) {
+                return Ok(Err(error));
+            }
             let value = record::encode(&(generation, &config));
             if BucketConfig::decode(&value).is_err() {
                 return Err(ObjectError::ConfigTooLarge(value.len()));
@@ -216,7 +217,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             // An unchanged configuration is written too, so that no earlier change with an unknown outcome can apply.
             let change = if config.is_default() { Change::Delete } else { Change::put(value) };
             if !matches!(target.write_if(if_unchanged(&found)?, change).await?, TargetWrite::ConditionFailed(_)) {
-                return Ok(());
+                return Ok(Ok(()));
             }
         }
         Err(ObjectError::Contended)

@@ -6,7 +6,8 @@
 //! 2. If any of them is due, check that the bucket and its rules are unchanged.
 //! 3. Delete each due manifest on the condition of the revision from step 1, without a retry.
 //!
-//! This order upholds I21 (lifecycle rules spare later writes). Any number of passes may run concurrently.
+//! This order upholds I21 (lifecycle rules spare later writes). A change of an object's tags is such a write. Any number
+//! of passes may run concurrently.
 
 use std::ops::Range;
 
@@ -37,6 +38,8 @@ const END: &[u8] = &[0xFF];
 
 /// A rule that deletes objects or aborts multipart uploads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+// The backups of 0.4.0 lack some fields.
+#[serde(default)]
 pub struct LifecycleRule {
     /// The name of the rule.
     pub id: String,
@@ -46,6 +49,10 @@ pub struct LifecycleRule {
     pub prefix: String,
     /// Whether the prefix was given in a `Filter` element. S3 tools expect to read a rule back in the same form.
     pub has_filter: bool,
+    /// Whether the conditions of the filter were given in an `And` element, which several conditions always are.
+    pub has_and: bool,
+    /// The keys and values of the tags that an object must all have.
+    pub tags: Vec<(String, String)>,
     /// The size in bytes that an object must exceed.
     pub larger_than: Option<u64>,
     /// The size in bytes that an object must stay below.
@@ -54,6 +61,19 @@ pub struct LifecycleRule {
     pub expiration: Option<Expiration>,
     /// The age in days at which multipart uploads are aborted.
     pub abort_upload_days: Option<u32>,
+    /// The expiration of noncurrent versions. It has no effect, because a bucket has none.
+    pub noncurrent: Option<NoncurrentExpiration>,
+    /// Whether expired delete markers are removed, if the rule says so. It has no effect, because a bucket has none.
+    pub removes_delete_markers: Option<bool>,
+}
+
+/// The conditions under which a lifecycle rule deletes a noncurrent version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NoncurrentExpiration {
+    /// The number of days for which the version must have been noncurrent.
+    pub days: Option<u32>,
+    /// The number of newer noncurrent versions that must exist.
+    pub newer_versions: Option<u32>,
 }
 
 /// The time at which a lifecycle rule deletes an object.
@@ -79,10 +99,11 @@ const fn day(time: WallTime) -> u64 {
 }
 
 impl LifecycleRule {
-    fn expires(&self, name: &ObjectName, size: u64, written: WallTime, now: WallTime) -> bool {
+    fn expires(&self, name: &ObjectName, manifest: &Manifest, written: WallTime, now: WallTime) -> bool {
         name.as_str().starts_with(&self.prefix)
-            && self.larger_than.is_none_or(|bound| size > bound)
-            && self.smaller_than.is_none_or(|bound| size < bound)
+            && self.larger_than.is_none_or(|bound| manifest.size > bound)
+            && self.smaller_than.is_none_or(|bound| manifest.size < bound)
+            && self.tags.iter().all(|(key, value)| manifest.labels.tags.get(key) == Some(value))
             && self.expiration.is_some_and(|expiration| expiration.is_due(written, now))
     }
 
@@ -153,7 +174,7 @@ impl DueItem {
         let version = found.versions.first()?;
         let manifest = Manifest::decode(&version.value).ok()?;
         let written = version.write_time().wall_time();
-        let is_due = rules.iter().any(|rule| rule.expires(&name, manifest.size, written, now));
+        let is_due = rules.iter().any(|rule| rule.expires(&name, &manifest, written, now));
         is_due.then_some(Self::Object(name, manifest))
     }
 }

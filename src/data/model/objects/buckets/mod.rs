@@ -15,6 +15,7 @@ use quorate_protocol::replica::stripe_position;
 use quorate_protocol::types::{Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, OBJECT_GC_TABLE, TableName, WallTime};
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 
+use self::config::BucketGeneration;
 use super::error::ObjectError;
 use super::gc_record::gc_record_address;
 use super::invocation::{Target, TargetWrite};
@@ -27,6 +28,7 @@ use crate::registers::RegisterStore;
 
 pub(super) mod config;
 pub(super) mod lifecycle;
+pub(super) mod public_access;
 
 /// The key of all configurations. Nodes cache them, so it gets few reads.
 const CONFIGS_KEY: &str = "all";
@@ -94,8 +96,14 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Returns the creation time of a bucket, or fails with [`ObjectError::NoSuchBucket`].
     pub async fn find_bucket(&self, name: &BucketName) -> Result<WallTime, StoreError<I>> {
+        Ok(self.find_record(name).await?.0)
+    }
+
+    /// Like [`Self::find_bucket`], but also returns the bucket's generation.
+    pub(super) async fn find_record(&self, name: &BucketName) -> Result<(WallTime, BucketGeneration), StoreError<I>> {
         let found = self.read_record(name).await?;
-        self.creation_time(&name.record_address(), &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
+        let record = self.creation_time(&name.record_address(), &found).zip(BucketGeneration::of(&found));
+        record.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
     }
 
     /// Reads a bucket's record, together with the concurrent requests for it.

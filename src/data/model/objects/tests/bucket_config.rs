@@ -133,6 +133,30 @@ async fn pass_deletes_exactly_what_the_enabled_rules_select() {
 }
 
 #[test]
+fn rule_with_tags_expires_only_objects_that_have_all_of_them() {
+    let fixture = Fixture::new();
+    let pairs = |tags: &[(&str, &str)]| tags.iter().map(|&(key, value)| (key.into(), value.into())).collect::<Vec<_>>();
+    let wanted = [("a", "1"), ("b", "")];
+    let objects: [(_, &[_], _); 5] = [
+        ("both", &wanted, true),
+        ("more", &[("a", "1"), ("b", ""), ("c", "1")], true),
+        ("one", &[("a", "1")], false),
+        ("other value", &[("a", "2"), ("b", "")], false),
+        ("none", &[], false),
+    ];
+    for (name, tags, _) in objects {
+        fixture.put(name, &bytes(9, 1)).unwrap();
+        let tags = pairs(tags).into_iter().collect();
+        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(name)), tags)).unwrap();
+    }
+    fixture.set_rules(&[LifecycleRule { tags: pairs(&wanted), ..rule("", PAST) }]);
+    poll_once(fixture.pass(&mut LifecycleCursor::default()));
+    for (name, _, is_due) in objects {
+        assert_eq!(fixture.get(name).is_err(), is_due, "{name}");
+    }
+}
+
+#[test]
 fn i21_identical_object_written_during_a_pass_survives() {
     for size in [9, SIZE] {
         let outcomes = (0..=REQUESTS_MAX).map(|requests| {

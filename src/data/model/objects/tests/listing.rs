@@ -94,6 +94,7 @@ fn listing_fetches_all_labels_but_no_inline_content() {
         labels: labels.clone(),
         content: ManifestContent::Inline("x".into()),
         is_unconditional: true,
+        generation: None,
     };
     let address = manifest_address(&fixture.bucket, &object_name("labeled"));
     poll_once(fixture.objects.create_register(address, manifest.encode())).unwrap();

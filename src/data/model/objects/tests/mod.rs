@@ -444,6 +444,7 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
         labels: ObjectLabels::default(),
         content: manifest::ManifestContent::Inline("x".into()),
         is_unconditional: true,
+        generation: None,
     };
     poll_once(fixture.objects.commit((&fixture.bucket, &object_name("late")), ALWAYS, Some(&manifest), None)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
