@@ -56,6 +56,12 @@ impl Fixture {
         let mut lines: Vec<String> = serde_json::from_value(self.expected[name].clone()).expect("expected lines");
         let now = humantime::format_rfc3339(SystemTime::now()).to_string();
         lines.retain(|line| line.split_once("\"expires_at\":\"").is_none_or(|(_, time)| *time > *now));
+        // The lines that are not JSON come from S3 listings, which had milliseconds in 0.4.0.
+        for line in lines.iter_mut().filter(|line| !line.starts_with('{')) {
+            if let Some(end) = line.find("Z ").or(line.find("Z<")) {
+                line.replace_range(end - 3..end, "000");
+            }
+        }
         lines
     }
 

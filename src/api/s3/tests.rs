@@ -39,7 +39,7 @@ pub(crate) async fn send_with_headers(
     body: &str,
     headers: &[(&str, &str)],
 ) -> Response<String> {
-    let date = format_date(to_system_time(wall_clock()));
+    let date = format_date(to_system_time(s3.backend.now()));
     let scope = format!("{}/any/s3/aws4_request", &date[..8]);
     let mut headers = [headers, &[("host", "localhost"), ("x-amz-date", &date)]].concat();
     headers.sort_unstable();
@@ -141,7 +141,7 @@ async fn denied_request_reaches_no_shard_and_is_audited_if_administrative() {
 #[tokio::test]
 async fn stored_times_follow_the_corrected_clock() {
     let (node, s3) = open();
-    let corrected = WallTime::from_millis(wall_clock().as_millis() - 600_000);
+    let corrected = WallTime::from_millis(wall_clock().as_millis() - 3_600_000);
     node.set_time(corrected);
     assert_eq!(send(&s3, "PUT", "/photos", "").await.status(), 200);
     let created = ObjectStore::new(s3.node_store()).find_bucket(&BucketName::new("photos").unwrap()).await;

@@ -214,9 +214,10 @@ async fn changed_truncated_or_oversized_body_stores_nothing() {
 async fn error_for_a_rewritten_header_mentions_the_proxy() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;
-    for (name, needle) in [("host", "no proxy changes"), ("x-amz-meta-added", "a proxy must not add it")] {
-        let mut request = Signer::at(wall_clock().as_millis() / 1_000).hashed();
-        request.headers_mut().insert(name, "127.0.0.1:1".parse().unwrap());
+    let signer = Signer::at(wall_clock().as_millis() / 1_000);
+    for (name, needle) in [("x-amz-decoded-content-length", "no proxy changes"), ("x-amz-meta-a", "must not add it")] {
+        let mut request = signer.unsigned_chunks();
+        request.headers_mut().insert(name, "05".parse().unwrap());
         assert_refused(&s3, request, needle).await;
     }
 }

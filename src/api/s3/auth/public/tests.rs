@@ -103,15 +103,15 @@ async fn run(s3: &Arc<S3Shared>, operation: &Operation, folder: &str) -> Respons
 
 #[tokio::test]
 async fn anonymous_request_succeeds_only_if_the_configuration_publishes_it() {
-    let location = || allow("s3:GetBucketLocation", "*", Value::Null);
+    let location = || allow("s3:GetBucketLocation", "*", json!({}));
     let prefix = |operator: &str, value: &str| listing(json!({operator: {"s3:prefix": ["other", value]}}));
     // The statements, and the access that they give inside and outside the prefix.
     let policies = [
         (vec![], "", ""),
         (vec![objects("in/*")], "get", ""),
         (vec![objects("in/a"), objects("*/b")], "get", ""),
-        (vec![listing(Value::Null)], "list", "list"),
-        (vec![location(), listing(Value::Null), objects("*")], "get list location", "get list location"),
+        (vec![listing(json!({}))], "list", "list"),
+        (vec![location(), listing(json!({})), objects("*")], "get list location", "get list location"),
         (vec![location(), prefix("StringEquals", "in/"), objects("in/*")], "get list location", "location"),
         (vec![prefix("StringLike", "i*")], "list", ""),
         (vec![prefix("StringEquals", "i*")], "", ""),

@@ -6,8 +6,8 @@
 //! 2. If any of them is due, check that the bucket and its rules are unchanged.
 //! 3. Delete each due manifest on the condition of the revision from step 1, without a retry.
 //!
-//! This order upholds I21 (lifecycle rules spare later writes). A change of an object's tags is such a write. Any number
-//! of passes may run concurrently.
+//! This order upholds I21 (lifecycle rules spare later writes). A change of an object's tags is such a write. Any
+//! number of passes may run concurrently.
 
 use std::ops::Range;
 
