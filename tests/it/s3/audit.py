@@ -123,6 +123,7 @@ ALSO_REQUIRED = {
     "LifecycleExpiration": ["Days"],
     "LifecycleRule": ["Expiration", "Filter"],
     "Owner": ["ID"],
+    "PublicAccessBlockConfiguration": ["IgnorePublicAcls"],
     "PutBucketLifecycleConfigurationRequest": ["LifecycleConfiguration"],
 }
 

@@ -70,6 +70,10 @@ EXPECTED_FAILURES = {
     "aborting an upload requires its object key, as in Amazon S3": "test_list_multiparts",
     "parts must have the checksum algorithm of their upload, as in Amazon S3": """
         test_multipart_upload_checksum_has_composite_suffix""",
+    "a setting is read back as it was set": "test_suspending_acceleration_on_not_configured_bucket_does_nothing",
+    "ExpiredObjectDeleteMarker=false asks for nothing, so it may accompany Days": "test_lifecycle_with_eodm",
+    "a reserved tag of a bucket gets the same message as that of an object": "test_put_bucket_tagging",
+    "the test ends with a request to AWS Config": "test_public_access_block",
 }
 
 

@@ -14,7 +14,7 @@ use super::text::label;
 use super::{DataRequest, PAGE_ROWS, bad_input, snapshot};
 use crate::error::ApiError;
 
-const LAG_NOTE: &str = "The figures come from a periodic listing of each bucket, and can lag behind.";
+const LAG_NOTE: &str = "The figures come from a listing of each bucket, and lag behind by 20 seconds or more.";
 
 pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
     let elements = match ObjectStore::new(request.store()).buckets().await {

@@ -27,10 +27,12 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
 
 pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let mut enabled = Vec::new();
+    let mut is_empty = true;
     let block = request.xml("PublicAccessBlockConfiguration").await?.fields(|fields| {
         let mut switch = |name| {
             // The API reference spells the values in upper case.
             let text = fields.value::<String>(name)?.map(|text| text.to_ascii_lowercase());
+            is_empty &= text.is_none();
             let is_on =
                 text.map_or(Ok(false), |text| text.parse()).map_err(|_| malformed(format!("invalid {name}")))?;
             enabled.extend(is_on.then_some(name));
@@ -43,6 +45,10 @@ pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
             restrict_public_buckets: switch("RestrictPublicBuckets")?,
         })
     })?;
+    // An empty document would turn all switches off.
+    if is_empty {
+        return Err(s3_error!(InvalidRequest, "Must specify at least one configuration."));
+    }
     let summary = format!("public-access-block={}", if enabled.is_empty() { "none".into() } else { enabled.join(",") });
     configure(request, summary, |config| config.public_access_block = Some(block)).await?;
     Ok(response::empty(StatusCode::OK))

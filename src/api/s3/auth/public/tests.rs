@@ -224,6 +224,7 @@ async fn access_block_and_ownership_control_refuse_public_settings() {
     site(&s3, &[]).await;
     let set_acl = async |target| send_with_headers(&s3, "PUT", target, "", PUBLIC_READ).await.status();
     block(&s3, "BlockPublicPolicy").await;
+    assert_eq!(send(&s3, "PUT", "/site?publicAccessBlock", "<PublicAccessBlockConfiguration/>").await.status(), 400);
     let policy = json!({"Statement": objects("*")}).to_string();
     assert_eq!(send(&s3, "PUT", "/site?policy", &policy).await.status(), 403);
     block(&s3, "BlockPublicAcls").await;
