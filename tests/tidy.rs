@@ -257,6 +257,30 @@ fn data_models_name_no_system_module_but_tokio_channels() {
     assert_none(&violations);
 }
 
+/// Returns the files of the product in which `is_match` holds for a line, apart from comments and tests, and those of
+/// `expected` in which it holds for none.
+fn unexpected_files(expected: &[&str], is_match: impl Fn(&str) -> bool) -> Vec<String> {
+    let has_match = |(path, text): &(String, String)| {
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        !["test", "fake_node", "/examples/", "/build.rs"].iter().any(|part| path.contains(part))
+            && code.lines().any(|line| !line.trim_start().starts_with("//") && is_match(line))
+    };
+    let sources = texts(".rs").into_iter().filter(has_match);
+    let found: BTreeSet<_> = sources.filter_map(|(path, _)| path.strip_prefix("src/").map(String::from)).collect();
+    Vec::from_iter(&found ^ &expected.iter().copied().map(String::from).collect())
+}
+
+/// A new caller of the verifier needs an entry in `UPLOADS`, which tests each kind of S3 signature against each check.
+#[test]
+fn signatures_are_checked_only_by_the_verifier() {
+    let entries =
+        ["api/dynamodb/service.rs", "api/s3/auth/form.rs", "api/s3/auth/presigned_v2.rs", "api/s3/auth/signature.rs"];
+    assert_none(&unexpected_files(&entries, |line| line.contains("verifier.verify(&signature")));
+    // The second file only ends the transfers of a revoked key.
+    let readers = ["api/common/sigv4/verifier.rs", "api/s3/auth/mod.rs"];
+    assert_none(&unexpected_files(&readers, |line| line.contains("backend.access_key(")));
+}
+
 /// `output` escapes what a user may have written. The other two files pass their text through the same function.
 #[test]
 fn commands_write_to_the_standard_streams_only_through_output() {

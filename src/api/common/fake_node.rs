@@ -82,6 +82,8 @@ struct State {
     minted: u64,
     queued: usize,
     is_revoked: bool,
+    /// The secret that has replaced [`SECRET`].
+    secret: Option<&'static str>,
     /// The number of requests that the rate quota still admits, if there is one.
     quota: Option<u32>,
     audit_events: Vec<AuditEvent>,
@@ -169,6 +171,10 @@ impl FakeBackend {
     pub fn fail(&self, code: FailureCode, text: &str, stored: Vec<StoredCopy>) {
         let failure = Failure { stored, ..Failure::new(code, text) };
         self.script(ScriptedReply::Reply(Ok(error_frame(&failure))));
+    }
+
+    pub fn set_secret(&self, secret: &'static str) {
+        self.state.lock().unwrap().secret = Some(secret);
     }
 
     /// Returns whether a scripted reply is still unused.
@@ -536,7 +542,8 @@ impl Backend for FakeBackend {
     }
 
     fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
-        Ok((self.authenticate(id)?, AccessSecret::new(SECRET.to_owned())))
+        let secret = self.state.lock().unwrap().secret.unwrap_or(SECRET);
+        Ok((self.authenticate(id)?, AccessSecret::new(secret.to_owned())))
     }
 
     fn authenticate(&self, token: &str) -> Result<Role, Failure> {

@@ -13,15 +13,12 @@ use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use futures_util::future::BoxFuture;
 use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, REQUEST_TIMEOUT, Session};
-use quorate_frontend::sigv4::{
-    Signature, SignedRequest, SigningKeyCache, hex_digest, set_response_date, single_header,
-};
+use quorate_frontend::sigv4::{SignedContent, SignedRequest, Verifier, hex_digest, set_response_date, single_header};
 use quorate_frontend::{
     BodyBudget, BufferKind, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
     Router, body, request_record,
 };
-use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessSecret};
+use quorate_protocol::access::AccessLevel;
 use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestId, RequestOutcome};
 
 use crate::cors;
@@ -55,7 +52,7 @@ struct DynamoDbService {
     /// The same for small bodies. It is so large that no client can use up its share, even if that is the share of a
     /// proxy with other clients behind it.
     small_bodies: BodyBudget,
-    signing_keys: SigningKeyCache,
+    verifier: Verifier,
 }
 
 /// The body of a response, with the error that it describes, if any.
@@ -100,7 +97,7 @@ impl DynamoDbShared {
             large_bodies: budget(self.backend.memory_budget(BufferKind::DynamoDbBodies)),
             // One client may use half of a budget.
             small_bodies: budget(HttpMemoryBudget::new(2 * CONNECTIONS_MAX * SMALL_BODY_BYTES, Arc::default())),
-            signing_keys: SigningKeyCache::default(),
+            verifier: Verifier::new(self.backend.clone()),
         })
     }
 }
@@ -187,11 +184,6 @@ impl DynamoDbService {
         let backend = &self.shared.backend;
         backend.view().ok_or_else(Failure::uninitialized)?;
         validate_http(request)?;
-        let has_token = request.headers.get_all("x-amz-security-token").iter().any(|token| !token.is_empty());
-        if has_token && !backend.is_development() {
-            let message = "session tokens (X-Amz-Security-Token) are not supported by Quorate; unset AWS_SESSION_TOKEN";
-            return Err(Rejection::UnrecognizedClient.with(message));
-        }
         let operation = Operation::from_target(single_header(&request.headers, "x-amz-target")?.unwrap_or_default())?;
         *label = operation.name();
         request_record::update(|record| {
@@ -199,17 +191,14 @@ impl DynamoDbService {
             record.is_write = operation.level() != AccessLevel::Read;
         });
 
-        let signature = parse_signature(&request.headers, backend.now())?;
-        self.find_key(&signature)?;
+        let signature = parse_signature(&request.headers, &self.verifier)?;
         let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= SMALL_BODY_BYTES as u64);
         let budget = if is_small { &self.small_bodies } else { &self.large_bodies };
         let buffered = body::read(body, BODY_BYTES_MAX, budget, peer.identity()).await.map_err(body_error)?;
-        // A large body can take minutes, in which the key may have been revoked.
-        let (principal, secret) = self.find_key(&signature)?;
         // `x-amz-content-sha256` is an ordinary header here, so `UNSIGNED-PAYLOAD` cannot exempt a body.
         let payload = hex_digest(&buffered.value);
-        let signed = SignedRequest { head: request, query: &[], payload: &payload };
-        self.signing_keys.verify(&signature, &secret, &signed)?;
+        let signed = SignedContent::Request(SignedRequest { head: request, query: &[], payload: &payload });
+        let (principal, _) = self.verifier.verify(&signature, &request.headers, &signed)?;
         let invocation = parse_invocation(&request.headers, &signature, operation, &payload);
 
         peer.set_authenticated(&principal);
@@ -237,15 +226,6 @@ impl DynamoDbService {
             Ok(json) => Reply { error: None, body: memory.into_response(json) },
             // The error of a failed condition can hold a whole item.
             Err(error) => Reply { body: memory.into_response(error.to_json()), error: Some(error.into()) },
-        })
-    }
-
-    /// Returns the principal and the secret of the key that a signature names.
-    fn find_key(&self, signature: &Signature<'_>) -> Result<(Role, AccessSecret), RequestError> {
-        self.shared.backend.access_key(signature.key_id()).map_err(|failure| match failure.code {
-            FailureCode::NotAllowed => Rejection::UnrecognizedClient
-                .with(format!("The security token included in the request is invalid: {failure}")),
-            _ => failure.into(),
         })
     }
 }

@@ -2,19 +2,19 @@
 
 use axum::http::HeaderMap;
 use quorate_dynamodb::{Invocation, Operation};
-use quorate_frontend::sigv4::{AwsService, Signature, SignatureError, single_header};
+use quorate_frontend::sigv4::{AwsService, Signature, SignatureError, Verifier, single_header};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::types::WallTime;
+use quorate_protocol::wire::FailureCode;
 
 use crate::error::{Rejection, RequestError};
 
 const INVALID_HEADER_LIST: &str = "SignedHeaders must be sorted, in lower case, and list no header twice";
 
-/// Parses the signature of a request, and makes the checks that need neither the secret nor the body.
-pub(crate) fn parse_signature(headers: &HeaderMap, now: WallTime) -> Result<Signature<'_>, RequestError> {
+/// Parses the signature of a request, and makes the checks that do not need the body.
+pub(crate) fn parse_signature<'a>(headers: &'a HeaderMap, verifier: &Verifier) -> Result<Signature<'a>, RequestError> {
     let signature = Signature::from_headers(AwsService::DynamoDb, headers)?;
-    signature.validate(now)?;
+    verifier.validate(&signature, headers)?;
     let incomplete = |message: &str| Err(Rejection::IncompleteSignature.with(message));
     let names = signature.signed_headers();
     if !names.is_sorted() || names.iter().any(|name| name.bytes().any(|byte| byte.is_ascii_uppercase())) {
@@ -56,6 +56,12 @@ impl From<SignatureError> for RequestError {
     fn from(error: SignatureError) -> Self {
         let rejection = match error {
             SignatureError::InvalidHeaderList => return Rejection::IncompleteSignature.with(INVALID_HEADER_LIST),
+            SignatureError::AccessKey(failure) if failure.code == FailureCode::NotAllowed => {
+                let message = format!("The security token included in the request is invalid: {failure}");
+                return Rejection::UnrecognizedClient.with(message);
+            }
+            SignatureError::AccessKey(failure) => return failure.into(),
+            SignatureError::SessionToken => Rejection::UnrecognizedClient,
             SignatureError::MissingAuthorization => Rejection::MissingToken,
             SignatureError::WrongService(_)
             | SignatureError::InvalidScopeDate

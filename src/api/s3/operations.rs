@@ -314,7 +314,6 @@ mod tests {
             ("POST /abc/k?uploads", ("x-amz-storage-class", "GLACIER")),
             ("PUT /abc/k", ("x-amz-checksum-sha512", "AA==")),
             ("GET /abc/k", ("x-amz-server-side-encryption-customer-key", "x")),
-            ("GET /abc", ("x-amz-security-token", "x")),
         ] {
             assert!(route(line, &[header]).expect_err(header.0).contains(header.0));
         }

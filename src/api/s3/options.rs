@@ -27,8 +27,8 @@ use crate::query::Query;
 /// The headers that every operation accepts. They belong to the signature or describe the client.
 #[rustfmt::skip]
 const COMMON_HEADERS: &[&str] = &[
-    "x-amz-api-version", "x-amz-cf-", "x-amz-content-sha256", "x-amz-date", "x-amz-decoded-content-length", "x-amz-te",
-    "x-amz-user-agent",
+    "x-amz-api-version", "x-amz-cf-", "x-amz-content-sha256", "x-amz-date", "x-amz-decoded-content-length",
+    "x-amz-security-token", "x-amz-te", "x-amz-user-agent",
 ];
 /// The headers that have a meaning only in responses. Some clients send those of a read back with a write.
 #[rustfmt::skip]
@@ -72,7 +72,6 @@ const LIMITED: &[(&str, &[&str], &[&str])] = &[
     ("x-amz-object-lock-", CREATE_OBJECT, &[]),
     ("x-amz-optional-object-attributes", ALL, &["RestoreStatus"]),
     ("x-amz-request-payer", ALL, &["requester"]),
-    ("x-amz-security-token", ALL, &[]),
     ("x-amz-server-side-encryption-bucket-key-enabled", CREATE_OBJECT, &["false", "true"]),
     ("x-amz-server-side-encryption-", ALL, &[]),
     ("x-amz-skip-destination-validation", ALL, &["false", "true"]),

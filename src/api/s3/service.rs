@@ -201,16 +201,12 @@ impl S3Service {
             }
             _ => auth::verify_request(&self.shared, request, &address, &mut query)?,
         };
-        if self.shared.backend.is_development() {
-            // The signature covers the token, so it can be dropped only now.
-            signed.headers.remove("x-amz-security-token");
-        }
         // Anonymous requests must not cause status 501, which counts as a server error.
-        let operation = operation.map_err(|error| if signed.key_id.is_some() { error } else { auth::unsigned() })?;
+        let operation = operation.map_err(|error| if signed.signer.is_some() { error } else { auth::unsigned() })?;
         let caller = S3Caller::authorize_request(
             &self.shared,
             peer,
-            signed.key_id,
+            signed.signer,
             &signed.headers,
             operation,
             &address,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_config::server::S3Config;
-use quorate_frontend::sigv4::SigningKeyCache;
+use quorate_frontend::sigv4::Verifier;
 use quorate_frontend::{
     Backend, BufferKind, ClientIdentity, MemoryCharge, NodeItemStore, RetryPolicy, ShardClient, StoreAccounting,
 };
@@ -24,7 +24,7 @@ pub struct S3Shared {
     pub(crate) transfers: TransferBudget,
     pub(crate) counters: ObjectCounters,
     pub(crate) bucket_configs: BucketConfigCache,
-    pub(crate) signing_keys: SigningKeyCache,
+    pub(crate) verifier: Verifier,
     /// The bucket whose lifecycle rules were last changed through this node.
     pub(crate) lifecycle_changed: watch::Sender<Option<BucketName>>,
 }
@@ -35,11 +35,11 @@ impl S3Shared {
         Arc::new(Self {
             shards: ShardClient::new(backend.clone(), RetryPolicy::Persistent, TableOwner::ObjectStore),
             transfers: TransferBudget::new(backend.memory_budget(BufferKind::S3Transfers)),
+            verifier: Verifier::new(backend.clone()),
             backend,
             config,
             counters: ObjectCounters::default(),
             bucket_configs: BucketConfigCache::default(),
-            signing_keys: SigningKeyCache::default(),
             lifecycle_changed: watch::Sender::new(None),
         })
     }

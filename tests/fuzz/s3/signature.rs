@@ -54,7 +54,7 @@ impl ScriptRequest {
     /// - `chunks` also signs the parts of the body between `|` as chunks. With `x-amz-trailer`, the last part is
     ///   the trailer.
     /// - `form` signs the first line of the body as the policy of the form that follows, which can use `$POLICY`,
-    ///   `$CREDENTIAL` and `$SIGNATURE`.
+    ///   `$CREDENTIAL`, `$DATE` and `$SIGNATURE`.
     pub(super) fn sign(mut self) -> Option<Self> {
         match self.scheme.as_str() {
             "v2" => self.presign_version2(),
@@ -131,6 +131,7 @@ impl ScriptRequest {
         let (policy, form) = split_once(&self.body, b"\n")?;
         let policy = STANDARD.encode(policy);
         let form = replace(form, "$CREDENTIAL", format!("{TOKEN}/{}", signer.scope).as_bytes());
+        let form = replace(&form, "$DATE", signer.time.as_bytes());
         let form = replace(&form, "$SIGNATURE", hex(hmac::sign(&signer.key, policy.as_bytes()).as_ref()).as_bytes());
         self.body = replace(&form, "$POLICY", policy.as_bytes());
         Some(())

@@ -86,7 +86,7 @@ def check_policy():
         assert denial(*line.split()) == denied, line
     denial("PUT", "/site/pub/b", {"x-amz-copy-source": "site/pub/a"})
     assert unsigned("GET", "/site/pub/a?response-content-type=text/html").status == 400
-    assert unsigned("GET", "/site/pub/a", {"x-amz-security-token": "1"}).status == 400
+    assert unsigned("GET", "/site/pub/a", {"x-amz-expected-bucket-owner": "1"}).status == 400
 
     # The object is larger than the socket buffers, and another node serves it.
     s3.put_object(**SITE, Key="pub/large", Body=bytes(16 << 20))

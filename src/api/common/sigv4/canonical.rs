@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use ring::digest::{Context, SHA256};
 
-use super::{ALGORITHM, AwsService, Signature, SigningKey, is_hex_digest, sorted, to_hex};
+use super::{ALGORITHM, AwsService, Scope, Signature, SigningKey, is_hex_digest, sorted, to_hex};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
@@ -23,8 +23,8 @@ pub struct SignedRequest<'a> {
 
 impl SignedRequest<'_> {
     /// Returns whether `key` made `signature` for this request.
-    pub(super) fn matches(&self, signature: &Signature<'_>, key: &SigningKey) -> bool {
-        if signature.service == AwsService::S3 && !is_hex_digest(signature.hex) {
+    pub(super) fn matches(&self, signature: &Signature<'_>, scope: &Scope<'_>, key: &SigningKey) -> bool {
+        if signature.service == AwsService::S3 && !is_hex_digest(signature.encoded) {
             return false;
         }
         // The lookup ignores case, so other spellings could list one large header many times.
@@ -34,8 +34,8 @@ impl SignedRequest<'_> {
             return false;
         }
         let matches_path = |path: &str| {
-            let lines = [ALGORITHM, signature.date, signature.credential.scope, &self.hash(signature, path)];
-            key.verify(lines.join("\n").as_bytes(), signature.hex)
+            let lines = [ALGORITHM, scope.date, scope.text, &self.hash(signature, path)];
+            key.verify(lines.join("\n").as_bytes(), signature.encoded)
         };
         let sent = self.head.uri.path();
         let decoded = Cow::from(percent_decode_str(sent));

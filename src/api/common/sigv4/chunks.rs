@@ -14,11 +14,14 @@ pub struct ChunkVerifier {
 }
 
 impl ChunkVerifier {
-    /// Starts a chain. `key` is the result of [verifying](super::SigningKeyCache::verify) `signature`.
+    /// Starts a chain. `key` is the result of [verifying](super::Verifier::verify) `signature`.
+    ///
+    /// # Panics
+    /// Panics if `signature` has version 2.
     #[must_use]
     pub fn new(signature: &Signature<'_>, key: SigningKey) -> Self {
-        let context = format!("{}\n{}", signature.date, signature.credential.scope);
-        Self { key, context, previous: signature.hex.to_owned() }
+        let scope = signature.scope.expect("only version 4 signs chunks");
+        Self { key, context: format!("{}\n{}", scope.date, scope.text), previous: signature.encoded.to_owned() }
     }
 
     /// Checks the signature of the next chunk.

@@ -1,21 +1,17 @@
-//! Verification of AWS Signature Version 4, for the S3 and DynamoDB APIs.
+//! Verification of AWS's signatures, for the S3 and DynamoDB APIs: version 4, and version 2 in URLs and forms.
 //!
-//! 1. [`Signature::from_headers`] or [`Signature::from_query`] parses the signature of a request.
-//! 2. [`Signature::validate`] checks its scope and its date, which needs neither the secret nor the body.
-//! 3. [`SigningKeyCache::verify`] checks it against the [`SignedRequest`].
-//! 4. [`ChunkVerifier`] checks the chunks and the trailers of a body that has signatures of its own.
+//! 1. A constructor of [`Signature`] parses the signature of a header, a URL or a form.
+//! 2. [`Verifier::verify`] makes every check that does not depend on where the signature was found.
+//! 3. [`ChunkVerifier`] checks the chunks and the trailers of a body that has signatures of its own.
 //!
-//! A form has only a [`Credential`] and a signed policy, for [`SigningKeyCache::verify_policy`].
-//!
-//! Each API decides which headers must be signed, and maps [`SignatureError`] to its own codes. This module reads no
-//! clock: callers pass [`Backend::now`](crate::Backend::now). Signatures are compared in constant time, and no error
-//! quotes one, whether received or expected.
+//! Each API decides which headers must be signed, and maps [`SignatureError`] to its own codes. Signatures are compared
+//! in constant time, and no error quotes one, whether received or expected.
 
 mod canonical;
 mod chunks;
-mod keys;
 #[cfg(test)]
 mod tests;
+mod verifier;
 
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
@@ -23,19 +19,22 @@ use std::time::{Duration, SystemTime};
 use axum::http::HeaderMap;
 use axum::http::header::DATE;
 use quorate_protocol::types::WallTime;
+use quorate_protocol::wire::Failure;
 
 pub use self::canonical::SignedRequest;
 pub use self::chunks::ChunkVerifier;
-pub use self::keys::{SigningKey, SigningKeyCache};
+pub use self::verifier::{SignedContent, SigningKey, Verifier};
 
-/// The name of the only supported algorithm.
+/// The name of the only supported algorithm of version 4.
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// The parameters that make up the signature of a presigned URL.
 pub const PRESIGNED_PARAMETERS: [&str; 6] =
     ["X-Amz-Algorithm", "X-Amz-Credential", "X-Amz-Date", "X-Amz-Expires", "X-Amz-Signature", "X-Amz-SignedHeaders"];
+/// The header or form field with the session token of temporary credentials.
+pub const SESSION_TOKEN: &str = "x-amz-security-token";
 /// The largest difference between the date of a signature and the node's clock, as at AWS.
 const SKEW_MAX: Duration = Duration::from_secs(15 * 60);
-/// Maximum validity of a presigned URL in seconds: seven days, as at AWS.
+/// Maximum validity of a presigned URL or form of version 4 in seconds: seven days, as at AWS.
 const PRESIGNED_SECONDS_MAX: u64 = 7 * 24 * 60 * 60;
 /// Maximum length of a credential in bytes: the longest key ID, and a scope with a long name for its region.
 const CREDENTIAL_BYTES_MAX: usize = 256;
@@ -60,7 +59,7 @@ impl AwsService {
     }
 }
 
-/// The reason for which a signature is refused. Nothing was changed, and only a new signature can succeed.
+/// The reason for which a signature is refused. Nothing was changed. Only [`Self::AccessKey`] can be retryable.
 ///
 /// The messages that start with a capital letter are those of AWS. SDKs recognize clock skew by their words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -107,7 +106,11 @@ pub enum SignatureError {
     )]
     TooNew { signed_at: SystemTime, now: SystemTime },
     #[error("Request has expired")]
-    UrlExpired,
+    Expired,
+    #[error("session tokens (X-Amz-Security-Token) are not supported by Quorate; unset AWS_SESSION_TOKEN")]
+    SessionToken,
+    #[error(transparent)]
+    AccessKey(Failure),
     #[error(
         "The request signature we calculated does not match the signature you provided. Check your secret key, and \
          that no proxy changes the path, the query or a signed header, such as Host or Accept-Encoding."
@@ -115,57 +118,74 @@ pub enum SignatureError {
     Mismatch,
 }
 
-/// The ID of an access key, and the scope for which a signing key is derived from its secret.
-#[derive(Debug, Clone, Copy)]
-pub struct Credential<'a> {
-    /// The key ID and the scope, separated by a slash.
+/// The day, region and service for which the key of a version 4 signature is derived, and the time of that signature.
+#[derive(Clone, Copy)]
+struct Scope<'a> {
+    /// The key ID and `text`, separated by a slash.
+    credential: &'a str,
     text: &'a str,
-    key_id: &'a str,
-    scope: &'a str,
     day: &'a str,
     service: &'a str,
-}
-
-impl<'a> Credential<'a> {
-    /// Parses `KEY/DATE/REGION/SERVICE/aws4_request`. The region can have any name.
-    #[must_use]
-    pub fn parse(text: &'a str) -> Option<Self> {
-        let (key_id, scope) = text.split_once('/')?;
-        let mut parts = scope.split('/');
-        let [Some(day), Some(_region), Some(service), Some("aws4_request"), None] = [(); 5].map(|()| parts.next())
-        else {
-            return None;
-        };
-        (text.len() <= CREDENTIAL_BYTES_MAX).then_some(Self { text, key_id, scope, day, service })
-    }
-
-    /// Returns the ID of the access key.
-    #[must_use]
-    pub const fn key_id(&self) -> &'a str {
-        self.key_id
-    }
-
-    /// Returns whether the scope names `service`.
-    #[must_use]
-    pub fn is_for(&self, service: AwsService) -> bool {
-        self.service == service.name()
-    }
+    /// The value of `X-Amz-Date`.
+    date: &'a str,
+    /// The time for which a presigned URL or form is valid, or `None` for an `Authorization` header.
+    lifetime: Option<Duration>,
 }
 
 /// The signature of a request, which is well formed but not yet verified. It is not `Debug`, so it cannot be logged.
 pub struct Signature<'a> {
     service: AwsService,
-    credential: Credential<'a>,
-    /// The value of `X-Amz-Date`.
-    date: &'a str,
-    /// The time for which a presigned URL is valid, or `None` for an `Authorization` header.
-    lifetime: Option<Duration>,
+    key_id: &'a str,
+    /// `None` in version 2, which signs with the secret itself.
+    scope: Option<Scope<'a>>,
+    /// The time that a policy or a version 2 URL states as its end.
+    expires: Option<SystemTime>,
     /// Distinct names, in the order in which they were sent.
     signed_headers: Vec<&'a str>,
-    hex: &'a str,
+    /// The signature, in hexadecimal digits or, in version 2, in base64.
+    encoded: &'a str,
 }
 
 impl<'a> Signature<'a> {
+    /// Parses a credential of the form `KEY/DATE/REGION/SERVICE/aws4_request`. The region can have any name.
+    fn version4(
+        service: AwsService,
+        credential: &'a str,
+        date: &'a str,
+        lifetime: Option<Duration>,
+        encoded: &'a str,
+    ) -> Result<Self, SignatureError> {
+        let (key_id, text) = credential.split_once('/').unwrap_or_default();
+        let mut parts = text.split('/');
+        match [(); 5].map(|()| parts.next()) {
+            [Some(day), _, Some(name), Some("aws4_request"), None] if credential.len() <= CREDENTIAL_BYTES_MAX => {
+                let scope = Some(Scope { credential, text, day, service: name, date, lifetime });
+                Ok(Self { service, key_id, scope, expires: None, signed_headers: Vec::new(), encoded })
+            }
+            _ => Err(SignatureError::InvalidCredential(service)),
+        }
+    }
+
+    /// Returns the version 2 signature of a URL or a form that is valid until `expires`.
+    #[must_use]
+    pub fn version2(key_id: &'a str, encoded: &'a str, expires: WallTime) -> Self {
+        let expires = Some(to_system_time(expires));
+        Self { service: AwsService::S3, key_id, scope: None, expires, signed_headers: Vec::new(), encoded }
+    }
+
+    /// Parses the version 4 signature of a form. The holder of a signing key chooses `expires`, so the form also has
+    /// the lifetime of the longest presigned URL.
+    pub fn from_form(
+        credential: &'a str,
+        date: &'a str,
+        hex: &'a str,
+        expires: WallTime,
+    ) -> Result<Self, SignatureError> {
+        let lifetime = Some(Duration::from_secs(PRESIGNED_SECONDS_MAX));
+        let signature = Self::version4(AwsService::S3, credential, date, lifetime, hex)?;
+        Ok(Self { expires: Some(to_system_time(expires)), ..signature })
+    }
+
     /// Parses the signature in the `Authorization` header.
     pub fn from_headers(service: AwsService, headers: &'a HeaderMap) -> Result<Self, SignatureError> {
         let authorization = single_header(headers, "authorization")?.ok_or(SignatureError::MissingAuthorization)?;
@@ -181,14 +201,9 @@ impl<'a> Signature<'a> {
             *slot = Some(value);
         }
         let [credential, names, hex] = values.map(|(name, value)| value.ok_or(SignatureError::MissingParameter(name)));
-        Ok(Self {
-            service,
-            signed_headers: parse_header_list(names?)?,
-            credential: Credential::parse(credential?).ok_or(SignatureError::InvalidCredential(service))?,
-            date: single_header(headers, "x-amz-date")?.ok_or(SignatureError::MissingDate)?,
-            lifetime: None,
-            hex: hex?,
-        })
+        let signed_headers = parse_header_list(names?)?;
+        let date = single_header(headers, "x-amz-date")?.ok_or(SignatureError::MissingDate)?;
+        Ok(Self { signed_headers, ..Self::version4(service, credential?, date, None, hex?)? })
     }
 
     /// Parses the signature of a presigned URL from its decoded parameters, whose names must be distinct.
@@ -209,26 +224,23 @@ impl<'a> Signature<'a> {
         if !is_hex_digest(hex) {
             return Err(SignatureError::InvalidHex);
         }
+        let signed_headers = parse_header_list(names)?;
         Ok(Self {
-            service,
-            signed_headers: parse_header_list(names)?,
-            credential: Credential::parse(credential).ok_or(SignatureError::InvalidCredential(service))?,
-            date,
-            lifetime: Some(Duration::from_secs(seconds)),
-            hex,
+            signed_headers,
+            ..Self::version4(service, credential, date, Some(Duration::from_secs(seconds)), hex)?
         })
     }
 
     /// Returns the ID of the access key that the signature names.
     #[must_use]
     pub const fn key_id(&self) -> &'a str {
-        self.credential.key_id
+        self.key_id
     }
 
     /// Returns the time of the signature by its client's clock, unless the date is invalid.
     #[must_use]
     pub fn signed_at(&self) -> Option<WallTime> {
-        let elapsed = parse_date(self.date)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        let elapsed = parse_date(self.scope?.date)?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         elapsed.as_millis().try_into().ok().map(WallTime::from_millis)
     }
 
@@ -238,29 +250,10 @@ impl<'a> Signature<'a> {
         &self.signed_headers
     }
 
-    /// Returns whether the signature is that of a presigned URL.
+    /// Returns whether the signature is that of a URL or a form.
     #[must_use]
     pub const fn is_presigned(&self) -> bool {
-        self.lifetime.is_some()
-    }
-
-    /// Checks the scope, and that the signature is valid at the time `now`.
-    pub fn validate(&self, now: WallTime) -> Result<(), SignatureError> {
-        let signed_at = parse_date(self.date).ok_or(SignatureError::InvalidDate)?;
-        if !self.credential.is_for(self.service) {
-            return Err(SignatureError::WrongService(self.service));
-        }
-        if self.date.get(..8) != Some(self.credential.day) {
-            parse_date(&format!("{}T000000Z", self.credential.day)).ok_or(SignatureError::InvalidScopeDate)?;
-            return Err(SignatureError::WrongScopeDate);
-        }
-        let now = to_system_time(now);
-        match self.lifetime {
-            _ if now + SKEW_MAX < signed_at => Err(SignatureError::TooNew { signed_at, now }),
-            None if signed_at + SKEW_MAX < now => Err(SignatureError::TooOld { signed_at, now }),
-            Some(lifetime) if signed_at + lifetime < now => Err(SignatureError::UrlExpired),
-            _ => Ok(()),
-        }
+        !matches!(self.scope, Some(Scope { lifetime: None, .. }))
     }
 }
 

@@ -1,21 +1,27 @@
 //! The examples that AWS publishes, and the limits of the verifier.
 
+use std::sync::Arc;
+
 use axum::http::Request;
 use quorate_protocol::access::AccessSecret;
 
-use super::keys::SIGNING_KEYS_MAX;
+use super::verifier::SIGNING_KEYS_MAX;
 use super::*;
-use crate::fake_node::sign_v4;
+use crate::fake_node::{FakeBackend, TOKEN, sign_v4};
 
-/// The secret, credential and date of the examples in the Amazon S3 API reference.
+/// The secret, scope and date of the examples in the Amazon S3 API reference.
 const SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
-const CREDENTIAL: &str = "AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request";
+const SCOPE: &str = "20130524/us-east-1/s3/aws4_request";
 const DATE: &str = "20130524T000000Z";
 const DATE_MILLIS: u64 = 1_369_353_600_000;
 const HOST: (&str, &str) = ("host", "examplebucket.s3.amazonaws.com");
 
-fn secret() -> AccessSecret {
-    AccessSecret::new(SECRET.to_owned())
+/// Returns a verifier whose clock is `age_ms` past [`DATE`].
+fn verifier(age_ms: i64) -> Verifier {
+    let node = FakeBackend::new();
+    node.set_secret(SECRET);
+    node.set_time(WallTime::from_millis(DATE_MILLIS.saturating_add_signed(age_ms)));
+    Verifier::new(Arc::new(node))
 }
 
 fn parameters(query: &str) -> Vec<(String, String)> {
@@ -28,14 +34,14 @@ fn verify_s3(line: &str, headers: &[(&str, &str)], payload: &str, hex: &str) -> 
     let (method, uri) = line.split_once(' ').unwrap();
     let headers = [headers, &[("x-amz-date", DATE), ("x-amz-content-sha256", payload)]].concat();
     let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
-    let authorization = format!("{ALGORITHM} Credential={CREDENTIAL},SignedHeaders={names},Signature={hex}");
+    let authorization = format!("{ALGORITHM} Credential={TOKEN}/{SCOPE},SignedHeaders={names},Signature={hex}");
     let request = Request::builder().method(method).uri(uri).header("authorization", authorization);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let (head, ()) = request.body(()).unwrap().into_parts();
     let signature = Signature::from_headers(AwsService::S3, &head.headers)?;
-    signature.validate(WallTime::from_millis(DATE_MILLIS))?;
     let request = SignedRequest { head: &head, query: &parameters(head.uri.query().unwrap_or_default()), payload };
-    Ok(ChunkVerifier::new(&signature, SigningKeyCache::default().verify(&signature, &secret(), &request)?))
+    let (_, key) = verifier(0).verify(&signature, &head.headers, &SignedContent::Request(request))?;
+    Ok(ChunkVerifier::new(&signature, key))
 }
 
 /// The cases `get-vanilla`, `post-vanilla`, `get-header-value-trim` and `get-header-key-duplicate` of AWS's test suite.
@@ -63,11 +69,12 @@ fn signatures_of_the_published_test_suite_verify() {
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let (request, ()) = request.body(()).unwrap().into_parts();
         let signature = Signature::from_headers(AwsService::DynamoDb, &request.headers).unwrap();
-        let keys = SigningKeyCache::default();
-        keys.verify(&signature, &secret, &SignedRequest { head: &request, query: &[], payload: &hex_digest(b"") })
-            .unwrap();
-        keys.verify(&signature, &secret, &SignedRequest { head: &request, query: &[], payload: &hex_digest(b" ") })
-            .unwrap_err();
+        let scope = signature.scope.unwrap();
+        let key = SigningKey::derive(&secret, scope.text);
+        let matches = |body: &[u8]| {
+            SignedRequest { head: &request, query: &[], payload: &hex_digest(body) }.matches(&signature, &scope, &key)
+        };
+        assert!(matches(b"") && !matches(b" "));
     }
 }
 
@@ -97,20 +104,20 @@ fn published_s3_requests_verify_unless_changed() {
 #[test]
 fn published_presigned_url_verifies_within_its_lifetime() {
     let url = format!(
-        "X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={CREDENTIAL}&X-Amz-Date={DATE}&X-Amz-Expires=86400&\
+        "X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential=AKIAIOSFODNN7EXAMPLE/{SCOPE}&X-Amz-Date={DATE}&\
+         X-Amz-Expires=86400&\
          X-Amz-SignedHeaders=host&X-Amz-Signature=aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404"
     );
     let (head, ()) = Request::get("/test.txt").header(HOST.0, HOST.1).body(()).unwrap().into_parts();
     let verify = |url: &str, age_ms| {
         let query = parameters(url);
-        let signature = Signature::from_query(AwsService::S3, &query)?;
-        signature.validate(WallTime::from_millis(DATE_MILLIS.saturating_add_signed(age_ms)))?;
+        let signature = Signature { key_id: TOKEN, ..Signature::from_query(AwsService::S3, &query)? };
         let request = SignedRequest { head: &head, query: &query, payload: "UNSIGNED-PAYLOAD" };
-        SigningKeyCache::default().verify(&signature, &secret(), &request).map(drop)
+        verifier(age_ms).verify(&signature, &head.headers, &SignedContent::Request(request)).map(drop)
     };
     assert_eq!(verify(&url, -900_000).and(verify(&url, 86_400_000)), Ok(()));
     assert!(matches!(verify(&url, -900_001), Err(SignatureError::TooNew { .. })));
-    assert_eq!(verify(&url, 86_400_001), Err(SignatureError::UrlExpired));
+    assert_eq!(verify(&url, 86_400_001), Err(SignatureError::Expired));
     for (old, new, expected) in [
         ("86400", "604800", SignatureError::Mismatch),
         ("86400", "604801", SignatureError::InvalidLifetime),
@@ -172,17 +179,19 @@ fn published_trailer_verifies_unless_changed() {
 
 #[test]
 fn signing_keys_are_bounded_and_follow_the_secret() {
-    let keys = SigningKeyCache::default();
+    let verifier = verifier(0);
     let verify = |region: usize, secret: &str| {
-        let text = format!("key/20130524/{region}/s3/aws4_request");
-        let credential = Credential::parse(&text).unwrap();
-        let signature = sign_v4(SECRET, credential.scope, "policy");
-        keys.verify_policy(&credential, &AccessSecret::new(secret.to_owned()), b"policy", &signature).is_ok()
+        let credential = format!("key/20130524/{region}/s3/aws4_request");
+        let scope = Signature::version4(AwsService::S3, &credential, DATE, None, "").unwrap().scope.unwrap();
+        let hex = sign_v4(SECRET, scope.text, "policy");
+        verifier
+            .signing_key(&scope, &AccessSecret::new(secret.to_owned()), &|key| key.verify(b"policy", &hex))
+            .is_some()
     };
     assert!(!verify(0, "other"));
-    assert_eq!(keys.len(), 0);
+    assert_eq!(verifier.cached_keys(), 0);
     assert!(verify(0, SECRET));
     assert!(!verify(0, "replaced"));
     assert!((0..=SIGNING_KEYS_MAX).all(|region| verify(region, SECRET)));
-    assert!(keys.len() <= SIGNING_KEYS_MAX);
+    assert!(verifier.cached_keys() <= SIGNING_KEYS_MAX);
 }

@@ -12,19 +12,19 @@ use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use multer::{Field, Multipart};
-use quorate_frontend::sigv4::{ALGORITHM, AwsService, Credential};
+use quorate_frontend::sigv4::{ALGORITHM, SESSION_TOKEN, Signature, SignatureError, SignedContent};
+use quorate_protocol::types::WallTime;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::form_policy::FormPolicy;
 use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header};
-use super::{find_key, presigned_v2, unsigned};
+use super::unsigned;
 use crate::address::{S3Address, object_name};
 use crate::error::{S3Error, S3Result, s3_error};
 use crate::objects::STORED_HEADERS;
 use crate::query::Query;
 use crate::request::{BodyStream, header_text};
-use crate::response::to_timestamp;
 use crate::state::S3Shared;
 
 /// The maximum size of everything before the file in bytes, as in AWS.
@@ -48,14 +48,18 @@ pub(crate) async fn verify_form(
 ) -> S3Result<VerifiedRequest> {
     let mut headers = transport_headers(request.headers(), query)?;
     let (mut fields, file) = read_form(request).await?;
-    let key_id = verify_signature(shared, &fields)?;
-    let encoded = required(&fields, "policy")?;
+    let encoded = fields.get("policy").ok_or_else(unsigned)?;
     let presigned = Some(xxh3_128(encoded.as_bytes()));
     let policy =
         FormPolicy::parse(encoded).map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
-    if policy.expiration <= to_timestamp(shared.backend.now()) {
-        return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
-    }
+    fields.get(SESSION_TOKEN).map(|token| add_header(&mut headers, SESSION_TOKEN, token)).transpose()?;
+    let signature = parse_signature(&fields, policy.expiration)?;
+    let signer = match shared.verifier.verify(&signature, &headers, &SignedContent::Text(encoded.as_bytes())) {
+        Err(SignatureError::Expired) => {
+            return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
+        }
+        verified => Some((signature.key_id().to_owned(), verified?.0)),
+    };
 
     let bucket = address.bucket.as_ref().expect("PostObject is routed only for a bucket").to_string();
     let names_other_bucket = fields.get("bucket").is_some_and(|field| field != bucket);
@@ -78,7 +82,7 @@ pub(crate) async fn verify_form(
             _ => query.insert(name.to_owned(), value.to_owned())?,
         }
     }
-    Ok(VerifiedRequest { key_id: Some(key_id), presigned, headers, body: limit_length(&policy, file), trailers: None })
+    Ok(VerifiedRequest { signer, presigned, headers, body: limit_length(&policy, file), trailers: None })
 }
 
 /// Returns the headers that describe the endpoint. Refuses options outside the form, which the policy does not cover.
@@ -152,24 +156,16 @@ fn required<'a>(fields: &'a Query, name: &str) -> S3Result<&'a str> {
     fields.get(name).ok_or_else(|| s3_error!(InvalidArgument, "the form needs the field {name} before the file"))
 }
 
-/// Verifies the signature of the policy, and returns the access key ID.
-fn verify_signature(shared: &S3Shared, fields: &Query) -> S3Result<String> {
-    let policy = fields.get("policy").ok_or_else(unsigned)?.as_bytes();
+/// Parses the signature of a policy that ends at `expires`.
+fn parse_signature(fields: &Query, expires: WallTime) -> S3Result<Signature<'_>> {
+    let field = |name| required(fields, name);
     if let Some(signature) = fields.get("signature") {
-        let key_id = required(fields, "awsaccesskeyid")?;
-        presigned_v2::verify_hmac(&find_key(shared, key_id)?.1, policy, signature)?;
-        return Ok(key_id.to_owned());
+        return Ok(Signature::version2(field("awsaccesskeyid")?, signature, expires));
     }
-    let credential = Credential::parse(required(fields, "x-amz-credential")?);
-    if required(fields, "x-amz-algorithm")? != ALGORITHM {
-        return Err(s3_error!(InvalidArgument, "x-amz-algorithm must be {ALGORITHM}"));
+    if field("x-amz-algorithm")? != ALGORITHM {
+        return Err(SignatureError::UnsupportedAlgorithm("form").into());
     }
-    let Some(credential) = credential.filter(|credential| credential.is_for(AwsService::S3)) else {
-        return Err(s3_error!(InvalidArgument, "x-amz-credential must be KEY/DATE/REGION/s3/aws4_request"));
-    };
-    let (_, secret) = find_key(shared, credential.key_id())?;
-    shared.signing_keys.verify_policy(&credential, &secret, policy, required(fields, "x-amz-signature")?)?;
-    Ok(credential.key_id().to_owned())
+    Ok(Signature::from_form(field("x-amz-credential")?, field("x-amz-date")?, field("x-amz-signature")?, expires)?)
 }
 
 /// Replaces `${filename}` in all fields by the last segment of `path`.

@@ -4,15 +4,15 @@ use std::ops::RangeInclusive;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quorate_protocol::types::WallTime;
 use serde_json::Value;
-use time::OffsetDateTime;
 
 use crate::error::{S3Result, s3_error};
 use crate::query::{Query, parse_iso_time};
 
 /// A parsed policy.
 pub(super) struct FormPolicy {
-    pub(super) expiration: OffsetDateTime,
+    pub(super) expiration: WallTime,
     /// The sizes of the file that every `content-length-range` allows.
     pub(super) file_bytes: RangeInclusive<u64>,
     conditions: Vec<FieldCondition>,
@@ -45,6 +45,7 @@ impl FormPolicy {
             serde_json::from_str(json).map_err(|error| format!("invalid JSON: {error}"))?;
         let expiration = parse_iso_time(&expiration)
             .ok_or_else(|| format!("invalid expiration format: {expiration}; use 2026-11-02T08:00:00Z"))?;
+        let expiration = WallTime::from_millis((expiration.unix_timestamp_nanos() / 1_000_000).try_into().unwrap_or(0));
         let mut policy = Self { expiration, file_bytes: 0..=u64::MAX, conditions: Vec::new() };
         for condition in &conditions {
             policy.add(condition).ok_or_else(|| format!("invalid condition format: {condition}"))?;

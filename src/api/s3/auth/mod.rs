@@ -18,10 +18,11 @@ use std::sync::Arc;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
+use quorate_frontend::sigv4::SignatureError;
 use quorate_frontend::{ClientIdentity, HttpPeer};
 use quorate_model::objects::{BucketAcl, BucketName};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::wire::{Failure, FailureCode};
 
 pub(super) use self::aws_chunked::{Trailers, decoder_bytes_max};
@@ -59,17 +60,16 @@ pub(super) struct S3Caller {
 }
 
 impl S3Caller {
-    /// Returns the sender of a request, if it may run `operation` on `address`. `key_id` is from a verified signature.
+    /// Returns the sender of a request, if it may run `operation` on `address`. `signer` is from a verified signature.
     pub(super) async fn authorize_request(
         shared: &Arc<S3Shared>,
         peer: &HttpPeer,
-        key_id: Option<String>,
+        signer: Option<(String, Role)>,
         headers: &HeaderMap,
         operation: &Operation,
         address: &S3Address,
         query: &Query,
     ) -> S3Result<Self> {
-        let signer = key_id.map(|id| find_key(shared, &id).map(|(principal, _)| (id, principal))).transpose()?;
         let mut caller =
             Self { shared: shared.clone(), source: peer.identity().clone(), signer, grants: Vec::new(), public: None };
         if let Some((_, principal)) = &caller.signer {
@@ -96,7 +96,7 @@ impl S3Caller {
     /// piece of data, so that a revocation also ends the transfers in progress.
     pub(super) async fn authorize(&self) -> S3Result<()> {
         if let Some((key_id, _)) = &self.signer {
-            find_key(&self.shared, key_id)?;
+            self.shared.backend.access_key(key_id).map_err(SignatureError::AccessKey)?;
         }
         if let Some(public) = &self.public {
             return public.renew(&self.shared).await;
@@ -221,11 +221,6 @@ fn required_grants(
         grants.push((CopySource::parse(headers)?.bucket, AccessLevel::Read));
     }
     Ok(grants)
-}
-
-/// Returns the principal and the secret of an access key.
-fn find_key(shared: &S3Shared, key_id: &str) -> S3Result<(Role, AccessSecret)> {
-    shared.backend.access_key(key_id).map_err(|failure| refusal(S3ErrorCode::InvalidAccessKeyId, failure))
 }
 
 /// Converts a denial into an error with `code`. If the node does not know the policy yet, the client can retry instead.

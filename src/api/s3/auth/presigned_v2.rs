@@ -2,13 +2,10 @@
 
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use quorate_frontend::sigv4::SignatureError;
-use quorate_protocol::access::AccessSecret;
-use ring::hmac;
+use quorate_frontend::sigv4::{Signature, SignatureError, SignedContent};
+use quorate_pki::Role;
+use quorate_protocol::types::WallTime;
 
-use super::find_key;
 use super::payload::{CONTENT_SHA256, UNSIGNED_PAYLOAD};
 use super::signature::AMZ_PREFIX;
 use crate::address::{AddressingStyle, S3Address};
@@ -28,24 +25,29 @@ const SIGNED_SUBRESOURCES: [&str; 25] = [
 /// The parameters of the signature. With the last two, boto3 repeats headers that the client must send.
 const PARAMETERS: [&str; 5] = ["AWSAccessKeyId", "Expires", "Signature", "content-md5", "content-type"];
 
-/// Verifies a presigned URL, removes the parameters of its signature from `query`, and returns its access key ID.
-pub(super) fn verify(shared: &S3Shared, request: &Parts, address: &S3Address, query: &mut Query) -> S3Result<String> {
+/// Verifies a presigned URL, removes the parameters of its signature from `query`, and returns its signer.
+pub(super) fn verify(
+    shared: &S3Shared,
+    request: &Parts,
+    address: &S3Address,
+    query: &mut Query,
+) -> S3Result<(String, Role)> {
     let (Some(key_id), Ok(Some(expires))) = (query.get("AWSAccessKeyId"), query.integer::<u64>("Expires")) else {
         return Err(s3_error!(AccessDenied, "the presigned URL needs the parameters AWSAccessKeyId and Expires"));
     };
-    let (_, secret) = find_key(shared, key_id)?;
-    let signature = query.get("Signature").unwrap_or_default();
-    let verify_path = |path: &str| verify_hmac(&secret, &string_to_sign(request, path, address, query), signature);
-    match verify_path(request.uri.path()) {
+    let expires = WallTime::from_millis(expires.saturating_mul(1000));
+    let signature = Signature::version2(key_id, query.get("Signature").unwrap_or_default(), expires);
+    let verify_path = |path: &str| {
+        let text = string_to_sign(request, path, address, query);
+        shared.verifier.verify(&signature, &request.headers, &SignedContent::Text(&text))
+    };
+    let (principal, _) = match verify_path(request.uri.path()) {
         // boto3 signs `/BUCKET/`, but leaves the final slash out of the URL.
-        Err(_) if address.key.is_none() && !request.uri.path().ends_with('/') => {
-            verify_path(&format!("{}/", request.uri.path()))?;
+        Err(SignatureError::Mismatch) if address.key.is_none() && !request.uri.path().ends_with('/') => {
+            verify_path(&format!("{}/", request.uri.path()))?
         }
         result => result?,
-    }
-    if shared.backend.now().as_millis() > expires.saturating_mul(1000) {
-        return Err(SignatureError::UrlExpired.into());
-    }
+    };
     if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != UNSIGNED_PAYLOAD) {
         return Err(s3_error!(InvalidRequest, "{CONTENT_SHA256} requires signature version 4"));
     }
@@ -57,7 +59,7 @@ pub(super) fn verify(shared: &S3Shared, request: &Parts, address: &S3Address, qu
             "signature version 2 does not cover the parameter {name}; use version 4"
         ));
     }
-    Ok(key_id)
+    Ok((key_id, principal))
 }
 
 /// Returns whether the holder of a URL could choose another operation by adding or removing this parameter.
@@ -68,13 +70,6 @@ fn is_unsigned_subresource(address: &S3Address, name: &str, value: &str) -> bool
     }
     // `GetObject` ignores unknown parameters, but one without a value may be a subresource that AWS has added.
     SUBRESOURCES.contains(&name) || (value.is_empty() && address.key.is_some() && name.starts_with(char::is_alphabetic))
-}
-
-/// Verifies the base64 version 2 `signature` of `message` in constant time.
-pub(super) fn verify_hmac(secret: &AccessSecret, message: &[u8], signature: &str) -> S3Result<()> {
-    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.expose().as_bytes());
-    hmac::verify(&key, message, &STANDARD.decode(signature).unwrap_or_default())
-        .map_err(|_| SignatureError::Mismatch.into())
 }
 
 fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Query) -> Vec<u8> {

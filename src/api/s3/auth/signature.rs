@@ -16,13 +16,14 @@ use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_frontend::sigv4::{
-    ALGORITHM, AwsService, ChunkVerifier, PRESIGNED_PARAMETERS, Signature, SignatureError, SignedRequest,
+    ALGORITHM, AwsService, ChunkVerifier, PRESIGNED_PARAMETERS, Signature, SignatureError, SignedContent, SignedRequest,
 };
+use quorate_pki::Role;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::aws_chunked::{self, Trailers};
 use super::payload::{self, CONTENT_SHA256, Payload};
-use super::{find_key, form, presigned_v2};
+use super::{form, presigned_v2, refusal};
 use crate::address::S3Address;
 use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error};
 use crate::query::Query;
@@ -37,8 +38,8 @@ const UNSIGNED_HEADERS: [&str; 2] = [CONTENT_SHA256, "x-amz-cf-"];
 
 /// The parts of a request whose signature is valid or absent.
 pub(crate) struct VerifiedRequest {
-    /// The ID of the access key that signed the request, or `None` for an anonymous request.
-    pub(crate) key_id: Option<String>,
+    /// The ID of the access key that signed the request and its principal, or `None` for an anonymous request.
+    pub(crate) signer: Option<(String, Role)>,
     /// A hash that identifies the presigned URL or form of the request, if it has one.
     pub(crate) presigned: Option<u128>,
     pub(crate) headers: HeaderMap,
@@ -102,7 +103,9 @@ impl From<SignatureError> for S3Error {
         let code = match error {
             SignatureError::Mismatch | SignatureError::WrongScopeDate => S3ErrorCode::SignatureDoesNotMatch,
             SignatureError::TooOld { .. } | SignatureError::TooNew { .. } => S3ErrorCode::RequestTimeTooSkewed,
-            SignatureError::UrlExpired => S3ErrorCode::AccessDenied,
+            SignatureError::Expired => S3ErrorCode::AccessDenied,
+            SignatureError::SessionToken => S3ErrorCode::InvalidToken,
+            SignatureError::AccessKey(failure) => return refusal(S3ErrorCode::InvalidAccessKeyId, failure),
             SignatureError::MissingQueryParameter(_) | SignatureError::InvalidLifetime => {
                 S3ErrorCode::AuthorizationQueryParametersError
             }
@@ -125,9 +128,9 @@ pub(crate) fn verify_request(
     let verified = match (request.headers().contains_key(AUTHORIZATION), is_presigned, query.contains("Signature")) {
         (false, false, is_version2) => {
             let (parts, body) = request.into_parts();
-            let key_id = is_version2.then(|| presigned_v2::verify(shared, &parts, address, query)).transpose()?;
+            let signer = is_version2.then(|| presigned_v2::verify(shared, &parts, address, query)).transpose()?;
             let body = Box::pin(body.into_data_stream().map_err(io::Error::other));
-            VerifiedRequest { key_id, presigned, headers: parts.headers, body, trailers: None }
+            VerifiedRequest { signer, presigned, headers: parts.headers, body, trailers: None }
         }
         (true, false, false) | (false, true, false) => verify_version4(shared, request, query, presigned)?,
         _ => return Err(s3_error!(InvalidArgument, "the request has two signatures; sign either a header or the URL")),
@@ -149,12 +152,10 @@ fn verify_version4(
         return Err(s3_error!(InvalidRequest, "Content-Type multipart/form-data is supported only in PostObject"));
     }
     let decoded_length = payload::decoded_length(&head.headers)?;
-    signature.validate(shared.backend.now())?;
     let (payload, payload_text) = Payload::parse(&head.headers, &signature)?;
-    let (_, secret) = find_key(shared, signature.key_id())?;
-    let signed = SignedRequest { head: &head, query: query.as_slice(), payload: payload_text };
-    let key = shared.signing_keys.verify(&signature, &secret, &signed)?;
-    let key_id = Some(signature.key_id().to_owned());
+    let content = SignedContent::Request(SignedRequest { head: &head, query: query.as_slice(), payload: payload_text });
+    let (principal, key) = shared.verifier.verify(&signature, &head.headers, &content)?;
+    let signer = Some((signature.key_id().to_owned(), principal));
 
     let has_length = head.headers.contains_key(CONTENT_LENGTH) || body.size_hint().exact().is_some();
     let missing_length = |name| s3_error!(MissingContentLength, "missing header: {name}");
@@ -177,7 +178,7 @@ fn verify_version4(
             (body, Some(trailers))
         }
     };
-    Ok(VerifiedRequest { key_id, presigned, headers: head.headers, body, trailers })
+    Ok(VerifiedRequest { signer, presigned, headers: head.headers, body, trailers })
 }
 
 fn parse_signature<'a>(query: &'a Query, headers: &'a HeaderMap) -> S3Result<Signature<'a>> {

@@ -6,7 +6,7 @@ use axum::http::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_frontend::fake_node::{SECRET, TOKEN, sign_v4, wall_clock};
-use quorate_frontend::sigv4::{ALGORITHM, format_date, hex_digest};
+use quorate_frontend::sigv4::{ALGORITHM, SESSION_TOKEN, format_date, hex_digest};
 use quorate_model::json::format_time;
 use quorate_protocol::types::WallTime;
 use ring::hmac;
@@ -22,8 +22,27 @@ const CHECKSUM: &str = "x-amz-checksum-crc32:NhCmhg==";
 /// A way to sign the upload of `hello` to [`PATH`].
 type Upload = fn(&Signer) -> Request<String>;
 
+/// A change that makes a signer invalid.
+type Fault = fn(&mut Signer);
+
+/// Every way to sign a request, with the error for one that is too old.
+const UPLOADS: [(Upload, &str); 8] = [
+    (Signer::hashed, "RequestTimeTooSkewed"),
+    (Signer::unsigned_chunks, "RequestTimeTooSkewed"),
+    (|signer| signer.signed_chunks(""), "RequestTimeTooSkewed"),
+    (|signer| signer.signed_chunks("-TRAILER"), "RequestTimeTooSkewed"),
+    (Signer::url_v4, "Request has expired"),
+    (Signer::form_v4, "Policy expired"),
+    (Signer::url_v2, "Request has expired"),
+    (Signer::form_v2, "Policy expired"),
+];
+const VERSION_4_UPLOADS: usize = 6;
+
 /// A client whose signatures are valid for 15 minutes.
 struct Signer {
+    key_id: &'static str,
+    secret: &'static str,
+    token: &'static str,
     date: String,
     scope: String,
     expires: u64,
@@ -32,22 +51,38 @@ struct Signer {
 impl Signer {
     fn at(seconds: u64) -> Self {
         let date = format_date(to_system_time(WallTime::from_millis(seconds * 1_000)));
-        Self { scope: format!("{}/any/s3/aws4_request", &date[..8]), date, expires: seconds + 900 }
+        let scope = format!("{}/any/s3/aws4_request", &date[..8]);
+        Self { key_id: TOKEN, secret: SECRET, token: "", scope, date, expires: seconds + 900 }
+    }
+
+    fn sign_v2(&self, text: &str) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, self.secret.as_bytes());
+        STANDARD.encode(hmac::sign(&key, text.as_bytes()))
+    }
+
+    /// Returns a request for a version 2 URL. `signed` is the end of the string to sign, from the `x-amz-` headers on.
+    fn presign_v2(&self, method: &str, target: &str, signed: &str) -> Request<String> {
+        let Self { key_id, expires, .. } = self;
+        let signature = url_encode(&self.sign_v2(&format!("{method}\n\n\n{expires}\n{signed}")));
+        let url = format!("{target}&AWSAccessKeyId={key_id}&Expires={expires}&Signature={signature}");
+        Request::builder().method(method).uri(url).body(String::new()).unwrap()
     }
 
     fn sign(&self, suffix: &str, text: &str) -> String {
-        sign_v4(SECRET, &self.scope, &format!("{ALGORITHM}{suffix}\n{}\n{}\n{text}", self.date, self.scope))
+        sign_v4(self.secret, &self.scope, &format!("{ALGORITHM}{suffix}\n{}\n{}\n{text}", self.date, self.scope))
     }
 
     /// Returns a request with an `Authorization` header, and its signature.
     fn authorize(&self, payload: &str) -> (Request<String>, String) {
         let mut headers = vec![("host", "localhost"), ("x-amz-date", &self.date)];
         headers.extend(payload.starts_with("STREAMING").then_some(("x-amz-decoded-content-length", "5")));
+        headers.push((SESSION_TOKEN, self.token));
         headers.extend(payload.ends_with("TRAILER").then_some(("x-amz-trailer", "x-amz-checksum-crc32")));
         let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", value, "\n"]).collect();
         let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
         let hex = self.sign("", &hex_digest(format!("PUT\n{PATH}\n\n{lines}\n{names}\n{payload}").as_bytes()));
-        let value = format!("{ALGORITHM} Credential={TOKEN}/{},SignedHeaders={names},Signature={hex}", self.scope);
+        let Self { key_id, scope, .. } = self;
+        let value = format!("{ALGORITHM} Credential={key_id}/{scope},SignedHeaders={names},Signature={hex}");
         let request = Request::put(PATH).header("authorization", value).header("x-amz-content-sha256", payload);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         (request.body("hello".to_owned()).unwrap(), hex)
@@ -77,23 +112,24 @@ impl Signer {
 
     fn url_v4(&self) -> Request<String> {
         let query = format!(
-            "X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={TOKEN}%2F{}&X-Amz-Date={}&X-Amz-Expires=900&\
-             X-Amz-SignedHeaders=host",
+            "X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={}%2F{}&X-Amz-Date={}&X-Amz-Expires=900&\
+             X-Amz-Security-Token={}&X-Amz-SignedHeaders=host",
+            self.key_id,
             self.scope.replace('/', "%2F"),
-            self.date
+            self.date,
+            self.token
         );
         let hash = hex_digest(format!("PUT\n{PATH}\n{query}\nhost:localhost\n\nhost\nUNSIGNED-PAYLOAD").as_bytes());
         Request::put(format!("{PATH}?{query}&X-Amz-Signature={}", self.sign("", &hash))).body("hello".into()).unwrap()
     }
 
     fn url_v2(&self) -> Request<String> {
-        let signature = url_encode(&sign_v2(&format!("PUT\n\n\n{}\n{PATH}", self.expires)));
-        let url = format!("{PATH}?AWSAccessKeyId={TOKEN}&Expires={}&Signature={signature}", self.expires);
-        Request::put(url).body("hello".into()).unwrap()
+        let target = format!("{PATH}?{SESSION_TOKEN}={}", self.token);
+        self.presign_v2("PUT", &target, &format!("{SESSION_TOKEN}:{}\n{PATH}", self.token)).map(|_| "hello".into())
     }
 
     fn policy(&self) -> String {
-        let fields = ["$bucket", "$key", "$x-amz-algorithm", "$x-amz-credential"];
+        let fields = ["$bucket", "$key", "$x-amz-algorithm", "$x-amz-credential", "$x-amz-date", SESSION_TOKEN];
         let conditions = fields.map(|field| ["starts-with", field, ""]);
         let expiration = format_time(WallTime::from_millis(self.expires * 1_000));
         STANDARD.encode(serde_json::json!({ "expiration": expiration, "conditions": conditions }).to_string())
@@ -103,19 +139,23 @@ impl Signer {
         form(&[
             ("policy", &self.policy()),
             ("x-amz-algorithm", ALGORITHM),
-            ("x-amz-credential", &format!("{TOKEN}/{}", self.scope)),
-            ("x-amz-signature", &sign_v4(SECRET, &self.scope, &self.policy())),
+            ("x-amz-credential", &format!("{}/{}", self.key_id, self.scope)),
+            ("x-amz-date", &self.date),
+            (SESSION_TOKEN, self.token),
+            ("x-amz-signature", &sign_v4(self.secret, &self.scope, &self.policy())),
         ])
     }
 
     fn form_v2(&self) -> Request<String> {
-        form(&[("policy", &self.policy()), ("AWSAccessKeyId", TOKEN), ("signature", &sign_v2(&self.policy()))])
+        let policy = self.policy();
+        let signature = self.sign_v2(&policy);
+        form(&[
+            ("policy", &policy),
+            ("AWSAccessKeyId", self.key_id),
+            ("signature", &signature),
+            (SESSION_TOKEN, self.token),
+        ])
     }
-}
-
-fn sign_v2(text: &str) -> String {
-    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, SECRET.as_bytes());
-    STANDARD.encode(hmac::sign(&key, text.as_bytes()))
 }
 
 fn form(fields: &[(&str, &str)]) -> Request<String> {
@@ -134,27 +174,14 @@ async fn assert_refused(s3: &Arc<S3Shared>, request: Request<String>, needle: &s
 /// Regression test: a node that knew that its clock was wrong served expired URLs, or refused valid signatures.
 #[tokio::test]
 async fn every_kind_of_signature_expires_by_the_corrected_clock() {
-    let uploads: [(Upload, _); _] = [
-        (Signer::hashed, "RequestTimeTooSkewed"),
-        (Signer::unsigned_chunks, "RequestTimeTooSkewed"),
-        (|signer| signer.signed_chunks(""), "RequestTimeTooSkewed"),
-        (|signer| signer.signed_chunks("-TRAILER"), "RequestTimeTooSkewed"),
-        (Signer::url_v4, "Request has expired"),
-        (Signer::url_v2, "Request has expired"),
-        (Signer::form_v4, "Policy expired"),
-        (Signer::form_v2, "Policy expired"),
-    ];
     let local = wall_clock().as_millis() / 1_000;
     for now in [local - 1_200, local + 1_200] {
-        for (upload, error) in uploads {
+        for (upload, error) in UPLOADS {
             let (node, s3) = open();
             let corrected = WallTime::from_millis(now * 1_000);
             node.set_time(corrected);
             send(&s3, "PUT", "/photos", "").await;
             assert_refused(&s3, upload(&Signer::at(now - 901)), error).await;
-            for early in [Signer::hashed, Signer::url_v4] {
-                assert_refused(&s3, early(&Signer::at(now + 901)), "RequestTimeTooSkewed").await;
-            }
             let response = route(&s3, upload(&Signer::at(now - 899))).await;
             assert_eq!(send(&s3, "GET", PATH, "").await.body(), "hello", "{response:?}");
             assert_eq!(response.headers()["date"], httpdate::fmt_http_date(to_system_time(corrected)));
@@ -162,21 +189,48 @@ async fn every_kind_of_signature_expires_by_the_corrected_clock() {
     }
 }
 
+/// Regression test: forms accepted the signing key of any day.
+#[tokio::test]
+async fn every_kind_of_signature_passes_every_check() {
+    const NOW: u64 = 1_753_000_000;
+    let (node, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    node.set_time(WallTime::from_millis(NOW * 1_000));
+    let (all, version4) = (&UPLOADS[..], &UPLOADS[..VERSION_4_UPLOADS]);
+    let faults: [(_, Fault, _); _] = [
+        (all, |signer| signer.key_id = "revoked", "InvalidAccessKeyId"),
+        (all, |signer| signer.secret = "other", "SignatureDoesNotMatch"),
+        (all, |signer| signer.token = "token", "InvalidToken"),
+        (version4, |signer| signer.scope = signer.scope.replace("s3", "dynamodb"), "correct service"),
+        (version4, |signer| signer.scope = Signer::at(NOW - 86_400).scope, "Date in Credential scope"),
+        (version4, |signer| *signer = Signer::at(NOW + 901), "not yet current"),
+        (version4, |signer| *signer = Signer { expires: NOW + 900, ..Signer::at(NOW - 7 * 86_400 - 1) }, "expired"),
+    ];
+    for (uploads, fault, error) in faults {
+        let mut signer = Signer::at(NOW);
+        fault(&mut signer);
+        for (upload, _) in uploads {
+            let response = route(&s3, upload(&signer)).await;
+            assert!(response.status().is_client_error() && response.body().contains(error), "{error}: {response:?}");
+        }
+    }
+    let week_old = Signer { expires: NOW, ..Signer::at(NOW - 7 * 86_400) };
+    assert_eq!(route(&s3, week_old.form_v4()).await.status(), 204);
+}
+
 /// boto3 signs such a URL like that of the operation without the subresource, such as `GetObject` or `DeleteBucket`.
 #[tokio::test]
 async fn version_2_url_with_an_unsigned_subresource_is_refused() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;
-    let expires = u32::MAX;
+    let signer = Signer::at(wall_clock().as_millis() / 1_000);
     for (method, path, subresource) in [
         ("GET", PATH, "retention"),
         ("GET", PATH, "future"),
         ("GET", "/photos", "policyStatus"),
         ("DELETE", "/photos", "encryption"),
     ] {
-        let signature = url_encode(&sign_v2(&format!("{method}\n\n\n{expires}\n{path}")));
-        let url = format!("{path}?{subresource}&AWSAccessKeyId={TOKEN}&Expires={expires}&Signature={signature}");
-        let request = Request::builder().method(method).uri(url).body(String::new()).unwrap();
+        let request = signer.presign_v2(method, &format!("{path}?{subresource}"), path);
         assert_refused(&s3, request, &format!("does not cover the parameter {subresource}")).await;
     }
 }

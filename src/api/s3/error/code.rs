@@ -35,10 +35,10 @@ error_codes! {
     BAD_REQUEST: AccessControlListNotSupported
         AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest BadRequest EntityTooLarge
         EntityTooSmall IncompleteBody InvalidArgument InvalidBucketAclWithObjectOwnership InvalidBucketName
-        InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidTag InvalidURI
-        KeyTooLongError MalformedACLError MalformedPOSTRequest MalformedPolicy MalformedXML MaxMessageLengthExceeded
-        MaxPostPreDataLengthExceededError MetadataTooLarge MissingRequestBodyError MissingSecurityHeader
-        RequestHeaderSectionTooLarge RequestIsNotMultiPartContent RequestTimeout UnexpectedContent
+        InvalidDigest InvalidPart InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidTag InvalidToken
+        InvalidURI KeyTooLongError MalformedACLError MalformedPOSTRequest MalformedPolicy MalformedXML
+        MaxMessageLengthExceeded MaxPostPreDataLengthExceededError MetadataTooLarge MissingRequestBodyError
+        MissingSecurityHeader RequestHeaderSectionTooLarge RequestIsNotMultiPartContent RequestTimeout UnexpectedContent
         XAmzContentSHA256Mismatch;
     FORBIDDEN: AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch;
     NOT_FOUND: NoSuchBucket NoSuchKey NoSuchUpload;
