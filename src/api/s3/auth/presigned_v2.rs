@@ -1,4 +1,8 @@
 //! Presigned URLs with signature version 2, which boto3 still generates by default.
+//!
+//! The string to sign has decoded values and no escapes, so several requests can share one. Only the request in which
+//! no value looks like a further parameter is accepted. The other parts are unambiguous: a header cannot contain a
+//! newline, and the path is signed as it was sent, without a question mark.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
@@ -59,7 +63,18 @@ pub(super) fn verify(
             "signature version 2 does not cover the parameter {name}; use version 4"
         ));
     }
+    if let Some(name) = SIGNED_SUBRESOURCES.into_iter().find(|name| query.get(name).is_some_and(hides_parameter)) {
+        return Err(s3_error!(
+            InvalidRequest,
+            "in signature version 2, {name} cannot contain & followed by the name of a parameter; use version 4"
+        ));
+    }
     Ok((key_id, principal))
+}
+
+/// Returns whether the end of `value` is signed like parameters of their own.
+fn hides_parameter(value: &str) -> bool {
+    value.split('&').skip(1).any(|pair| SIGNED_SUBRESOURCES.contains(&pair.split('=').next().unwrap_or_default()))
 }
 
 /// Returns whether the holder of a URL could choose another operation by adding or removing this parameter.
@@ -73,7 +88,8 @@ fn is_unsigned_subresource(address: &S3Address, name: &str, value: &str) -> bool
 }
 
 fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Query) -> Vec<u8> {
-    let header = |name| request.headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default().trim_ascii();
+    // A value is not trimmed, because one from the query keeps its spaces.
+    let header = |name| request.headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default();
     let method = request.method.as_str().as_bytes();
     let expires = query.get("Expires").unwrap_or_default().as_bytes();
     let mut signed = vec![method, b"\n", header("content-md5"), b"\n", header("content-type"), b"\n", expires, b"\n"];

@@ -12,7 +12,7 @@ use std::io;
 
 use axum::body::HttpBody as _;
 use axum::extract::Request;
-use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_frontend::sigv4::{
@@ -26,6 +26,7 @@ use super::payload::{self, CONTENT_SHA256, Payload};
 use super::{form, presigned_v2, refusal};
 use crate::address::S3Address;
 use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, s3_error};
+use crate::objects::COPY_SOURCE;
 use crate::query::Query;
 use crate::request::BodyStream;
 use crate::state::S3Shared;
@@ -210,6 +211,10 @@ fn check_signed_headers(signature: &Signature<'_>, query: &Query, headers: &Head
     if !listed.contains("host") {
         return Err(unsigned("host"));
     }
+    // A chunked body could have any length.
+    if listed.contains("content-length") && headers.contains_key(TRANSFER_ENCODING) {
+        return Err(s3_error!(InvalidRequest, "a signed Content-Length cannot be sent with Transfer-Encoding"));
+    }
     let in_query: BTreeSet<_> = query_headers(query).map(|(name, _)| name.to_ascii_lowercase()).collect();
     for (name, value) in headers.iter().map(|(name, value)| (name.as_str(), value)) {
         let is_exempt = || in_query.contains(name) || UNSIGNED_HEADERS.iter().any(|prefix| name.starts_with(prefix));
@@ -223,10 +228,13 @@ fn check_signed_headers(signature: &Signature<'_>, query: &Query, headers: &Head
 }
 
 /// Rejects a value whose meaning the signature does not protect. Signers disagree about text that is not UTF-8, and
-/// all Unicode whitespace is signed as a space, which is harmless only in free text such as a file name.
+/// any run of whitespace is signed as one space, which is harmless only in free text such as a file name.
 fn check_signed_value(name: &str, value: &HeaderValue) -> S3Result<()> {
     let is_free_text = name == "content-disposition" || name.starts_with("x-amz-meta-");
     match str::from_utf8(value.as_bytes()) {
+        Ok(text) if name == COPY_SOURCE && (text.contains("  ") || text.contains('\t')) => {
+            Err(invalid_argument(name, text, "the whitespace in x-amz-copy-source must be percent-encoded"))
+        }
         Ok(text) if is_free_text || !text.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => Ok(()),
         _ => Err(invalid_argument(name, "", &format!("header {name} must be UTF-8 without non-ASCII whitespace"))),
     }
@@ -281,6 +289,15 @@ mod tests {
         let url = format!("{URL}&X-Amz-Copy-Source=a/b");
         assert_eq!(verify(&url, &[("x-amz-copy-source", "a/b"), ("x-amz-cf-id", "x")]), Ok(()));
         assert!(verify(&url, &[("x-amz-copy-source", "/secret/key")]).unwrap_err().contains("two different values"));
+    }
+
+    #[test]
+    fn signed_header_cannot_be_given_another_meaning() {
+        let url = URL.replace("x-amz-meta-a", "content-length%3Bx-amz-copy-source");
+        assert_eq!(verify(&url, &[("content-length", "1"), (COPY_SOURCE, "a/b c")]), Ok(()));
+        for header in [("transfer-encoding", "chunked"), (COPY_SOURCE, "a/b  c"), (COPY_SOURCE, "a/b\tc")] {
+            verify(&url, &[header]).expect_err(header.1);
+        }
     }
 
     #[test]

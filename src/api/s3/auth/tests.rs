@@ -235,6 +235,37 @@ async fn version_2_url_with_an_unsigned_subresource_is_refused() {
     }
 }
 
+/// Regression test: the holder of a URL could hide its response headers in a value, or copy from another key.
+#[tokio::test]
+async fn version_2_url_is_refused_if_its_signed_parts_are_rearranged() {
+    let (_, s3) = open();
+    for path in ["/photos", "/photos/a", "/photos/a%20"] {
+        send(&s3, "PUT", path, "").await;
+    }
+    let signer = Signer::at(wall_clock().as_millis() / 1_000);
+    let query = "response-cache-control=a%26b&response-content-type=text/plain&versionId=null";
+    let get =
+        signer.presign_v2("GET", &format!("/photos/a?{query}"), &format!("/photos/a?{}", query.replace("%26", "&")));
+    let tags = signer.presign_v2("GET", "/photos/a?response-expires=0&tagging", "/photos/a?response-expires=0&tagging");
+    let copy =
+        signer.presign_v2("PUT", "/photos/b?x-amz-copy-source=photos/a", "x-amz-copy-source:photos/a\n/photos/b");
+    for (request, old, new) in [
+        (&get, "&response-", "%26response-"),
+        (&get, "&versionId", "%26versionId"),
+        (&get, "type=", "type%3D"),
+        (&get, "a?", "a%3F"),
+        (&get, "&versionId", "&response-content-type=text/html&versionId"),
+        (&tags, "&tagging", "%26tagging"),
+        (&copy, "photos/a&", "photos/a%20&"),
+        (&copy, "photos/a&", "photos/a%0A&"),
+    ] {
+        assert_eq!(route(&s3, request.clone()).await.status(), 200);
+        let mut changed = request.clone();
+        *changed.uri_mut() = request.uri().to_string().replace(old, new).parse().unwrap();
+        assert!(matches!(route(&s3, changed).await.status().as_u16(), 400 | 403), "{new}");
+    }
+}
+
 #[tokio::test]
 async fn changed_truncated_or_oversized_body_stores_nothing() {
     let (_, s3) = open();
