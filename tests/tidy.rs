@@ -281,23 +281,32 @@ fn signatures_are_checked_only_by_the_verifier() {
     assert_none(&unexpected_files(&readers, |line| line.contains("backend.access_key(")));
 }
 
-/// `output` escapes what a user may have written. The other two files pass their text through the same function.
+/// Each output escapes its whole text, so that no caller needs to know which part came from a client.
 #[test]
-fn commands_write_to_the_standard_streams_only_through_output() {
-    let allowed = ["src/tools/cli/output.rs", "src/tools/cli/log.rs", "src/tools/cli/top/terminal.rs"];
-    let mut violations = Vec::new();
-    for (path, text) in texts(".rs") {
-        let text = text.replace("is_terminal(&io::stdout())", "").replace("is_terminal(&io::stderr())", "");
-        let writes = ["io::stdout", "io::stderr", "print!(", "println!("].iter().any(|call| text.contains(call));
-        if writes
-            && path.starts_with("src/tools/cli/")
-            && !path.ends_with("/build.rs")
-            && !allowed.contains(&path.as_str())
-        {
-            violations.push(format!("{path}: use the functions of src/tools/cli/output.rs"));
-        }
-    }
-    assert_none(&violations);
+fn every_output_escapes_terminal_controls() {
+    let sinks = "io::stdout io::stderr print!( println!( log_queue::write_ QueuedStderr record.reason() \
+                 ProgressDrawTarget LabelPair text/html with(\"STATUS\" &lt;";
+    let escaping = [
+        "api/http/console/mod.rs",
+        "server/audit/mod.rs",
+        "server/metrics/samples.rs",
+        "server/panic_hook.rs",
+        "server/requests/access_log.rs",
+        "server/systemd/notify.rs",
+        "tools/bench/html/markup.rs",
+        "tools/cli/log.rs",
+        "tools/cli/output.rs",
+        "tools/cli/progress_bar.rs",
+        "tools/cli/top/terminal.rs",
+    ];
+    // These pass text from or to the files above, or to a parent process.
+    let unescaped = ["server/log_queue.rs", "server/requests/trace.rs", "tools/bench/multi_process.rs"];
+    let writes = |line: &str| !line.contains("is_terminal(&io::") && sinks.split(' ').any(|sink| line.contains(sink));
+    assert_none(&unexpected_files(&[&escaping[..], &unescaped].concat(), writes));
+    let bypassing = escaping.into_iter().filter(|path| {
+        !["escape_output(", "output::render("].iter().any(|call| read(&format!("src/{path}")).contains(call))
+    });
+    assert_none(&bypassing.map(String::from).collect::<Vec<_>>());
 }
 
 /// The exceptions have no cluster, only show the time, or concern certificates, which this machine may have issued.

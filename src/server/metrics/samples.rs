@@ -2,6 +2,7 @@
 
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram as HistogramSample, LabelPair, Metric as Sample, Summary};
 use quorate_protocol::types::{Histogram, Scale};
+use quorate_report::escape::escape_output;
 
 /// The type of a Prometheus metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,7 +104,7 @@ impl Samples {
         let pair = |(name, value): (&&str, &&str)| {
             let mut pair = LabelPair::default();
             pair.set_name((*name).to_owned());
-            pair.set_value((*value).to_owned());
+            pair.set_value(escape_output(value.as_bytes()));
             pair
         };
         // To Prometheus, an empty label is an absent one.

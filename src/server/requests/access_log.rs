@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use quorate_frontend::RateLimitedLog;
 use quorate_frontend::request_record::RequestRecord;
 use quorate_protocol::types::WallTime;
+use quorate_report::escape::escape_output;
 
 use crate::log_queue::count_dropped_lines;
 
@@ -32,6 +33,12 @@ pub(super) struct AccessLog {
 struct Buffer {
     lines: Vec<u8>,
     is_writing: bool,
+}
+
+impl Buffer {
+    const fn has_pending_lines(&self) -> bool {
+        self.is_writing || !self.lines.is_empty()
+    }
 }
 
 impl AccessLog {
@@ -56,7 +63,7 @@ impl AccessLog {
         buffer.lines.extend_from_slice(&line);
     }
 
-    /// Only the reason can need escaping. All other texts are names that were validated, or constants.
+    /// Only the reason needs to be encoded as JSON. All other texts are names that were validated, or constants.
     fn format(&self, line: &mut Vec<u8>, record: &RequestRecord, now: WallTime) -> io::Result<()> {
         let RequestRecord { id, client, method, operation, bytes_in, bytes_out, .. } = record;
         let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(now.as_millis()));
@@ -85,8 +92,7 @@ impl AccessLog {
 
     pub(super) fn flush(&self) {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
-        let is_pending = |buffer: MutexGuard<'_, Buffer>| buffer.is_writing || !buffer.lines.is_empty();
-        while is_pending(lock(&self.buffer)) && Instant::now() < deadline {
+        while lock(&self.buffer).has_pending_lines() && Instant::now() < deadline {
             thread::sleep(WRITE_INTERVAL / 20);
         }
     }
@@ -103,7 +109,7 @@ fn run_writer(path: &Path, buffer: &Weak<Mutex<Buffer>>) {
             buffer.is_writing = true;
         }
         if !lines.is_empty()
-            && let Err(error) = append(path, &lines, &mut is_torn)
+            && let Err(error) = append(path, escape_output(&lines).as_bytes(), &mut is_torn)
         {
             count_dropped_lines(lines.split_inclusive(|byte| *byte == b'\n').count() as u64);
             if errors.record().is_some() {
@@ -127,4 +133,28 @@ fn append(path: &Path, lines: &[u8], is_torn: &mut bool) -> io::Result<()> {
 
 fn lock(buffer: &Mutex<Buffer>) -> MutexGuard<'_, Buffer> {
     buffer.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_frontend::ClientIdentity;
+    use quorate_frontend::request_record::{Outcome, next_id};
+    use quorate_protocol::wire::ClientInterface;
+
+    use super::*;
+
+    #[test]
+    fn terminal_controls_are_escaped() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("access.log");
+        let log = AccessLog::start(path.clone(), "n1");
+        let started = quorate_protocol::types::Instant::default();
+        let mut record = RequestRecord::new(next_id(), ClientInterface::S3, ClientIdentity::Anonymous, started);
+        record.set_error(Outcome::Failed, "error", "\x1b\u{9b}\u{202e}");
+        log.write(&record, WallTime::from_millis(0));
+        while lock(&log.buffer).has_pending_lines() {
+            log.flush();
+        }
+        assert!(std::fs::read_to_string(&path).unwrap().contains(r#""reason":"\u001b\u009b\u202e"}"#));
+    }
 }

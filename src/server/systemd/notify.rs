@@ -12,6 +12,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_report::escape::escape_output;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Maximum length of a `STATUS` message in characters, since `systemctl status` shows it on one line.
@@ -95,12 +96,8 @@ impl Notification {
 
     /// Adds a message for `systemctl status`, flattened to one line and truncated.
     pub(crate) fn with_status(self, message: &dyn Display) -> Self {
-        let line: String = message
-            .to_string()
-            .chars()
-            .map(|c| if c.is_control() { ' ' } else { c })
-            .take(STATUS_CHARACTERS_MAX)
-            .collect();
+        let text = escape_output(message.to_string().as_bytes()).replace('\n', " ");
+        let line: String = text.chars().take(STATUS_CHARACTERS_MAX).collect();
         self.with("STATUS", &line)
     }
 

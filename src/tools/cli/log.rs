@@ -160,7 +160,7 @@ impl EventFormatter {
         if !line.is_empty() {
             line.push(' ');
         }
-        line.push_str(&escape_control(&event.message));
+        line.push_str(&event.message.replace('\n', "\\n").replace('\t', "\\t"));
         for (name, value) in &event.fields {
             let value = match value {
                 Json::String(text) if is_plain(text) => text.clone(),
@@ -248,11 +248,6 @@ impl Visit for EventFields {
 fn is_plain(text: &str) -> bool {
     let needs_quotes = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=');
     !text.is_empty() && !text.chars().any(needs_quotes)
-}
-
-fn escape_control(text: &str) -> String {
-    let control = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
-    text.chars().map(control).collect()
 }
 
 /// Returns the sd-daemon(3) priority of a log level.

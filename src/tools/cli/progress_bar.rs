@@ -73,7 +73,7 @@ impl ProgressReporter {
     pub(super) fn update(&mut self, done: u64, message: impl FnOnce() -> String) {
         if let Some(bar) = &self.bar {
             bar.set_position(done);
-            bar.set_message(message());
+            bar.set_message(output::render(message().as_bytes()));
         } else if self.last_logged.elapsed() >= LOG_INTERVAL {
             self.last_logged = Instant::now();
             output::print_stderr(&self.plain_line(done, self.started.elapsed(), &message()));

@@ -50,6 +50,7 @@ use quorate_protocol::types::TableName;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCode};
 use quorate_report::PALETTE_CSS;
+use quorate_report::escape::escape_output;
 
 use self::page::{Document, Element, Page, Panel};
 use self::query::Query;
@@ -188,6 +189,7 @@ fn render_into(
     let time = format_time(state.backend.now()).get(11..19).unwrap_or_default().to_owned();
     let has_session = session::find(state, parts).is_some();
     let html = Document { page, node: state.monitor.status().name, user, has_session, time }.to_string();
+    let html = escape_output(html.as_bytes());
     let client = principal.map_or(ClientIdentity::Anonymous, ClientIdentity::Principal);
     match state.reply_memory.charge(&client, html.len()) {
         Ok(charge) => *response.body_mut() = charge.attach(html.into()).into(),

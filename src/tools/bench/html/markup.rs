@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_report::escape::escape_output;
+
 /// A buffer in which an HTML report is built.
 #[derive(Debug, Default)]
 pub(super) struct HtmlPage {
@@ -60,18 +62,16 @@ pub(super) fn legend_entry(class: &str, name: &str) -> String {
     format!("<li><svg viewBox=\"0 0 18 10\" aria-hidden=\"true\">{swatch}</svg>{}</li>", escape(name))
 }
 
-/// Escapes text for HTML and XML, and replaces characters that are forbidden or could disguise the text.
+/// Escapes text for HTML and XML, including characters that are forbidden or could disguise the text.
 pub(super) fn escape(raw: &str) -> String {
     let mut out = String::with_capacity(raw.len());
-    for c in raw.chars() {
+    for c in escape_output(raw.as_bytes()).chars() {
         match c {
             '&' => out.push_str("&amp;"),
             '<' => out.push_str("&lt;"),
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
             '\'' => out.push_str("&#39;"),
-            // XML forbids control characters, and bidirectional overrides could disguise the text.
-            c if c.is_control() || is_bidi_control(c) => out.push('\u{fffd}'),
             // Two code points that XML forbids.
             '\u{fffe}' | '\u{ffff}' => out.push('\u{fffd}'),
             // Other non-ASCII characters need no escaping, because the page declares UTF-8.
@@ -79,11 +79,6 @@ pub(super) fn escape(raw: &str) -> String {
         }
     }
     out
-}
-
-/// Returns whether `c` is a Unicode control character that changes the text direction.
-fn is_bidi_control(c: char) -> bool {
-    matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Formats an SVG coordinate with at most one decimal. Non-finite values become 0.
@@ -132,7 +127,7 @@ mod tests {
     #[test]
     fn escape_neutralizes_markup_and_control_characters() {
         assert_eq!(escape("<b a=\"1\">'x' & y</b>"), "&lt;b a=&quot;1&quot;&gt;&#39;x&#39; &amp; y&lt;/b&gt;");
-        assert_eq!(escape("a\0b\x1b[31m\u{202e}c"), "a\u{fffd}b\u{fffd}[31m\u{fffd}c");
+        assert_eq!(escape("a\0b\x1b[31m\u{202e}c"), r"a\x00b\x1b[31m\u202ec");
         assert_eq!(escape("Gr\u{fc}n"), "Gr\u{fc}n");
     }
 
