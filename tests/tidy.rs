@@ -281,6 +281,38 @@ fn signatures_are_checked_only_by_the_verifier() {
     assert_none(&unexpected_files(&readers, |line| line.contains("backend.access_key(")));
 }
 
+/// A message can quote a client, so a fact needs a type, such as `FailureCause`.
+#[test]
+fn no_fact_is_read_from_the_text_of_an_error() {
+    let expected = [
+        // These only shorten or reword a message.
+        "api/common/request_record.rs",
+        "client/inspect.rs",
+        "core/config/document.rs",
+        "core/pki/tls.rs",
+        "core/transport/close_code.rs",
+        "data/dynamodb/value/request.rs",
+        // These read the errors of RocksDB, of the operating system and of a node of 0.4.0, which have no types.
+        "core/storage/database.rs",
+        "core/storage/salvage/bad_sectors.rs",
+        "core/transport/handshake.rs",
+        "server/node/disk_space.rs",
+        "server/node/fd_limits.rs",
+    ];
+    let reads_text = |line: &str| {
+        [".contains(", ".starts_with(", ".ends_with(", ".strip_prefix(", ".split_once(", ".find("].iter().any(|call| {
+            let Some((receiver, argument)) = line.split_once(call) else { return false };
+            let is_phrase = argument
+                .strip_prefix('"')
+                .and_then(|rest| rest.split('"').next())
+                .is_some_and(|text| text.split(' ').filter(|word| word.starts_with(char::is_alphabetic)).count() > 1);
+            is_phrase
+                || ["message", "reason", "error", "cause", "to_string()"].iter().any(|end| receiver.ends_with(end))
+        })
+    };
+    assert_none(&unexpected_files(&expected, reads_text));
+}
+
 /// Each output escapes its whole text, so that no caller needs to know which part came from a client.
 #[test]
 fn every_output_escapes_terminal_controls() {

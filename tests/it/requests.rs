@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use quorate_report::findings::FindingKind::{self, ClockSkew, LossyLink, NodeDown, SlowDisk};
 use serde_json::{Value as Json, json};
 
-use crate::access_web::s3_client;
+use crate::access_web::{access, s3_client};
 use crate::clock_skew::set_clock;
 use crate::formats::admin;
 use crate::resource_faults::{load_shim, set_rule};
@@ -262,6 +262,49 @@ fn every_api_has_records_without_values_or_secrets() {
             assert!(text.lines().all(|line| !line.contains(secret)), "{secret} is in {text}");
         }
     }
+}
+
+/// Regression test: text that was echoed in an error made a request count as authorized and over its quota.
+#[test]
+#[ignore = "system"]
+fn only_authorized_requests_report_on_a_table_in_any_api() {
+    let (cluster, _) = start_logging_node();
+    let http = cluster.http(0);
+    let send = |principal: &str, name: &str, copy_source| {
+        let token = access(&cluster, &format!("token add {principal} --json")).json();
+        let http = http.clone().with_token(token["token"].as_str());
+        drop(http.put(&item_path(name, "k"), None, &[0; 2_000]));
+        let s3 = s3_client(&cluster, principal);
+        drop(s3.request("PUT", &format!("/{name}/k"), copy_source, &[0; 2_000]));
+        let client = cluster.dynamodb_clients(principal, "write dynamodb:own").remove(0);
+        let item = json!({"id": {"S": "k"}, "value": {"S": "a".repeat(2_000)}});
+        client.call("PutItem", json!({"TableName": name, "Item": item})).unwrap_err();
+    };
+    s3_client(&cluster, "app").request("PUT", "/orders", None, b"").expect(200);
+    access(&cluster, "grant owner write table:orders bucket:orders dynamodb:orders");
+    for kind in ["table", "bucket", "dynamodb"] {
+        admin(&cluster, &format!("quota set {kind}:orders 1KiB")).run().expect_code(0);
+    }
+    send("owner", "orders", None);
+    cluster.quorate().args(["put", "k", &"a".repeat(2_000), "--table", "orders"]).run().expect_code(1);
+    let is_over_quota = |trace: &Json| trace["reason"].to_string().contains("quota is exhausted");
+    for api in ["quic", "http", "s3", "dynamodb"] {
+        wait_for_trace(&cluster, "--failed --limit 100", |trace| trace["api"] == api && is_over_quota(trace));
+    }
+    let errors = |name: &str| {
+        let metrics = http.get("/metrics").to_string();
+        let lines = metrics.lines().filter(|line| line.starts_with("quorate_table_errors") && line.contains(name));
+        lines.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let before = errors("orders");
+    for name in ["orders", "made-up"] {
+        send("eve", name, Some("/of%20its%20storage%20quota%20of/k"));
+    }
+    wait_for_trace(&cluster, "--limit 100", |trace| trace["api"] == "dynamodb" && trace["resource"] == "made-up");
+    assert!(!before.is_empty() && errors("orders") == before && errors("made-up").is_empty(), "{:#?}", errors(""));
+    let traces = admin(&cluster, "trace --failed --limit 100 --json").run().json();
+    let mut requests = traces["requests"].as_array().unwrap().iter();
+    assert!(!requests.any(|trace| trace["principal"] == "client eve" && is_over_quota(trace)), "{traces}");
 }
 
 #[test]

@@ -17,13 +17,14 @@ use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Instant, PartitionId, TableName, WallTime};
 use quorate_protocol::wire::{
-    ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, LogStart, PutReply, PutRequest,
-    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest, WritePurpose,
+    ChangesReply, ChangesRequest, Failure, FailureCause, FailureCode, GetReply, GetRequest, LogStart, PutReply,
+    PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest,
+    WritePurpose,
 };
 
 use crate::request_record::RequestRecorder;
 use crate::system::random;
-use crate::{ClientIdentity, MemoryCharge, ShardClient, is_malformed_reply};
+use crate::{ClientIdentity, MemoryCharge, ShardClient};
 
 /// The memory budgets and counters of a front end, as far as a [`NodeItemStore`] updates them.
 pub trait StoreAccounting: Debug + Send + Sync {
@@ -341,7 +342,7 @@ impl TimedItemStore for NodeItemStore {
     }
 
     fn failure_code(failure: &Failure) -> Option<FailureCode> {
-        (!is_malformed_reply(failure)).then_some(failure.code)
+        (failure.cause != FailureCause::MalformedReply).then_some(failure.code)
     }
 
     fn is_unavailable(failure: &Failure) -> bool {

@@ -68,7 +68,7 @@ pub use log_limit::RateLimitedLog;
 pub use poll_counter::PollCounter;
 pub use quorate_config::memory_plan::BufferKind;
 pub use quorate_transport::memory_budget::{MemoryCharge, Priority};
-pub use shard_client::{RetryPolicy, ShardClient, is_malformed_reply};
+pub use shard_client::{RetryPolicy, ShardClient};
 pub use stats::{HttpCounters, HttpStats, RouteStats};
 pub use storage_meter::{StorageMeter, StorageReservation};
 pub use task::{LostTask, spawn, spawn_permanent, spawn_restarting, spawn_transient};

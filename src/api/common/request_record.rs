@@ -11,7 +11,8 @@
 //! same record for QUIC clients.
 //!
 //! A record has no key, value or credential. The message of an error can quote any of them, so it is kept only if the
-//! error is not about the content of the request, and without the text that it has in quotes.
+//! error is not about the content of the request, and without the text that it has in quotes. For the same
+//! reason, nothing is derived from a message: the caller states the [`Outcome`] and each [`ResourceAccess`].
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,9 +22,10 @@ use std::time::Duration;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use quorate_protocol::timeline::{Component, OwnTimes, Span, Timeline, covered};
 use quorate_protocol::types::Instant;
-use quorate_protocol::wire::{ClientInterface, FailureCode, Kind, RequestId, RequestOutcome, Step};
+use quorate_protocol::wire::{
+    ClientInterface, Failure, FailureCause, FailureCode, Kind, RequestId, RequestOutcome, Step,
+};
 
-use crate::storage_meter::QUOTA_PHRASE;
 use crate::system::random;
 use crate::{Backend, ClientIdentity};
 
@@ -31,7 +33,7 @@ use crate::{Backend, ClientIdentity};
 const SHORT_SPANS_MAX: usize = 24;
 const SPANS_MAX: usize = 64;
 const LONG_SPAN: Duration = Duration::from_millis(100);
-/// The maximum length of the names of a request's tables. It fits one name of any API.
+/// The maximum length of the names of a request's tables. It fits one name of any API, and at most 128 names.
 const RESOURCES_BYTES_MAX: usize = 256;
 const REASON_CHARS_MAX: usize = 256;
 
@@ -51,8 +53,26 @@ pub enum Outcome {
     Invalid,
     /// The client lacks credentials or a grant.
     Denied,
-    /// The cluster could not serve the request, or rejected it because of overload, a quota or a full disk.
+    /// The cluster could not serve the request, or rejected it because of overload, a rate quota or a full disk.
     Failed,
+    /// The write does not fit a storage quota. The APIs report this as a fault of the request, so SDKs do not retry it.
+    OverQuota,
+}
+
+/// The result of the access check on a table or bucket that a request names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResourceAccess {
+    /// A grant or public access allows the request.
+    Authorized,
+    /// The check has failed or was not reached. The name may be made up, or belong to another tenant.
+    Unauthorized,
+}
+
+impl ResourceAccess {
+    /// Converts the result of an access check.
+    pub const fn of<E>(check: &Result<(), E>) -> Self {
+        if check.is_ok() { Self::Authorized } else { Self::Unauthorized }
+    }
 }
 
 impl Outcome {
@@ -61,7 +81,7 @@ impl Outcome {
     pub const fn counted(self, elapsed: Duration) -> RequestOutcome {
         match self {
             Self::Served => RequestOutcome::Served(elapsed),
-            Self::Invalid | Self::Denied => RequestOutcome::Invalid,
+            Self::Invalid | Self::Denied | Self::OverQuota => RequestOutcome::Invalid,
             Self::Failed => RequestOutcome::Failed,
         }
     }
@@ -88,6 +108,12 @@ impl From<FailureCode> for Outcome {
     }
 }
 
+impl From<&Failure> for Outcome {
+    fn from(failure: &Failure) -> Self {
+        if failure.cause == FailureCause::StorageQuota { Self::OverQuota } else { failure.code.into() }
+    }
+}
+
 /// The record of one request. [`RequestTrace`](quorate_protocol::wire::RequestTrace) describes most fields.
 #[derive(Debug, Clone)]
 #[expect(missing_docs, reason = "`RequestTrace` has the same fields")]
@@ -104,6 +130,8 @@ pub struct RequestRecord {
     /// Whether the request waits for changes, so that it is never slow.
     pub is_long_poll: bool,
     resources: String,
+    /// One bit for each name in `resources`, which is set if the request was authorized for it.
+    authorized: u128,
     pub outcome: Outcome,
     /// The name of the error, or empty.
     pub error: &'static str,
@@ -137,6 +165,7 @@ impl RequestRecord {
             is_write: false,
             is_long_poll: false,
             resources: String::new(),
+            authorized: 0,
             outcome: Outcome::Served,
             error: "",
             reason: String::new(),
@@ -160,16 +189,29 @@ impl RequestRecord {
         &self.resources
     }
 
-    /// Adds a table or a bucket, unless the record has it or has no room, or no API allows such a name.
-    pub fn add_resource(&mut self, name: &[u8]) {
+    /// Returns the bucket or the tables, each with the result of its access check.
+    pub fn checked_resources(&self) -> impl Iterator<Item = (&str, ResourceAccess)> {
+        self.resources.split_terminator(',').enumerate().map(|(index, name)| match self.authorized >> index & 1 {
+            1 => (name, ResourceAccess::Authorized),
+            _ => (name, ResourceAccess::Unauthorized),
+        })
+    }
+
+    /// Adds a table or a bucket, unless the record has no room, or no API allows such a name. A name that is added
+    /// several times is authorized if it ever was.
+    pub fn add_resource(&mut self, name: &[u8], access: ResourceAccess) {
         let Some(name) = plain_name(name) else { return };
-        if self.resources.is_empty() {
-            self.resources.push_str(name);
-        } else if self.resources.len() + name.len() < RESOURCES_BYTES_MAX
-            && self.resources.split(',').all(|other| other != name)
-        {
-            self.resources.extend([",", name]);
-        }
+        let names = || self.resources.split_terminator(',');
+        let index = match names().position(|other| other == name) {
+            Some(index) => index,
+            None if self.resources.len() + name.len() >= RESOURCES_BYTES_MAX => return,
+            None => {
+                let index = names().count();
+                self.resources.extend([if index == 0 { "" } else { "," }, name]);
+                index
+            }
+        };
+        self.authorized |= u128::from(access == ResourceAccess::Authorized) << index;
     }
 
     /// Returns `ok`, or the name of the error.
@@ -188,17 +230,11 @@ impl RequestRecord {
     pub fn set_error(&mut self, outcome: Outcome, name: &'static str, message: &str) {
         self.outcome = outcome;
         self.error = name;
-        self.reason =
-            if matches!(outcome, Outcome::Denied | Outcome::Failed) { redact(message) } else { String::new() };
-        // Every API reports this as a fault of the request, so that SDKs do not retry it. An anonymous client
-        // could get the phrase echoed.
-        if matches!(self.client, ClientIdentity::Principal(_))
-            && outcome != Outcome::Served
-            && message.contains(QUOTA_PHRASE)
-        {
-            self.outcome = Outcome::Failed;
-            "the storage quota is exhausted; see `quorate quota list`".clone_into(&mut self.reason);
-        }
+        self.reason = match outcome {
+            Outcome::Served | Outcome::Invalid => String::new(),
+            Outcome::Denied | Outcome::Failed => redact(message),
+            Outcome::OverQuota => "the storage quota is exhausted; see `quorate quota list`".to_owned(),
+        };
     }
 
     /// Adds a span, with the spans of `steps` as its children.
@@ -258,7 +294,7 @@ pub const fn kind_name(kind: Kind) -> &'static str {
 #[must_use]
 pub fn plain_name(name: &[u8]) -> Option<&str> {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b",\"\\".contains(byte);
-    if name.len() >= RESOURCES_BYTES_MAX || !name.iter().all(is_plain) {
+    if name.is_empty() || name.len() >= RESOURCES_BYTES_MAX || !name.iter().all(is_plain) {
         return None;
     }
     str::from_utf8(name).ok()
@@ -412,11 +448,14 @@ mod tests {
     #[test]
     fn names_are_plain_distinct_and_bounded() {
         let mut record = record();
-        for name in ["a", "b\n", "a", "c,d", "e"] {
-            record.add_resource(name.as_bytes());
+        for name in ["a", "", "b\n", "a", "c,d", "e"] {
+            record.add_resource(name.as_bytes(), ResourceAccess::Unauthorized);
         }
-        assert_eq!(record.resources(), "a,e");
-        (0..1_000).for_each(|number| record.add_resource(number.to_string().as_bytes()));
+        record.add_resource(b"e", ResourceAccess::Authorized);
+        assert!(
+            record.checked_resources().eq([("a", ResourceAccess::Unauthorized), ("e", ResourceAccess::Authorized)])
+        );
+        (0..1_000).for_each(|number| record.add_resource(number.to_string().as_bytes(), ResourceAccess::Authorized));
         assert!(record.resources().len() <= RESOURCES_BYTES_MAX);
     }
 

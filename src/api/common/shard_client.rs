@@ -16,9 +16,9 @@ use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::timeline::Timeline;
 use quorate_protocol::types::{self, Address, Consistency, PartitionId, TableName, TableOwner, backoff};
 use quorate_protocol::wire::{
-    Body as _, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX, Kind, PutReply,
-    PutRequest, RangeReply, RangeRequest, Reply, RequestBody, ScanReply, ScanRequest, Step, UpdateReply, UpdateRequest,
-    UsageRequest, WaitRequest, WireError, decode_control, decode_usage_reply,
+    Body as _, ChangesReply, ChangesRequest, Failure, FailureCause, FailureCode, GetReply, GetRequest, ITEM_WAIT_MAX,
+    Kind, PutReply, PutRequest, RangeReply, RangeRequest, Reply, RequestBody, ScanReply, ScanRequest, Step,
+    UpdateReply, UpdateRequest, UsageRequest, WaitRequest, WireError, decode_control, decode_usage_reply,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -47,8 +47,6 @@ const ANONYMOUS_REQUESTS_MAX: usize = 32;
 const CLEANUPS_MAX: usize = 256;
 /// The time that an anonymous request waits for its turn.
 const ANONYMOUS_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The start of the message of a [`malformed_reply`]. Failure codes belong to the wire format, which has none for this.
-const MALFORMED_REPLY: &str = "the node's reply is malformed";
 
 /// The rule by which a [`ShardClient`] retries a request within its timeout. Retries of a write keep its write ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -310,7 +308,7 @@ impl ShardClient {
             };
             // Once a write is sent, only a valid reply to a linearizable one can rule out that it applies.
             if let Some(attempts) = &mut attempts
-                && (!was_sent || kind == Kind::Update && !is_malformed_reply(&failure))
+                && (!was_sent || kind == Kind::Update && failure.cause != FailureCause::MalformedReply)
             {
                 attempts.record_failure(failure.code);
             }
@@ -388,13 +386,8 @@ fn verified_item(address: &Address, reply: Reply) -> Result<GetReply, Failure> {
 /// Logs a relayed reply that cannot be decoded. The failure is retryable, because another owner's may be intact.
 fn malformed_reply(error: impl Display) -> Failure {
     tracing::error!(%error, "received a malformed reply from a local shard");
-    Failure::new(FailureCode::Unreadable, format!("{MALFORMED_REPLY} ({error}); please report this bug"))
-}
-
-/// Returns whether `failure` stands for a reply that could not be decoded, and so says nothing about the request.
-#[must_use]
-pub fn is_malformed_reply(failure: &Failure) -> bool {
-    failure.code == FailureCode::Unreadable && failure.message.starts_with(MALFORMED_REPLY)
+    let message = format!("the node's reply is malformed ({error}); please report this bug");
+    Failure { cause: FailureCause::MalformedReply, ..Failure::new(FailureCode::Unreadable, message) }
 }
 
 #[cfg(test)]

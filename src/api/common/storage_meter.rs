@@ -13,11 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{QuotaStatus, QuotaSubject};
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::Failure;
 use quorate_report::units;
 
-/// The words by which the message of a rejected write is recognized. Failure codes belong to the wire format.
-pub(crate) const QUOTA_PHRASE: &str = "of its storage quota of";
 /// The retry delay suggested to a write that has to wait for the next measurement.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of samples. Beyond it, a slow measurement leaves more bytes pending than necessary.
@@ -88,7 +86,7 @@ impl StorageMeter {
         let space = || limit.saturating_sub(self.measured.load(SeqCst));
         if total.max(1) > space() {
             self.rejections.fetch_add(1, SeqCst);
-            return Err(Failure::new(FailureCode::TooLarge, self.describe("does not fit", total, "delete data")));
+            return Err(Failure::over_quota(self.describe("does not fit", total, "delete data")));
         }
         let add = |pending: u64| pending.checked_add(more).filter(|sum| *sum <= space());
         self.pending.fetch_update(SeqCst, SeqCst, add).map(drop).map_err(|pending| {
@@ -102,7 +100,7 @@ impl StorageMeter {
         let subject = &self.subject;
         let [used, limit, size] = [self.measured.load(SeqCst), self.limit.load(SeqCst), bytes].map(units::bytes);
         format!(
-            "{subject} uses {used} {QUOTA_PHRASE} {limit}, and a write of {size} {problem}; {remedy}, or an \
+            "{subject} uses {used} of its storage quota of {limit}, and a write of {size} {problem}; {remedy}, or an \
              administrator can run: quorate quota set {subject} SIZE"
         )
     }
@@ -189,6 +187,8 @@ impl Drop for StorageReservation {
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::wire::FailureCode;
+
     use super::*;
 
     const LIMIT: u64 = 1_000;

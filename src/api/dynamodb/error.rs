@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use quorate_dynamodb::{Error, ErrorKind};
 use quorate_frontend::request_record::Outcome;
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::{Failure, FailureCause, FailureCode};
 
 /// A failed request.
 #[derive(Debug)]
@@ -102,6 +102,7 @@ impl RequestError {
             Self::Operation(error) => error,
         };
         match error.kind {
+            _ if error.is_over_quota => Outcome::OverQuota,
             ErrorKind::ConditionalCheckFailed
             | ErrorKind::TransactionCanceled
             | ErrorKind::TransactionConflict
@@ -135,5 +136,5 @@ pub(crate) fn from_failure(failure: Failure) -> Error {
         code if code.is_retryable() => ErrorKind::ServiceUnavailable,
         _ => ErrorKind::Validation,
     };
-    Error::new(kind, failure.message)
+    Error { is_over_quota: failure.cause == FailureCause::StorageQuota, ..Error::new(kind, failure.message) }
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use quorate_dynamodb::tables::TableName;
 use quorate_dynamodb::{Error, ErrorKind, Invocation, Operation, Requester, ResponseQuota, StorageQuota};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
+use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::{Backend, ClientIdentity, StorageMeter, request_record};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
@@ -77,11 +78,11 @@ impl<'a> SignedRequester<'a> {
 
 impl Requester for SignedRequester<'_> {
     fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {
-        request_record::update(|record| record.add_resource(table.as_str().as_bytes()));
         if level == AccessLevel::Admin {
             self.action.get_or_init(|| self.start_action(table));
         }
         let result = self.backend.authorize(self.principal, Resource::DynamoDb(table.as_str()), level);
+        request_record::update(|record| record.add_resource(table.as_str().as_bytes(), ResourceAccess::of(&result)));
         result.inspect_err(|_| self.is_denied.store(true, Ordering::Relaxed)).map_err(from_failure)
     }
 

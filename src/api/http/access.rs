@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::body::BufferedBody;
+use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::{ClientIdentity, HttpPeer, request_record};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, QuotaSubject, Resource};
@@ -130,8 +131,9 @@ pub(crate) fn admit_operation(
     table: &TableName,
     level: AccessLevel,
 ) -> Result<(), ApiError> {
-    request_record::update(|record| record.add_resource(table.as_bytes()));
-    check_table(state, client, table, level)?;
+    let check = check_table(state, client, table, level);
+    request_record::update(|record| record.add_resource(table.as_bytes(), ResourceAccess::of(&check)));
+    check?;
     Ok(state.backend.admit_request(principal(client)?)?)
 }
 

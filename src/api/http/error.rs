@@ -14,14 +14,13 @@ use axum::http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
-use quorate_frontend::is_malformed_reply;
 use quorate_frontend::request_record;
 use quorate_model::registers::{WriteError, describe_outcome, outcome_name};
 use quorate_protocol::register::{Outcome, Revision};
 use quorate_protocol::types::WriteId;
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, FailureCode, GetReply, StoredCopy};
+use quorate_protocol::wire::{Failure, FailureCause, FailureCode, GetReply, StoredCopy};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -171,6 +170,7 @@ struct ApiErrorDetails {
     token: Bytes,
     retry_after_ms: u32,
     no_effect: bool,
+    cause: FailureCause,
 }
 
 impl ApiError {
@@ -301,7 +301,11 @@ impl ApiError {
 
     /// Adds the error to the record of the current request.
     pub(crate) fn record(&self) {
-        request_record::update(|record| record.set_error(self.code.status().into(), self.code.as_str(), &self.message));
+        let outcome = match self.details.cause {
+            FailureCause::StorageQuota => request_record::Outcome::OverQuota,
+            _ => self.code.status().into(),
+        };
+        request_record::update(|record| record.set_error(outcome, self.code.as_str(), &self.message));
     }
 
     /// Converts the error into an HTTP response with the headers that its code requires.
@@ -345,8 +349,12 @@ impl ApiError {
 impl<E: Into<Failure>> From<E> for ApiError {
     fn from(error: E) -> Self {
         let failure = error.into();
-        let code = if is_malformed_reply(&failure) { ErrorCode::Internal } else { ErrorCode::Failed(failure.code) };
+        let code = match failure.cause {
+            FailureCause::MalformedReply => ErrorCode::Internal,
+            _ => ErrorCode::Failed(failure.code),
+        };
         let mut error = Self::new(code, failure.message);
+        error.details.cause = failure.cause;
         error.details.stored = failure.stored;
         error.details.retry_after_ms = failure.retry_after_ms;
         error

@@ -10,9 +10,11 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::sigv4::set_response_date;
 use quorate_frontend::{HttpPeer, Router, request_record, use_standard_header_case};
-use quorate_protocol::wire::{ClientInterface, Failure, RequestId};
+use quorate_model::objects::BucketName;
+use quorate_protocol::wire::{ClientInterface, Failure};
 
 use crate::address::{AddressingStyle, HostNameGuard, S3Address};
 use crate::auth::{self, S3Caller};
@@ -114,7 +116,9 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
         let service = service.clone();
         async move {
             let result = async { service.run(admitted?).await }.await;
-            let response = result.unwrap_or_else(|error| report_error(&error, uri.path(), id));
+            let response = result
+                .inspect_err(S3Error::record)
+                .unwrap_or_else(|error| error_response(&error, uri.path(), &id.to_string()));
             let interface = (route != HEALTH_PATH).then_some(ClientInterface::S3);
             service.shared.backend.counters().record_route(route, interface, response.status(), started.elapsed());
             response
@@ -146,10 +150,8 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     response
 }
 
-/// Records an error, and returns its response.
-fn report_error(error: &S3Error, path: &str, id: RequestId) -> Response {
-    request_record::update(|record| record.set_error(error.status.into(), error.code.as_str(), &error.message));
-    error_response(error, path, &id.to_string())
+fn record_bucket(bucket: &BucketName, access: ResourceAccess) {
+    request_record::update(|record| record.add_resource(bucket.as_str().as_bytes(), access));
 }
 
 impl S3Service {
@@ -175,7 +177,7 @@ impl S3Service {
         if let Some(bucket) = &address.bucket {
             // With an unknown host name, the first segment of the path may be part of a key.
             if !matches!(address.style, AddressingStyle::AssumedPath(_)) {
-                request_record::update(|record| record.add_resource(bucket.as_str().as_bytes()));
+                record_bucket(bucket, ResourceAccess::Unauthorized);
             }
             if method == Method::OPTIONS {
                 context.route = "s3 (preflight)";
@@ -213,6 +215,12 @@ impl S3Service {
             &query,
         )
         .await?;
+        if let (AddressingStyle::Path | AddressingStyle::VirtualHosted, Some(bucket)) =
+            (&address.style, &address.bucket)
+        {
+            record_bucket(bucket, ResourceAccess::Authorized);
+        }
+        caller.admit()?;
         caller.filter_options(operation, &mut query, &mut signed.headers)?;
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));
@@ -243,7 +251,7 @@ impl S3Service {
         let operation = request.operation;
         self.host_names.check(&request).await?;
         if let (AddressingStyle::AssumedPath(_), Some(bucket)) = (&request.address.style, &request.address.bucket) {
-            request_record::update(|record| record.add_resource(bucket.as_str().as_bytes()));
+            record_bucket(bucket, ResourceAccess::Authorized);
         }
         let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;

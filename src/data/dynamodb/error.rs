@@ -153,6 +153,8 @@ pub struct Error {
     pub reasons: Box<[CancellationReason]>,
     /// Whether a key attribute is missing or has the wrong type. That cancels a transaction instead of refusing it.
     pub is_key_mismatch: bool,
+    /// Whether a storage quota has refused the write.
+    pub is_over_quota: bool,
     /// The revision at which a pending transaction holds the item, if that is the cause.
     pub held_at: Option<Revision>,
 }
@@ -166,6 +168,7 @@ impl Error {
             item: None,
             reasons: Box::default(),
             is_key_mismatch: false,
+            is_over_quota: false,
             held_at: None,
         }
     }

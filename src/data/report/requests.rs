@@ -102,7 +102,7 @@ pub fn cause_rows(traces: &[RequestTrace]) -> Vec<Vec<TableCell>> {
     for trace in traces {
         for cause in causes(trace) {
             // Messages differ in their figures. The names of nodes are in the other causes.
-            let is_message = cause.contains([';', ':']);
+            let is_message = is_immediate_error(trace);
             let kind = cause.replace(|c: char| is_message && (c.is_ascii_digit() || c == '.'), "");
             counts.entry(kind).or_insert((0, trace, cause)).0 += 1;
         }

@@ -18,8 +18,8 @@ OUT_OF_RANGE = "write_id_out_of_range"
 DENIED = {"not_authenticated", "not_allowed"}
 # The codes that may be due to one node's access policy, configuration, version or proxy.
 NODE_SPECIFIC = DENIED | {"no_such_method", "no_such_path", "target_rewritten", "unsupported"}
-# The message of a `bad_input` for a request that a newer node may understand.
-UNKNOWN_NAME = re.compile(r"unknown (query parameter|variant|field)")
+# The start of a `bad_input` for a request that a newer node may understand. The rest can quote the request.
+UNKNOWN_NAME = re.compile(r"(invalid (batch|record update|table settings) \()?unknown (query parameter|variant|field)")
 # The retryable codes that show that a node has not refused the request.
 ACCEPTED = {"disk_full", "not_applied", "outcome_unknown", "overloaded", "quorum_not_met", "timed_out"}
 # The codes that rule out a write to any table. `overloaded` and the like do not in an ordinary table, because the node
@@ -47,7 +47,7 @@ class Failure:
         if self.retryable:
             return False
         if self.code == "bad_input":
-            return UNKNOWN_NAME.search(self.message) is not None
+            return UNKNOWN_NAME.match(self.message) is not None
         return self.code is None or self.code in NODE_SPECIFIC
 
     @property

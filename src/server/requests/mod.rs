@@ -24,14 +24,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_config::ServerConfig;
-use quorate_frontend::ClientIdentity;
-use quorate_frontend::request_record::{Outcome, RequestRecord, plain_name};
+use quorate_frontend::request_record::{Outcome, RequestRecord, ResourceAccess, plain_name};
 use quorate_protocol::wire::{ClientInterface, RequestTrace, TraceQuery};
 
 use self::access_log::AccessLog;
 use self::hot_keys::KeySampler;
 use self::retained::{RecordClass, RetainedRecords};
-use self::table_counts::{Admission, TableCounts};
+use self::table_counts::TableCounts;
 pub use self::table_counts::{OperationTotals, TABLES_MAX, TableTotals};
 use crate::state::NodeShared;
 
@@ -99,8 +98,8 @@ impl RequestLog {
         let tables = &mut self.lock().tables;
         for ServedRequest { table, is_write, bytes, elapsed } in requests.drain(..) {
             let totals = OperationTotals { requests: 1, errors: 0, bytes, time: elapsed };
-            if let Some(name) = plain_name(&table).filter(|name| !name.is_empty()) {
-                tables.add(ClientInterface::Quic, name, Admission::Allowed, is_write, totals);
+            if let Some(name) = plain_name(&table) {
+                tables.add(ClientInterface::Quic, name, ResourceAccess::Authorized, is_write, totals);
             }
         }
     }
@@ -130,22 +129,21 @@ pub(crate) fn record(node: &NodeShared, record: RequestRecord) {
     let latency = if record.is_long_poll { Duration::ZERO } else { record.elapsed.saturating_sub(transfer_time) };
     let threshold = log.slow_threshold();
     let is_error = record.outcome != Outcome::Served;
+    let is_authorized = record.checked_resources().all(|(_, access)| access == ResourceAccess::Authorized);
     let class = match record.outcome {
+        // A client without a grant must not cause warnings about a table, for example by closing its connection.
+        _ if is_error && !is_authorized => RecordClass::Refused,
         _ if latency >= threshold => RecordClass::Slow,
         _ if latency >= SLOW_TRACE && !is_error => RecordClass::Slow,
         Outcome::Served => RecordClass::Ordinary,
         Outcome::Invalid | Outcome::Denied => RecordClass::Refused,
-        Outcome::Failed => RecordClass::Failed,
+        Outcome::Failed | Outcome::OverQuota => RecordClass::Failed,
     };
-    // Otherwise, a client without a grant could take the labels of real tables.
-    let is_authorized = matches!(record.client, ClientIdentity::Principal(_))
-        && matches!(record.outcome, Outcome::Served | Outcome::Failed);
-    let admission = if record.error.is_empty() || is_authorized { Admission::Allowed } else { Admission::Refused };
     let mut totals = OperationTotals { requests: 1, errors: is_error.into(), bytes, time: record.elapsed };
 
     let mut state = log.lock();
-    for name in record.resources().split_terminator(',') {
-        state.tables.add(record.interface, name, admission, record.is_write, totals);
+    for (name, access) in record.checked_resources() {
+        state.tables.add(record.interface, name, access, record.is_write, totals);
         totals.bytes = 0;
     }
     let history = state.retained.history(&record.client, class);

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_frontend::request_record::ResourceAccess;
 use quorate_protocol::types::counted_name;
 use quorate_protocol::wire::ClientInterface;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -41,13 +42,6 @@ pub struct TableTotals {
     pub operations: [OperationTotals; 2],
 }
 
-/// The permission of a request to give its table a label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Admission {
-    Allowed,
-    Refused,
-}
-
 #[derive(Debug)]
 pub(super) struct TableCounts {
     /// The tables that have labels, by the hash of their API and name.
@@ -71,7 +65,7 @@ impl TableCounts {
         &mut self,
         interface: ClientInterface,
         name: &str,
-        admission: Admission,
+        access: ResourceAccess,
         is_write: bool,
         added: OperationTotals,
     ) {
@@ -82,10 +76,13 @@ impl TableCounts {
         // A backup reads the internal table behind each DynamoDB table.
         let name = if api.is_empty() { str::from_utf8(counted_name(name.as_bytes())).unwrap_or(name) } else { name };
         let hash = xxh3_64_with_seed(name.as_bytes(), api.len() as u64);
-        if admission == Admission::Allowed && self.admits(hash) {
+        // Otherwise, a client without a grant could take the labels of real tables, or add errors to them.
+        let is_authorized = access == ResourceAccess::Authorized;
+        if is_authorized && self.admits(hash) {
             self.labeled.insert(hash, TableTotals { api, name: name.to_owned(), ..TableTotals::default() });
         }
-        let totals = &mut self.labeled.get_mut(&hash).unwrap_or(&mut self.other).operations[usize::from(is_write)];
+        let table = if is_authorized { self.labeled.get_mut(&hash) } else { None };
+        let totals = &mut table.unwrap_or(&mut self.other).operations[usize::from(is_write)];
         totals.requests += added.requests;
         totals.errors += added.errors;
         totals.bytes = totals.bytes.saturating_add(added.bytes);
@@ -130,14 +127,15 @@ mod tests {
     fn busy_tables_get_and_keep_labels_during_a_flood_of_names() {
         let mut counts = TableCounts::default();
         let one = OperationTotals { requests: 1, ..OperationTotals::default() };
-        let mut add = |name: &str, admission| counts.add(ClientInterface::Http, name, admission, false, one);
+        let mut add = |name: &str, access| counts.add(ClientInterface::Http, name, access, false, one);
         for number in 0..200_000 {
-            add(&format!("flood{}", number % 20_000), Admission::Allowed);
-            add("denied", Admission::Refused);
+            add(&format!("flood{}", number % 20_000), ResourceAccess::Authorized);
+            add("denied", ResourceAccess::Unauthorized);
+            add("early", ResourceAccess::Unauthorized);
             if number % 500 == 0 {
-                add("early", Admission::Allowed);
+                add("early", ResourceAccess::Authorized);
             } else if number > 100_000 && number % 500 == 1 {
-                add("late", Admission::Allowed);
+                add("late", ResourceAccess::Authorized);
             }
         }
         let totals = counts.totals();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_frontend::request_record::{RequestRecord, kind_name};
+use quorate_frontend::request_record::{RequestRecord, ResourceAccess, kind_name};
 use quorate_frontend::{Backend as _, ClientIdentity};
 use quorate_protocol::access::Resource;
 use quorate_protocol::timeline::{Span, Timeline};
@@ -85,7 +85,13 @@ impl RequestSummary {
     }
 
     /// Returns the record of a request of `client`, without its steps and the size of its reply.
-    pub(crate) fn to_record(&self, client: &QuicClient, arrived: Instant, failure: Option<&Failure>) -> RequestRecord {
+    pub(crate) fn to_record(
+        &self,
+        client: &QuicClient,
+        access: ResourceAccess,
+        arrived: Instant,
+        failure: Option<&Failure>,
+    ) -> RequestRecord {
         let id = RequestId::new(self.header.correlation);
         let mut record = RequestRecord::new(id, ClientInterface::Quic, client.identity.clone(), arrived);
         let kind = Kind::from_u8(self.header.kind);
@@ -93,9 +99,9 @@ impl RequestSummary {
         record.operation = kind.map_or(record.operation, kind_name);
         record.is_write = kind.is_some_and(Kind::is_write);
         record.bytes_in = self.bytes as u64;
-        record.add_resource(&self.table);
-        if let Some(Failure { code, message, .. }) = failure {
-            record.set_error((*code).into(), code.as_str(), message);
+        record.add_resource(&self.table, access);
+        if let Some(failure) = failure {
+            record.set_error(failure.into(), failure.code.as_str(), &failure.message);
         }
         record
     }
@@ -171,7 +177,8 @@ impl Reporter {
                 }
                 let failure =
                     if is_error { decode_control(&reply.clone().into_frame().body, "error").ok() } else { None };
-                let mut record = summary.to_record(client, source.arrived, failure.as_ref());
+                let mut record =
+                    summary.to_record(client, ResourceAccess::Authorized, source.arrived, failure.as_ref());
                 record.elapsed = elapsed;
                 record.bytes_out = reply.body_bytes() as u64;
                 record.timeline = self.timeline(shard, source, now);

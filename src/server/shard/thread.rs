@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::{Backend as _, ClientIdentity, spawn_permanent, spawn_transient};
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
@@ -247,6 +248,7 @@ impl SessionHandler for ShardSessionHandler {
             };
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
+            let access = ResourceAccess::of(&authorized);
             let admitted = authorized.and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
             match admitted.and_then(|()| admission.admit_kind(frame.kind(), frame.body.len())) {
                 Ok(permit) => {
@@ -278,7 +280,7 @@ impl SessionHandler for ShardSessionHandler {
                     if let Origin::Client(_) = origin {
                         shared.activity.record_rejected(failure.code);
                         let summary = RequestSummary::new(origin, &frame.clone().into());
-                        shared.record_request(summary.to_record(&client, clock.instant(), Some(&failure)));
+                        shared.record_request(summary.to_record(&client, access, clock.instant(), Some(&failure)));
                     }
                     // If the error does not fit, the peer is not reading replies anyway.
                     sender.try_send(failure_frame(frame.header.correlation, &failure)).unwrap_or_default();

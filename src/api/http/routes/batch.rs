@@ -217,7 +217,7 @@ pub(super) fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(
         .map_err(|_| D::Error::custom(format!("the number {} is out of range", number.unwrap_or_default())))
 }
 
-/// The list of operations in the JSON body of an HTTP batch request. Deserialization stops as soon as there
+/// The list of operations in the JSON body of an HTTP batch request. Deserialization skips the rest as soon as there
 /// are more than `OPERATIONS_MAX`.
 struct Operations<'a>(Vec<Operation<'a>>);
 
@@ -235,10 +235,11 @@ impl<'de> Deserialize<'de> for Operations<'de> {
             fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
                 let mut operations = Vec::new();
                 while let Some(operation) = list.next_element()? {
-                    if operations.len() == OPERATIONS_MAX {
-                        return Err(A::Error::custom(TOO_MANY));
-                    }
                     operations.push(operation);
+                    if operations.len() > OPERATIONS_MAX {
+                        serde::de::IgnoredAny.visit_seq(list)?;
+                        break;
+                    }
                 }
                 Ok(Operations(operations))
             }
@@ -246,8 +247,6 @@ impl<'de> Deserialize<'de> for Operations<'de> {
         deserializer.deserialize_seq(OperationsVisitor)
     }
 }
-
-const TOO_MANY: &str = "the batch has more than 100 operations; split it into several batches";
 
 /// The node's reply to one operation of an HTTP batch request. A reply with values also holds the memory reserved for
 /// its response.
@@ -302,7 +301,7 @@ async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
     let runs: Vec<_> =
         numbered.map(|(operation, micros)| operation.execute(state, client, attempt, micros, timeout)).collect();
     let result = join_all(runs).await;
-    // A denial comes first, so that its table cannot get a label in the metrics.
+    // A denial comes first, so that the record does not blame another error on a table that the client may not use.
     let rank = |error: &&ApiError| (error.code == ErrorCode::Failed(FailureCode::NotAllowed), error.code.status());
     result.iter().filter_map(|result| result.as_ref().err()).max_by_key(rank).inspect(|error| error.record());
     let view = state.backend.view();
@@ -330,16 +329,17 @@ async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
 }
 
 fn parse_operations(body: &[u8]) -> Result<Operations<'_>, ApiError> {
-    serde_json::from_slice(body).map_err(|error| {
-        let text = error.to_string();
-        if text.starts_with(TOO_MANY) {
-            return ApiError::failed(FailureCode::TooLarge, TOO_MANY);
-        }
+    let operations: Operations<'_> = serde_json::from_slice(body).map_err(|error| {
         bad_input(format!(
-            "invalid batch ({text}); no operation was executed; send a list such as [{{\"get\": {{\"table\": \
+            "invalid batch ({error}); no operation was executed; send a list such as [{{\"get\": {{\"table\": \
              \"t\", \"key\": \"k\"}}}}]"
         ))
-    })
+    })?;
+    if operations.0.len() > OPERATIONS_MAX {
+        let text = format!("the batch has more than {OPERATIONS_MAX} operations; split it into several batches");
+        return Err(ApiError::failed(FailureCode::TooLarge, text));
+    }
+    Ok(operations)
 }
 
 /// Parses `timeout_ms`, which is the only query parameter of a batch and applies to all of its operations.

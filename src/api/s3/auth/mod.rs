@@ -86,10 +86,13 @@ impl S3Caller {
             };
         }
         caller.authorize().await.inspect_err(|_| caller.record_denial(operation, address))?;
-        if let Some((_, principal)) = &caller.signer {
-            shared.backend.admit_request(principal).map_err(quota_error)?;
-        }
         Ok(caller)
+    }
+
+    /// Counts the request toward the rate quota of its principal.
+    pub(super) fn admit(&self) -> S3Result<()> {
+        let Some((_, principal)) = &self.signer else { return Ok(()) };
+        self.shared.backend.admit_request(principal).map_err(quota_error)
     }
 
     /// Checks that the access key and the grants or the public access are still valid. Transfers repeat this for every

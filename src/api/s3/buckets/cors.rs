@@ -99,8 +99,10 @@ pub(crate) async fn preflight(shared: &Arc<S3Shared>, bucket: &BucketName, heade
     }
     let cached = cached_config(shared, bucket).await?;
     let Some(rule) = cached.as_deref().and_then(|(_, config)| find_rule(&config.cors, origin, method, &names)) else {
-        let message = "no CORS rule of the bucket allows this origin, method and headers; add one with PutBucketCors";
-        return Err(s3_error!(AccessForbidden, "{message}"));
+        return Err(s3_error!(
+            AccessForbidden,
+            "no CORS rule of the bucket allows this origin, method and headers; add one with PutBucketCors"
+        ));
     };
     let mut response = response::empty(StatusCode::OK);
     allow(rule, origin, response.headers_mut());

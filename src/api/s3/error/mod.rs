@@ -2,11 +2,12 @@
 
 mod code;
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 
 use axum::http::{HeaderMap, StatusCode};
+use quorate_frontend::request_record::{self, Outcome};
 use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError, TagError};
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::{Failure, FailureCause, FailureCode};
 
 pub(crate) use self::code::S3ErrorCode;
 use crate::error_xml;
@@ -20,6 +21,8 @@ pub(crate) struct S3Error {
     pub(crate) code: S3ErrorCode,
     pub(crate) status: StatusCode,
     pub(crate) message: String,
+    /// Whether values were inserted into the message, which may be from the request.
+    pub(crate) is_formatted: bool,
     /// The names and texts of additional elements.
     pub(crate) details: Vec<(&'static str, String)>,
     pub(crate) headers: Option<Box<HeaderMap>>,
@@ -28,14 +31,27 @@ pub(crate) struct S3Error {
 impl S3Error {
     /// Creates an error with the usual status of `code`.
     pub(crate) const fn with_message(code: S3ErrorCode, message: String) -> Self {
-        Self { code, status: code.status(), message, details: Vec::new(), headers: None }
+        Self { code, status: code.status(), message, is_formatted: false, details: Vec::new(), headers: None }
+    }
+
+    /// Implements [`s3_error`].
+    pub(crate) fn format(code: S3ErrorCode, message: fmt::Arguments<'_>) -> Self {
+        Self { is_formatted: message.as_str().is_none(), ..Self::with_message(code, message.to_string()) }
+    }
+
+    /// Adds the error to the record of the current request.
+    pub(crate) fn record(&self) {
+        let outcome = if self.code == S3ErrorCode::QuotaExceeded { Outcome::OverQuota } else { self.status.into() };
+        // A client needs no grant to be denied, and must not choose the reason that operators read.
+        let reason = if outcome == Outcome::Denied && self.is_formatted { "" } else { &self.message };
+        request_record::update(|record| record.set_error(outcome, self.code.as_str(), reason));
     }
 }
 
 /// Creates an [`S3Error`] from the name of its code, and the arguments of `format!`.
 macro_rules! s3_error {
     ($code:ident, $($message:tt)+) => {
-        $crate::error::S3Error::with_message($crate::error::S3ErrorCode::$code, format!($($message)+))
+        $crate::error::S3Error::format($crate::error::S3ErrorCode::$code, format_args!($($message)+))
     };
 }
 pub(crate) use s3_error;
@@ -93,6 +109,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::Source(source) => return body_error(source),
         ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,
         ObjectError::Record(_) | ObjectError::OutcomeUnknown(_) => Code::InternalError,
+        ObjectError::Store(failure) if failure.cause == FailureCause::StorageQuota => Code::QuotaExceeded,
         ObjectError::Store(failure) => match failure.code {
             FailureCode::Overloaded | FailureCode::TooManySiblings => Code::SlowDown,
             FailureCode::BadInput | FailureCode::Conflict => Code::InvalidRequest,

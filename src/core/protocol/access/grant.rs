@@ -276,8 +276,9 @@ impl<'a> Resource<'a> {
     /// nothing about the data.
     #[must_use]
     pub fn describe_denial(self, principal: &str, level: AccessLevel) -> String {
-        // The message is logged, and the name may be arbitrary bytes from the network.
-        let escape = |name: &[u8]| name.get(..NAME_BYTES_MAX).unwrap_or(name).escape_ascii().to_string();
+        // The message is logged, and the name may be arbitrary bytes from the network. It stays one word.
+        let escape =
+            |name: &[u8]| name.get(..NAME_BYTES_MAX).unwrap_or(name).escape_ascii().to_string().replace(' ', "\\x20");
         let (resource, patterns) = match self {
             Self::Table(name) => match (TableClass::of(name).grant, escape(name)) {
                 (TableGrant::Table, name) => (format!("table {name}"), format!("table:{name}")),

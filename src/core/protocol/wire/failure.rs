@@ -125,6 +125,19 @@ impl FailureCode {
     }
 }
 
+/// The origin of a [`Failure`], where its code is not specific enough. It must not be read from the message, which
+/// can quote a client.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum FailureCause {
+    /// The code says all that is known.
+    #[default]
+    Unspecified,
+    /// The write does not fit a storage quota.
+    StorageQuota,
+    /// A reply could not be decoded, so the failure says nothing about the request.
+    MalformedReply,
+}
+
 /// The error reply to a request, including any copies that a failed write left behind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
@@ -137,6 +150,9 @@ pub struct Failure {
     pub stored: Vec<StoredCopy>,
     /// The suggested delay before a retry in milliseconds, or 0 if unknown. Clients should add jitter.
     pub retry_after_ms: u32,
+    /// The origin of the failure. Only the node that has created it knows that.
+    #[serde(skip)]
+    pub cause: FailureCause,
 }
 
 impl From<TableKindError> for Failure {
@@ -161,7 +177,13 @@ impl Failure {
     /// Creates a failure without stored copies or a retry delay.
     #[must_use]
     pub fn new(code: FailureCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), stored: Vec::new(), retry_after_ms: 0 }
+        Self { code, message: message.into(), stored: Vec::new(), retry_after_ms: 0, cause: FailureCause::Unspecified }
+    }
+
+    /// Creates the failure of a write that does not fit a storage quota. The write was not applied.
+    #[must_use]
+    pub fn over_quota(message: impl Into<String>) -> Self {
+        Self { cause: FailureCause::StorageQuota, ..Self::new(FailureCode::TooLarge, message) }
     }
 
     /// Creates the failure of a node that has no cluster. It names no command, because the right one depends on whether

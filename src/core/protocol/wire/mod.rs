@@ -60,7 +60,7 @@ pub use exchange::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,
     ReplicaVotes,
 };
-pub use failure::{Failure, FailureCode};
+pub use failure::{Failure, FailureCause, FailureCode};
 pub use fault::{NodeComponent, NodeFault};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use inspection::{InspectReply, InspectRequest, InspectResult};
