@@ -1,7 +1,10 @@
 //! Tests of strict tables, reserved names and the cluster settings for tables.
 
+use quorate_protocol::types::TableName;
 use serde_json::json;
 
+use crate::access::{add_carol, as_carol};
+use crate::access_web::http_client;
 use crate::formats::{admin, assert_prints, call};
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::{ClusterOptions, TestCluster};
@@ -64,6 +67,30 @@ fn write_starts_no_table_that_is_similar_to_a_configured_one() {
     assert_refused(&site, "put k v --table cart", "quorate table create cart");
     site.run("put k v --table carts");
     site.put_object("photos/cat", b"internal tables need no settings");
+}
+
+/// `carol` has only the table `shop`, and `app` can write and see all tables.
+#[test]
+#[ignore = "system"]
+fn settings_neither_reserve_nor_reveal_a_table_without_a_grant() {
+    let site = Site::small();
+    add_carol(&site.cluster);
+    site.run("access grant carol admin table:shop");
+    let carol = http_client(&site.cluster, "carol");
+    carol.put("/v1/tables/shop", None, b"{}").expect(200);
+    as_carol(&site.cluster, "table set shop --ttl 1h").expect_code(0);
+    for table in TableName::new("shop".into()).unwrap().similar_names() {
+        site.cluster.http(0).put(&format!("/v1/kv/{table:?}/k"), None, b"v").expect(200);
+        site.run(&format!("table drop {table:?} --yes"));
+    }
+
+    site.run("access grant carol write table:cart");
+    site.run("table create cart~16");
+    carol.put("/v1/kv/cart/k", None, b"v").expect(200);
+    site.run("table drop cart --yes");
+    site.run("cluster set implicit_tables=off");
+    let refused = as_carol(&site.cluster, "put k v --table cart").expect_stderr(&["cart was not created"]);
+    assert!(!refused.stderr.contains("cart~16"), "{refused}");
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::replica::{overlapping_read_quorum, scan_quorum};
-use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, Roster, TableSettings, Tables};
+use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, ReservedNames, Roster, TableSettings, Tables};
 use crate::settings::{EffectiveSettings, TableDefaults};
 use crate::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use crate::types::{ClusterId, Expiry, NodeId, QuorumSize, Strictness, TableName, WallTime};
@@ -66,8 +66,8 @@ pub struct View {
     initial_tables: Tables,
     /// The latest table settings known to this node.
     tables: Tables,
-    /// The result of [`Tables::reserved_names`], so that checking a write takes one lookup.
-    reserved_names: BTreeMap<String, u32>,
+    /// The reservations in `tables`, so that checking a write takes one lookup.
+    reserved_names: ReservedNames,
     /// The members in `PeerIndex` order. Entries are never removed.
     nodes: Vec<NodeId>,
     indexes: BTreeMap<NodeId, PeerIndex>,
@@ -101,7 +101,7 @@ impl View {
             write_quorum: quorums.1.clamp(1, n),
             value_bytes_max: VALUE_BYTES_MAX_DEFAULT,
             table_defaults: TableDefaults::default(),
-            reserved_names: BTreeMap::new(),
+            reserved_names: ReservedNames::default(),
             tables: initial_tables.clone(),
             initial_tables,
             nodes: Vec::new(),
@@ -135,7 +135,7 @@ impl View {
         let roster = metadata.roster();
         let registry = metadata.registry().clone();
         let tables = self.tables.clone().join(metadata.tables().clone());
-        let reserved_names = tables.reserved_names();
+        let reserved_names = ReservedNames::new(&tables, metadata.access());
         Self { roster, registry, tables, reserved_names, ..self.clone() }.with_new_layout(metadata.layout().clone())
     }
 
@@ -221,15 +221,12 @@ impl View {
 
     /// Fails if the table has no settings, and either its name is reserved or implicit tables are off.
     pub fn check_writable(&self, table: &TableName) -> Result<(), Failure> {
-        let is_refused = match self.table_defaults.requires_create {
-            true => !self.tables.is_configured(table),
-            false if self.reserved_names.is_empty() => false,
-            false => self.reserved_names.get(table.stem()).is_some_and(|bits| bits & table.suffix_bit() != 0),
-        };
+        let holder = self.reserved_names.holder(table);
+        let is_refused = holder.is_some() || self.table_defaults.requires_create && !self.tables.is_configured(table);
         if !is_refused || table.is_model_table() {
             return Ok(());
         }
-        let message = match self.tables.find_similar(table) {
+        let message = match holder {
             Some(similar) => format!(
                 "table {table:?} does not exist, but {similar:?} does; use the name {similar:?}, or run \
                  `quorate table create {table:?}` for a separate table"

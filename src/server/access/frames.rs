@@ -107,6 +107,9 @@ impl AccessControl {
     /// Returns the body of a `TablesReply` with the tables that `peer` may read.
     pub(crate) fn visible_tables(&self, peer: &Peer, tables: &Tables) -> Bytes {
         let role = &peer.identity().role;
+        if !matches!(role, Role::Client(_)) {
+            return tables.to_record();
+        }
         let visible = tables.filter(|name| self.allows(role, Resource::Table(name.as_bytes()), AccessLevel::Read));
         visible.to_record()
     }

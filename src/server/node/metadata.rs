@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::Role;
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::formats::{ClusterFormats, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings, Tables};
 use quorate_protocol::types::{NodeId, TableName};
@@ -128,8 +129,15 @@ impl ControlPlane {
         if matches!(role, Role::Client(_)) && change.settings.is_some() {
             check_table_quota(view.tables(), &name, author)?;
         }
-        let next =
+        let mut next =
             view.tables().change(&name, change.settings, author, now.wall_time).map_err(|error| bad_input(&error))?;
+        // A reservation stops writes, so it needs the same grant as a change of the reserved table.
+        if !name
+            .similar_names()
+            .all(|other| self.shared.access.allows(role, Resource::table(&other), AccessLevel::Admin))
+        {
+            next = next.reserve(|_| false).join(next);
+        }
         self.publish_tables(&metadata, next.join(reserved)).await
     }
 

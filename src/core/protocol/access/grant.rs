@@ -163,7 +163,7 @@ pub(super) enum ResourceKind {
 #[serde(try_from = "String", into = "String")]
 pub struct ResourcePattern {
     pub(super) kind: ResourceKind,
-    pub(super) name: String,
+    pub(crate) name: String,
     pub(super) is_prefix: bool,
 }
 

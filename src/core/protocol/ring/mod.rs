@@ -45,6 +45,7 @@ pub use preference::PreferenceList;
 pub use replica_config::{ReplicaConfig, ReplicaConfigError, ReplicaSet};
 pub use roster::{Member, Roster, RosterError};
 pub use stop_check::{ReplicaState, can_stop};
+pub(crate) use tables::ReservedNames;
 pub use tables::{TableEntry, TableSettings, Tables, TablesError};
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::access::{AccessLevel, AccessPolicy, GrantIndex, Resource};
 use crate::types::limits::TTL_MAX;
 use crate::types::{ConflictPolicy, Hlc, Strictness, TableName, WallTime};
 use crate::wire::{decode_control, encode_control};
@@ -127,10 +128,12 @@ impl Tables {
         self.0.iter().filter_map(|(name, entry)| Some((name.as_str(), entry, entry.settings.as_ref()?)))
     }
 
-    /// Returns the entries of the tables whose names `keep` accepts.
+    /// Returns the entries of the tables whose names `keep` accepts. Their reservations are omitted, because they show
+    /// which similar tables have items.
     #[must_use]
     pub fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
-        Self(self.0.iter().filter(|(name, _)| keep(name)).map(|(name, entry)| (name.clone(), entry.clone())).collect())
+        let kept = self.0.iter().filter(|(name, _)| keep(name));
+        Self(kept.map(|(name, entry)| (name.clone(), TableEntry { reserved: 0, ..entry.clone() })).collect())
     }
 
     /// Returns the entries of all tables, including dropped ones.
@@ -192,17 +195,6 @@ impl Tables {
             Some((name.as_str().to_owned(), TableEntry { reserved, ..entry.clone() }))
         });
         Self(entries.collect())
-    }
-
-    /// Returns the suffix bits of the reserved names that have no settings, by stem.
-    pub(crate) fn reserved_names(&self) -> BTreeMap<String, u32> {
-        let mut stems = BTreeMap::<String, (u32, u32)>::new();
-        for (name, entry) in self.configured() {
-            let (reserved, configured) = stems.entry(name.stem().to_owned()).or_default();
-            *reserved |= entry.reserved;
-            *configured |= name.suffix_bit();
-        }
-        stems.into_iter().map(|(stem, (reserved, configured))| (stem, reserved & !configured)).collect()
     }
 
     /// Returns whether no table has ever had settings.
@@ -279,6 +271,48 @@ impl Tables {
             return Err(TablesError::Malformed);
         }
         Ok(tables)
+    }
+}
+
+/// The configured tables by stem, each with the suffix bits of the reservations that are in effect.
+///
+/// A refused write reveals the table that has reserved its name. A reservation is therefore in effect only while every
+/// principal that may write the name may also read that table.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct ReservedNames(BTreeMap<String, Vec<(TableName, u32)>>);
+
+impl ReservedNames {
+    pub(crate) fn new(tables: &Tables, policy: &AccessPolicy) -> Self {
+        let mut stems = BTreeMap::<_, Vec<_>>::new();
+        for (name, entry) in tables.configured() {
+            stems.entry(name.stem().to_owned()).or_default().push((name, entry.reserved));
+        }
+        let grants = GrantIndex::new(policy);
+        for (principal, pattern, _) in policy.grants() {
+            let allows = |name: &TableName, level| grants.allowed(principal.as_str(), Resource::table(name), level);
+            // Only a pattern that starts with a stem can match some of its names and not the others.
+            for stem in (1..=pattern.name.len()).filter_map(|end| pattern.name.get(..end)) {
+                for (table, reserved) in stems.get_mut(stem).into_iter().flatten() {
+                    if !allows(table, AccessLevel::Read) {
+                        let writable = table.similar_names().filter(|name| allows(name, AccessLevel::Write));
+                        *reserved = writable.fold(*reserved, |bits, name| bits & !name.suffix_bit());
+                    }
+                }
+            }
+        }
+        Self(stems)
+    }
+
+    /// Returns the table that has reserved `name`, unless `name` has settings of its own.
+    pub(crate) fn holder(&self, name: &TableName) -> Option<&TableName> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let tables = self.0.get(name.stem())?;
+        if tables.iter().any(|(table, _)| table == name) {
+            return None;
+        }
+        tables.iter().find(|(_, reserved)| reserved & name.suffix_bit() != 0).map(|(table, _)| table)
     }
 }
 

@@ -126,3 +126,25 @@ fn reservation_is_encoded_and_survives_a_merge_with_an_older_copy() {
     assert_eq!(new.clone().join(old.clone()), new);
     assert_eq!(old.join(new.clone()), new);
 }
+
+#[test]
+fn name_is_reserved_only_if_all_its_writers_may_read_the_holder() {
+    let grant = |policy: &AccessPolicy, principal: &str, pattern: &str, level| {
+        let patterns = [format!("table:{pattern}").parse().unwrap()];
+        policy.clone().join(policy.grant_change(&principal.parse().unwrap(), &patterns, Some(level), NOW))
+    };
+    for holder in name("t").similar_names().chain([name("t")]) {
+        let tables = Tables::default().change(&holder, Some(TableSettings::default()), "ann", NOW).unwrap();
+        let tables = tables.reserve(|_| true);
+        assert!(tables.filter(|_| true).needs_reservation(), "clients must not see the reservations");
+        for other in holder.similar_names() {
+            let is_reserved = |policy| ReservedNames::new(&tables, policy).holder(&other) == Some(&holder);
+            let reader = grant(&AccessPolicy::default(), "bob", other.as_str(), AccessLevel::Read);
+            let writer = grant(&reader, "bob", other.as_str(), AccessLevel::Write);
+            let informed = grant(&writer, "bob", holder.as_str(), AccessLevel::Read);
+            let by_prefix = grant(&informed, "*", &format!("{other:?}*"), AccessLevel::Write);
+            let expected = [true, false, true, holder.as_str().starts_with(other.as_str())];
+            assert_eq!([&reader, &writer, &informed, &by_prefix].map(is_reserved), expected, "{holder:?} {other:?}");
+        }
+    }
+}
