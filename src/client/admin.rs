@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_pki::Credentials;
+use quorate_pki::{Credentials, RevocationSet};
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::replica::ItemKey;
@@ -104,6 +104,12 @@ impl AdminClient {
         })
     }
 
+    /// Returns the credentials of this connection, with the revocations that it has learned from [`Self::view`].
+    #[must_use]
+    pub fn credentials(&self) -> Arc<Credentials> {
+        self.dialer.credentials.current()
+    }
+
     /// Returns the address at which the node accepts administrative requests.
     #[must_use]
     pub const fn address(&self) -> &HostPort {
@@ -153,14 +159,18 @@ impl AdminClient {
     /// Fetches the node's snapshot of the cluster's members and settings, with the matching assignment of partitions to
     /// nodes.
     pub async fn ring(&self) -> Result<(ViewReply, Layout), ClientError> {
-        let ViewWithLayout { view, layout } = self.view_with_layout().await?;
+        let ViewWithLayout { view, layout, .. } = self.view_with_layout().await?;
         let layout = Layout::resolve(view.layout, &layout, &view.roster, view.parameters);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
         Ok((view, layout))
     }
 
+    /// Fetches the view. All connections of this client then refuse the nodes that it lists as revoked.
     async fn view_with_layout(&self) -> Result<ViewWithLayout, ClientError> {
-        self.call_decoded(Kind::View, Bytes::new(), Kind::ViewReply, "view").await
+        let reply: ViewWithLayout = self.call_decoded(Kind::View, Bytes::new(), Kind::ViewReply, "view").await?;
+        self.dialer.credentials.revoke(&RevocationSet::from_policy(&reply.revoked.identities));
+        self.dialer.credentials.revoke(&RevocationSet::from_serials(reply.revoked.serials.iter().cloned()));
+        Ok(reply)
     }
 
     /// Returns the node's status, including the state of its peers.

@@ -28,7 +28,7 @@ use crate::register::Add;
 use crate::request::{Get, Put};
 use crate::scan::Scan;
 use crate::set::ValueSet;
-use crate::shared::{ClientInner, refresh_periodically};
+use crate::shared::{ClientInner, poll_revocations, refresh_periodically};
 use crate::touch::Touch;
 
 /// The time to wait for a member's hint count, so that an unreachable member does not delay the caller.
@@ -48,6 +48,7 @@ impl Client {
         let inner = Arc::new(ClientInner::connect(options).await?);
         tokio::spawn(cert_reload::run(Arc::downgrade(&inner.dialer), credentials));
         tokio::spawn(refresh_periodically(Arc::downgrade(&inner)));
+        tokio::spawn(poll_revocations(Arc::downgrade(&inner)));
         Ok(Self(inner))
     }
 

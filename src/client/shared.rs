@@ -29,6 +29,9 @@ const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(16);
 /// clock drifts, and stops while the machine is suspended.
 const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The interval at which a client asks for revocations. No reply reveals one, and each query costs a node a handshake.
+const REVOCATION_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The routing table, sockets and request defaults that all clones of a `Client` share.
 pub(crate) struct ClientInner {
     pub(crate) dialer: Arc<Dialer>,
@@ -120,6 +123,11 @@ impl ClientInner {
 
     /// Fetches the view of the first member or seed that responds.
     pub(crate) async fn fetch_any_view(&self) -> Result<FetchedView, ClientError> {
+        fetch_first_view(&self.dialer, self.addresses(), self.timeouts.connect).await
+    }
+
+    /// Returns the addresses of the members and the seeds, in the order in which to try them.
+    fn addresses(&self) -> Vec<HostPort> {
         let map = self.map();
         // Seeds precede the disconnected members, whose addresses this client may be unable to reach.
         let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
@@ -129,7 +137,7 @@ impl ClientInner {
                 addresses.push(address.clone());
             }
         }
-        fetch_first_view(&self.dialer, addresses, self.timeouts.connect).await
+        addresses
     }
 
     /// Starts refreshing the client's routing table in the background, unless a refresh ran recently.
@@ -179,6 +187,21 @@ pub(crate) async fn refresh_periodically(client: Weak<ClientInner>) {
             if let Err(error) = Client(client).read_member_clocks().await {
                 tracing::debug!(%error, "failed to read the cluster's time");
             }
+        }
+    }
+}
+
+/// Fetches a view for the revocations in it, until the client is closed or dropped. Each round starts at another
+/// address, because a revoked node would not report itself.
+pub(crate) async fn poll_revocations(client: Weak<ClientInner>) {
+    for round in usize::from(random_seed().to_le_bytes()[0]).. {
+        tokio::time::sleep(REVOCATION_INTERVAL).await;
+        let Some(client) = client.upgrade().filter(|client| !client.dialer.is_closed()) else { return };
+        let mut addresses = client.addresses();
+        let first = round % addresses.len();
+        addresses.rotate_left(first);
+        if let Err(error) = fetch_first_view(&client.dialer, addresses, client.timeouts.connect).await {
+            tracing::debug!(%error, "failed to fetch the revocations");
         }
     }
 }

@@ -401,7 +401,9 @@ impl FakeCluster {
             Kind::View => {
                 let view = self.view.lock().unwrap();
                 let layout = Layout::initial(&view.roster, view.parameters).unwrap();
-                (Kind::ViewReply, encode_control(&ViewWithLayout { view: view.clone(), layout: layout.to_record() }))
+                let reply =
+                    ViewWithLayout { view: view.clone(), layout: layout.to_record(), revoked: RevokedNodes::default() };
+                (Kind::ViewReply, encode_control(&reply))
             }
             Kind::Status => (Kind::StatusReply, status_of(node).encode()),
             Kind::Stats => (Kind::StatsReply, encode_control(&NodeStatsReply::default())),

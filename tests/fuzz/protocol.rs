@@ -117,7 +117,7 @@ fn decode_metadata(input: &[u8]) {
         )*};
     }
     assert_round_trips!(ClusterMetadata MemberRegistry Layout AccessPolicy Tables ReplicaConfig);
-    if let Ok(wire::ViewWithLayout { view, layout }) = decode_control(input, "view")
+    if let Ok(wire::ViewWithLayout { view, layout, .. }) = decode_control(input, "view")
         && u64::from(view.parameters.partitions) <= PLANNED_PARTITIONS_MAX
     {
         drop(Layout::resolve(view.layout, &layout, &view.roster, view.parameters));

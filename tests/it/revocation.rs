@@ -5,6 +5,7 @@ use std::fs;
 use quorate_client::AdminClient;
 use quorate_protocol::access::AccessPolicy;
 
+use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::{CommandOutput, shell};
 use crate::support::process::Signal;
@@ -117,9 +118,32 @@ fn revoked_member_is_cut_off_until_its_certificate_is_renewed() {
     cluster.nodes[0].wait_for_log("was revoked");
     let refused = runtime().block_on(RawConnection::connect(&cluster.credentials("n3"), cluster.address(1)));
     assert!(refused.is_err_and(|error| error.contains("was revoked")));
+    let rotate = format!("cluster rotate-tokens {} --admin-dir certs --admin ops", cluster.address(0));
+    run(&cluster, &rotate).expect_code(1).expect_stderr(&["nothing was changed", "n3", "was revoked"]);
     run(&cluster, "cert renew n3").expect_code(0);
     cluster.nodes[2].signal(Signal::HUP);
     cluster.wait_connected(&[0, 1, 2]);
+}
+
+/// The node n4 is among the client's seeds, and is the only one that answers in the end.
+#[test]
+#[ignore = "system"]
+fn client_refuses_a_seed_once_it_has_learned_of_its_removal_or_revocation() {
+    let removal = |cluster: &TestCluster| change(cluster, &["--remove", "n4", "--dead", "--timeout", "2s"]);
+    let revocation = |cluster: &TestCluster| drop(cluster.access("cert revoke node/n4 --timeout 2s"));
+    for end_trust in [&removal as &dyn Fn(&TestCluster), &revocation] {
+        let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
+        let runtime = runtime();
+        let client = cluster.client(&runtime);
+        cluster.nodes[3].kill();
+        end_trust(&cluster);
+        // A refresh that began earlier may supply the first result.
+        (0..2).for_each(|_| runtime.block_on(client.refresh()).unwrap());
+        (0..3).for_each(|node| cluster.nodes[node].kill());
+        cluster.start_node(3);
+        let error = runtime.block_on(client.refresh()).unwrap_err().to_string();
+        assert!(error.contains("was revoked"), "{error}");
+    }
 }
 
 #[test]

@@ -72,6 +72,12 @@ impl RevocationSet {
             || self.cutoffs.get(&certificate.identity_hash).is_some_and(|cutoff| certificate.issued < *cutoff)
     }
 
+    /// Returns whether any certificate of `identity` is revoked.
+    #[must_use]
+    pub fn affects(&self, identity: &Identity) -> bool {
+        self.cutoffs.contains_key(&serial::hash_identity(&identity.to_string()))
+    }
+
     pub(crate) fn union(&self, other: &Self) -> Self {
         let mut set = self.clone();
         set.serials.extend(other.serials.iter().cloned());

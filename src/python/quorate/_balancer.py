@@ -5,8 +5,9 @@ failed addresses run in the background, so a request waits neither for a slow re
 down. Requests start that work; an idle client does none.
 
 The client also asks a node for the URLs of all members. It uses one only after a probe has succeeded, so members that
-it cannot reach cost no request any time. The URLs that the application gave are never dropped, and come first while
-they are healthy, because the other members may be in another site, or behind the application's proxy.
+it cannot reach cost no request any time. It drops a URL that is no longer listed, because that node may have been
+removed or revoked. The URLs that the application gave are never dropped, and come first while they are healthy, because
+the other members may be in another site, or behind the application's proxy.
 
 There are no mutexes, which a fork could leave locked. Threads share deques, whose operations are atomic, and
 attributes, where a race costs at most an attempt, a lookup or a probe.
@@ -319,15 +320,14 @@ class Balancer:
         except (NoResponse, ValueError, LookupError, TypeError, AttributeError) as error:
             LOG.debug("failed to list the members through %s: %r", source, error)
             return
-        # A node that has just started knows only itself.
-        if len(urls) < len(nodes):
-            members = dict(list((self._members | members).items())[-MEMBERS_MAX:])
         self._members = members
         removed = [host for host in self.hosts if host.is_discovered and host.url not in members]
         self.hosts = [host for host in self.hosts if host not in removed]
-        for address in (address for host in removed for address in host.addresses):
-            address.mark_failed()
-            address.close()
+        for host in removed:
+            # A late response could mark an address as healthy again, so the host must no longer have it.
+            addresses, host.addresses = host.addresses, []
+            for address in addresses:
+                address.close()
         candidates = [host for host in members.values() if host.is_encrypted and host not in self.hosts]
         for host in RANDOM.sample(candidates, len(candidates)):
             await host.look_up()

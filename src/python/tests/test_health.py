@@ -275,3 +275,25 @@ def test_discovered_members_are_used_only_while_the_given_url_fails(monkeypatch,
     given.mark_failed()
     assert used() is not given
     wait_for(lambda: used() is given)
+
+
+def test_member_is_dropped_once_its_url_is_no_longer_listed(monkeypatch, cluster, connect, table):
+    monkeypatch.setattr(_balancer, "MAINTENANCE_INTERVAL", 0)
+    monkeypatch.setattr(_balancer, "LOOKUP_INTERVAL", 0)
+    db = connect(cluster.tls_urls[0], ca=cluster.directory / "certs/ca.crt", token=cluster.token)
+    balancer = db._transport.balancer
+    db.table(table.name).put("k", "v")
+    wait_for(lambda: db.table(table.name).get("k") and len(balancer.hosts) == 3)
+    [dropped] = next(host for host in balancer.hosts if host.url == cluster.tls_urls[2]).addresses
+
+    async def ask(*_):
+        nodes = [{"url": cluster.tls_urls[0]}, {"url": None}]
+        return types.SimpleNamespace(status=200, json=lambda: {"nodes": nodes})
+
+    monkeypatch.setattr(_balancer.Address, "ask", ask)
+    wait_for(lambda: db.table(table.name).get("k") and len(balancer.hosts) == 1)
+    # A request that was in flight succeeds.
+    balancer._current = dropped
+    dropped.mark_healthy()
+    db.table(table.name).get("k")
+    assert balancer._current is not dropped

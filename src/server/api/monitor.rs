@@ -16,7 +16,7 @@ use quorate_dynamodb::{Call, DecodedRequest, Session};
 use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::NodeItemStore;
 use quorate_http::{MemberQuery, Monitor};
-use quorate_pki::{ReloadableCredentials, Role};
+use quorate_pki::{Identity, ReloadableCredentials, Role};
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{ClusterMetadata, Member, Tables};
@@ -186,6 +186,12 @@ impl NodeMonitor {
             true => Some(self.shared.hello().process_id()),
             false => self.shared.links().get(&node).and_then(Link::peer).map(|peer| peer.hello().process_id()),
         };
+        // Only a connection shows that a member has renewed a revoked certificate, and clients send tokens to the URL.
+        let credentials = self.credentials.current();
+        let identity = Identity { cluster: credentials.cluster(), role: Role::Node(node) };
+        if process.is_none() && credentials.revoked().affects(&identity) {
+            return None;
+        }
         let now = self.shared.clock.instant();
         let known = {
             let mut urls = urls();

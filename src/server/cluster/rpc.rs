@@ -252,7 +252,9 @@ impl ControlHandler {
             Some(Kind::ChangeTable) => self.handle_change_table(peer, frame, responder).map(|()| None),
             Some(Kind::View) => {
                 let view = shared.view().ok_or_else(Failure::uninitialized)?;
-                let reply = ViewWithLayout { view: view.to_reply(), layout: view.layout.to_record() };
+                let revoked =
+                    crate::node::revocation::revoked_nodes(&view, &shared.access.policy(), &self.0.credentials);
+                let reply = ViewWithLayout { view: view.to_reply(), layout: view.layout.to_record(), revoked };
                 Ok(Some((Kind::ViewReply, encode_control(&reply))))
             }
             Some(Kind::State) => {

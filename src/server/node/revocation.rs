@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use quorate_pki::time::{BACKDATE, to_issue_time};
-use quorate_pki::{Identity, Issuance, ReloadableCredentials, RevocationSet};
-use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::wire::{Failure, FailureCode, decode_control, encode_control};
+use quorate_pki::{Identity, Issuance, ReloadableCredentials, RevocationSet, Role};
+use quorate_protocol::access::{AccessPolicy, RevokedCertificates};
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{Failure, FailureCode, RevokedNodes, decode_control, encode_control};
 use quorate_storage::{MetaError, Store};
 use quorate_transport::Peer;
 
@@ -34,6 +35,21 @@ pub(super) fn load_serials(store: &Store, credentials: &ReloadableCredentials) -
 /// Rejects the certificates that `policy` revokes, and closes their sessions.
 pub(super) fn enforce(policy: &AccessPolicy, credentials: &ReloadableCredentials) {
     credentials.revoke(&RevocationSet::from_policy(policy.revoked_certificates()));
+}
+
+/// Returns the certificates that clients must not accept as those of a member.
+pub(crate) fn revoked_nodes(view: &View, policy: &AccessPolicy, credentials: &ReloadableCredentials) -> RevokedNodes {
+    let mut identities = RevokedCertificates::default();
+    for (identity, cutoff) in policy.revoked_certificates().iter() {
+        if let Ok(Identity { role: Role::Node(_), .. }) = identity.parse() {
+            identities.insert(identity.to_owned(), cutoff);
+        }
+    }
+    for removed in view.registry.all_members().filter(|member| !view.registry.is_member(member.id)) {
+        let identity = Identity { cluster: view.cluster, role: Role::Node(removed.id) };
+        identities.insert(identity.to_string(), u64::MAX.into());
+    }
+    RevokedNodes { identities, serials: credentials.current().revoked().serials().iter().cloned().collect() }
 }
 
 /// Checks the revocations in a change by `admin`. They cannot be undone, so they must leave a way to administer the

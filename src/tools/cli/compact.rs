@@ -93,7 +93,7 @@ pub(crate) fn run(args: CompactArgs, connector: &Connector) -> anyhow::Result<Co
     let (seeds, credentials, timeout) = args.member.resolve(connector)?;
     block_on(async {
         let seed = dial_any(&seeds, &credentials, timeout).await?;
-        let all = Members::fetch(&seed, &credentials, timeout).await?;
+        let all = Members::fetch(&seed, timeout).await?;
         seed.close().await;
         let is_selected = |member: &&Member| args.node.as_ref().is_none_or(|name| *name == member.name);
         let mut members: Vec<_> = all.metadata.registry().members().filter(is_selected).collect();

@@ -42,7 +42,8 @@ struct MemberJson {
     id: String,
     name: String,
     address: String,
-    /// The base URL of the member's TLS listener. Null if it has none, or the serving node has never reached it.
+    /// The base URL of the member's TLS listener. Null if it has none, if the serving node has never reached it, or if
+    /// its certificate was revoked and it is not connected.
     url: Option<String>,
     zone: String,
     weight: u32,

@@ -529,7 +529,12 @@ fn control() {
         encode_control(&NodeStatsReply { shards: vec![shard; 2] }).to_vec(),
         encode_control(&spec).to_vec(),
         encode_control(&view).to_vec(),
-        encode_control(&wire::ViewWithLayout { view, layout: layout.to_record() }).to_vec(),
+        encode_control(&wire::ViewWithLayout {
+            view,
+            layout: layout.to_record(),
+            revoked: wire::RevokedNodes::default(),
+        })
+        .to_vec(),
         layout.to_record(),
         encode_control(&failure).to_vec(),
         encode_control(&state).to_vec(),
@@ -548,7 +553,7 @@ fn control() {
         drop(decode_control::<PurgeGossip>(bytes, "purge gossip"));
         drop(Layout::from_record(bytes));
         // Without a layout record, the layout is computed. Malicious parameters must not crash the node.
-        if let Ok(wire::ViewWithLayout { view, layout }) = decode_control(bytes, "view") {
+        if let Ok(wire::ViewWithLayout { view, layout, .. }) = decode_control(bytes, "view") {
             drop(Layout::resolve(view.layout, &layout, &view.roster, view.parameters));
         }
         if let Ok(wire::CreateRequest { spec, layout, .. }) = decode_control(bytes, "create") {

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
+use crate::access::RevokedCertificates;
 use crate::formats::FormatLevel;
 use crate::merkle::Usage;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
@@ -226,6 +227,17 @@ pub struct ViewWithLayout {
     pub view: ViewReply,
     /// The record of the layout that `view` names, for [`Layout::resolve`].
     pub layout: Vec<u8>,
+    /// The certificates that a client must no longer accept.
+    pub revoked: RevokedNodes,
+}
+
+/// The certificates of nodes that a member refuses.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RevokedNodes {
+    /// The nodes that were removed, or whose certificates the access policy revokes.
+    pub identities: RevokedCertificates,
+    /// The serial numbers from the member's revocation lists.
+    pub serials: Vec<Vec<u8>>,
 }
 
 /// A random ID of one server run with a counter that rises as it writes. Peers remember it to detect a replaced or

@@ -53,8 +53,8 @@ pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
     AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch, EpochCheck,
     EpochCheckReply, Hello, JoinRequest, LayoutChange, NodeDetails, NodeMoves, NodeState, PartitionCopy, ProcessId,
-    ReachRequest, ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply,
-    ViewWithLayout, decode_control, encode_control,
+    ReachRequest, ReachTarget, RejoinReply, RekeyRequest, RevokedNodes, TableAdminCheck, TableChange, TableRecord,
+    ViewReply, ViewWithLayout, decode_control, encode_control,
 };
 pub use exchange::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,

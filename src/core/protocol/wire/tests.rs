@@ -465,7 +465,7 @@ fn message_and_its_layout_round_trip() {
     let layout = Layout::initial(&roster, parameters).unwrap();
     let (cluster, named) = (ClusterId::new(1), layout.id());
     let view = ViewReply { cluster, roster, parameters, layout: named, read_quorum: 2, write_quorum: 2 };
-    let sent = ViewWithLayout { view, layout: layout.to_record() };
+    let sent = ViewWithLayout { revoked: RevokedNodes::default(), view, layout: layout.to_record() };
     let decoded: ViewWithLayout = decode_control(&encode_control(&sent), "view").unwrap();
     assert_eq!(decoded, sent);
     assert_eq!(Layout::resolve(named, &decoded.layout, &decoded.view.roster, parameters).unwrap(), layout);

@@ -55,7 +55,7 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
     let (nodes, credentials, timeout) = args.member.resolve(connector)?;
     let (members, mut reports) = block_on(async {
         let control = dial_any(&nodes, &credentials, timeout).await?;
-        let members = Members::fetch(&control, &credentials, timeout).await?;
+        let members = Members::fetch(&control, timeout).await?;
         let reports = members.query_all(&control).await;
         control.close().await;
         Ok((members, reports))

@@ -146,7 +146,7 @@ fn apply_change(
     let (nodes, credentials, timeout) = member.resolve(connector)?;
     block_on(async {
         let control = dial_any(&nodes, &credentials, timeout).await?;
-        let members = Members::fetch(&control, &credentials, timeout).await?;
+        let members = Members::fetch(&control, timeout).await?;
         let current = &members.metadata;
         let text = match next(current, admin_name(&credentials)?)? {
             None => format!("layout {} is already in the requested state\n", current.layout().id()),
@@ -219,9 +219,9 @@ async fn change(
     (nodes, credentials, timeout): (Vec<HostPort>, Credentials, Duration),
 ) -> anyhow::Result<CommandOutcome> {
     let control = dial_any(&nodes, &credentials, timeout).await?;
-    let members = Members::fetch(&control, &credentials, timeout).await?;
+    let members = Members::fetch(&control, timeout).await?;
     let current = &members.metadata;
-    let new_nodes = connect_new_nodes(&desired.add, &members, &credentials, timeout).await?;
+    let new_nodes = connect_new_nodes(&desired.add, &members, timeout).await?;
     for JoiningNode { name, control, .. } in &new_nodes {
         let refusal = || format!("cannot add {name}; nothing was changed");
         control.check_supported(current.formats().prepared()).with_context(refusal)?;
@@ -386,12 +386,11 @@ struct JoiningNode {
 async fn connect_new_nodes(
     nodes: &[NameValue<HostPort>],
     members: &Members,
-    credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<Vec<JoiningNode>> {
     let mut new_nodes = Vec::new();
     for NameValue { name, value } in nodes {
-        let connect = AdminClient::connect(credentials, value, timeout);
+        let connect = AdminClient::connect(&members.credentials, value, timeout);
         let known =
             members.metadata.registry().members().find(|member| member.address == *value && member.name == *name);
         let control = match known {

@@ -74,7 +74,7 @@ async fn enable(
     timeout: Duration,
 ) -> anyhow::Result<Summary> {
     let first = dial_any(nodes, credentials, timeout).await?;
-    let all = Members::fetch(&first, credentials, timeout).await?;
+    let all = Members::fetch(&first, timeout).await?;
     let cluster = &all.metadata;
     first.close().await;
     let mut members: Vec<_> = cluster.registry().members().collect();

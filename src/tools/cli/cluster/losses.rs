@@ -47,7 +47,7 @@ pub(super) fn run(args: LossesArgs, connector: &Connector) -> anyhow::Result<Com
     let (seeds, credentials, timeout) = args.member.resolve(connector)?;
     let losses = block_on(async {
         let control = dial_any(&seeds, &credentials, timeout).await?;
-        let members = Members::fetch(&control, &credentials, timeout).await?;
+        let members = Members::fetch(&control, timeout).await?;
         control.close().await;
         Ok(Losses::query(&members).await.named(&seeds, &credentials, timeout).await)
     })?;

@@ -1,6 +1,7 @@
 //! Concurrent admin requests to all members. [`OutNodes`] decides which of them are not waited for.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -21,20 +22,17 @@ pub(super) const ALL_MEMBERS_REMEDY: &str = "start or repair each member that is
 pub(crate) struct Members {
     pub(crate) metadata: ClusterMetadata,
     pub(crate) out: OutNodes,
-    credentials: Credentials,
+    pub(super) credentials: Arc<Credentials>,
     timeout: Duration,
 }
 
 impl Members {
     /// Asks the `contacted` member for the metadata, and for the out nodes that it reaches.
-    pub(crate) async fn fetch(
-        contacted: &AdminClient,
-        credentials: &Credentials,
-        timeout: Duration,
-    ) -> Result<Self, ClientError> {
-        let (metadata, status) = tokio::try_join!(contacted.metadata(), contacted.status())?;
+    pub(crate) async fn fetch(contacted: &AdminClient, timeout: Duration) -> Result<Self, ClientError> {
+        // The view brings the revocations. The holder of a member's revoked key must not receive the cluster's secrets.
+        let (metadata, status, _) = tokio::try_join!(contacted.metadata(), contacted.status(), contacted.view())?;
         let out = OutNodes::new(metadata.layout(), [&status]);
-        Ok(Self { metadata, out, credentials: credentials.clone(), timeout })
+        Ok(Self { metadata, out, credentials: contacted.credentials(), timeout })
     }
 
     /// Connects to `member` to read its reports.

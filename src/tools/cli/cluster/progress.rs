@@ -57,7 +57,7 @@ async fn fetch_progress(
     timeout: Duration,
 ) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
     let control = dial_any(nodes, credentials, timeout).await?;
-    let members = Members::fetch(&control, credentials, timeout).await?;
+    let members = Members::fetch(&control, timeout).await?;
     let reports = members.query_all(&control).await;
     control.close().await;
     anyhow::ensure!(

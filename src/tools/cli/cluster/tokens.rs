@@ -92,7 +92,7 @@ async fn connect_all(
     timeout: Duration,
 ) -> anyhow::Result<Vec<MemberKeys>> {
     let first = AdminClient::connect(credentials, &member, timeout).await?;
-    let all = Members::fetch(&first, credentials, timeout).await?;
+    let all = Members::fetch(&first, timeout).await?;
     first.close().await;
     let mut members = Vec::new();
     let mut failures = Vec::new();
