@@ -341,6 +341,34 @@ fn every_output_escapes_terminal_controls() {
     assert_none(&bypassing.map(String::from).collect::<Vec<_>>());
 }
 
+/// Other ways to create a file leave its mode to the umask, or follow a link that another user has planted.
+#[test]
+fn files_are_created_only_through_the_helper() {
+    let calls = "File::create File::options OpenOptions fs::write fs::copy create_dir( create_dir_all DirBuilder \
+                 NamedTempFile LocalFileSystem:: generate_to(";
+    let exceptions = [
+        "src/core/pki/files.rs",
+        // These write only inside a node's private directories.
+        "src/core/storage/",
+        "src/server/health/disk_probe.rs",
+        // These open existing files and pipes.
+        "src/tools/backup/repository/location.rs",
+        "src/tools/backup/repository/marker.rs",
+        "src/tools/cli/lock/supervisor.rs",
+        // Man pages are public.
+        "src/tools/cli/generate.rs",
+    ];
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        if path.starts_with("src/") && !path.contains("test") && !exceptions.iter().any(|file| path.starts_with(file)) {
+            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            let used = calls.split(' ').filter(|call| code.contains(call));
+            violations.extend(used.map(|call| format!("{path}: use `quorate_pki::files` instead of {call}")));
+        }
+    }
+    assert_none(&violations);
+}
+
 /// The exceptions have no cluster, only show the time, or concern certificates, which this machine may have issued.
 #[test]
 fn commands_take_the_time_from_the_cluster() {

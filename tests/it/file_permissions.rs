@@ -2,15 +2,16 @@
 //! covers recovery from a corrupt database, the control port's rate limit and the rotation of token keys.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, decode_control};
 
+use crate::support::backup::{Repository, Site, files_below};
 use crate::support::cluster::{ClusterOptions, TestCluster, change_mode, path_string, runtime};
-use crate::support::command::CliCommand;
+use crate::support::command::{CliCommand, shell};
 use crate::support::http::item_path;
-use crate::support::process::Signal;
+use crate::support::process::{PROGRAM, Signal};
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
 use crate::support::raw_frames::{RawConnection, frame};
 use crate::wait_for;
@@ -35,6 +36,71 @@ fn world_writable_profile_is_used_only_if_named_explicitly() {
     put().args(["--profile", ".quorate/client.toml"]).run().expect_code(0);
     change_mode(&profile, 0o644);
     put().run().expect_code(0);
+}
+
+/// `files_are_created_only_through_the_helper` in `tests/tidy.rs` covers the commands that are added later.
+#[test]
+#[ignore = "system"]
+fn commands_write_private_files_into_a_shared_directory() {
+    let site = Site::small_with_dynamodb();
+    site.run("put k v --table t");
+    site.run("access grant app admin dynamodb:*");
+    site.dynamodb().create_table("Cards");
+    let shared = tempfile::tempdir().unwrap();
+    let bait = site.cluster.path("bait");
+    fs::write(&bait, "").unwrap();
+    for name in ["all.jsonl", "all.jsonl.part", "cursor.new", "progress.new", "app.key.new"] {
+        symlink(&bait, shared.path().join(name)).unwrap();
+    }
+    let script = format!(
+        "set -e; umask 0; mkdir repository ddb; touch page.html
+        export QUORATE_PROFILE={profile} AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret}
+        export QUORATE_BACKUP_REPOSITORY=repository QUORATE_BACKUP_KEY_FILE=backup.key
+        export AWS_ENDPOINT_URL_DYNAMODB=http://{dynamodb}
+        quorate() {{ {PROGRAM} \"$@\"; }}
+        quorate export --output all.jsonl
+        quorate import all.jsonl --progress progress
+        quorate watch --table t --snapshot --exit-after snapshot --cursor-file cursor
+        quorate dynamodb export Cards ddb
+        quorate backup init
+        quorate backup create
+        quorate bench run --duration 1s --warmup 0s --keys 10 --out report.json --html page.html ||
+            test -s page.html
+        quorate cert ca --dir .
+        quorate cert client app --dir .
+        quorate cert renew app --dir .
+        quorate cert copy app copy --dir .",
+        profile = site.cluster.path("admin.toml").display(),
+        id = site.s3.key_id,
+        secret = site.s3.secret,
+        dynamodb = site.cluster.dynamodb_address(0),
+    );
+    shell(&script, shared.path()).expect_code(0);
+    assert_eq!(fs::read(&bait).unwrap(), b"");
+    for file in files_below(shared.path()) {
+        let expected = if Path::new(&file).extension() == Some("crt".as_ref()) { 0o644 } else { 0o600 };
+        assert_eq!(mode_of(&shared.path().join(&file)), expected, "{file}");
+    }
+}
+
+#[test]
+#[ignore = "system"]
+fn repository_that_is_shared_as_documented_stays_readable_for_the_group() {
+    let site = Site::small();
+    let repository = Repository::local();
+    shell("chgrp -R 4242 repository && chmod -R g+rX,o= repository", repository.dir.path()).expect_code(0);
+    site.fill("t", 0..10, 0);
+    site.create(&repository);
+    for file in repository.files("") {
+        let path = repository.path(&file);
+        assert_eq!((path.metadata().unwrap().gid(), mode_of(&path)), (4242, 0o640), "{file}");
+    }
+    // Without capabilities, root can read the files of another user only as a member of their group.
+    let member = format!(
+        "chown -R 4243 repository && setpriv --regid 4242 --clear-groups --bounding-set=-all --inh-caps=-all \
+         {PROGRAM} backup verify --read-data --repository repository --key-file backup.key"
+    );
+    shell(&member, repository.dir.path()).expect_code(0);
 }
 
 #[test]

@@ -13,12 +13,13 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
+use quorate_pki::files::{self, FileAccess};
 use quorate_protocol::types::HostPort;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
@@ -168,15 +169,8 @@ impl Profile {
         let unwritable = |source| ConfigError::Unwritable { path: path.to_owned(), source };
         let directory = path.parent().unwrap_or(Path::new(""));
         let text = self.to_text(directory).map_err(|e| unwritable(io::Error::other(e)))?;
-        if !directory.as_os_str().is_empty() {
-            fs::create_dir_all(directory).map_err(unwritable)?;
-        }
-        // Write a temporary file and rename it, so that readers never see a partial profile.
-        let temp_path = path.with_extension("toml.new");
-        // Do not rely on the umask: discovery rejects a profile that other users can write.
-        let created = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&temp_path);
-        let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
-        written.and_then(|()| fs::rename(&temp_path, path)).map_err(unwritable)
+        files::create_directories(directory, FileAccess::Public).map_err(unwritable)?;
+        files::replace(path, text.as_bytes(), FileAccess::Public).map_err(unwritable)
     }
 
     fn to_text(&self, directory: &Path) -> Result<String, toml::ser::Error> {

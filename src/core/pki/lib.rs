@@ -35,6 +35,7 @@
 //! | [`reloadable`] | Credentials that can be renewed while the process runs |
 //! | [`verifier`], `chain` | Verification of a peer's certificate and its chain |
 //! | [`revocation`], `serial` | Revoked certificates, revocation lists, and the serial numbers that they contain |
+//! | [`files`] | Creation of private files, for keys and for everything else that a command writes |
 //! | [`secrets`] | Generation of bearer tokens and S3 access keys |
 //! | [`summary`] | Human-readable summaries of certificates and revocation lists |
 //! | [`tls`] | Configurations for rustls and quinn |
@@ -44,6 +45,7 @@ pub mod authority;
 mod chain;
 pub mod credentials;
 mod credentials_error;
+pub mod files;
 pub mod identity;
 pub mod pem;
 mod provider;

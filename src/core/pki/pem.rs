@@ -1,17 +1,14 @@
 //! Reading and writing of PEM files. Errors include the path, and existing files are replaced only on request.
 
-use std::fs::{self, File, Metadata, OpenOptions};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
-/// File mode of certificates: readable by all users.
-pub const CERTIFICATE_MODE: u32 = 0o644;
-/// File mode of private keys: accessible only to the owner.
-pub const KEY_MODE: u32 = 0o600;
+use crate::files::{self, FileAccess};
 
 /// Maximum size of a PEM file. Real ones have a few kilobytes, but a wrong path could name a file of any size.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -115,8 +112,7 @@ pub fn read_secret(path: &Path) -> Result<Vec<u8>, PemError> {
 /// # Errors
 /// Returns [`PemError::Exists`] if the file exists, and [`PemError::Unwritable`] for I/O errors.
 pub fn write_secret(path: &Path, text: &str) -> Result<(), PemError> {
-    write_new(path, text, KEY_MODE)?;
-    sync_parent_dirs(&[path])
+    write_new(path, text, FileAccess::Private)
 }
 
 fn require_private(path: &Path, metadata: &Metadata) -> Result<(), PemError> {
@@ -157,9 +153,8 @@ pub fn write_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<(), 
     if let Some(directory) = key.0.parent() {
         create_directory(directory)?;
     }
-    write_new(key.0, key.1, KEY_MODE)?;
-    write_new(certificate.0, certificate.1, CERTIFICATE_MODE).inspect_err(|_| remove_quietly(key.0))?;
-    sync_parent_dirs(&[certificate.0, key.0])
+    write_new(key.0, key.1, FileAccess::Private)?;
+    write_new(certificate.0, certificate.1, FileAccess::Public).inspect_err(|_| remove_quietly(key.0))
 }
 
 /// Replaces a certificate file and its key file.
@@ -172,13 +167,16 @@ pub fn replace_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<()
     if let Some(directory) = key.0.parent() {
         create_directory(directory)?;
     }
-    let temp_key = temp_path(key.0);
-    let temp_certificate = temp_path(certificate.0);
-    write_temp(&temp_key, key.1, KEY_MODE)?;
-    write_temp(&temp_certificate, certificate.1, CERTIFICATE_MODE).inspect_err(|_| remove_quietly(&temp_key))?;
-    rename(&temp_key, key.0)?;
-    rename(&temp_certificate, certificate.0)?;
-    sync_parent_dirs(&[certificate.0, key.0])
+    let temp_key = key.0.with_added_extension("new");
+    let temp_certificate = certificate.0.with_added_extension("new");
+    let remove_temps = || [&temp_key, &temp_certificate].map(|path| remove_quietly(path));
+    remove_temps();
+    let replaced = write_new(&temp_key, key.1, FileAccess::Private)
+        .and_then(|()| write_new(&temp_certificate, certificate.1, FileAccess::Public))
+        .and_then(|()| files::rename(&temp_key, key.0).map_err(unwritable(key.0)))
+        .and_then(|()| files::rename(&temp_certificate, certificate.0).map_err(unwritable(certificate.0)));
+    remove_temps();
+    replaced
 }
 
 /// Atomically creates or replaces a world-readable file.
@@ -186,59 +184,25 @@ pub fn replace_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<()
 /// # Errors
 /// Returns [`PemError::Unwritable`] for I/O errors. The file is unchanged unless only the directory fsync failed.
 pub fn replace(path: &Path, text: &str) -> Result<(), PemError> {
-    let temp = temp_path(path);
-    write_temp(&temp, text, CERTIFICATE_MODE)?;
-    rename(&temp, path)?;
-    sync_parent_dirs(&[path])
+    files::replace(path, text.as_bytes(), FileAccess::Public).map_err(unwritable(path))
 }
 
-/// Returns the temporary path to which a file's replacement is written before the rename.
-fn temp_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".new");
-    name.into()
-}
-
-/// Writes a temporary file, removing any leftover from an earlier attempt.
-fn write_temp(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
-    remove_quietly(path);
-    write_new(path, text, mode)
-}
-
-fn rename(from: &Path, to: &Path) -> Result<(), PemError> {
-    fs::rename(from, to).map_err(|source| {
-        remove_quietly(from);
-        PemError::Unwritable { path: to.to_owned(), source }
-    })
-}
-
-/// Fsyncs the parent directories, so that the new directory entries survive a crash.
-fn sync_parent_dirs(paths: &[&Path]) -> Result<(), PemError> {
-    for path in paths {
-        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let synced = File::open(directory).and_then(|directory| directory.sync_all());
-        synced.map_err(|source| PemError::Unwritable { path: directory.to_owned(), source })?;
-    }
-    Ok(())
+fn unwritable(path: &Path) -> impl FnOnce(io::Error) -> PemError {
+    |source| PemError::Unwritable { path: path.to_owned(), source }
 }
 
 fn create_directory(directory: &Path) -> Result<(), PemError> {
-    use std::os::unix::fs::DirBuilderExt;
-    let built = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    built.map_err(|source| PemError::Unwritable { path: directory.to_owned(), source })
+    files::create_directories(directory, FileAccess::Private).map_err(unwritable(directory))
 }
 
 /// Creates a new file and fsyncs it, so that a crash cannot lose the key of a certificate that is already distributed.
-fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
-    let mut file = match OpenOptions::new().write(true).create_new(true).mode(mode).open(path) {
-        Ok(file) => file,
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => return Err(PemError::Exists { path: path.to_owned() }),
-        Err(source) => return Err(PemError::Unwritable { path: path.to_owned(), source }),
-    };
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(|source| {
-        remove_quietly(path);
-        PemError::Unwritable { path: path.to_owned(), source }
-    })
+fn write_new(path: &Path, text: &str, access: FileAccess) -> Result<(), PemError> {
+    let mut file = files::create_new(path, access).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => PemError::Exists { path: path.to_owned() },
+        _ => unwritable(path)(error),
+    })?;
+    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    written.and_then(|()| files::sync_parent(path)).inspect_err(|_| remove_quietly(path)).map_err(unwritable(path))
 }
 
 /// Removes a partial or temporary file. Ignores errors, so that the caller reports the original failure.

@@ -28,6 +28,7 @@ use quorate_config::{ConfigError, Profile, ServerConfig};
 use quorate_frontend::{NodeItemStore, RetryPolicy, ShardClient};
 use quorate_model::objects::{BucketConfig, BucketName, ObjectError, ObjectStore, PublicReadPolicy};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
+use quorate_pki::files::{self, FileAccess};
 use quorate_pki::secrets::generate_access_key;
 use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Role};
 use quorate_protocol::access::{AccessKey, AccessKeyError, AccessPolicy, Principal};
@@ -185,7 +186,7 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
         return Err(DevError::Port(options.base_port));
     }
     let certs = options.dir.join("certs");
-    fs::create_dir_all(&certs).map_err(|source| DevError::file(&certs, source))?;
+    files::create_directories(&certs, FileAccess::Private).map_err(|source| DevError::file(&certs, source))?;
     if options.dir.ends_with(".quorate") {
         // Profile discovery rejects a directory that other users can write, which a permissive umask may have created.
         let restricted = fs::set_permissions(&options.dir, fs::Permissions::from_mode(0o700));
@@ -394,7 +395,7 @@ impl DevRunner<'_> {
             quote(key.secret().expose())
         );
         let path = self.options.dir.join("aws.env");
-        fs::write(&path, text).map_err(|source| DevError::file(&path, source))
+        files::replace(&path, text.as_bytes(), FileAccess::Private).map_err(|source| DevError::file(&path, source))
     }
 
     fn merged_metadata(&self) -> Result<ClusterMetadata, DevError> {
@@ -584,7 +585,8 @@ fn issue_nodes(ca: &Authority, certs: &Path, numbers: std::ops::Range<u16>) -> R
     for number in numbers {
         let name = node_name(number);
         let next = certs.join(NEXT_NODE_FILE);
-        fs::write(&next, format!("{}\n", number + 1)).map_err(|source| DevError::file(&next, source))?;
+        files::replace(&next, format!("{}\n", number + 1).as_bytes(), FileAccess::Private)
+            .map_err(|source| DevError::file(&next, source))?;
         ca.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, CertTime::now())?.replace(certs, &name)?;
     }
     Ok(())

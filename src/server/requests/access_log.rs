@@ -3,9 +3,7 @@
 //! Requests append their lines to a buffer, which a thread writes five times a second. It opens the file for each
 //! write, so the file can be rotated at any time. Lines that do not fit or cannot be written are dropped and counted.
 
-use std::fs::OpenOptions;
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
@@ -124,7 +122,7 @@ fn run_writer(path: &Path, buffer: &Weak<Mutex<Buffer>>) {
 
 /// Appends `lines`, on a new line if the previous write `is_torn`.
 fn append(path: &Path, lines: &[u8], is_torn: &mut bool) -> io::Result<()> {
-    let mut file = OpenOptions::new().append(true).create(true).mode(0o640).open(path)?;
+    let mut file = quorate_pki::files::append(path)?;
     if std::mem::replace(is_torn, true) {
         file.write_all(b"\n")?;
     }

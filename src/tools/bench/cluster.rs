@@ -17,9 +17,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -28,6 +26,7 @@ pub use ports::PortBlock;
 use quorate_client::{AdminClient, Client, ClientError, ClientOptions, wall_clock_now};
 use quorate_config::Profile;
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
+use quorate_pki::files::{self, FileAccess};
 use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::access::{AccessPolicy, Principal};
@@ -482,17 +481,18 @@ impl ScratchDir {
     /// Creates a temporary directory with a random name in `parent`, creating `parent` too if needed.
     fn create(parent: Option<&Path>) -> Result<Self, LocalClusterError> {
         let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
-        fs::create_dir_all(&parent).map_err(|source| LocalClusterError::file(&parent, source))?;
+        files::create_directories(&parent, FileAccess::Private)
+            .map_err(|source| LocalClusterError::file(&parent, source))?;
         let parent = fs::canonicalize(&parent).map_err(|source| LocalClusterError::file(&parent, source))?;
         let path = parent.join(format!("quorate-bench-{:016x}", random_u64()?));
-        fs::DirBuilder::new().mode(0o700).create(&path).map_err(|source| LocalClusterError::file(&path, source))?;
+        files::create_directories(&path, FileAccess::Private)
+            .map_err(|source| LocalClusterError::file(&path, source))?;
         Ok(Self(path))
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), LocalClusterError> {
         let path = self.0.join(name);
-        let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
-        file.and_then(|mut file| file.write_all(text.as_bytes()))
+        files::replace(&path, text.as_bytes(), FileAccess::Private)
             .map_err(|source| LocalClusterError::file(&path, source))
     }
 }

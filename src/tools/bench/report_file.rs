@@ -1,8 +1,10 @@
 //! Reading and writing of benchmark reports as versioned JSON files.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use quorate_pki::files::{self, FileAccess};
 use serde::Deserialize;
 
 use crate::report::{REPORT_FORMAT, Report};
@@ -87,9 +89,14 @@ impl Report {
 pub fn write(path: &Path, text: &str) -> Result<(), ReportFileError> {
     let failed = |source| ReportFileError::File { path: path.to_owned(), source };
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(failed)?;
+        files::create_directories(parent, FileAccess::Private).map_err(failed)?;
     }
-    fs::write(path, text).map_err(failed)
+    // The path may be a device or a pipe, which a rename would replace.
+    let mut file = files::append(path).map_err(failed)?;
+    if path.is_file() {
+        file.set_len(0).map_err(failed)?;
+    }
+    file.write_all(text.as_bytes()).map_err(failed)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use quorate_config::server::LogFormat;
 use quorate_model::objects::BucketName;
+use quorate_pki::files::{self, FileAccess};
 use quorate_protocol::access::{AccessKey, AccessSecret};
 use quorate_protocol::settings::Setting;
 use quorate_server::node::dev;
@@ -216,7 +217,7 @@ impl EphemeralDir {
         getrandom::fill(&mut name)
             .map_err(|error| anyhow::anyhow!("failed to generate a random directory name: {error}"))?;
         let path = std::env::temp_dir().join(format!("quorate-dev-{:016x}", u64::from_be_bytes(name)));
-        std::fs::create_dir(&path)?;
+        files::create_directories(&path, FileAccess::Private)?;
         Ok(Self(path))
     }
 }

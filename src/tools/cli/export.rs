@@ -12,10 +12,8 @@
 //! An item that is deleted between the scan and the read is omitted.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -23,6 +21,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Client, Cursor, Scan, Versions};
 use quorate_model::objects::require_known;
+use quorate_pki::files::{self, FileAccess};
 use quorate_protocol::types::{Address, BUCKETS_TABLE, DYNAMODB_CATALOG_TABLE, TableName, TableOwner, plural};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -87,12 +86,13 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
         let stats = match &args.output {
             None => export(client, args.table, in_flight, &mut BufWriter::new(output::DataWriter::new())).await?,
             Some(path) => {
-                let partial = partial_path(path);
+                let partial = path.with_added_extension("part");
                 let write_error = || format!("cannot write {}", partial.display());
-                let mut file = BufWriter::new(create_private(&partial).with_context(write_error)?);
+                let mut file =
+                    BufWriter::new(files::create_temp(&partial, FileAccess::Private).with_context(write_error)?);
                 let stats = export(client, args.table, in_flight, &mut file).await?;
                 file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all().with_context(write_error)?;
-                fs::rename(&partial, path).with_context(|| format!("cannot write {}", path.display()))?;
+                files::rename(&partial, path).with_context(|| format!("cannot write {}", path.display()))?;
                 stats
             }
         };
@@ -139,21 +139,6 @@ fn is_skipped(address: &Address) -> bool {
     (is_object_table(table) || is_dynamodb_table(table))
         && ![BUCKETS_TABLE, DYNAMODB_CATALOG_TABLE].contains(&table.as_str())
         && require_known(address).is_ok()
-}
-
-/// Creates a file that only its owner can read. An existing file is removed first, because it would keep its mode.
-fn create_private(path: &Path) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => File::options().write(true).create_new(true).mode(0o600).open(path),
-    }
-}
-
-/// Returns the temporary path that an export is written to until it is complete.
-fn partial_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".part");
-    name.into()
 }
 
 /// The counts that an export reports.

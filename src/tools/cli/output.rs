@@ -7,9 +7,7 @@
 //! The program's own escape sequences begin with [`ESCAPE_TOKEN`], which [`render`] replaces after it has escaped the
 //! text.
 
-use std::fs::{self, File};
 use std::io::{self, IsTerminal, Write};
-use std::path::Path;
 use std::sync::LazyLock;
 
 use base64::Engine as _;
@@ -194,18 +192,6 @@ pub(super) fn sync_stdout() -> io::Result<()> {
         fdatasync(io::stdout())?;
     }
     Ok(())
-}
-
-/// Replaces a file atomically and durably, by way of `PATH.new`.
-pub(super) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_added_extension("new");
-    let mut file = File::create(&temp_path)?;
-    file.write_all(contents)?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
-    // Without a directory fsync, a power loss could undo the rename.
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(parent)?.sync_all()
 }
 
 /// Formats a causal context as the line that `--print-context` writes to standard error.

@@ -4,11 +4,11 @@
 //! unencrypted repository can do the same.
 
 use std::hint::black_box;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use object_store::memory::InMemory;
 use quorate_model::objects::ObjectSnapshot;
+use quorate_pki::files::FileAccess;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::types::WallTime;
 use serde::Serialize;
@@ -29,8 +29,14 @@ const BACKUP_ID: &str = "20270104T020304Z-07f3a9c2";
 /// Panics if decoded content changes when it is encoded and decoded again.
 pub async fn read_file(input: &[u8]) -> Result<()> {
     let Some((kind, content)) = input.split_first() else { return Ok(()) };
-    let location = Location::Directory(PathBuf::new());
-    let repository = Repository { location, store: Arc::new(InMemory::new()), key: None, binding: None };
+    let location = Location::S3 { bucket: String::new(), prefix: "".into() };
+    let repository = Repository {
+        location,
+        store: Arc::new(InMemory::new()),
+        key: None,
+        binding: None,
+        access: FileAccess::Private,
+    };
     let directory = repository.partition(0, 0);
     let id = BACKUP_ID.parse().expect("the ID is valid");
     match kind {

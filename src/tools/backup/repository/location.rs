@@ -9,7 +9,10 @@ use std::{env, fmt, fs};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use quorate_pki::files::{self, FileAccess};
+
+use super::{blocking, codec};
 
 /// The time limit of one S3 request. It lets all concurrent uploads share a link of 2 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -36,7 +39,7 @@ pub enum Location {
 }
 
 impl Location {
-    /// Returns a store whose paths are relative to this location. A directory must exist.
+    /// Returns a store whose paths are relative to this location. A directory must exist. Write with [`Self::put`].
     pub fn connect(&self, max_retries: usize) -> Result<Box<dyn ObjectStore>, Box<dyn Error + Send + Sync>> {
         let (bucket, prefix) = match self {
             Self::Directory(path) => return Ok(Box::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true))),
@@ -54,6 +57,25 @@ impl Location {
         validate_endpoint(&builder)?;
         let retry = RetryConfig { max_retries, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
         Ok(Box::new(PrefixStore::new(builder.with_retry(retry).with_bucket_name(bucket).build()?, prefix.clone())))
+    }
+
+    /// Creates or replaces a file of this location's `store` atomically and durably. `access` applies in a directory.
+    pub async fn put(
+        &self,
+        store: &dyn ObjectStore,
+        path: &object_store::path::Path,
+        content: Vec<u8>,
+        access: FileAccess,
+    ) -> object_store::Result<()> {
+        let Self::Directory(root) = self else { return store.put(path, content.into()).await.map(drop) };
+        // `LocalFileSystem` would leave the mode to the umask. Its listings skip names that end in `#` and digits.
+        let temp = root.join(format!("{path}#{}", u64::from_be_bytes(codec::random_bytes())));
+        let path = root.join(path.as_ref());
+        let written = blocking(move || {
+            path.parent().map_or(Ok(()), |parent| files::create_directories(parent, access))?;
+            files::replace_via(&temp, &path, &content, access)
+        });
+        written.await.map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() })
     }
 
     /// Returns advice for an error that the S3 credentials may have caused.

@@ -15,8 +15,6 @@
 //! to this repository. Other files are reached only through those, by names with a random part.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -24,6 +22,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use object_store::{ObjectStore, ObjectStoreExt as _};
+use quorate_pki::files::{self, FileAccess};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -92,13 +91,15 @@ pub struct Repository {
     store: Arc<dyn ObjectStore>,
     key: Option<BackupKey>,
     binding: Option<Binding>,
+    /// The readers of new files in a directory, who are those of `config.json`.
+    access: FileAccess,
 }
 
 impl Repository {
     /// Creates a repository in an empty location. `key` is called once the location is known to be usable.
     pub async fn init(location: Location, key: impl FnOnce() -> Result<Option<BackupKey>>) -> Result<Self> {
         if let Location::Directory(path) = &location {
-            let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+            let created = files::create_directories(path, FileAccess::Private);
             created.map_err(|error| storage_error(&location, "create", "", error))?;
         }
         let mut this = Self::connect(location, None, RETRIES_ON_OPEN)?;
@@ -232,7 +233,12 @@ impl Repository {
 
     fn connect(location: Location, key: Option<BackupKey>, retries: usize) -> Result<Self> {
         let store = location.connect(retries).map_err(|error| storage_error(&location, "open", "", error))?;
-        Ok(Self { location, store: store.into(), key, binding: None })
+        let config = match &location {
+            Location::Directory(root) => root.join(CONFIG).symlink_metadata().ok(),
+            Location::S3 { .. } => None,
+        };
+        let access = config.as_ref().map_or(FileAccess::Private, FileAccess::of);
+        Ok(Self { location, store: store.into(), key, binding: None, access })
     }
 
     /// Returns the place where the repository is stored.
@@ -372,7 +378,7 @@ impl Repository {
     }
 
     async fn upload(&self, path: &str, file: Vec<u8>) -> Result<()> {
-        self.store.put(&path.into(), file.into()).await.map(drop).map_err(self.failure("write", path))
+        self.location.put(&*self.store, &path.into(), file, self.access).await.map_err(self.failure("write", path))
     }
 
     fn failure(&self, action: &'static str, path: &str) -> impl FnOnce(object_store::Error) -> BackupError {

@@ -1,7 +1,7 @@
 //! Control of one server process: starting, signaling and killing it.
 
 use std::ffi::OsString;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -87,7 +87,7 @@ impl ServerProcess {
             });
         }
         let failed = |source| LocalClusterError::Start { program: self.program.clone(), source };
-        let output = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
+        let output = quorate_pki::files::append(&self.log).map_err(failed)?;
         let mut command = Command::new(&self.program);
         command.args(["server", "--config"]).arg(&self.config);
         // Environment variables override a server's configuration, so do not pass on those of the harness.

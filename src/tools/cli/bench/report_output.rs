@@ -1,12 +1,12 @@
 //! Output of benchmark reports to standard output and to JSON and HTML files.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
 use quorate_bench::report::Report;
 use quorate_bench::{html, report_file};
+use quorate_pki::files;
 
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
@@ -29,8 +29,7 @@ impl OutputArgs {
     /// Checks that the output files are writable, so that a bad path fails before a long run rather than after it.
     pub(super) fn check_writable(&self) -> anyhow::Result<()> {
         self.out.iter().chain(&self.html).try_for_each(|path| {
-            let opened = File::options().create(true).append(true).open(path);
-            opened.map(drop).with_context(|| format!("cannot write {}", path.display()))
+            files::append(path).map(drop).with_context(|| format!("cannot write {}", path.display()))
         })
     }
 

@@ -8,9 +8,7 @@
 //! Data files are named by their content, so that a late write of the other replaces none.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::DirBuilder;
 use std::io::Write as _;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -22,6 +20,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use md5::{Digest as _, Md5};
 use quorate_backup::Location;
 use quorate_dynamodb::tables::TableName;
+use quorate_pki::files::{self, FileAccess};
 use quorate_protocol::types::{WallTime, plural};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -110,7 +109,7 @@ impl LineDigest {
 pub(super) async fn run(args: ExportArgs) -> anyhow::Result<CommandOutcome> {
     let table = TableClient::connect(args.table, args.endpoint).await?;
     if let Location::Directory(path) = &args.location {
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+        let created = files::create_directories(path, FileAccess::Private);
         created.with_context(|| format!("cannot create {}", path.display()))?;
     }
     let store = FileStore::open(args.location).await?;

@@ -22,6 +22,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use quorate_backup::{Location, RETRIES_AFTER_OPEN, RETRIES_ON_OPEN};
 use quorate_dynamodb::key::{EncodedKey, KeySchema};
 use quorate_dynamodb::value::{Item, ItemParameter, decode_request};
+use quorate_pki::files::FileAccess;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
@@ -81,8 +82,8 @@ impl FileStore {
 
     /// Replaces a file atomically and durably.
     pub(super) async fn write(&self, path: &str, content: Vec<u8>) -> anyhow::Result<()> {
-        let written = self.store.put(&Path::parse(path)?, content.into()).await;
-        written.map(drop).with_context(|| format!("cannot write {}", self.name(path)))
+        let written = self.location.put(&*self.store, &Path::parse(path)?, content, FileAccess::Private).await;
+        written.with_context(|| format!("cannot write {}", self.name(path)))
     }
 
     /// Returns the paths of the files in a directory.

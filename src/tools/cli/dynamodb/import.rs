@@ -18,6 +18,7 @@ use quorate_dynamodb::key::EncodedKey;
 use quorate_dynamodb::sweeper::is_expired_by;
 use quorate_dynamodb::tables::TableName;
 use quorate_dynamodb::value::{Item, ItemParameter};
+use quorate_pki::files::{self, FileAccess};
 use quorate_protocol::types::{WallTime, plural};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
@@ -88,7 +89,7 @@ impl Checkpoint {
     }
 
     fn save(&self, path: &Path) -> anyhow::Result<()> {
-        output::replace_file(path, &serde_json::to_vec(self)?).with_context(|| {
+        files::replace(path, &serde_json::to_vec(self)?, FileAccess::Private).with_context(|| {
             format!("cannot write the progress file {}; choose another with --progress", path.display())
         })
     }

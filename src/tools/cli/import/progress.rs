@@ -18,10 +18,9 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use quorate_pki::files::{self, FileAccess};
 use quorate_protocol::types::WriteId;
 use serde::{Deserialize, Serialize};
-
-use crate::output;
 
 /// The suffix that is appended to the input's file name to name the progress file.
 const SUFFIX: &str = ".quorate-progress";
@@ -83,7 +82,7 @@ impl ImportCheckpoint {
             || format!("cannot write the progress file {}; choose another path with --progress", path.display());
         let run = self.run_id.to_string();
         let raw = CheckpointFile { digest: format!("{:032x}", self.digest), run, line: self.line, bad: self.invalid };
-        output::replace_file(path, &serde_json::to_vec(&raw)?).with_context(write_error)
+        files::replace(path, &serde_json::to_vec(&raw)?, FileAccess::Private).with_context(write_error)
     }
 
     /// Removes the progress file of a completed import, if it exists.

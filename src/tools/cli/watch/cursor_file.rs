@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use quorate_client::WatchCursor;
+use quorate_pki::files::{self, FileAccess};
 
 use crate::exit_code::UsageError;
 use crate::output;
@@ -26,8 +27,7 @@ impl CursorFile {
     /// Locks and reads the file. Only a missing file starts a new watch, because that skips changes.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let lock_path = path.with_added_extension("lock");
-        let lock = File::options().create(true).append(true).open(&lock_path);
-        let lock = lock.with_context(|| format!("cannot create {}", lock_path.display()))?;
+        let lock = files::append(&lock_path).with_context(|| format!("cannot create {}", lock_path.display()))?;
         match lock.try_lock() {
             Err(std::fs::TryLockError::WouldBlock) => {
                 bail!("another process uses the cursor file {}; give each watch its own file", path.display())
@@ -56,7 +56,7 @@ impl CursorFile {
         }
         // Otherwise a power loss could keep the cursor and lose the lines before it.
         output::sync_stdout().context("cannot sync standard output")?;
-        output::replace_file(&self.path, format!("{cursor}\n").as_bytes())
+        files::replace(&self.path, format!("{cursor}\n").as_bytes(), FileAccess::Private)
             .with_context(|| format!("cannot write the cursor file {}", self.path.display()))?;
         self.cursor = Some(cursor.clone());
         Ok(())
