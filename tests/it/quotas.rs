@@ -1,6 +1,6 @@
 //! Storage quotas and rate quotas on every protocol, and `quorate quota`.
 
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
 use quorate_model::registers::LEASE_RANGE;
@@ -143,6 +143,86 @@ fn empty_objects_and_values_that_look_like_locks_cannot_evade_a_quota() {
     });
 }
 
+/// Each attack has its own table or bucket, and would store more than the bound without adding to the usage.
+#[test]
+#[ignore = "system"]
+fn overhead_stays_within_its_bound_and_data_can_still_be_deleted() {
+    const QUOTA: usize = 128 * KIB;
+    const BOUND: usize = 2 * QUOTA + KIB * KIB;
+    let site = Site::small_with_dynamodb();
+    let Site { cluster, s3 } = &site;
+    let http = cluster.http(0);
+    let dynamodb = cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
+    let long = |number: usize| format!("{number:01000}");
+    let item = |table, id: String| json!({ "TableName": table, "Key": { "id": { "S": id } } });
+    let stored_bytes = || -> u64 {
+        let list = site.run("table list --internal --json").json();
+        list["tables"].as_object().unwrap().values().filter_map(|table| table["bytes"].as_u64()).sum()
+    };
+    let attack = |subject: &str, request_bytes: usize, send: &dyn Fn(usize) -> String| {
+        site.run(&format!("quota set {subject} {QUOTA}"));
+        let before = stored_bytes();
+        let responses: Vec<_> = (0..BOUND / request_bytes).map(send).collect();
+        let growth = usize::try_from(stored_bytes().saturating_sub(before)).unwrap();
+        assert!((QUOTA..BOUND).contains(&growth), "{subject} has added {growth} bytes; {:?}", responses.last());
+        assert!(responses.iter().any(|response| response.contains("with tombstones")), "{subject}");
+    };
+
+    for table in ["plain", "linear.cas"] {
+        let delete = |key: &str| http.request("DELETE", &format!("/v1/kv/{table}/{key}"), &[], b"");
+        for key in ["http", "quic"] {
+            http.put(&format!("/v1/kv/{table}/{key}"), None, b"v").expect(200);
+        }
+        attack(&format!("table:{table}"), KIB, &|number| delete(&long(number)).to_string());
+        // Without a quota to spare, the table stays at its limit whatever the next measurement finds.
+        site.run(&format!("quota set table:{table} 0"));
+        let attempts = std::cell::Cell::new(0);
+        wait_for_status(429, || delete(&long(BOUND + attempts.replace(attempts.get() + 1))));
+        delete("http").expect(200);
+        site.run(&format!("delete quic --table {table}"));
+    }
+
+    let delete_object = |path: &str| s3.request("DELETE", path, None, b"");
+    for bucket in ["absent", "aborted"] {
+        site.put_object(&format!("{bucket}/kept"), b"v");
+    }
+    attack("bucket:absent", KIB, &|number| delete_object(&format!("/absent/{}", long(number))).to_string());
+    attack("bucket:aborted", 2 * KIB, &|number| {
+        let path = format!("/aborted/{}", long(number));
+        let text = s3.request("POST", &format!("{path}?uploads="), None, b"").to_string();
+        let Some((_, id)) = text.split_once("<UploadId>") else { return text };
+        delete_object(&format!("{path}?uploadId={}", &id[..32])).expect(204).to_string()
+    });
+    for bucket in ["absent", "aborted"] {
+        delete_object(&format!("/{bucket}/kept")).expect(204);
+    }
+
+    for table in ["Receipts", "Checks"] {
+        dynamodb.create_table(table);
+        let stored = json!({ "id": { "S": "kept" }, "text": { "S": "x".repeat(950) } });
+        dynamodb.call("PutItem", json!({ "TableName": table, "Item": stored })).unwrap();
+    }
+    attack("dynamodb:Receipts", 900, &|number| {
+        let mut request = item("Receipts", "kept".to_owned());
+        request["ConditionExpression"] = "attribute_not_exists(id)".into();
+        request["ReturnValuesOnConditionCheckFailure"] = "ALL_OLD".into();
+        let body = request.to_string();
+        let signed = dynamodb.sign("DeleteItem", body.as_bytes(), SystemTime::now());
+        let id = number.to_string();
+        let mut headers = vec![("amz-sdk-invocation-id", id.as_str()), ("amz-sdk-request", "attempt=2")];
+        headers.extend(signed.iter().map(|(name, value)| (*name, value.as_str())));
+        dynamodb.http.request("POST", "/", &headers, body.as_bytes()).to_string()
+    });
+    attack("dynamodb:Checks", KIB, &|number| {
+        let request = json!({ "TransactItems": [{ "Delete": item("Checks", long(number)) }] });
+        format!("{:?}", dynamodb.call("TransactWriteItems", request))
+    });
+    for table in ["Receipts", "Checks"] {
+        dynamodb.call("DeleteItem", item(table, "kept".to_owned())).unwrap();
+    }
+    http.put("/v1/kv/other/k", None, b"v").expect(200);
+}
+
 #[test]
 fn locks_are_released_in_a_full_table() {
     let site = Site::small();
@@ -182,12 +262,18 @@ fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
     let url = format!("http://{}{}", s3.http.address, s3.presign("PUT", "/photos/unsized", None));
     let curl = format!("head -c 200000 /dev/zero | curl -s -T - '{url}'");
     assert!(crate::support::command::shell(&curl, &site.cluster.path("")).text().contains("QuotaExceeded"));
-    wait_for_status(200, || s3.request("PUT", "/photos/a", None, &vec![0; 40 * KIB]));
+    let sdk_put = |id| {
+        let url = s3.presign("PUT", "/photos/a", None);
+        s3.http.request("PUT", &url, &[("amz-sdk-invocation-id", id)], &vec![0; 40 * KIB])
+    };
+    wait_for_status(200, || sdk_put("stored"));
     let [completed, aborted] = ["b", "c"].map(start_upload);
     let part = |number| format!("/photos/b?partNumber={number}&uploadId={completed}");
     let stored = wait_for_status(200, || s3.request("PUT", &part(1), None, &vec![0; 40 * KIB]));
     wait_for_usage(&site, |usage| usage / KIB == 80);
 
+    assert_refused(sdk_put("new"));
+    assert!(sdk_put("stored").expect(500).to_string().contains("has stored the object"));
     assert_refused(s3.request("PUT", "/photos/d", None, &vec![0; 21 * KIB]));
     assert_refused(s3.request("PUT", "/photos/d", Some("/photos/a"), b""));
     assert_refused(s3.request("PUT", &part(2), None, &vec![0; 21 * KIB]));

@@ -13,9 +13,9 @@ use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError, share_get};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::access::{AccessLevel, Overhead, Resource};
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Address, Instant, PartitionId, TableName, WallTime};
+use quorate_protocol::types::{Address, Instant, OBJECTS_TABLE, PartitionId, TableClass, TableName, WallTime};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCause, FailureCode, GetReply, GetRequest, LogStart, PutReply,
     PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest,
@@ -24,7 +24,10 @@ use quorate_protocol::wire::{
 
 use crate::request_record::RequestRecorder;
 use crate::system::random;
-use crate::{ClientIdentity, MemoryCharge, ShardClient};
+use crate::{ClientIdentity, MemoryCharge, ShardClient, StorageMeter};
+
+/// The size of a receipt in a linearizable item.
+const RECEIPT_BYTES: u64 = 37;
 
 /// The memory budgets and counters of a front end, as far as a [`NodeItemStore`] updates them.
 pub trait StoreAccounting: Debug + Send + Sync {
@@ -64,6 +67,8 @@ pub struct NodeItemStore {
     /// The start of the operation, if its age limits the time of its linearizable requests.
     started: Option<Instant>,
     accounting: Option<Arc<dyn StoreAccounting>>,
+    /// The meter of the bucket for which the store writes, if that has a storage quota.
+    bucket_meter: Option<Arc<StorageMeter>>,
     purpose: WritePurpose,
     /// The record of the request that created the store, which another task may use.
     recorder: Option<RequestRecorder>,
@@ -87,6 +92,7 @@ impl NodeItemStore {
             deadline: None,
             started: None,
             accounting: None,
+            bucket_meter: None,
             purpose: WritePurpose::Store,
             recorder: RequestRecorder::current(),
         }
@@ -117,6 +123,31 @@ impl NodeItemStore {
     #[must_use]
     pub fn with_accounting(self, accounting: Arc<dyn StoreAccounting>) -> Self {
         Self { accounting: Some(accounting), ..self }
+    }
+
+    /// Counts the overhead of all writes in the meter of a bucket.
+    #[must_use]
+    pub fn with_bucket_meter(self, bucket_meter: Option<Arc<StorageMeter>>) -> Self {
+        Self { bucket_meter, ..self }
+    }
+
+    /// Counts the overhead of a write of the object store, with the `value` that it stores, if any.
+    ///
+    /// Every record that is not a manifest or an upload counts as a tombstone from the start, because object GC
+    /// deletes it without a meter.
+    fn add_overhead(&self, address: &Address, value: Option<&Bytes>) {
+        let Some(meter) = &self.bucket_meter else { return };
+        let record = Overhead::record_bytes(address) as u64;
+        let value_bytes = value.map_or(0, Bytes::len) as u64;
+        if value.is_some() && address.table().as_str() == OBJECTS_TABLE {
+            meter.add_overhead(Overhead::Unmeasured, record + value_bytes);
+            meter.add_overhead(Overhead::Receipts, RECEIPT_BYTES);
+        } else if TableClass::of(address.table().as_bytes()).holds_chunks() {
+            meter.add_overhead(Overhead::Chunks, value_bytes);
+            meter.add_overhead(Overhead::Tombstones, record);
+        } else {
+            meter.add_overhead(Overhead::Tombstones, record + value_bytes);
+        }
     }
 
     /// Returns the time limit of the next request for `table`.
@@ -256,6 +287,7 @@ impl FeedStore for NodeItemStore {
 
 impl RegisterStore for NodeItemStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
+        self.add_overhead(&request.address, request.change.value());
         self.recorded(self.shards.update(
             &self.client,
             request,
@@ -338,6 +370,7 @@ impl TimedItemStore for NodeItemStore {
 
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, Failure> {
         let timeout = self.next_timeout(request.address.table().as_bytes());
+        self.add_overhead(&request.address, Some(&request.value));
         self.recorded(self.shards.put(&self.client, request, attempt, timeout)).await
     }
 

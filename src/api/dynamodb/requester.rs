@@ -9,7 +9,7 @@ use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::{Backend, ClientIdentity, StorageMeter, request_record};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::access::{AccessLevel, Overhead, Resource};
 
 use crate::error::from_failure;
 
@@ -117,5 +117,17 @@ struct MeteredQuota(Arc<StorageMeter>);
 impl StorageQuota for MeteredQuota {
     fn admit(&self, bytes: u64) -> Result<(), Error> {
         self.0.admit(bytes).map_err(from_failure)
+    }
+
+    fn require_room(&self) -> Result<(), Error> {
+        self.0.require_room(0).map_err(from_failure)
+    }
+
+    fn add_overhead(&self, kind: Overhead, bytes: u64) {
+        self.0.add_overhead(kind, bytes);
+    }
+
+    fn add_deleted_table(&self) {
+        self.0.add_overhead(Overhead::Tombstones, self.0.usage_with_pending());
     }
 }

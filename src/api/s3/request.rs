@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use quorate_config::server::ListenerTls;
-use quorate_frontend::NodeItemStore;
+use quorate_frontend::{NodeItemStore, StorageMeter};
 use quorate_model::item_store::Attempt;
 use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectStore};
 
@@ -65,7 +65,13 @@ pub(super) fn parse_invocation(caller: &S3Caller, operation: &str, headers: &Hea
 impl S3Request {
     /// Returns an object store for this attempt, whose requests count against the quota of the caller.
     pub(super) fn objects(&self) -> ObjectStore<NodeItemStore> {
-        ObjectStore::new(self.shared.store(self.caller.identity())).with_invocation(self.invocation)
+        let store = self.shared.store(self.caller.identity()).with_bucket_meter(self.bucket_meter());
+        ObjectStore::new(store).with_invocation(self.invocation)
+    }
+
+    /// Returns the meter of the request's bucket, if that has a storage quota.
+    pub(super) fn bucket_meter(&self) -> Option<Arc<StorageMeter>> {
+        self.shared.backend.bucket_meter(self.address.bucket.as_ref()?.as_str())
     }
 
     pub(super) fn bucket(&self) -> &BucketName {

@@ -9,7 +9,7 @@ use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH};
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either};
 use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::sigv4::set_response_date;
 use quorate_frontend::{HttpPeer, Router, request_record, use_standard_header_case};
@@ -27,6 +27,7 @@ use crate::query::Query;
 use crate::request::{S3Request, parse_invocation};
 use crate::response::{self, set_header};
 use crate::state::S3Shared;
+use crate::transfer::storage_quota::{self, FinishOnDrop};
 use crate::{encryption, keep_alive, transfer};
 
 /// The path of the readiness check for load balancers. No bucket can have this name.
@@ -111,6 +112,10 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
         _ => None,
     };
     let is_copy = operation.is_some_and(Operation::is_copy);
+    let is_metered_write = match &admitted {
+        Ok(AdmittedRequest::Operation { request, .. }) => storage_quota::write_meter(request).is_some(),
+        _ => false,
+    };
     let route = context.route;
     let finish = {
         let service = service.clone();
@@ -124,6 +129,7 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
             response
         }
     };
+    let finish = if is_metered_write { Either::Left(FinishOnDrop::new(finish)) } else { Either::Right(finish) };
     let mut response = if is_copy { keep_alive::respond(Box::pin(finish)).await } else { finish.await };
     if let Some(cors) = context.cors {
         cors.add_headers(&service.shared, response.headers_mut()).await;
@@ -253,6 +259,7 @@ impl S3Service {
         if let (AddressingStyle::AssumedPath(_), Some(bucket)) = (&request.address.style, &request.address.bucket) {
             record_bucket(bucket, ResourceAccess::Authorized);
         }
+        storage_quota::admit_write(&request)?;
         let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
         let response = request.caller.run(&request).await?;

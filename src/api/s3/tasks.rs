@@ -64,11 +64,11 @@ impl ObjectJobHost for S3Shared {
                 tracing::info!(%bucket, chunks, abandoned, "object GC cleaned up a bucket");
             }
             ObjectJobEvent::Expired(stats) => self.counters.record_lifecycle(&stats),
-            ObjectJobEvent::Measured(started, bytes) => {
+            ObjectJobEvent::Measured { started, bytes, overhead } => {
                 // In this order of the two clocks, a delay between them can only make the measurement look older.
                 let started = Instant::now().checked_sub(self.backend.instant().since(started));
                 if let Some((meter, started)) = self.backend.bucket_meter(bucket).zip(started) {
-                    meter.record(bytes, started);
+                    meter.record(bytes, overhead, started);
                 }
             }
             ObjectJobEvent::CollectionFailed(error) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_model::item_store::ScanStore;
 use quorate_model::registers::SpawningStore;
-use quorate_protocol::access::AccessLevel;
+use quorate_protocol::access::{AccessLevel, Overhead};
 
 use crate::indexes::Removals;
 use crate::items::ItemWaits;
@@ -65,6 +65,17 @@ pub trait ResponseQuota: Send + Sync {
 pub trait StorageQuota: Send + Sync {
     /// Admits a write that makes the table grow by `bytes`, or fails if it does not fit.
     fn admit(&self, bytes: u64) -> Result<(), Error>;
+
+    /// Fails with `Throttling` if the table has no room for more overhead. By default, it always has.
+    fn require_room(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Counts the overhead of an admitted write.
+    fn add_overhead(&self, _kind: Overhead, _bytes: u64) {}
+
+    /// Counts the items of the table, which was just deleted, as overhead. Their purge leaves tombstones.
+    fn add_deleted_table(&self) {}
 }
 
 /// The state that all requests to one node share.

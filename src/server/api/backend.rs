@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::audit::{self, AuditEvent};
 use crate::limits::admission::AdmissionPermit;
+use crate::quota::QuotaAdmission;
 use crate::shard::inbox::{ReplyTo, ShardInput};
 use crate::shard::reporter::Origin;
 use crate::state::NodeShared;
@@ -179,7 +180,7 @@ impl NodeShared {
     fn enqueue(&self, request: &ShardRequest<'_>, permit: AdmissionPermit) -> Result<PendingReply, Failure> {
         let ShardRequest { kind, ref body, target, attempt, timeout, .. } = *request;
         let layout = &self.require_view()?.layout;
-        self.quotas.admit_write(body)?;
+        let quota = self.quotas.admit_write(body)?;
         let target = body.address().map_or(target, |address| ScanOrder::of(layout).partition(address).as_index());
         let inbox = &self.inboxes[target % self.inboxes.len()];
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
@@ -188,6 +189,10 @@ impl NodeShared {
         let (sender, receiver) = oneshot::channel();
         let reply_to = ReplyTo::FrontEnd(sender, permit);
         let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), origin: Origin::FrontEnd };
+        if let QuotaAdmission::AfterRead(meter) = quota {
+            self.quotas.held_deletes.push(meter, inbox.clone(), input);
+            return Ok(PendingReply::new(request, receiver, None));
+        }
         Ok(PendingReply::new(request, receiver, inbox.push_batched(input)))
     }
 

@@ -41,8 +41,10 @@ pub use quorate_report::audit::{AuditEntry, AuditEvent, AuditOutcome, AuditRole}
 /// Maximum number of entries that wait for the table. Clients may fill half of the queue and their refused attempts a
 /// quarter, so that neither can displace an administrator's entries. Each client gets a fair share of its part.
 const QUEUE_MAX: usize = 4_096;
-/// The period to which the limits on refused attempts apply.
-const REFUSAL_PERIOD: Duration = Duration::from_mins(10);
+/// The period to which the limits on the entries of clients apply.
+const PERIOD: Duration = Duration::from_mins(10);
+/// Maximum number of entries per client and period that go to the table, where they take about 200 KiB.
+const CLIENT_ENTRIES_MAX: u32 = 500;
 /// Maximum number of refused attempts recorded per client and period. A person makes fewer mistakes than that.
 const CLIENT_REFUSALS_MAX: u32 = 20;
 /// Maximum number of clients whose refused attempts are recorded per period, which bounds the growth of the table.
@@ -110,6 +112,8 @@ struct AuditState {
     queue: VecDeque<AuditEntry>,
     /// The number of refused attempts of each client in the current period.
     refusals: BTreeMap<String, u32>,
+    /// The number of entries that each client has queued in the current period.
+    stored: BTreeMap<String, u32>,
     period_ends: Option<Instant>,
     dropped: u64,
     suppressed: u64,
@@ -145,12 +149,13 @@ impl AuditLog {
 impl AuditState {
     /// Returns whether to record `event`. Only the refused attempts of clients are limited.
     fn admit(&mut self, event: &AuditEvent, now: Instant) -> bool {
+        if self.period_ends.is_none_or(|end| end <= now) {
+            self.period_ends = Some(now + PERIOD);
+            self.refusals.clear();
+            self.stored.clear();
+        }
         if event.role.is_operator() || !event.outcome.is_refusal() {
             return true;
-        }
-        if self.period_ends.is_none_or(|end| end <= now) {
-            self.period_ends = Some(now + REFUSAL_PERIOD);
-            self.refusals.clear();
         }
         let has_room = self.refusals.len() < REFUSED_CLIENTS_MAX;
         let is_admitted = self.refusals.get(&event.principal).map_or(has_room, |count| *count < CLIENT_REFUSALS_MAX);
@@ -169,9 +174,13 @@ impl AuditState {
         };
         let is_own = |queued: &&AuditEntry| queued.event.principal == entry.event.principal;
         let own = if entry.event.role.is_operator() { 0 } else { self.queue.iter().filter(is_own).count() };
-        match within_fair_share(own, self.queue.len(), limit) {
-            true => self.queue.push_back(entry),
-            false => self.dropped += 1,
+        let stored = self.stored.entry(entry.event.principal.clone()).or_default();
+        let has_budget = entry.event.role.is_operator() || *stored < CLIENT_ENTRIES_MAX;
+        if has_budget && within_fair_share(own, self.queue.len(), limit) {
+            *stored += 1;
+            self.queue.push_back(entry);
+        } else {
+            self.dropped += 1;
         }
     }
 }

@@ -20,7 +20,7 @@ fn refusals_of_one_client_do_not_suppress_other_entries() {
     assert!(state.admit(&event(AuditRole::Client, "eve", AuditOutcome::Ok), now));
     assert!(state.admit(&event(AuditRole::Client, "eve", AuditOutcome::Unknown), now));
     assert!(state.admit(&event(AuditRole::Admin, "eve", AuditOutcome::Failed), now));
-    assert!(state.admit(&denied("eve"), now + REFUSAL_PERIOD));
+    assert!(state.admit(&denied("eve"), now + PERIOD));
     assert_eq!(state.suppressed, 165);
 }
 
@@ -41,6 +41,7 @@ fn clients_leave_room_in_the_queue_and_overflow_is_counted() {
 fn flood_of_one_client_leaves_room_for_the_others() {
     let mut state = AuditState::default();
     (0..QUEUE_MAX).for_each(|_| state.enqueue(entry(AuditRole::Client, "eve", AuditOutcome::Ok)));
+    assert_eq!(state.queue.len(), CLIENT_ENTRIES_MAX as usize);
     let dropped = state.dropped;
     state.enqueue(entry(AuditRole::Client, "ann", AuditOutcome::Ok));
     assert_eq!(state.dropped, dropped);

@@ -119,6 +119,8 @@ impl TableJobs {
                 Err(_) => dynamodb.add(None),
             }
             for ((name, _), sum) in &mut sums {
+                let tracked = reply.as_ref().ok().and_then(|usage| usage.tables().get(name.as_bytes()));
+                sum.stored = sum.stored.saturating_add(tracked.map_or(0, |usage| usage.bytes));
                 match reply.as_ref().map(|usage| (usage.tables().get(name.as_bytes()), usage.other())) {
                     Ok((Some(usage), _)) if needs_scan(*usage, &meters.tables[*name], requests.len()) => {
                         sum.untracked.push(partition);
@@ -164,6 +166,8 @@ fn needs_scan(usage: Usage, meter: &StorageMeter, partitions: usize) -> bool {
 #[derive(Clone, Default)]
 struct TableSum {
     bytes: u64,
+    /// The size of all records, including tombstones, in the partitions that track the table by name.
+    stored: u64,
     /// Whether a partition has failed to report.
     is_incomplete: bool,
     /// The partitions that may have items of the table without tracking it by name.
@@ -179,7 +183,7 @@ impl TableSum {
     fn record(&self, meter: &StorageMeter, started: Instant) {
         // An incomplete sum is only a lower bound.
         if !self.is_incomplete || self.bytes > meter.status(started).usage.unwrap_or_default() {
-            meter.record(self.bytes, started);
+            meter.record(self.bytes, self.stored.saturating_sub(self.bytes), started);
         }
     }
 }

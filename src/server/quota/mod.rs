@@ -4,8 +4,12 @@
 //! Each quota has a meter on every node. One member measures a table (`measure`) or a bucket (`ObjectJobs`), and all
 //! members exchange their measurements and the demand of principals every second ([`run`]).
 //!
+//! Every write also needs room for its overhead, as [`StorageMeter`] describes. A delete that frees space is exempt
+//! (`held_deletes`).
+//!
 //! Without quotas, a check is one atomic load. Otherwise each thread caches the meters, as in `access`.
 
+mod held_deletes;
 mod measure;
 mod rate_meter;
 
@@ -15,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join3};
 use quorate_dynamodb::streams::STREAM_BYTES_MIN;
 use quorate_dynamodb::tables::TableName;
 use quorate_frontend::StorageMeter;
@@ -23,12 +27,15 @@ use quorate_http::MemberQuery;
 use quorate_model::objects::{BucketName, added_bytes};
 use quorate_model::registers::is_lock_value;
 use quorate_pki::Role;
-use quorate_protocol::access::{QuotaStatus, QuotaSubject, Quotas};
+use quorate_protocol::access::{Overhead, OverheadStatus, QuotaStatus, QuotaSubject, Quotas};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, OBJECTS_TABLE};
-use quorate_protocol::wire::{AccessRule, Failure, Frame, Kind, Request, RequestBody, UpdateRequest, decode_control};
+use quorate_protocol::types::OBJECTS_TABLE;
+use quorate_protocol::wire::{
+    AccessRule, Failure, Frame, Kind, PutRequest, Request, RequestBody, UpdateRequest, decode_control,
+};
 use tokio::time::sleep;
 
+use self::held_deletes::HeldDeletes;
 pub(crate) use self::measure::run_measurements;
 use self::rate_meter::RateMeter;
 use crate::cluster::member_queries;
@@ -52,6 +59,39 @@ thread_local! {
     static CACHED_METERS: RefCell<(u64, Arc<Meters>)> = RefCell::default();
 }
 
+/// The decision about a request that no quota has refused.
+#[must_use]
+pub(crate) enum QuotaAdmission {
+    Immediate,
+    /// The request is a delete in a table that has no room for more overhead. It must go through [`HeldDeletes`].
+    AfterRead(Arc<StorageMeter>),
+}
+
+/// A write to a table, as far as it matters to a storage quota.
+enum TableWrite<'a> {
+    Put(&'a [u8]),
+    /// A put on the condition of a revision.
+    Rewrite(&'a [u8]),
+    Delete,
+    Resolve,
+}
+
+impl<'a> TableWrite<'a> {
+    fn of_put(put: &'a PutRequest) -> Self {
+        if put.mode.is_delete() { Self::Delete } else { Self::Put(&put.value) }
+    }
+
+    fn of_update(update: &'a UpdateRequest) -> Self {
+        match (&update.change, update.condition) {
+            (Change::Put { value, .. }, Condition::Revision(_)) => Self::Rewrite(value),
+            (Change::Put { value, .. }, _) => Self::Put(value),
+            (Change::Add { .. }, _) => Self::Put(&[]),
+            (Change::Delete, _) => Self::Delete,
+            (Change::Resolve, _) => Self::Resolve,
+        }
+    }
+}
+
 /// The meters of the quotas in effect, by name.
 #[derive(Debug, Default)]
 struct Meters {
@@ -66,31 +106,29 @@ impl Meters {
         self.tables.values().chain(self.buckets.values()).chain(self.dynamodb.values())
     }
 
-    /// Admits a write to a table. Deletes and resolves always pass.
-    fn admit_write(&self, body: &RequestBody) -> Result<(), Failure> {
-        let meter = |address: &Address| self.tables.get(address.table().as_str());
-        let admit = |address: &Address, value_bytes: usize| {
-            let bytes = address.key().len() + address.sort().len() + value_bytes;
-            meter(address).map_or(Ok(()), |meter| meter.admit(RECORD_BYTES_MIN + bytes as u64))
+    /// Admits a write to a table. Deletes, resolves and the queues of locks need only room for their overhead.
+    fn admit_write(&self, body: &RequestBody) -> Result<QuotaAdmission, Failure> {
+        let (address, write) = match body {
+            RequestBody::Put(put) => (&put.address, TableWrite::of_put(put)),
+            RequestBody::Update(update) => (&update.address, TableWrite::of_update(update)),
+            _ => return Ok(QuotaAdmission::Immediate),
         };
-        match body {
-            RequestBody::Put(put) if !put.mode.is_delete() => admit(&put.address, put.value.len()),
-            RequestBody::Update(update) => {
-                let Some(meter) = meter(&update.address) else { return Ok(()) };
-                match (&update.change, update.condition) {
-                    // Renewing or releasing a lock rewrites its queue.
-                    (Change::Put { value, .. }, Condition::Revision(_))
-                        if meter.has_reserve() && is_lock_value(value) =>
-                    {
-                        Ok(())
-                    }
-                    (Change::Put { value, .. }, _) => admit(&update.address, value.len()),
-                    (Change::Add { .. }, _) => admit(&update.address, 0),
-                    (Change::Delete | Change::Resolve, _) => Ok(()),
-                }
+        let Some(meter) = self.tables.get(address.table().as_str()) else { return Ok(QuotaAdmission::Immediate) };
+        let mut overhead = Overhead::record_bytes(address) as u64;
+        match write {
+            TableWrite::Delete if !meter.has_room(overhead) => return Ok(QuotaAdmission::AfterRead(meter.clone())),
+            TableWrite::Delete => {}
+            TableWrite::Resolve => meter.require_room(overhead)?,
+            // Renewing or releasing a lock rewrites its queue.
+            TableWrite::Rewrite(value) if meter.has_room(overhead) && is_lock_value(value) => {
+                overhead += value.len() as u64;
             }
-            _ => Ok(()),
+            TableWrite::Put(value) | TableWrite::Rewrite(value) => {
+                meter.admit(RECORD_BYTES_MIN + (address.key().len() + address.sort().len() + value.len()) as u64)?;
+            }
         }
+        meter.add_overhead(Overhead::Unmeasured, overhead);
+        Ok(QuotaAdmission::Immediate)
     }
 
     /// Admits an update of a restore, which runs the object store itself. Of its writes, only upload records and
@@ -118,21 +156,26 @@ impl Meters {
     fn merge_reports(&self, reports: Vec<Vec<QuotaStatus>>, sent: Instant) {
         let others = reports.len();
         let mut demands = BTreeMap::<String, u64>::new();
-        for QuotaStatus { subject, usage, age, local_demand, .. } in reports.into_iter().flatten() {
-            let meter = match subject {
-                QuotaSubject::Table(name) => self.tables.get(&name),
-                QuotaSubject::Bucket(name) => self.buckets.get(&name),
-                QuotaSubject::DynamoDb(name) => self.dynamodb.get(&name),
+        let mut overheads = BTreeMap::<QuotaSubject, Vec<OverheadStatus>>::new();
+        for QuotaStatus { subject, usage, overhead, age, local_demand, .. } in reports.into_iter().flatten() {
+            let meter = match &subject {
+                QuotaSubject::Table(name) => self.tables.get(name),
+                QuotaSubject::Bucket(name) => self.buckets.get(name),
+                QuotaSubject::DynamoDb(name) => self.dynamodb.get(name),
                 QuotaSubject::Principal(name) => {
-                    let demand = demands.entry(name).or_default();
+                    let demand = demands.entry(name.clone()).or_default();
                     *demand = demand.saturating_add(local_demand);
                     None
                 }
             };
+            overheads.entry(subject).or_default().push(overhead);
             // Counting from `sent` makes a measurement look older with each hop, so it never replaces a later one.
             if let (Some(meter), Some(bytes), Some(started)) = (meter, usage, sent.checked_sub(age)) {
-                meter.record(bytes, started);
+                meter.record(bytes, overhead.measured, started);
             }
+        }
+        for meter in self.storage() {
+            meter.set_remote_overhead(overheads.get(&meter.status(sent).subject).map_or(&[], Vec::as_slice));
         }
         for (name, meter) in &self.principals {
             meter.set_share(demands.get(name).copied().unwrap_or_default(), others);
@@ -146,6 +189,7 @@ pub(crate) struct QuotaControl {
     current: RwLock<Arc<Meters>>,
     /// A number that changes after each change of `current`, and is 0 while there are no quotas.
     version: AtomicU64,
+    pub(crate) held_deletes: HeldDeletes,
 }
 
 impl QuotaControl {
@@ -178,31 +222,33 @@ impl QuotaControl {
     }
 
     /// Checks an authorized QUIC frame against all quotas.
-    pub(crate) fn admit_frame(&self, role: &Role, frame: &Frame) -> Result<(), Failure> {
+    pub(crate) fn admit_frame(&self, role: &Role, frame: &Frame) -> Result<QuotaAdmission, Failure> {
         self.check(|meters| match frame.kind() {
             // A poll is counted when it ends, and only if it was not idle.
-            Some(Kind::Changes) => meters.rate_meter(role).map_or(Ok(()), RateMeter::require_token),
+            Some(Kind::Changes) => {
+                meters.rate_meter(role).map_or(Ok(()), RateMeter::require_token).map(|()| QuotaAdmission::Immediate)
+            }
             Some(kind) if !matches!(role, Role::Node(_)) && matches!(kind.access_rule(), AccessRule::Table(_)) => {
                 meters.admit_request(role)?;
                 let mut request = Request::from(frame.clone());
                 // The shard rejects a malformed request.
                 if !kind.is_write() || request.decode().is_err() {
-                    return Ok(());
+                    return Ok(QuotaAdmission::Immediate);
                 }
-                meters.admit_write(&request.body)?;
-                meters.admit_object_update(&request.body)
+                meters.admit_object_update(&request.body)?;
+                meters.admit_write(&request.body)
             }
-            _ => Ok(()),
+            _ => Ok(QuotaAdmission::Immediate),
         })
     }
 
     /// Counts one request to a front end toward the rate quota of `role`.
     pub(crate) fn admit_request(&self, role: &Role) -> Result<(), Failure> {
-        self.check(|meters| meters.admit_request(role))
+        self.with_meters(|meters| meters.admit_request(role)).unwrap_or(Ok(()))
     }
 
     /// Checks a front end's request to a shard against the storage quota of its table.
-    pub(crate) fn admit_write(&self, body: &RequestBody) -> Result<(), Failure> {
+    pub(crate) fn admit_write(&self, body: &RequestBody) -> Result<QuotaAdmission, Failure> {
         self.check(|meters| meters.admit_write(body))
     }
 
@@ -227,8 +273,8 @@ impl QuotaControl {
         meters.storage().map(|meter| meter.status(now)).chain(rates).collect()
     }
 
-    fn check(&self, check: impl FnOnce(&Meters) -> Result<(), Failure>) -> Result<(), Failure> {
-        self.with_meters(check).unwrap_or(Ok(()))
+    fn check(&self, check: impl FnOnce(&Meters) -> Result<QuotaAdmission, Failure>) -> Result<QuotaAdmission, Failure> {
+        self.with_meters(check).unwrap_or(Ok(QuotaAdmission::Immediate))
     }
 
     /// Calls `action` with this thread's copy of the meters, unless there are no quotas.
@@ -265,7 +311,7 @@ pub(crate) fn stream_limit(shared: &Arc<NodeShared>) -> impl Fn(&TableName) -> u
 
 /// Keeps the meters up to date until the node stops. A member that does not reply cannot delay the refills.
 pub(crate) async fn run(shared: Arc<NodeShared>) {
-    join(run_refills(&shared), run_exchanges(&shared)).await;
+    join3(run_refills(&shared), run_exchanges(&shared), held_deletes::run(&shared)).await;
 }
 
 async fn run_refills(shared: &NodeShared) {
@@ -274,7 +320,10 @@ async fn run_refills(shared: &NodeShared) {
         sleep(if shared.quotas.with_meters(|_| ()).is_some() { REFILL_INTERVAL } else { ROUND_INTERVAL }).await;
         let meters = shared.quotas.meters();
         let now = Instant::now();
-        meters.storage().for_each(|meter| meter.sample(now));
+        if let Some(metadata) = shared.metadata() {
+            let purge_after = metadata.effective_settings().purge_after();
+            meters.storage().for_each(|meter| meter.sample(now, purge_after));
+        }
         meters.principals.values().for_each(|meter| meter.refill(now.duration_since(last)));
         last = now;
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_protocol::access::{QuotaStatus, QuotaSubject};
+use quorate_protocol::access::{OverheadStatus, QuotaStatus, QuotaSubject};
 use quorate_protocol::wire::Failure;
 
 /// The tokens that one request takes. The share of a node can be less than one request per second.
@@ -91,6 +91,7 @@ impl RateMeter {
             subject: self.subject.clone(),
             limit: self.limit,
             usage: Some(self.total_demand.load(Relaxed).div_ceil(REQUEST_TOKENS)),
+            overhead: OverheadStatus::default(),
             age: Duration::ZERO,
             local_demand: self.local_demand.load(Relaxed),
             rejections: self.rejections.load(Relaxed),

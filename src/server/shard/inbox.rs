@@ -13,10 +13,10 @@ use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::FileOutcome;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Body as _, Frame, ProcessId, Request};
+use quorate_protocol::wire::{Body as _, Failure, Frame, ProcessId, Reply, Request};
 use quorate_shard::{DiskLevel, DiskSpace, LinkMesh};
 use quorate_storage::ReadCompletion;
-use quorate_transport::{FrameSender, Peer, ReadGate};
+use quorate_transport::{FrameSender, Peer, ReadGate, failure_frame};
 use tokio::sync::{Notify, oneshot};
 
 use super::reporter::Origin;
@@ -110,6 +110,21 @@ pub(crate) enum ShardInput {
     Report(oneshot::Sender<ShardReport>),
     /// A request to shut down, allowing this much time for requests in flight.
     Stop(Duration),
+}
+
+impl ShardInput {
+    /// Answers a client's request with `failure` instead of passing it to a shard.
+    pub(crate) fn reject(self, failure: &Failure) {
+        let Self::Request { reply_to, frame, .. } = self else { return };
+        let reply = failure_frame(frame.header.correlation, failure);
+        match reply_to {
+            // If the error does not fit, the peer is not reading replies anyway.
+            ReplyTo::Stream(sender, _permit) => sender.try_send(reply).unwrap_or_default(),
+            ReplyTo::FrontEnd(sender, _permit) => drop(sender.send(Reply::from(reply).into())),
+            ReplyTo::Local(sender, _permit) => drop(sender.send(Frame::from_trusted(reply))),
+            ReplyTo::Shard(_) => {}
+        }
+    }
 }
 
 /// The pending inputs of a shard and their total size in bytes.

@@ -33,6 +33,7 @@ use crate::audit;
 use crate::clock::Clock;
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::limits::admission::Admission;
+use crate::quota::QuotaAdmission;
 use crate::state::NodeShared;
 
 /// The parameters for spawning a shard thread and binding its port.
@@ -250,8 +251,8 @@ impl SessionHandler for ShardSessionHandler {
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
             let access = ResourceAccess::of(&authorized);
             let admitted = authorized.and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
-            match admitted.and_then(|()| admission.admit_kind(frame.kind(), frame.body.len())) {
-                Ok(permit) => {
+            match admitted.and_then(|quota| Ok((quota, admission.admit_kind(frame.kind(), frame.body.len())?))) {
+                Ok((quota, permit)) => {
                     if frame.kind() == Some(Kind::Changes) {
                         // Otherwise, a waiting poll would hold on to the read buffer of its stream.
                         frame.body = Bytes::copy_from_slice(&frame.body);
@@ -274,7 +275,13 @@ impl SessionHandler for ShardSessionHandler {
                         },
                         _ => ReplyTo::Stream(sender.clone(), permit),
                     };
-                    inbox.push(ShardInput::Request { reply_to, frame: frame.into(), arrived: clock.instant(), origin });
+                    let input = ShardInput::Request { reply_to, frame: frame.into(), arrived: clock.instant(), origin };
+                    match quota {
+                        QuotaAdmission::Immediate => inbox.push(input),
+                        QuotaAdmission::AfterRead(meter) => {
+                            shared.quotas.held_deletes.push(meter, inbox.clone(), input);
+                        }
+                    }
                 }
                 Err(failure) => {
                     if let Origin::Client(_) = origin {

@@ -11,6 +11,7 @@ use crate::address::object_name;
 use crate::error::{S3ErrorCode, S3Result, to_s3_error};
 use crate::request::S3Request;
 use crate::response;
+use crate::transfer::storage_quota::admit_delete;
 use crate::xml::{XmlElement, malformed};
 use crate::xml_writer::XmlWriter;
 
@@ -39,6 +40,7 @@ impl Deletion {
         check_version_id(self.version_id.as_deref())?;
         let condition = self.etag.as_deref().map_or(Ok(ObjectCondition::None), etag_condition)?;
         let name = object_name(&self.key)?;
+        admit_delete(request, &name, &condition).await?;
         // A request may list one key several times, with different conditions.
         let invocation = request.invocation.map(|invocation| invocation.scoped(&position.to_be_bytes()));
         let objects = request.objects().with_invocation(invocation);
@@ -49,6 +51,7 @@ impl Deletion {
 /// Deletes an object. Without `If-Match`, succeeds even if the object does not exist.
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
     let condition = write_condition(&request.headers)?;
+    admit_delete(request, request.key(), &condition).await?;
     request.objects().delete(request.bucket(), request.key(), &condition).await.map_err(to_s3_error)?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }

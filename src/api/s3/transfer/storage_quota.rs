@@ -1,14 +1,20 @@
-//! The storage quota of a bucket, for the requests that add bytes to it. Completing an upload adds none.
+//! The storage quota of a bucket. Uploads add to its usage, and every write adds to its overhead.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::response::Response;
 use futures_util::StreamExt as _;
-use quorate_frontend::StorageReservation;
+use futures_util::future::BoxFuture;
+use quorate_frontend::{StorageMeter, StorageReservation};
+use quorate_model::objects::{ObjectCondition, ObjectName};
 use quorate_protocol::wire::{Failure, FailureCode};
 
-use crate::error::{S3Error, S3ErrorCode, S3Result};
+use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error, to_s3_error};
+use crate::operations::AccessRule;
 use crate::request::{BodyStream, S3Request};
 
 /// The number of times that a request waits for a new measurement, which is enough for two. SDKs give up sooner.
@@ -20,7 +26,7 @@ pub(crate) struct UploadSpace(Option<Arc<StorageReservation>>);
 impl UploadSpace {
     /// Reserves `size` bytes in the request's bucket.
     pub(crate) async fn reserve(request: &S3Request, size: u64) -> S3Result<Self> {
-        let Some(meter) = request.shared.backend.bucket_meter(request.bucket().as_str()) else { return Ok(Self(None)) };
+        let Some(meter) = request.bucket_meter() else { return Ok(Self(None)) };
         let mut retries = 0;
         loop {
             match StorageReservation::new(meter.clone(), size) {
@@ -28,7 +34,7 @@ impl UploadSpace {
                 Err(failure) if failure.code.is_retryable() && retries < RETRIES_MAX => {
                     tokio::time::sleep(Duration::from_millis(failure.retry_after_ms.into())).await;
                 }
-                Err(failure) => return Err(quota_error(failure)),
+                Err(failure) => return Err(Box::pin(refuse_upload(request, failure)).await),
             }
             retries += 1;
         }
@@ -53,10 +59,91 @@ impl UploadSpace {
     }
 }
 
+/// Returns the error of an upload that does not fit. A retry may have lost its space to its own first attempt.
+async fn refuse_upload(request: &S3Request, failure: Failure) -> S3Error {
+    if failure.code.is_retryable() || !matches!(request.operation.name, "PutObject" | "CopyObject") {
+        return quota_error(failure);
+    }
+    match request.objects().cancel(request.bucket(), request.key()).await {
+        Ok(false) => quota_error(failure),
+        Ok(true) => {
+            s3_error!(InternalError, "an earlier attempt of this request has stored the object; {}", failure.message)
+        }
+        Err(error) => to_s3_error(error),
+    }
+}
+
+/// An operation that goes on if its client disconnects. Otherwise the chunks of an upload would stay until object GC
+/// finds it idle, long after they have stopped counting as overhead.
+pub(crate) struct FinishOnDrop(Option<BoxFuture<'static, Response>>);
+
+impl FinishOnDrop {
+    pub(crate) fn new(operation: impl Future<Output = Response> + Send + 'static) -> Self {
+        Self(Some(Box::pin(operation)))
+    }
+}
+
+impl Future for FinishOnDrop {
+    type Output = Response;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Response> {
+        let mut operation = self.0.take().expect("a future is not polled after its end");
+        let poll = operation.as_mut().poll(cx);
+        self.0 = poll.is_pending().then_some(operation);
+        poll
+    }
+}
+
+impl Drop for FinishOnDrop {
+    fn drop(&mut self) {
+        if let Some((operation, runtime)) = self.0.take().zip(tokio::runtime::Handle::try_current().ok()) {
+            runtime.spawn(operation);
+        }
+    }
+}
+
+/// Returns the meter of the bucket, if it has a quota and the request writes to its objects.
+pub(crate) fn write_meter(request: &S3Request) -> Option<Arc<StorageMeter>> {
+    if request.operation.access == AccessRule::Write { request.bucket_meter() } else { None }
+}
+
+/// Refuses a write if its bucket has no room for more overhead, unless the operation frees space.
+pub(crate) fn admit_write(request: &S3Request) -> S3Result<()> {
+    let Some(meter) = write_meter(request) else { return Ok(()) };
+    match request.operation.name {
+        "DeleteObject" | "DeleteObjects" | "DeleteBucket" | "AbortMultipartUpload" => Ok(()),
+        _ => meter.require_room(0).map_err(quota_error),
+    }
+}
+
+/// Refuses a delete that would only add overhead, if the bucket has no room for that.
+pub(crate) async fn admit_delete(request: &S3Request, name: &ObjectName, condition: &ObjectCondition) -> S3Result<()> {
+    let Some(meter) = request.bucket_meter().filter(|meter| !meter.has_room(0)) else { return Ok(()) };
+    if Box::pin(request.objects().would_delete(request.bucket(), name, condition)).await.map_err(to_s3_error)? {
+        return Ok(());
+    }
+    meter.require_room(0).map_err(quota_error)
+}
+
 /// Converts the refusal by a quota. `QuotaExceeded` with status 403 is the code of Ceph, which SDKs do not retry.
 pub(crate) fn quota_error(failure: Failure) -> S3Error {
     if failure.code == FailureCode::Overloaded {
         return S3Error::with_message(S3ErrorCode::SlowDown, failure.message);
     }
     S3Error::with_message(S3ErrorCode::QuotaExceeded, failure.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn dropped_operation_runs_to_its_end() {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        drop(FinishOnDrop::new(async move {
+            sender.send(()).unwrap();
+            Response::default()
+        }));
+        receiver.await.unwrap();
+    }
 }

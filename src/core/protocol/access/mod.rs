@@ -19,7 +19,7 @@ pub use credential::{AccessKey, AccessKeyError, AccessSecret, Credential, Creden
 pub use grant::{AccessLevel, GrantSyntaxError, Principal, Resource, ResourcePattern};
 pub use index::GrantIndex;
 pub use policy::{AccessPolicy, PolicyFull};
-pub use quota::{QuotaError, QuotaStatus, QuotaSubject, Quotas};
+pub use quota::{Overhead, OverheadStatus, QuotaError, QuotaStatus, QuotaSubject, Quotas};
 pub use request::TableOperation;
 pub use revoked_certificates::{IssueTime, RevokedCertificates};
 

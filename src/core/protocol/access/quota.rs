@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::grant::{Principal, ResourceKind, ResourcePattern};
-use crate::types::{Hlc, WallTime};
+use crate::types::{Address, Hlc, WallTime};
 use crate::wire::encode_control;
 
 /// Maximum number of quotas in effect. Each has three metric series, and members exchange its usage every second.
@@ -192,6 +192,41 @@ impl Quotas {
     }
 }
 
+/// Bytes that requests cause in a table or bucket beyond those that count toward its storage quota, by their lifetime.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Overhead {
+    /// Bytes that the next measurement includes, if they are still there.
+    Unmeasured,
+    /// The chunks of an upload, which await object GC if it fails or its object is replaced.
+    Chunks,
+    /// The receipts by which the retries of an SDK are recognized.
+    Receipts,
+    /// Records that stay until tombstones are purged.
+    Tombstones,
+}
+
+impl Overhead {
+    /// The size of a tombstone with one receipt, without its address.
+    pub const RECORD_BYTES: usize = 200;
+
+    /// Estimates the size of the record at `address` without its value, which is also that of its tombstone.
+    #[must_use]
+    pub fn record_bytes(address: &Address) -> usize {
+        Self::RECORD_BYTES + address.table().as_bytes().len() + address.key().len() + address.sort().len()
+    }
+}
+
+/// The [`Overhead`] of a table or bucket, as one node reports it to the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct OverheadStatus {
+    /// The bytes that the latest measurement has found in addition to the usage.
+    pub measured: u64,
+    /// The chunks that were recently written through this node.
+    pub local_chunks: u64,
+    /// The receipts and tombstones that the requests to this node have left.
+    pub local_records: u64,
+}
+
 /// A quota and its usage, as one node knows them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaStatus {
@@ -201,6 +236,8 @@ pub struct QuotaStatus {
     pub limit: u64,
     /// The stored bytes, or the requests per second to all nodes including refused ones. `None` until it is measured.
     pub usage: Option<u64>,
+    /// The overhead, if the subject is a table or bucket.
+    pub overhead: OverheadStatus,
     /// The time since the measurement of the stored bytes began.
     pub age: Duration,
     /// The thousandths of a request per second that the principal sends to this node.

@@ -48,7 +48,7 @@ impl<'a> TreeDelta<'a> {
         let before = before.unwrap_or_default();
         let after = after.unwrap_or_default();
         let live_items = i8::from(after.live) - i8::from(before.live);
-        let key_bytes = i32::from(live_items) * i32::from(u16::try_from(key.len()).unwrap_or(u16::MAX));
+        let key_bytes = i32::from(items) * i32::from(u16::try_from(key.len()).unwrap_or(u16::MAX));
         let bytes = after.bytes.wrapping_sub(before.bytes).cast_signed().wrapping_add(key_bytes);
         let usage = UsageDelta { items, live_items, bytes };
         let table = || key.get(9..).and_then(|rest| rest.split(|byte| *byte == 0).next()).unwrap_or_default();

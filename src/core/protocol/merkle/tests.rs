@@ -85,7 +85,7 @@ proptest! {
         let tree = checkpoint.replay(&deltas).unwrap();
         let usage = |(key, hash): (&Bytes, &u64)| {
             let ItemSummary { live, bytes, .. } = summary(*hash);
-            Usage { items: 1, live_items: live.into(), bytes: u64::from(bytes) + u64::from(live) * key.len() as u64 }
+            Usage { items: 1, live_items: live.into(), bytes: u64::from(bytes) + key.len() as u64 }
         };
         prop_assert_eq!(tree.usage().total(), items.iter().map(usage).sum());
         prop_assert_eq!(tree, rescan(&items));

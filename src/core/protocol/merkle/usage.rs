@@ -30,7 +30,7 @@ pub struct Usage {
     pub items: u64,
     /// The number of items with a version that is not a tombstone. An expired value counts until it is removed.
     pub live_items: u64,
-    /// The total length of the item records and of the keys of live items, before compression.
+    /// The total length of the item records and of their keys, before compression.
     pub bytes: u64,
 }
 

@@ -214,6 +214,8 @@ pub enum BackupRule {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::types::TableName;
 
@@ -222,6 +224,16 @@ mod tests {
         for (name, owner, grant, _) in INTERNAL_TABLES {
             assert_eq!(*owner == TableOwner::ObjectStore, *grant == TableGrant::AllBuckets, "{name}");
         }
+    }
+
+    /// A new table needs a decision on what keeps clients from filling it.
+    #[test]
+    fn manual_states_the_bound_of_every_internal_table() {
+        let manual = include_str!("../../../docs/operate/quotas.md");
+        let rows = manual.lines().filter_map(|line| line.strip_prefix("| `quorate."));
+        let listed: BTreeSet<_> = rows.filter_map(|row| Some(format!("quorate.{}", row.split_once('`')?.0))).collect();
+        let tables = INTERNAL_TABLES.iter().map(|(name, ..)| name.replace(DYNAMODB_TOTAL_TABLE, "quorate.ddb.ID.cas"));
+        assert_eq!(listed, tables.collect());
     }
 
     #[test]

@@ -20,8 +20,8 @@ const INVALID: u8 = 4;
 const HASHED: u8 = 1;
 /// Maximum size of the attributes in an answer. They stay in the envelope, and crowd out the item's other receipts.
 const ATTRIBUTES_BYTES_MAX: usize = 1 << 10;
-/// The same for a delete in a table without a storage quota, toward which the archive does not count. That answer is
-/// archived at once, and cannot be taken from the item.
+/// The same for a delete in a table without a storage quota, whose overhead has no limit. That answer is archived
+/// at once, and cannot be taken from the item.
 const DELETED_BYTES_MAX: usize = 64 << 10;
 
 fn encode_attributes(attributes: impl Into<Image>) -> Bytes {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use quorate_model::registers::Snapshot;
+use quorate_protocol::access::Overhead;
 use quorate_protocol::types::{Address, WallTime};
 
 use super::options::{ReturnOptions, ReturnValues};
@@ -170,21 +171,26 @@ pub(super) fn reserve_response(quota: Option<&dyn ResponseQuota>, item: Option<&
 pub(super) struct ItemQuota {
     table: Arc<dyn StorageQuota>,
     /// The bytes that the item takes in addition to its attributes.
-    overhead: usize,
+    record_bytes: usize,
+    /// The size of the item's tombstone.
+    tombstone_bytes: usize,
     /// The growth that was admitted so far. A write is evaluated again after each conflict, but counts only once.
     admitted: usize,
+    /// The overhead of each kind that was counted so far.
+    counted: [usize; 3],
 }
 
 impl ItemQuota {
     pub(super) fn new(table: Arc<dyn StorageQuota>, address: &Address) -> Self {
-        Self { table, overhead: RECORD_BYTES + address.key().len() + address.sort().len(), admitted: 0 }
+        let record_bytes = RECORD_BYTES + address.key().len() + address.sort().len();
+        Self { table, record_bytes, tombstone_bytes: Overhead::record_bytes(address), admitted: 0, counted: [0; 3] }
     }
 
     /// Estimates the bytes that an item takes with its index entries.
     fn stored_bytes(&self, table: &TableDefinition, item: &Image) -> usize {
         let indexes = table.indexes.iter().filter(|index| index.lists(item));
         let keys = indexes.clone().flat_map(IndexDefinition::key_attributes).filter_map(|key| item.get(&key.name));
-        item.size() + (1 + indexes.count()) * self.overhead + keys.map(Value::size).sum::<usize>()
+        item.size() + (1 + indexes.count()) * self.record_bytes + keys.map(Value::size).sum::<usize>()
     }
 
     /// Admits a change that leaves an item. Only growth counts, so that clients can still shrink items and renew locks
@@ -196,8 +202,51 @@ impl ItemQuota {
             self.table.admit((growth - self.admitted) as u64)?;
             self.admitted = growth;
         }
-        Ok(())
+        self.require_room()
     }
+
+    pub(super) fn require_room(&self) -> Result<(), Error> {
+        self.table.require_room()
+    }
+
+    /// Counts the overhead of a write that is stored, with a receipt of `receipt_bytes`.
+    pub(super) fn add_overhead(&mut self, table: &TableDefinition, write: &StoredWrite<'_>, receipt_bytes: usize) {
+        let StoredWrite { old, new, is_intent } = *write;
+        let entries = |item: Option<&Image>, other: Option<&Image>| -> usize {
+            let Some(item) = item else { return 0 };
+            let indexes = table.indexes.iter().filter(|index| index.lists(item));
+            let changed = indexes.filter(|index| other.is_none_or(|other| !index.has_same_key(item, other)));
+            let keys = |index: &IndexDefinition| -> usize {
+                index.key_attributes().filter_map(|key| item.get(&key.name)).map(Value::size).sum()
+            };
+            changed.map(|index| self.tombstone_bytes + keys(index)).sum()
+        };
+        let created = entries(new, old) + if old.is_none() { self.tombstone_bytes } else { 0 };
+        let mut tombstones = entries(old, new);
+        if new.is_none() {
+            // The item's receipts move to a row of the archive.
+            tombstones += self.tombstone_bytes + Overhead::RECORD_BYTES;
+        } else if is_intent || table.ttl_attribute.is_some() {
+            // An abort or an expiry deletes the new records without a request.
+            tombstones += created;
+        }
+        if table.open_stream().is_some() {
+            tombstones += Overhead::RECORD_BYTES;
+        }
+        let amounts =
+            [(Overhead::Unmeasured, created), (Overhead::Receipts, receipt_bytes), (Overhead::Tombstones, tombstones)];
+        for ((kind, bytes), counted) in amounts.into_iter().zip(&mut self.counted) {
+            self.table.add_overhead(kind, bytes.saturating_sub(*counted) as u64);
+            *counted = bytes.max(*counted);
+        }
+    }
+}
+
+/// The item before and after a write that stores a change, an intent or only a receipt.
+pub(super) struct StoredWrite<'a> {
+    pub(super) old: Option<&'a Image>,
+    pub(super) new: Option<&'a Image>,
+    pub(super) is_intent: bool,
 }
 
 /// An item with the changes that a batch has made so far.

@@ -31,7 +31,7 @@ use quorate_protocol::wire::{Failure, FailureCode};
 
 use super::answer;
 use super::complete::{WrittenItem, is_outdated};
-use super::draft::{Action, ItemDraft, ItemQuota, ItemWrite, Written};
+use super::draft::{Action, ItemDraft, ItemQuota, ItemWrite, StoredWrite, Written};
 use super::settle::{Purpose, StoredItem};
 use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending};
 use crate::indexes::{IndexKind, IndexStatus};
@@ -335,13 +335,30 @@ impl<S: Store> QueuedWrite<S> {
             let image = draft.image();
             return answer.and_then(|answer| answer::replay(write, &answer, image.as_ref(), response));
         }
+        let old = self.quota.as_ref().and_then(|_| draft.image());
         let output = draft.apply(write, table.definition(), self.quota.as_mut(), response);
         let is_change = matches!(output, Ok(Written { is_change: true, .. }));
+        let mut receipt = None;
         if self.leaves_receipt
             && let Some(invocation) = self.invocation
             && (is_change || invocation.is_repeat() && !table.has_bug(InjectedBug::RepeatWithoutReceipt))
-            && let Some(answer) = answer::encode(write, &output, self.quota.as_ref())
         {
+            receipt = answer::encode(write, &output, self.quota.as_ref()).map(|answer| (invocation, answer));
+        }
+        let is_intent = self.attempt.is_some() && output.is_ok();
+        if let Some(quota) = &mut self.quota
+            && (is_change || is_intent || receipt.is_some())
+        {
+            if !is_change {
+                // Without its receipt, the repeat must not get a final answer.
+                quota.require_room()?;
+            }
+            let new = draft.image();
+            let stored = StoredWrite { old: old.as_ref(), new: new.as_ref(), is_intent };
+            let receipt_bytes = receipt.as_ref().map_or(0, |(_, answer)| receipts::stored_bytes(answer));
+            quota.add_overhead(table.definition(), &stored, receipt_bytes);
+        }
+        if let Some((invocation, answer)) = receipt {
             receipts.add(invocation, &answer);
         }
         output

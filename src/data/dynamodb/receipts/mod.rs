@@ -71,6 +71,11 @@ fn digest<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
     *context.finish().as_ref().first_chunk().expect("a digest is long enough")
 }
 
+/// Estimates the size of a receipt with `answer`, including its share of a row of the archive.
+pub(crate) const fn stored_bytes(answer: &[u8]) -> usize {
+    16 + answer.len() + answer.len() / 8
+}
+
 /// Returns the earliest time of a signature whose receipt still counts at `now`.
 fn window_start(now: WallTime) -> u64 {
     (now.as_millis() / 1_000).saturating_sub(WINDOW.as_secs())

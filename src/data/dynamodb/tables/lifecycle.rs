@@ -406,6 +406,9 @@ impl Request for DeleteTable {
         })
         .await?;
         let table = deleted.expect("a successful change has run its function");
+        if let Some(quota) = session.requester.storage_quota(name) {
+            quota.add_deleted_table();
+        }
         let mut description = describe(session.database, &table, "DELETING");
         if let Json::Object(members) = &mut description {
             members.retain(|name, _| !OMITTED_WHEN_DELETED.contains(&name.as_str()));

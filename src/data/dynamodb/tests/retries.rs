@@ -16,7 +16,7 @@ use super::write_path::{address, count_writes, counter, create_request, incremen
 use super::{ADMIN, Fault, RequestKind, TestCluster};
 use crate::envelope::Envelope;
 use crate::tables::TableName;
-use crate::{Error, InjectedBug, Invocation, Receipts, Requester, StorageQuota, sweeper};
+use crate::{Error, ErrorKind, InjectedBug, Invocation, Receipts, Requester, StorageQuota, sweeper};
 
 /// A caller that may do everything, with the invocation of its request.
 struct Sdk {
@@ -30,6 +30,19 @@ struct SmallWritesOnly;
 impl StorageQuota for SmallWritesOnly {
     fn admit(&self, bytes: u64) -> Result<(), Error> {
         if bytes <= 1_000 { Ok(()) } else { Err(Error::validation("the quota is used up")) }
+    }
+}
+
+/// A quota that has no room for more overhead.
+struct NoRoom;
+
+impl StorageQuota for NoRoom {
+    fn admit(&self, _: u64) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn require_room(&self) -> Result<(), Error> {
+        Err(Error::new(ErrorKind::Throttling, "no room"))
     }
 }
 
@@ -225,6 +238,33 @@ fn batch_that_exceeds_a_quota_in_part_gets_the_same_answer_again() {
         let call = cluster.nodes[0].call_as(&caller, "BatchWriteItem", json!({"RequestItems": {"things": puts}}));
         assert_eq!(cluster.run(call), Ok(json!({"UnprocessedItems": {"things": [puts[1]]}})));
     }
+}
+
+#[test]
+fn table_without_room_for_overhead_only_answers_retries_and_deletes_items() {
+    let cluster = cluster();
+    let call = |id, operation, request| {
+        let caller = Sdk { quota: Some(Arc::new(NoRoom)), ..sdk(id, Repeat, now(&cluster)) };
+        cluster.run(cluster.nodes[0].call_as(&caller, operation, request))
+    };
+    let transaction = |token| json!({"ClientRequestToken": token, "TransactItems": [{"Delete": key_request("b")}]});
+    cluster.call("TransactWriteItems", transaction("old")).unwrap();
+    let answer = send(&cluster, 1, First, "UpdateItem", increment());
+    cluster.take_requests();
+    let failing = with(key_request("a"), &json!({"ConditionExpression": "attribute_exists(nothing)"}));
+    for (operation, request) in [
+        ("UpdateItem", increment()),
+        ("DeleteItem", failing),
+        ("DeleteItem", key_request("absent")),
+        ("TransactWriteItems", transaction("new")),
+    ] {
+        assert_eq!(call(2, operation, request).unwrap_err().kind, ErrorKind::Throttling, "{operation}");
+    }
+    assert_eq!(count_writes(&cluster), 0);
+    assert_eq!(call(1, "UpdateItem", increment()), answer);
+    call(3, "TransactWriteItems", transaction("old")).unwrap();
+    call(4, "DeleteItem", key_request("a")).unwrap();
+    assert_eq!(get(&cluster, "a"), Json::Null);
 }
 
 #[test]

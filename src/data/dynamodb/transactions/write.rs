@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers::UpdateDeadlines;
+use quorate_protocol::access::Overhead;
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::WritePurpose;
 use serde::Serialize;
@@ -40,6 +41,8 @@ const ATTEMPTS_MAX: usize = 6;
 /// Maximum size of an envelope that is kept to save the read before its intent is installed. It outlasts the memory
 /// charge of its request, and the 4 MB of a transaction do not cover its old image.
 const KEPT_BYTES_MAX: usize = 16 << 10;
+/// The size of the record of an attempt that has ended, with its token.
+const ENDED_RECORD_BYTES: u64 = 2 * Overhead::RECORD_BYTES as u64;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -232,6 +235,7 @@ impl<S: Store> Transaction<'_, S> {
     async fn attempt(&mut self) -> Result<AttemptOutcome, Error> {
         let store = &self.session.store;
         let deadline = self.deadlines.resolve;
+        self.admit_record().await?;
         let id = store.random_id();
         let aborted = self.attempt_id.replace(id);
         let key =
@@ -273,6 +277,21 @@ impl<S: Store> Transaction<'_, S> {
         };
         open.abort(store, Verdict::Abort(intents), deadline).await;
         outcome
+    }
+
+    /// Counts the record of an attempt toward the overhead of each table that has a storage quota.
+    async fn admit_record(&self) -> Result<(), Error> {
+        let Session { requester, store, .. } = self.session;
+        for table in &self.tables.leases {
+            let Some(quota) = requester.storage_quota(&table.definition().name) else { continue };
+            match (quota.require_room(), &self.token) {
+                (Ok(()), _) => quota.add_overhead(Overhead::Tombstones, ENDED_RECORD_BYTES),
+                // A repeat gets its answer from the existing record.
+                (Err(_), Some(token)) if Box::pin(record::exists(store, &token.key)).await? => {}
+                (Err(error), _) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     async fn confirm_tables(&mut self) -> Result<bool, Error> {

@@ -137,9 +137,24 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.write_if(manifest_address(bucket, name), Condition::Absent, Change::Delete).await.map(|_| false)
     }
 
+    /// Returns whether the object exists and `condition` holds for it.
+    pub async fn would_delete(
+        &self,
+        bucket: &BucketName,
+        name: &ObjectName,
+        condition: &ObjectCondition,
+    ) -> Result<bool, StoreError<I>> {
+        Ok(match Manifest::of(&self.read(manifest_address(bucket, name)).await?) {
+            Ok(None) => false,
+            Ok(Some(manifest)) => condition.check::<I::Error>((bucket, name), Some(&manifest)).is_ok(),
+            Err(_) => matches!(condition, ObjectCondition::None | ObjectCondition::Present),
+        })
+    }
+
     /// Ends a request that has failed before it could change an object, so that no late attempt changes it.
-    pub async fn cancel(&self, bucket: &BucketName, name: &ObjectName) -> Result<(), StoreError<I>> {
-        self.target(manifest_address(bucket, name)).resolve().await.map(drop)
+    /// Returns whether an earlier attempt has done so.
+    pub async fn cancel(&self, bucket: &BucketName, name: &ObjectName) -> Result<bool, StoreError<I>> {
+        Ok(self.target(manifest_address(bucket, name)).resolve().await?.is_some())
     }
 
     /// Replaces an object's manifest with `new`, or deletes it, if `condition` holds.

@@ -266,7 +266,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Reads the part lists that completions of an upload have written, whether or not they succeeded.
-    async fn part_lists(&self, upload: u128) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
+    pub(super) async fn part_lists(&self, upload: u128) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
         let lists = RangeRequest::from(parts_table_address(upload, Bytes::new()));
         self.read_all(RangeRequest { until: FIRST_PART.into(), ..lists }).await
     }

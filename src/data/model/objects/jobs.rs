@@ -73,8 +73,15 @@ pub enum ObjectJobEvent<'a> {
     Collected(GcStats),
     /// A step of a lifecycle pass has ended.
     Expired(LifecycleStats),
-    /// A measurement that began at this time has found these bytes that count toward the quota.
-    Measured(Instant, u64),
+    /// The measurement of a bucket with a quota has ended.
+    Measured {
+        /// The time at which it began.
+        started: Instant,
+        /// The bytes that count toward the quota.
+        bytes: u64,
+        /// The further bytes that the objects and uploads take.
+        overhead: u64,
+    },
     /// Object GC or a lifecycle pass has failed, and will be repeated.
     CollectionFailed(&'a dyn std::error::Error),
     /// A measurement has failed, and will be repeated.
@@ -208,11 +215,12 @@ impl<S: SpawningStore + ScanStore> Context<S> {
             Ok(false) => return Ok(Duration::ZERO),
             Ok(true) if is_standby => {}
             Ok(true) => drop(self.host.usage().insert(bucket, pass.usage)),
-            Err(ObjectError::NoSuchBucket(_)) => pass.quota_bytes = 0,
+            Err(ObjectError::NoSuchBucket(_)) => *pass = UsagePass::new(pass.started, has_quota),
             Err(error) => return Err(error),
         }
         if has_quota {
-            self.host.record(&key.subject, ObjectJobEvent::Measured(pass.started, pass.quota_bytes));
+            let UsagePass { started, quota_bytes: bytes, overhead, .. } = *pass;
+            self.host.record(&key.subject, ObjectJobEvent::Measured { started, bytes, overhead });
         }
         *state = None;
         Ok(pause)

@@ -134,7 +134,7 @@ impl ObjectJobHost for Host {
         match event {
             ObjectJobEvent::Collected(stats) => self.work.finish_if(stats.chunks > 0, "gc"),
             ObjectJobEvent::Expired(stats) => self.work.finish_if(stats.expired > 0, "lifecycle"),
-            ObjectJobEvent::Measured(_, bytes) => self.work.finish_if(bytes == OBJECT_BYTES as u64, "quota"),
+            ObjectJobEvent::Measured { bytes, .. } => self.work.finish_if(bytes == OBJECT_BYTES as u64, "quota"),
             _ => {}
         }
     }
