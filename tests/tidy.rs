@@ -355,8 +355,6 @@ fn files_are_created_only_through_the_helper() {
         "src/tools/backup/repository/location.rs",
         "src/tools/backup/repository/marker.rs",
         "src/tools/cli/lock/supervisor.rs",
-        // Man pages are public.
-        "src/tools/cli/generate.rs",
     ];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {

@@ -26,6 +26,9 @@ pub enum NodeError {
     /// The data directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// Another user controls the data directory or the directory of chunks.
+    #[error("cannot store data there: {0}")]
+    PlantedDirectory(std::io::Error),
     /// The data directory belongs to another node or cluster.
     #[error(transparent)]
     Boot(#[from] BootError),

@@ -90,6 +90,10 @@ impl Requester for SignedRequester<'_> {
         self.backend.may_read(self.principal, Resource::DynamoDb(table.as_str()))
     }
 
+    fn may_read_all(&self) -> bool {
+        self.backend.may_read(self.principal, Resource::ALL_DYNAMODB)
+    }
+
     fn endpoint(&self) -> &str {
         self.endpoint
     }

@@ -53,8 +53,26 @@ impl FileAccess {
     }
 }
 
-fn has_trusted_owner(file: &Metadata) -> bool {
+pub(crate) fn has_trusted_owner(file: &Metadata) -> bool {
     file.uid() == 0 || file.uid() == rustix::process::geteuid().as_raw()
+}
+
+/// Fails if `path` is, or is below, an entry of another user in a directory that all users can write, such as `/tmp`.
+/// That user could choose the contents of the files there. The path need not exist.
+pub fn require_not_planted(path: &Path) -> io::Result<()> {
+    let paths = [std::path::absolute(path), path.canonicalize()];
+    for entry in paths.iter().flatten().flat_map(|path| path.ancestors()) {
+        let Ok(file) = entry.symlink_metadata() else { continue };
+        if !has_trusted_owner(&file) && parent(entry).metadata()?.mode() & 0o002 != 0 {
+            return Err(io::Error::other(format!(
+                "{} belongs to user {}, and any user could have put it there; run this as that user, or use another \
+                 path",
+                entry.display(),
+                file.uid()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Creates a directory and its missing parents. Existing ones keep their modes.
@@ -79,8 +97,8 @@ pub fn create_new(path: &Path, access: FileAccess) -> io::Result<File> {
     access.share(&file).map(|()| file)
 }
 
-/// Creates an empty file for a later [`rename`], in place of any that an earlier attempt has left.
-pub fn create_temp(path: &Path, access: FileAccess) -> io::Result<File> {
+/// Creates an empty file in place of any file or link at `path`.
+pub fn create_anew(path: &Path, access: FileAccess) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => create_new(path, access),
@@ -100,7 +118,7 @@ pub fn replace(path: &Path, contents: &[u8], access: FileAccess) -> io::Result<(
 /// Like [`replace`], by way of `temp`.
 pub fn replace_via(temp: &Path, path: &Path, contents: &[u8], access: FileAccess) -> io::Result<()> {
     let write = |mut file: File| file.write_all(contents).and_then(|()| file.sync_all());
-    let replaced = create_temp(temp, access).and_then(write).and_then(|()| rename(temp, path));
+    let replaced = create_anew(temp, access).and_then(write).and_then(|()| rename(temp, path));
     replaced.inspect_err(|_| drop(fs::remove_file(temp)))
 }
 
@@ -143,6 +161,24 @@ mod tests {
     use std::os::unix::fs::{lchown, symlink};
 
     use super::*;
+
+    #[test]
+    fn key_of_another_user_is_refused_below_a_directory_that_all_can_write() {
+        let shared = tempfile::tempdir().unwrap();
+        let key = shared.path().join("certs/key");
+        create_directories(parent(&key), FileAccess::Private).unwrap();
+        create_new(&key, FileAccess::Private).unwrap();
+        crate::pem::read_secret(&key).unwrap();
+        // Only root can give files away.
+        if rustix::process::geteuid().is_root() {
+            for path in [parent(&key), &key] {
+                lchown(path, Some(1234), None).unwrap();
+            }
+            crate::pem::read_secret(&key).unwrap();
+            fs::set_permissions(&shared, Permissions::from_mode(0o1777)).unwrap();
+            assert!(crate::pem::read_secret(&key).unwrap_err().to_string().contains("certs belongs to user 1234"));
+        }
+    }
 
     #[test]
     fn appended_file_stays_readable_only_for_a_chosen_group() {

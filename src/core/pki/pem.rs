@@ -116,6 +116,9 @@ pub fn write_secret(path: &Path, text: &str) -> Result<(), PemError> {
 }
 
 fn require_private(path: &Path, metadata: &Metadata) -> Result<(), PemError> {
+    if !files::has_trusted_owner(metadata) {
+        files::require_not_planted(path).map_err(|source| PemError::Unreadable { path: path.to_owned(), source })?;
+    }
     let mode = metadata.mode() & 0o7777;
     if is_private(metadata.uid(), mode) { Ok(()) } else { Err(PemError::KeyMode { path: path.to_owned(), mode }) }
 }

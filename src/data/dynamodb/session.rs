@@ -27,6 +27,11 @@ pub trait Requester: Send + Sync {
     /// Returns whether `ListTables` may show a table to the requester.
     fn may_read(&self, table: &TableName) -> bool;
 
+    /// Returns whether the requester may read every table, whatever its name. By default, it may not.
+    fn may_read_all(&self) -> bool {
+        false
+    }
+
     /// Returns the host and port to which the requester sent the request, for `DescribeEndpoints`.
     fn endpoint(&self) -> &str;
 

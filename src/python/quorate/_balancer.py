@@ -6,8 +6,9 @@ down. Requests start that work; an idle client does none.
 
 The client also asks a node for the URLs of all members. It uses one only after a probe has succeeded, so members that
 it cannot reach cost no request any time. It drops a URL that is no longer listed, because that node may have been
-removed or revoked. The URLs that the application gave are never dropped, and come first while they are healthy, because
-the other members may be in another site, or behind the application's proxy.
+removed or revoked. Such a node would still list itself, so the client never relies on one discovered member if it knows
+others. The URLs that the application gave are never dropped, and come first while they are healthy, because the other
+members may be in another site, or behind the application's proxy.
 
 There are no mutexes, which a fork could leave locked. Threads share deques, whose operations are atomic, and
 attributes, where a race costs at most an attempt, a lookup or a probe.
@@ -21,7 +22,7 @@ import os
 import re
 import socket
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Coroutine
 from contextlib import suppress
 from ssl import SSLContext
@@ -35,6 +36,8 @@ from ._runtime import RANDOM, Connection, HttpRequest, NoResponse, Response, Run
 IDLE_MAX = 64
 # The number of members that a client learns, which is as many as a profile can list.
 MEMBERS_MAX = 64
+# The number of discovered members that are asked for the members, so that one of them can be outvoted.
+WITNESSES = 3
 
 # The remaining constants are in seconds.
 # The time after which a client changes nodes without a failure, so that a restarted node regains its share.
@@ -305,20 +308,43 @@ class Balancer:
         if now >= self._discover_at and not _is_running(self._discovery):
             # Without TLS, nothing would prove that a URL leads to a node of this cluster.
             sources = [it for it in self.addresses() if it.host.is_encrypted and it.has_served]
-            if source := min(sources, key=Address.rank, default=None):
+            if sources:
                 self._discover_at = now + LOOKUP_INTERVAL
-                self._discovery = _start(self._runtime, self._discover(source), "quorate-discovery")
+                sources.sort(key=Address.rank)
+                self._discovery = _start(self._runtime, self._discover(sources), "quorate-discovery")
 
-    async def _discover(self, source: Address) -> None:
+    async def _ask_for_members(self, source: Address) -> dict[str, Host] | None:
         credentials = self._credentials.latest
         headers = {"Authorization": f"Bearer {credentials.token}"} if credentials.token else {}
         request = HttpRequest("GET", "/v1/cluster/status", None, headers, PROBE_TIMEOUT, PROBE_TIMEOUT)
         try:
             nodes = (await source.ask(request, credentials.tls)).json()["nodes"]
             urls = [node["url"] for node in nodes if node.get("url")][:MEMBERS_MAX]
-            members = {url: self._members.get(url) or Host(url, self._runtime, is_discovered=True) for url in urls}
+            return {url: self._members.get(url) or Host(url, self._runtime, is_discovered=True) for url in urls}
         except (NoResponse, ValueError, LookupError, TypeError, AttributeError) as error:
             LOG.debug("failed to list the members through %s: %r", source, error)
+            return None
+
+    async def _list_members(self, sources: list[Address]) -> dict[str, Host] | None:
+        """Returns the members that a given URL lists, or else those that most of the witnesses list."""
+        answers: dict[Host, dict[str, Host]] = {}
+        for source in sources:
+            # An address that has failed could cost a timeout.
+            if len(answers) == WITNESSES or (source is not sources[0] and source.failed_at is not None):
+                break
+            if source.host not in answers and (listed := await self._ask_for_members(source)) is not None:
+                if not source.host.is_discovered:
+                    return listed
+                answers[source.host] = listed
+        if not answers:
+            return None
+        votes = Counter(url for listed in answers.values() for url in listed)
+        hosts = {url: host for listed in answers.values() for url, host in listed.items()}
+        return {url: host for url, host in hosts.items() if 2 * votes[url] > len(answers)}
+
+    async def _discover(self, sources: list[Address]) -> None:
+        members = await self._list_members(sources)
+        if members is None:
             return
         self._members = members
         removed = [host for host in self.hosts if host.is_discovered and host.url not in members]
@@ -334,7 +360,7 @@ class Balancer:
             known = {(address.ip, address.host.port) for address in self.addresses()}
             new = [address for address in host.addresses if (address.ip, host.port) not in known]
             for address in new:
-                if await address.is_ready(credentials.tls):
+                if await address.is_ready(self._credentials.latest.tls):
                     address.mark_healthy()
                     self.hosts = [*self.hosts, host]
                     break

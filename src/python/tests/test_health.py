@@ -297,3 +297,18 @@ def test_member_is_dropped_once_its_url_is_no_longer_listed(monkeypatch, cluster
     dropped.mark_healthy()
     db.table(table.name).get("k")
     assert balancer._current is not dropped
+
+
+def test_removed_member_that_lists_only_itself_is_outvoted(monkeypatch, connect):
+    balancer = connect("https://127.0.0.1:1")._transport.balancer
+    urls = [f"https://127.0.0.1:{port}" for port in (2, 3, 4)]
+    balancer._members = {url: _balancer.Host(url, balancer._runtime, is_discovered=True) for url in urls}
+    balancer.hosts = [*balancer._members.values()]
+
+    async def ask(address, *_):
+        listed = urls[:1] if address.host.url == urls[0] else urls[1:]
+        return types.SimpleNamespace(json=lambda: {"nodes": [{"url": url} for url in listed]})
+
+    monkeypatch.setattr(_balancer.Address, "ask", ask)
+    _balancer.run(balancer._discover(balancer.addresses()))
+    assert [host.url for host in balancer.hosts] == urls[1:]

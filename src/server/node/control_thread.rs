@@ -542,6 +542,9 @@ fn open_store(
         // The threads for chunk files grow with the read pool, and each has a file open.
         table_files_max: Some(fd_limits.table_files - fd_limits.held_files() - read_threads),
     };
+    for directory in std::iter::once(&options.path).chain(&options.chunk_dir) {
+        quorate_pki::files::require_not_planted(directory).map_err(NodeError::PlantedDirectory)?;
+    }
     let mut store = Store::open(options)?;
     let shard_count = super::settings::resolve_shards(&store, config, derived_shards)?;
     config.shards = Some(shard_count);

@@ -89,7 +89,7 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
                 let partial = path.with_added_extension("part");
                 let write_error = || format!("cannot write {}", partial.display());
                 let mut file =
-                    BufWriter::new(files::create_temp(&partial, FileAccess::Private).with_context(write_error)?);
+                    BufWriter::new(files::create_anew(&partial, FileAccess::Private).with_context(write_error)?);
                 let stats = export(client, args.table, in_flight, &mut file).await?;
                 file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all().with_context(write_error)?;
                 files::rename(&partial, path).with_context(|| format!("cannot write {}", path.display()))?;

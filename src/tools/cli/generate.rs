@@ -1,12 +1,13 @@
 //! `quorate man`, `quorate completions` and `quorate openapi`: generate files from the CLI and HTTP API definitions.
 
-use std::fs;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::{Args, Command};
 use clap_complete::Shell;
 use quorate_http::openapi;
+use quorate_pki::files::{self, FileAccess};
 
 use super::output;
 
@@ -40,9 +41,18 @@ pub(crate) struct OpenapiArgs {}
 pub(crate) fn write_man(args: &ManArgs, command: Command) -> anyhow::Result<()> {
     let dir = &args.dir;
     let write_error = || format!("cannot write man pages to {}", dir.display());
-    fs::create_dir_all(dir).with_context(write_error)?;
-    clap_mangen::generate_to(command, dir).with_context(write_error)?;
+    let mut command = command.disable_help_subcommand(true);
+    command.build();
+    files::create_directories(dir, FileAccess::Public).with_context(write_error)?;
+    write_pages(&command, dir).with_context(write_error)?;
     output::print(format!("wrote quorate.1 and the pages of its subcommands to {}\n", dir.display()).as_bytes())
+}
+
+/// Writes the pages of `command` and of its subcommands.
+fn write_pages(command: &Command, dir: &Path) -> io::Result<()> {
+    let man = clap_mangen::Man::new(command.clone());
+    man.render(&mut files::create_anew(&dir.join(man.get_filename()), FileAccess::Public)?)?;
+    command.get_subcommands().filter(|command| !command.is_hide_set()).try_for_each(|command| write_pages(command, dir))
 }
 
 /// Prints the completion script for a shell.

@@ -124,15 +124,14 @@ impl S3Caller {
     ) -> S3Result<()> {
         let result =
             operation.filter_options(query, headers).and_then(|()| encryption::check_header(&self.shared, headers));
+        // A link could otherwise serve any public object as a web page.
+        if self.has_public_access()
+            && let Some((name, _)) = query.iter().find(|(name, _)| name.starts_with("response-"))
+        {
+            return Err(s3_error!(InvalidRequest, "{name} needs a grant on the bucket; presign a URL with such a key"));
+        }
         if !self.is_anonymous() {
             return result;
-        }
-        // A link could otherwise serve any public object as a web page.
-        if let Some((name, _)) = query.iter().find(|(name, _)| name.starts_with("response-")) {
-            return Err(s3_error!(
-                InvalidRequest,
-                "{name} cannot be used in an anonymous request; use a presigned URL"
-            ));
         }
         result.map_err(|mut error| {
             // Status 501 would count as a server error.

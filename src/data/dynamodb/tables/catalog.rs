@@ -24,7 +24,7 @@ use super::definition::{decode, encode};
 use super::lease::LEASE_WAIT;
 use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::streams::OrphanedStream;
-use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
+use crate::{Error, ErrorKind, InjectedBug, Requester, ResponseQuota, Session, Store};
 
 /// Maximum number of tables. It is the highest quota that AWS grants, and bounds the work of `ListTables`. Each of
 /// several concurrent creations can exceed it by one.
@@ -233,9 +233,18 @@ async fn sample_names<S: Store>(store: &S) -> Result<(BTreeSet<TableName>, usize
 
 /// Fails if there are [`NAMES_MAX`] tables other than `new`. The names of deleted tables do not count, but those beyond
 /// the limit lose their streams, so that they end with their purges.
-async fn make_room<S: Store>(store: &S, new: &TableName) -> Result<(), Error> {
+///
+/// A `tenant`, which sees only some tables, gets a fair share: it cannot have more names than remain free. It therefore
+/// never takes the last name, or the stream of another tenant.
+async fn make_room<S: Store>(store: &S, new: &TableName, tenant: Option<&dyn Requester>) -> Result<(), Error> {
     let (mut names, limit) = sample_names(store).await?;
     names.remove(new);
+    if let Some(tenant) = tenant
+        && names.iter().filter(|name| tenant.may_read(name)).count() >= limit.saturating_sub(names.len())
+    {
+        let message = format!("The principal has its share of the cluster's {NAMES_MAX} tables; delete some of them");
+        return Err(Error::new(ErrorKind::LimitExceeded, message));
+    }
     let mut excess = (names.len() + 1).saturating_sub(limit);
     let read = |name| async move { read_listed(store, &name).await.map(|entry| (name, entry)) };
     let mut entries = stream::iter(names).map(read).buffered(READS_MAX);
@@ -260,6 +269,7 @@ async fn make_room<S: Store>(store: &S, new: &TableName) -> Result<(), Error> {
 pub(super) async fn create<S: Store>(
     store: &S,
     mut table: TableDefinition,
+    tenant: Option<&dyn Requester>,
     has_bug: &(dyn Fn(InjectedBug) -> bool + Sync),
 ) -> Result<TableDefinition, Error> {
     let name = table.name.clone();
@@ -272,7 +282,7 @@ pub(super) async fn create<S: Store>(
         if entry.dropped.len() >= DROPPED_IDS_MAX {
             return Err(too_many_dropped(&name));
         }
-        make_room(store, &name).await?;
+        make_room(store, &name, tenant).await?;
         if !entry.dropped.is_empty() && !has_bug(InjectedBug::SkipLeaseWait) {
             store.sleep(LEASE_WAIT).await;
         }

@@ -195,7 +195,8 @@ impl Request for CreateTable {
         let stream = self.stream_specification;
         let mut table = self.into_definition(&|| TableId::new(store.random_id()), store.now())?;
         stream.map_or(Ok(()), |stream| stream.create(&mut table, database, store))?;
-        let table = catalog::create(store, table, &|bug| database.has_bug(bug)).await?;
+        let tenant = (!session.requester.may_read_all()).then_some(session.requester);
+        let table = catalog::create(store, table, tenant, &|bug| database.has_bug(bug)).await?;
         Ok(json!({"TableDescription": describe(database, &table, "CREATING")}))
     }
 }

@@ -52,7 +52,7 @@ pub async fn begin_restore<S: Store>(
         restored_from: Some(origin.to_owned()),
         ..saved.clone()
     };
-    catalog::create(store, table, &|_| false).await
+    catalog::create(store, table, None, &|_| false).await
 }
 
 /// Makes the table that [`begin_restore`] returned active. It may be repeated.

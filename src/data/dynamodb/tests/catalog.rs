@@ -9,7 +9,7 @@ use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, create_table_request};
+use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, TestRequester, create_table_request};
 use crate::tables::catalog::read;
 use crate::tables::{
     CACHE_MAX, CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, TableDefinition, TableId, TableName, abort_restore,
@@ -310,6 +310,15 @@ fn limits_refuse_a_creation_but_never_a_deletion() {
     for text in (1..NAMES_MAX).map(|number| format!("table{number}")) {
         let table = Some(TableDefinition { name: name(&text), ..model.clone() });
         store_entry(&cluster, &text, &CatalogEntry { table, ..CatalogEntry::default() });
+        if text == format!("table{}", NAMES_MAX / 2) {
+            // One tenant has used up its share, and another has not.
+            for (prefix, expected) in [("table", Err(ErrorKind::LimitExceeded)), ("table9999", Ok(()))] {
+                let request = create_table_request("table9999", ("pk", "S"), None);
+                let tenant = TestRequester { prefix, ..ADMIN };
+                let result = cluster.run(cluster.nodes[0].call_as(&tenant, "CreateTable", request));
+                assert_eq!(result.map(drop).map_err(|error| error.kind), expected);
+            }
+        }
     }
     // A deleted table does not count, and its stream cannot keep its name in the catalog.
     cluster.call("DeleteTable", json!({"TableName": "streamed"})).unwrap();

@@ -55,6 +55,10 @@ impl Requester for TestRequester {
         table.as_str().starts_with(self.prefix)
     }
 
+    fn may_read_all(&self) -> bool {
+        self.prefix.is_empty()
+    }
+
     fn principal(&self) -> String {
         self.prefix.to_owned()
     }

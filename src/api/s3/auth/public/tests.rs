@@ -173,9 +173,21 @@ async fn anonymous_get_sends_no_more_requests_than_a_signed_one() {
         assert_eq!(anonymous(&s3, "/site/in/a").await, 200);
         fewest = fewest.min(node.submitted() - before);
     }
+    // The key of the fake node may read `photos`, but reads `site` only because it is public.
+    for path in ["/photos", "/photos/a"] {
+        send(&s3, "PUT", path, "").await;
+    }
     let before = node.submitted();
-    assert_eq!(send(&s3, "GET", "/site/in/a", "").await.status(), 200);
+    assert_eq!(send(&s3, "GET", "/photos/a", "").await.status(), 200);
     assert_eq!(fewest, node.submitted() - before);
+}
+
+#[tokio::test]
+async fn principal_without_a_grant_cannot_choose_the_headers_of_a_public_object() {
+    let (_, s3) = open();
+    site(&s3, &[objects("*")]).await;
+    let response = send(&s3, "GET", "/site/in/a?response-content-type", "").await;
+    assert!(response.body().contains("needs a grant"), "{response:?}");
 }
 
 /// Returns the responses of all operations that take an ACL for the object `key`, which must exist.
