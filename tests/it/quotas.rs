@@ -223,6 +223,42 @@ fn overhead_stays_within_its_bound_and_data_can_still_be_deleted() {
     http.put("/v1/kv/other/k", None, b"v").expect(200);
 }
 
+/// Expired items free their usage, so only their tombstones can stop the writes.
+#[test]
+#[ignore = "system"]
+fn tombstones_of_background_jobs_count_as_overhead() {
+    let site = Site::small_with_dynamodb();
+    let dynamodb = site.cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
+    let numbers = std::cell::Cell::new(0);
+    let new_key = || format!("{:01000}", numbers.replace(numbers.get() + 1));
+    let write_until_refused = |subject: &str, expire: &dyn Fn(), put: &dyn Fn(String) -> String| {
+        site.run(&format!("quota set {subject} 1MiB"));
+        wait_for("the overhead stops the writes", || {
+            let refusal = (0..400).map(|_| put(new_key())).find(|response| response.contains("storage quota"));
+            expire();
+            if refusal.is_some_and(|text| text.contains("with tombstones")) { Ok(()) } else { Err(subject.to_owned()) }
+        });
+    };
+
+    site.put_object("expired/first", b"");
+    let rule = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Prefix/>\
+                <Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
+    write_until_refused(
+        "bucket:expired",
+        &|| drop(site.s3.request("PUT", "/expired?lifecycle=", None, rule.as_bytes()).expect(200)),
+        &|key| site.s3.request("PUT", &format!("/expired/{key}"), None, b"").to_string(),
+    );
+
+    dynamodb.create_table("Expired");
+    let ttl = json!({ "TableName": "Expired", "TimeToLiveSpecification": { "Enabled": true, "AttributeName": "e" } });
+    dynamodb.call("UpdateTimeToLive", ttl).unwrap();
+    let past = (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() - 60).to_string();
+    write_until_refused("dynamodb:Expired", &|| {}, &|key| {
+        let item = json!({ "id": { "S": key }, "e": { "N": past } });
+        format!("{:?}", dynamodb.call("PutItem", json!({ "TableName": "Expired", "Item": item })))
+    });
+}
+
 #[test]
 fn locks_are_released_in_a_full_table() {
     let site = Site::small();

@@ -136,14 +136,19 @@ impl NodeItemStore {
     /// Every record that is not a manifest or an upload counts as a tombstone from the start, because object GC
     /// deletes it without a meter.
     fn add_overhead(&self, address: &Address, value: Option<&Bytes>) {
-        let Some(meter) = &self.bucket_meter else { return };
+        // A background job serves all buckets. The key of a manifest or an upload is the name of its bucket.
+        let find_meter = || {
+            let bucket = str::from_utf8(address.key()).ok().filter(|_| address.table().as_str() == OBJECTS_TABLE)?;
+            self.shards.backend.bucket_meter(bucket)
+        };
+        let Some(meter) = self.bucket_meter.clone().or_else(find_meter) else { return };
         let record = Overhead::record_bytes(address) as u64;
         let value_bytes = value.map_or(0, Bytes::len) as u64;
         if value.is_some() && address.table().as_str() == OBJECTS_TABLE {
             meter.add_overhead(Overhead::Unmeasured, record + value_bytes);
             meter.add_overhead(Overhead::Receipts, RECEIPT_BYTES);
         } else if TableClass::of(address.table().as_bytes()).holds_chunks() {
-            meter.add_overhead(Overhead::Chunks, value_bytes);
+            meter.add_overhead(Overhead::Garbage, value_bytes);
             meter.add_overhead(Overhead::Tombstones, record);
         } else {
             meter.add_overhead(Overhead::Tombstones, record + value_bytes);

@@ -30,10 +30,12 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of samples. Beyond it, a slow measurement leaves more bytes pending than necessary.
 const SAMPLES_MAX: usize = 256;
 /// The part of the limit on the overhead that does not depend on the quota. It holds thousands of locks or tombstones,
-/// and leaves half of the documented megabyte for the requests in flight.
+/// and leaves the rest of the documented megabyte for [`LOCK_RESERVE_BYTES`] and the requests in flight.
 const SLACK_BYTES: u64 = 512 * 1024;
-/// The time until object GC has deleted unused chunks: their grace period, and the pause between two passes.
-const CHUNK_LIFETIME: Duration = Duration::from_mins(3);
+/// The further room for the renewals and releases of locks, so that other writes cannot make a holder lose its lock.
+const LOCK_RESERVE_BYTES: u64 = 256 * 1024;
+/// The time until garbage is deleted. For chunks, that is their grace period and the pause between two passes of GC.
+const GARBAGE_LIFETIME: Duration = Duration::from_mins(3);
 /// The time until a receipt is removed: the 30 minutes for which it counts, and the grace period of an expired value.
 const RECEIPT_LIFETIME: Duration = Duration::from_mins(35);
 /// The number of samples per lifetime. Bytes count for up to one such step too long.
@@ -51,13 +53,13 @@ pub struct StorageMeter {
     measured: AtomicU64,
     /// The overhead that the latest measurement has found.
     measured_overhead: AtomicU64,
-    /// The usage and measured overhead of a bucket, one [`CHUNK_LIFETIME`] ago.
+    /// The usage and measured overhead to which garbage is added. For a bucket, it is one [`GARBAGE_LIFETIME`] old.
     earlier_bytes: AtomicU64,
     pending: RecentBytes,
     /// The bytes of each kind of [`Overhead`] that the requests to this node have caused.
     overhead: [RecentBytes; 4],
-    /// The sum of [`OverheadStatus::local_chunks`] over the other members.
-    remote_chunks: AtomicU64,
+    /// The sum of [`OverheadStatus::local_garbage`] over the other members.
+    remote_garbage: AtomicU64,
     /// The sum of [`OverheadStatus::local_records`] over the other members.
     remote_records: AtomicU64,
     rejections: AtomicU64,
@@ -107,12 +109,12 @@ struct History {
 }
 
 impl History {
-    /// Remembers the size of a bucket, and returns the one from a [`CHUNK_LIFETIME`] before, or else the first.
+    /// Remembers the size of a bucket, and returns the one from a [`GARBAGE_LIFETIME`] before, or else the first.
     fn record_size(&mut self, bytes: u64, now: Instant) -> u64 {
-        if self.earlier.back().is_none_or(|(at, _)| *at + CHUNK_LIFETIME / LIFETIME_STEPS <= now) {
+        if self.earlier.back().is_none_or(|(at, _)| *at + GARBAGE_LIFETIME / LIFETIME_STEPS <= now) {
             self.earlier.push_back((now, bytes));
         }
-        while self.earlier.get(1).is_some_and(|(at, _)| *at + CHUNK_LIFETIME <= now) {
+        while self.earlier.get(1).is_some_and(|(at, _)| *at + GARBAGE_LIFETIME <= now) {
             self.earlier.pop_front();
         }
         self.earlier.front().map_or(bytes, |(_, earlier)| *earlier)
@@ -131,7 +133,7 @@ impl StorageMeter {
             earlier_bytes: AtomicU64::default(),
             pending: RecentBytes::default(),
             overhead: Default::default(),
-            remote_chunks: AtomicU64::default(),
+            remote_garbage: AtomicU64::default(),
             remote_records: AtomicU64::default(),
             rejections: AtomicU64::default(),
             history: Mutex::default(),
@@ -169,8 +171,17 @@ impl StorageMeter {
     /// Returns whether usage and overhead leave room for another `bytes`.
     #[must_use]
     pub fn has_room(&self, bytes: u64) -> bool {
-        let limit = self.limit.load(SeqCst).saturating_mul(2).saturating_add(SLACK_BYTES);
-        self.total_bytes().saturating_add(bytes) < limit
+        self.total_bytes().saturating_add(bytes) < self.total_limit()
+    }
+
+    /// Returns whether there is room to rewrite the queue of a lock.
+    #[must_use]
+    pub fn has_lock_reserve(&self) -> bool {
+        self.total_bytes() < self.total_limit().saturating_add(LOCK_RESERVE_BYTES)
+    }
+
+    fn total_limit(&self) -> u64 {
+        self.limit.load(SeqCst).saturating_mul(2).saturating_add(SLACK_BYTES)
     }
 
     /// Like [`Self::has_room`], but fails with [`Self::no_room`].
@@ -193,8 +204,8 @@ impl StorageMeter {
         let local = self.overhead_status();
         let stored = self.measured.load(SeqCst).saturating_add(local.measured);
         // A chunk that awaits object GC was part of the bucket one lifetime ago, or has been written since.
-        let chunks = local.local_chunks.saturating_add(self.remote_chunks.load(SeqCst));
-        let with_garbage = self.earlier_bytes.load(SeqCst).saturating_add(chunks);
+        let garbage = local.local_garbage.saturating_add(self.remote_garbage.load(SeqCst));
+        let with_garbage = self.earlier_bytes.load(SeqCst).saturating_add(garbage);
         let others = [&self.pending.total, &self.overhead[Overhead::Unmeasured as usize].total, &self.remote_records];
         let others = others.into_iter().map(|bytes| bytes.load(SeqCst)).fold(local.local_records, u64::saturating_add);
         stored.max(with_garbage).saturating_add(others)
@@ -204,7 +215,7 @@ impl StorageMeter {
         let local = |kind: Overhead| self.overhead[kind as usize].total.load(SeqCst);
         OverheadStatus {
             measured: self.measured_overhead.load(SeqCst),
-            local_chunks: local(Overhead::Chunks),
+            local_garbage: local(Overhead::Garbage),
             local_records: local(Overhead::Receipts).saturating_add(local(Overhead::Tombstones)),
         }
     }
@@ -212,7 +223,7 @@ impl StorageMeter {
     /// Adopts the latest reports of the other members.
     pub fn set_remote_overhead(&self, reports: &[OverheadStatus]) {
         let sum = |field: fn(&OverheadStatus) -> u64| reports.iter().map(field).fold(0, u64::saturating_add);
-        self.remote_chunks.store(sum(|report| report.local_chunks), SeqCst);
+        self.remote_garbage.store(sum(|report| report.local_garbage), SeqCst);
         self.remote_records.store(sum(|report| report.local_records), SeqCst);
     }
 
@@ -247,13 +258,13 @@ impl StorageMeter {
     /// Records that a measurement that starts after `now` includes the writes that have ended, and subtracts the
     /// overhead that is gone by now. `purge_after` is the cluster setting.
     pub fn sample(&self, now: Instant, purge_after: Duration) {
-        let [unmeasured, chunks, receipts, tombstones] = &self.overhead;
+        let [unmeasured, garbage, receipts, tombstones] = &self.overhead;
         self.pending.sample(now, Duration::ZERO);
         unmeasured.sample(now, Duration::ZERO);
         // The archived receipts and transaction records of a DynamoDB table become tombstones when they expire.
         let expiry = if matches!(self.subject, QuotaSubject::DynamoDb(_)) { RECEIPT_LIFETIME } else { Duration::ZERO };
         let purge = expiry + purge_after + purge_after / 4;
-        for (recent, lifetime) in [(chunks, CHUNK_LIFETIME), (receipts, RECEIPT_LIFETIME), (tombstones, purge)] {
+        for (recent, lifetime) in [(garbage, GARBAGE_LIFETIME), (receipts, RECEIPT_LIFETIME), (tombstones, purge)] {
             recent.sample(now, lifetime);
             recent.expire(now);
         }
@@ -272,9 +283,9 @@ impl StorageMeter {
         self.measured_overhead.store(overhead, SeqCst);
         self.pending.expire(started);
         self.overhead[Overhead::Unmeasured as usize].expire(started);
-        if matches!(self.subject, QuotaSubject::Bucket(_)) {
-            self.earlier_bytes.store(history.record_size(bytes.saturating_add(overhead), started), SeqCst);
-        }
+        let size = bytes.saturating_add(overhead);
+        let is_bucket = matches!(self.subject, QuotaSubject::Bucket(_));
+        self.earlier_bytes.store(if is_bucket { history.record_size(size, started) } else { size }, SeqCst);
     }
 
     /// Returns whether the node that should measure seems to have stopped. A slow listing does not count as that.
@@ -391,7 +402,7 @@ mod tests {
     #[test]
     fn overhead_blocks_writes_on_all_nodes_for_its_lifetime() {
         for (subject, kind, minutes) in [
-            ("bucket:photos", Overhead::Chunks, 3),
+            ("bucket:photos", Overhead::Garbage, 3),
             ("bucket:photos", Overhead::Tombstones, 75),
             ("dynamodb:Orders", Overhead::Receipts, 35),
             ("dynamodb:Orders", Overhead::Tombstones, 110),
@@ -422,7 +433,7 @@ mod tests {
         measure(QUOTA, 0);
         measure(0, 20);
         meter.admit(QUOTA).unwrap();
-        meter.add_overhead(Overhead::Chunks, QUOTA);
+        meter.add_overhead(Overhead::Garbage, QUOTA);
         measure(0, 40);
         assert_eq!(meter.admit(QUOTA).unwrap_err().code, FailureCode::Overloaded);
         measure(0, 200);

@@ -1,10 +1,12 @@
 //! The grants of the principal that signed a request, and the audit entry of a request that changes a table.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Error, ErrorKind, Invocation, Operation, Requester, ResponseQuota, StorageQuota};
+use quorate_dynamodb::{
+    Error, ErrorKind, Invocation, Operation, Requester, ResponseQuota, StorageQuota, StorageQuotas,
+};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::request_record::ResourceAccess;
 use quorate_frontend::{Backend, ClientIdentity, StorageMeter, request_record};
@@ -131,7 +133,24 @@ impl StorageQuota for MeteredQuota {
         self.0.add_overhead(kind, bytes);
     }
 
+    fn admit_index(&self) -> Result<(), Error> {
+        let bytes = self.0.usage_with_pending();
+        self.0.admit(0).and_then(|()| self.0.require_room(bytes)).map_err(from_failure)?;
+        self.0.add_overhead(Overhead::Garbage, bytes);
+        Ok(())
+    }
+
     fn add_deleted_table(&self) {
-        self.0.add_overhead(Overhead::Tombstones, self.0.usage_with_pending());
+        self.0.add_overhead(Overhead::Garbage, self.0.usage_with_pending());
+    }
+}
+
+/// The meters of a node. The reference is weak, because the node keeps the `Database` that has it.
+#[derive(Debug)]
+pub(crate) struct NodeQuotas(pub(crate) Weak<dyn Backend>);
+
+impl StorageQuotas for NodeQuotas {
+    fn get(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>> {
+        Some(Arc::new(MeteredQuota(self.0.upgrade()?.dynamodb_meter(table.as_str())?)))
     }
 }

@@ -8,6 +8,7 @@ use quorate_frontend::{Backend, BufferKind, NodeItemStore, RetryPolicy, ShardCli
 use quorate_protocol::types::TableOwner;
 
 use crate::memory::RequestBudget;
+use crate::requester::NodeQuotas;
 use crate::stats::DynamoDbStats;
 
 /// The state that a node's DynamoDB requests and its background task share.
@@ -26,9 +27,11 @@ impl DynamoDbShared {
     pub fn new(backend: Arc<dyn Backend>, config: Option<&DynamoDbConfig>) -> Arc<Self> {
         let region = config.map_or(DynamoDbConfig::REGION_DEFAULT, |config| &config.region);
         let account = config.map_or(DynamoDbConfig::ACCOUNT_DEFAULT, |config| &config.account);
+        let database = Database::new(region, account);
+        database.set_quotas(NodeQuotas(Arc::downgrade(&backend)));
         Arc::new(Self {
             shards: ShardClient::new(backend.clone(), RetryPolicy::UnlessOverloaded, TableOwner::DynamoDb),
-            database: Database::new(region, account),
+            database,
             memory: RequestBudget::new(
                 backend.memory_budget(BufferKind::DynamoDbRequests),
                 backend.memory().plan().overdraft_bytes,

@@ -52,6 +52,6 @@ pub use injected_bug::InjectedBug;
 pub use items::REQUEST_TIMEOUT;
 pub use operations::{Call, DecodedRequest, Operation};
 pub use receipts::{Invocation, Receipts};
-pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, Store};
+pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, StorageQuotas, Store};
 pub use stats::{Counter, Stats};
 pub use transactions::{CancellationReason, CommittedTransactions};

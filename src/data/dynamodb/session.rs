@@ -1,6 +1,7 @@
 //! The state in which a request runs: the node's [`Database`], a [`Store`] and a [`Requester`].
 
-use std::sync::Arc;
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
 
 use quorate_model::item_store::ScanStore;
 use quorate_model::registers::SpawningStore;
@@ -79,8 +80,19 @@ pub trait StorageQuota: Send + Sync {
     /// Counts the overhead of an admitted write.
     fn add_overhead(&self, _kind: Overhead, _bytes: u64) {}
 
-    /// Counts the items of the table, which was just deleted, as overhead. Their purge leaves tombstones.
+    /// Admits a new index, whose entries count as garbage of the table's size until they are measured or purged.
+    fn admit_index(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Counts the items of the table, which is being deleted, as garbage until they are purged.
     fn add_deleted_table(&self) {}
+}
+
+/// The storage quotas of all tables, for the background jobs, whose deletes leave tombstones too.
+pub trait StorageQuotas: Debug + Send + Sync {
+    /// Returns the storage quota of a table, if it has one.
+    fn get(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>>;
 }
 
 /// The state that all requests to one node share.
@@ -95,13 +107,14 @@ pub struct Database {
     pub(crate) archive: ArchiveCache,
     pub(crate) batchers: Batchers,
     pub(crate) noticed_events: NoticedEvents,
-    stream_limits: std::sync::OnceLock<StreamLimits>,
+    stream_limits: OnceLock<StreamLimits>,
+    quotas: OnceLock<Box<dyn StorageQuotas>>,
     /// The sizes of the streams that the node sweeps, and their limit.
     pub stream_sizes: StreamSizes,
     /// The counters of the node.
     pub stats: Stats,
     #[cfg(any(test, feature = "fault-injection"))]
-    injected_bug: std::sync::OnceLock<InjectedBug>,
+    injected_bug: OnceLock<InjectedBug>,
 }
 
 impl Database {
@@ -118,12 +131,22 @@ impl Database {
             archive: ArchiveCache::default(),
             batchers: Batchers::default(),
             noticed_events: NoticedEvents::default(),
-            stream_limits: std::sync::OnceLock::new(),
+            stream_limits: OnceLock::new(),
+            quotas: OnceLock::new(),
             stream_sizes: StreamSizes::default(),
             stats: Stats::default(),
             #[cfg(any(test, feature = "fault-injection"))]
-            injected_bug: std::sync::OnceLock::new(),
+            injected_bug: OnceLock::new(),
         })
+    }
+
+    /// Makes the background jobs count their overhead in `quotas`. Only the first call counts.
+    pub fn set_quotas(&self, quotas: impl StorageQuotas + 'static) {
+        self.quotas.get_or_init(|| Box::new(quotas));
+    }
+
+    pub(crate) fn storage_quota(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>> {
+        self.quotas.get()?.get(table)
     }
 
     /// Injects a bug, so that a test can show that a checker detects it. Only the first call counts.

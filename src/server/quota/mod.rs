@@ -120,7 +120,7 @@ impl Meters {
             TableWrite::Delete => {}
             TableWrite::Resolve => meter.require_room(overhead)?,
             // Renewing or releasing a lock rewrites its queue.
-            TableWrite::Rewrite(value) if meter.has_room(overhead) && is_lock_value(value) => {
+            TableWrite::Rewrite(value) if meter.has_lock_reserve() && is_lock_value(value) => {
                 overhead += value.len() as u64;
             }
             TableWrite::Put(value) | TableWrite::Rewrite(value) => {

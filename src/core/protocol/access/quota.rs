@@ -197,8 +197,8 @@ impl Quotas {
 pub enum Overhead {
     /// Bytes that the next measurement includes, if they are still there.
     Unmeasured,
-    /// The chunks of an upload, which await object GC if it fails or its object is replaced.
-    Chunks,
+    /// Data that may await its deletion by a background job: the chunks of an upload, a new index or a deleted table.
+    Garbage,
     /// The receipts by which the retries of an SDK are recognized.
     Receipts,
     /// Records that stay until tombstones are purged.
@@ -221,9 +221,9 @@ impl Overhead {
 pub struct OverheadStatus {
     /// The bytes that the latest measurement has found in addition to the usage.
     pub measured: u64,
-    /// The chunks that were recently written through this node.
-    pub local_chunks: u64,
-    /// The receipts and tombstones that the requests to this node have left.
+    /// The [`Overhead::Garbage`] of the recent requests to this node.
+    pub local_garbage: u64,
+    /// The receipts and tombstones that the requests to this node and its jobs have left.
     pub local_records: u64,
 }
 

@@ -226,8 +226,8 @@ impl ItemQuota {
         if new.is_none() {
             // The item's receipts move to a row of the archive.
             tombstones += self.tombstone_bytes + Overhead::RECORD_BYTES;
-        } else if is_intent || table.ttl_attribute.is_some() {
-            // An abort or an expiry deletes the new records without a request.
+        } else if is_intent {
+            // An abort deletes the new records without a request.
             tombstones += created;
         }
         if table.open_stream().is_some() {

@@ -80,7 +80,11 @@ impl<S: Store> LeasedTable<S> {
         let mut freeing_space: Option<Box<Self>> = None;
         loop {
             let table = freeing_space.as_deref().unwrap_or(self);
-            let quota = requester.and_then(|requester| requester.storage_quota(&self.definition().name));
+            let name = &self.definition().name;
+            let quota = match write.action {
+                Action::Expire { .. } => self.database.storage_quota(name),
+                _ => requester.and_then(|requester| requester.storage_quota(name)),
+            };
             let queued = QueuedWrite {
                 write: Arc::downgrade(write),
                 table: table.clone(),

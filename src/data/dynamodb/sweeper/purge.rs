@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_model::registers;
+use quorate_protocol::access::Overhead;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::GetReply;
@@ -60,6 +61,10 @@ impl Purge {
         let mut page = ItemPage::read(store, id, &self.cursor).await?;
         self.may_be_last &= page.items.is_empty() && page.unreadable.is_empty();
         let mut slice = Slice { warning: page.unreadable.pop(), ..Slice::after(Duration::ZERO) };
+        if let Some(quota) = cx.database.storage_quota(name) {
+            let bytes = page.items.iter().map(|(address, _)| Overhead::record_bytes(address) as u64).sum();
+            quota.add_overhead(Overhead::Tombstones, bytes);
+        }
         let deletes: Vec<_> = page.items.into_iter().map(|item| delete(store, item)).collect();
         for result in join_all(deletes).await {
             cx.stats().purged_items += u64::from(slice.note(result) == Some(true));

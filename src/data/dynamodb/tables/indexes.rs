@@ -380,6 +380,10 @@ impl IndexUpdates {
         self.created.is_none() && self.deleted.is_none() && self.changed.is_empty()
     }
 
+    pub(super) const fn creates_index(&self) -> bool {
+        self.created.is_some()
+    }
+
     /// Returns the index of `table` that is to be deleted.
     pub(super) fn deleted_from(&self, table: &TableDefinition) -> Option<IndexDefinition> {
         table.indexes.iter().find(|index| Some(&index.name) == self.deleted.as_ref()).cloned()

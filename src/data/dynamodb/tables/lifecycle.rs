@@ -357,11 +357,13 @@ impl Request for UpdateTable {
         let (change, index_updates) = self.into_change(&TableId::new(session.store.random_id()))?;
         let now = session.store.now();
         let mut deleted = None;
+        let mut quota = if index_updates.creates_index() { session.requester.storage_quota(&name) } else { None };
         let mut update = |table: &mut TableDefinition| {
             deleted = index_updates.deleted_from(table);
             stream.map_or(Ok(()), |stream| stream.update(table, session.database, &session.store))?;
             change.update(&mut table.settings, now)?;
-            index_updates.apply(table)
+            index_updates.apply(table)?;
+            quota.take().map_or(Ok(()), |quota| quota.admit_index())
         };
         let table = catalog::alter_table(session, &name, &mut update).await?;
         // The change is made, so it must not be reported as failed. The sweeper repeats this step.
@@ -393,6 +395,7 @@ impl Request for DeleteTable {
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let name = required(self.table_name.as_ref())?;
         let mut deleted = None;
+        let mut quota = session.requester.storage_quota(name);
         catalog::alter(session, name, &mut |entry: &mut CatalogEntry| {
             let table = entry.drop_table().ok_or_else(|| catalog::not_found(name))?;
             // The table of a failed restore cannot be updated, so its protection could not be switched off.
@@ -402,14 +405,15 @@ impl Request for DeleteTable {
                      protection first.",
                 ));
             }
+            // A client that disconnects must not evade this, so it precedes the write.
+            if let Some(quota) = quota.take() {
+                quota.add_deleted_table();
+            }
             deleted = Some(table);
             Ok(())
         })
         .await?;
         let table = deleted.expect("a successful change has run its function");
-        if let Some(quota) = session.requester.storage_quota(name) {
-            quota.add_deleted_table();
-        }
         let mut description = describe(session.database, &table, "DELETING");
         if let Json::Object(members) = &mut description {
             members.retain(|name, _| !OMITTED_WHEN_DELETED.contains(&name.as_str()));

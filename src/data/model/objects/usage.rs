@@ -11,8 +11,8 @@ use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, is_upload_key};
 use crate::registers::RegisterStore;
 
-/// The approximate size of a manifest without its name, labels and content.
-const MANIFEST_BYTES_MIN: usize = 128;
+/// The approximate size of the record of a manifest, without its name, labels and content.
+const MANIFEST_BYTES_MIN: usize = Overhead::RECORD_BYTES + 128;
 /// The approximate size of the record of a part, with its address and checksums.
 const PART_RECORD_BYTES: usize = Overhead::RECORD_BYTES + 200;
 
@@ -53,7 +53,7 @@ impl UsagePass {
         let label_bytes: usize = pairs.map(|(name, value)| name.len() + value.len()).sum();
         let manifest = (MANIFEST_BYTES_MIN + name.len() + label_bytes) as u64;
         self.quota_bytes = self.quota_bytes.saturating_add(size.max(manifest));
-        self.overhead += size.min(manifest) + Overhead::RECORD_BYTES as u64;
+        self.overhead += size.min(manifest);
     }
 
     /// Counts a page of objects or the parts of one upload, and returns whether that was the last step.
