@@ -15,7 +15,9 @@ use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, Wr
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Overhead, Resource};
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Address, Instant, OBJECTS_TABLE, PartitionId, TableClass, TableName, WallTime};
+use quorate_protocol::types::{
+    Address, Instant, OBJECTS_TABLE, PartitionId, TableClass, TableName, VERSIONS_TABLE, WallTime,
+};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCause, FailureCode, GetReply, GetRequest, LogStart, PutReply,
     PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, WaitRequest,
@@ -133,18 +135,19 @@ impl NodeItemStore {
 
     /// Counts the overhead of a write of the object store, with the `value` that it stores, if any.
     ///
-    /// Every record that is not a manifest or an upload counts as a tombstone from the start, because object GC
+    /// Every record that is not a version or an upload counts as a tombstone from the start, because object GC
     /// deletes it without a meter.
     fn add_overhead(&self, address: &Address, value: Option<&Bytes>) {
-        // A background job serves all buckets. The key of a manifest or an upload is the name of its bucket.
+        let is_measured = [OBJECTS_TABLE, VERSIONS_TABLE].contains(&address.table().as_str());
+        // A background job serves all buckets. The key of a version or an upload is the name of its bucket.
         let find_meter = || {
-            let bucket = str::from_utf8(address.key()).ok().filter(|_| address.table().as_str() == OBJECTS_TABLE)?;
+            let bucket = str::from_utf8(address.key()).ok().filter(|_| is_measured)?;
             self.shards.backend.bucket_meter(bucket)
         };
         let Some(meter) = self.bucket_meter.clone().or_else(find_meter) else { return };
         let record = Overhead::record_bytes(address) as u64;
         let value_bytes = value.map_or(0, Bytes::len) as u64;
-        if value.is_some() && address.table().as_str() == OBJECTS_TABLE {
+        if value.is_some() && is_measured {
             meter.add_overhead(Overhead::Unmeasured, record + value_bytes);
             meter.add_overhead(Overhead::Receipts, RECEIPT_BYTES);
         } else if TableClass::of(address.table().as_bytes()).holds_chunks() {

@@ -10,7 +10,9 @@ use quorate_dynamodb::tables::{TableDefinition, list_definitions};
 use quorate_frontend::Backend as _;
 use quorate_http::MemberQuery;
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, OBJECTS_TABLE, PartitionId, TableName};
+use quorate_protocol::types::{
+    CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE, OBJECTS_TABLE, PartitionId, TableName, VERSIONS_TABLE,
+};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     Failure, Gathered, HotKeys, KeyLoad, Load, PartitionLoad, RequestTrace, TRACES_MAX, TraceQuery, decode_control,
@@ -152,6 +154,10 @@ fn use_public_names(key: &mut KeyLoad, definitions: &[TableDefinition]) {
     } else if key.table == OBJECTS_TABLE {
         key.table = format!("bucket:{}", String::from_utf8_lossy(&key.key));
         key.key = key.sort.replace(Vec::new()).unwrap_or_else(|| b"(all objects)".to_vec());
+    } else if key.table == VERSIONS_TABLE {
+        key.table = format!("bucket:{}", String::from_utf8_lossy(&key.key));
+        key.key = b"(noncurrent versions)".to_vec();
+        key.sort = None;
     } else if key.table == DYNAMODB_CATALOG_TABLE {
         key.table = "(definitions of DynamoDB tables)".into();
     } else if key.table.starts_with("quorate.ddb.") {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_client::{Client, wall_clock_now};
 use quorate_model::objects::{
-    BucketName, ByteSource, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName,
+    BucketName, ByteSource, Deletion, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName,
 };
 
 use super::cluster::{TestCluster, runtime};
@@ -57,7 +57,7 @@ impl TestCluster {
         let (bucket, name) = parse_path(path);
         let deleted =
             self.with_client(async |client| client.objects().delete(&bucket, &name, &ObjectCondition::None).await);
-        assert!(deleted.expect("failed to delete the object"), "{path} does not exist");
+        assert_ne!(deleted.expect("failed to delete the object"), Deletion::Absent, "{path} does not exist");
     }
 
     /// Runs `action` with a new client of `app`.

@@ -24,8 +24,8 @@ use futures_util::{TryStreamExt as _, stream};
 use quorate_model::item_store::Attempt;
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
-    BucketName, Expiration, Invocation, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError, ObjectLabels,
-    ObjectName, ObjectStore, PartSelection, first_manifest_address, manifest_address,
+    BucketName, Deletion, Expiration, Invocation, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError,
+    ObjectLabels, ObjectName, ObjectStore, PartSelection, first_manifest_address, manifest_address,
 };
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
@@ -383,7 +383,7 @@ async fn put_during_expiration(store: &SimItemStore, content_id: u64) -> Result<
     put("").await?;
     let (expired, replaced) = join(objects.lifecycle_step(&bucket, &mut LifecycleCursor::default()), put("new")).await;
     replaced?;
-    if !objects.delete(&bucket, &name, &ObjectCondition::None).await? {
+    if objects.delete(&bucket, &name, &ObjectCondition::None).await? == Deletion::Absent {
         store.state().findings.wrongly_expired = Some(name);
     }
     expired.map(drop)

@@ -87,7 +87,8 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         }
         ObjectError::ConditionFailed(ObjectCondition::Absent) => return precondition_failed("If-None-Match"),
         ObjectError::ConditionFailed(_) => return precondition_failed("If-Match"),
-        ObjectError::BucketHasNewerObject(_) => Code::BucketNotEmpty,
+        ObjectError::BucketHasNewerObject(_) | ObjectError::BucketHasUnlistedVersions(_) => Code::BucketNotEmpty,
+        ObjectError::NoSuchVersion(..) | ObjectError::DeleteMarker { .. } => Code::NoSuchKey,
         ObjectError::Contended => Code::SlowDown,
         ObjectError::Name(NameError::InvalidBucket(_)) => Code::InvalidBucketName,
         ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,
@@ -108,7 +109,10 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::TooLarge => Code::EntityTooLarge,
         ObjectError::Source(source) => return body_error(source),
         ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,
-        ObjectError::Record(_) | ObjectError::OutcomeUnknown(_) => Code::InternalError,
+        ObjectError::Record(_)
+        | ObjectError::UndecodableHead(_)
+        | ObjectError::UndecodableVersion(..)
+        | ObjectError::OutcomeUnknown(_) => Code::InternalError,
         ObjectError::Store(failure) if failure.cause == FailureCause::StorageQuota => Code::QuotaExceeded,
         ObjectError::Store(failure) => match failure.code {
             FailureCode::Overloaded | FailureCode::TooManySiblings => Code::SlowDown,

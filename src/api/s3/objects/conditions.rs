@@ -139,7 +139,7 @@ mod tests {
         let name = "a".to_owned();
         let etag = "e".to_owned();
         let labels = quorate_model::objects::ObjectLabels::default();
-        let info = ObjectInfo { name, size: 1, etag, modified: WallTime::from_millis(5_500), labels };
+        let info = ObjectInfo { name, version: None, size: 1, etag, modified: WallTime::from_millis(5_500), labels };
         let before = "Thu, 01 Jan 1970 00:00:04 GMT";
         let same = "Thu Jan  1 00:00:05 1970";
         let cases: [(&[_], _); _] = [

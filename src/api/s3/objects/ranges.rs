@@ -120,7 +120,14 @@ mod tests {
     fn info(size: u64) -> ObjectInfo {
         let name = "a".to_owned();
         let etag = "e".to_owned();
-        ObjectInfo { name, size, etag, modified: WallTime::from_millis(0), labels: ObjectLabels::default() }
+        ObjectInfo {
+            name,
+            version: None,
+            size,
+            etag,
+            modified: WallTime::from_millis(0),
+            labels: ObjectLabels::default(),
+        }
     }
 
     /// Resolves a `Range` header to a byte range and a `Content-Range` value.

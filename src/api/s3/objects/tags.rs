@@ -32,12 +32,12 @@ pub(crate) fn describe_tags(tags: &BTreeMap<String, String>) -> Response {
 
 pub(crate) async fn put_tags(request: &S3Request) -> S3Result<Response> {
     let tags = parse_document(request.xml("Tagging").await?)?;
-    request.objects().set_tags((request.bucket(), request.key()), tags).await.map_err(to_s3_error)?;
+    request.objects().set_tags((request.bucket(), request.key()), None, tags).await.map_err(to_s3_error)?;
     Ok(response::empty(StatusCode::OK))
 }
 
 pub(crate) async fn delete_tags(request: &S3Request) -> S3Result<Response> {
-    request.objects().set_tags((request.bucket(), request.key()), BTreeMap::new()).await.map_err(to_s3_error)?;
+    request.objects().set_tags((request.bucket(), request.key()), None, BTreeMap::new()).await.map_err(to_s3_error)?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 

@@ -119,7 +119,7 @@ pub(crate) fn admit_write(request: &S3Request) -> S3Result<()> {
 /// Refuses a delete that would only add overhead, if the bucket has no room for that.
 pub(crate) async fn admit_delete(request: &S3Request, name: &ObjectName, condition: &ObjectCondition) -> S3Result<()> {
     let Some(meter) = request.bucket_meter().filter(|meter| !meter.has_room(0)) else { return Ok(()) };
-    if Box::pin(request.objects().would_delete(request.bucket(), name, condition)).await.map_err(to_s3_error)? {
+    if Box::pin(request.objects().would_delete((request.bucket(), name), None, condition)).await.map_err(to_s3_error)? {
         return Ok(());
     }
     meter.require_room(0).map_err(quota_error)

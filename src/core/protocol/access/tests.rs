@@ -8,7 +8,7 @@ use super::*;
 use crate::register::{Change, Condition, Revision};
 use crate::types::{
     Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, CHUNKS_TABLE, Consistency, DYNAMODB_CATALOG_TABLE, Expiry, Hlc,
-    OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, PartitionId, Strictness, TableName, WallTime, WriteId,
+    OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, PartitionId, Strictness, TableName, VERSIONS_TABLE, WallTime, WriteId,
 };
 use crate::wire::{
     AccessRule, Body, ChangesRequest, GetRequest, InspectRequest, Kind, LogStart, PutRequest, RangeRequest,
@@ -302,7 +302,15 @@ fn write_requests(table: &'static str) -> Vec<(Kind, Bytes)> {
 
 #[test]
 fn writes_to_the_object_store_and_to_dynamodb_tables_need_the_admin_level() {
-    let objects = [BUCKETS_TABLE, BUCKET_CONFIGS_TABLE, OBJECTS_TABLE, PARTS_TABLE, CHUNKS_TABLE, OBJECT_GC_TABLE];
+    let objects = [
+        BUCKETS_TABLE,
+        BUCKET_CONFIGS_TABLE,
+        OBJECTS_TABLE,
+        VERSIONS_TABLE,
+        PARTS_TABLE,
+        CHUNKS_TABLE,
+        OBJECT_GC_TABLE,
+    ];
     let dynamodb = [DYNAMODB_CATALOG_TABLE, "quorate.ddb.0123456789abcdef0123456789abcdef.cas"];
     for table in objects.into_iter().chain(dynamodb) {
         let resource = Resource::Table(table.as_bytes());

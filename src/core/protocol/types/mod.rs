@@ -27,6 +27,6 @@ pub use quorum::{Consistency, QuorumSize, Strictness};
 pub use table_class::{
     AUDIT_TABLE, BACKUPS_TABLE, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, BackupRule, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE,
     DYNAMODB_TOTAL_TABLE, DYNAMODB_TRANSACTIONS_TABLE, OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, TableClass,
-    TableGrant, TableOwner, counted_name,
+    TableGrant, TableOwner, VERSIONS_TABLE, counted_name,
 };
 pub use time::{Hlc, Instant, WallTime, backoff};

@@ -14,6 +14,8 @@ pub const BUCKETS_TABLE: &str = "quorate.buckets~16.cas";
 pub const BUCKET_CONFIGS_TABLE: &str = "quorate.bucket-config.cas";
 /// The table of object manifests and of uploads in progress.
 pub const OBJECTS_TABLE: &str = "quorate.objects.cas";
+/// The table of the noncurrent versions of objects.
+pub const VERSIONS_TABLE: &str = "quorate.object-versions.cas";
 /// The table of the parts of multipart uploads, and of the lists of parts in completed objects.
 pub const PARTS_TABLE: &str = "quorate.object-parts.cas";
 /// The table of object chunks.
@@ -41,6 +43,7 @@ const INTERNAL_TABLES: &[(&str, TableOwner, TableGrant, BackupRule)] = &[
     (BUCKETS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Buckets),
     (BUCKET_CONFIGS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Buckets),
     (OBJECTS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Objects),
+    (VERSIONS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::ObjectContent),
     (PARTS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::ObjectContent),
     (CHUNKS_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::ObjectContent),
     (OBJECT_GC_TABLE, TableOwner::ObjectStore, TableGrant::AllBuckets, BackupRule::Omit),

@@ -12,15 +12,19 @@
 //!
 //! No write can thus come between a condition and its change. [Object GC](super::gc_record) relies on this order.
 //! The write of step 3 also [recognizes other attempts](super::invocation) of the request.
+//!
+//! Step 2 also reads the bucket's record. If the bucket or the object is [versioned](super::versions), the commit
+//! continues in a loop whose step 2 settles the head instead of releasing chunks.
 
 use std::future::ready;
 
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::{OptionFuture, join, join3};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 
+use super::buckets::BucketRecord;
 use super::error::ObjectError;
 use super::extent::Extent;
 use super::gc_record::{GcCause, GcRecord};
@@ -28,11 +32,14 @@ use super::invocation::{Target, TargetWrite};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels};
 use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
-use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, revision_of};
 use super::upload::upload_address;
+use super::versions::head::Head;
+use super::versions::{ObjectVersion, VersionId, Versioning};
 use crate::registers::{RecentDeletes, RegisterStore};
 
-/// The state that an object must have for a put, completion or delete to apply.
+/// The state that the current version of an object must have for a put, completion or delete to apply. A delete marker
+/// counts as absent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectCondition {
     /// Any state.
@@ -47,6 +54,17 @@ pub enum ObjectCondition {
     ETag(String),
     /// The object exists and has this ETag and these labels, so that rewriting it undoes no other write.
     Unchanged(String, Box<ObjectLabels>),
+}
+
+/// The effect of a delete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deletion {
+    /// The object or version did not exist.
+    Absent,
+    /// The object or version was destroyed.
+    Removed,
+    /// This delete marker was added, or was destroyed by a delete of its ID.
+    Marker(VersionId),
 }
 
 /// The way in which a change of a manifest succeeded.
@@ -73,19 +91,87 @@ impl CommitOutcome {
     }
 }
 
-/// A requested change of an object.
-struct Commit<'a> {
+/// The identity that a version has in a backup.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Original {
+    pub(super) write_time: Hlc,
+    /// The ID, if the version keeps it. The condition of the commit then applies to the version with this ID.
+    pub(super) id: Option<VersionId>,
+}
+
+/// A requested change of an object, and what its attempts have learned.
+pub(super) struct Commit<'a> {
     bucket: &'a BucketName,
     name: &'a ObjectName,
     condition: &'a ObjectCondition,
     /// The new manifest, or `None` for a delete.
     new: Option<&'a Manifest>,
-    /// The write that stores `new`.
-    change: Change,
+    original: Option<Original>,
+    /// The bucket's record at its latest read.
+    record: Option<BucketRecord>,
+    /// Whether the bucket existed after the head did. If it is being deleted, object GC will then find the head.
+    has_confirmed_bucket: bool,
+    is_versioned: bool,
+}
+
+/// The result of a [`Commit`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Committed {
+    pub(super) outcome: CommitOutcome,
+    /// The ID of the new version or marker, if the commit was versioned.
+    pub(super) version: Option<VersionId>,
+    /// The record with which the caller must [keep the bucket](ObjectStore::keep_bucket), if it must.
+    pub(super) unconfirmed_bucket: Option<BucketRecord>,
+}
+
+impl<'a> Commit<'a> {
+    pub(super) fn new(
+        (bucket, name): (&'a BucketName, &'a ObjectName),
+        condition: &'a ObjectCondition,
+        new: Option<&'a Manifest>,
+        original: Option<Original>,
+    ) -> Self {
+        let is_versioned = original.is_some_and(|original| original.id.is_some());
+        Self { bucket, name, condition, new, original, record: None, has_confirmed_bucket: false, is_versioned }
+    }
+
+    /// Supplies the bucket's record, which a put needs before it can create an object without a read.
+    pub(super) fn with_record(mut self, record: BucketRecord) -> Self {
+        self.learn(record);
+        self
+    }
+
+    fn learn(&mut self, record: BucketRecord) {
+        self.record = Some(record);
+        self.is_versioned |= record.versioning == Versioning::Enabled;
+    }
+
+    fn kept_id(&self) -> Option<VersionId> {
+        self.original?.id
+    }
+
+    /// Returns the write that replaces `head`, which must be settled.
+    fn change(&self, mut head: Head) -> Change {
+        let preserved_time = self.original.map(|original| original.write_time);
+        match (self.original, self.new) {
+            (Some(Original { write_time, id: Some(id) }), new) => {
+                head.is_versioned = true;
+                head.set(ObjectVersion { id, write_time, manifest: new.cloned() });
+                head.rewrite()
+            }
+            // By an old time, the former version would long have been noncurrent, and be due for lifecycle rules.
+            (_, new) if self.is_versioned => {
+                let preserved_time = preserved_time.filter(|_| head.current.is_none());
+                head.add(new, preserved_time)
+            }
+            (_, Some(new)) => Change::Put { value: new.encode(), expires_at: Expiry::NEVER, preserved_time },
+            (_, None) => Change::Delete,
+        }
+    }
 }
 
 impl ObjectCondition {
-    fn check<E: std::error::Error>(
+    pub(super) fn check<E: std::error::Error>(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         current: Option<&Manifest>,
@@ -105,13 +191,15 @@ impl ObjectCondition {
     fn outcome<E: std::error::Error>(
         &self,
         write: &TargetWrite,
-        new: Option<&Manifest>,
+        commit: &Commit<'_>,
     ) -> Result<CommitOutcome, ObjectError<E>> {
         match write {
             TargetWrite::Applied(revision) => Ok(CommitOutcome::Written(*revision)),
             TargetWrite::AppliedEarlier(revision) => Ok(CommitOutcome::WrittenEarlier(*revision)),
             // The other attempt may have failed, as a copy does whose source is missing.
-            TargetWrite::Canceled if *self == Self::None && new.is_some() => Err(ObjectError::Contended),
+            TargetWrite::Canceled if *self == Self::None && (commit.new.is_some() || commit.is_versioned) => {
+                Err(ObjectError::Contended)
+            }
             TargetWrite::Canceled if *self == Self::None => Ok(CommitOutcome::Superseded),
             TargetWrite::Canceled | TargetWrite::ConditionFailed(_) => Err(ObjectError::ConditionFailed(self.clone())),
         }
@@ -119,36 +207,48 @@ impl ObjectCondition {
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
-    /// Deletes an object if `condition` holds. Returns `false` if it did not exist.
+    /// Deletes an object if `condition` holds. In a versioned bucket, this adds a delete marker and destroys nothing.
     pub async fn delete(
         &self,
         bucket: &BucketName,
         name: &ObjectName,
         condition: &ObjectCondition,
-    ) -> Result<bool, StoreError<I>> {
-        let outcome = self.commit((bucket, name), condition, None, None).await;
-        if matches!(outcome, Ok(CommitOutcome::AlreadyAbsent) | Err(ObjectError::NoSuchObject(..))) {
+    ) -> Result<Deletion, StoreError<I>> {
+        let committed = self.commit(Commit::new((bucket, name), condition, None, None)).await;
+        if matches!(committed, Err(ObjectError::NoSuchObject(..))) {
             self.find_bucket(bucket).await?;
         }
-        if outcome? != CommitOutcome::AlreadyAbsent {
-            return Ok(true);
+        let Committed { outcome, version, unconfirmed_bucket } = committed?;
+        if let Some(marker) = version {
+            self.keep_bucket(bucket, unconfirmed_bucket).await;
+            return Ok(Deletion::Marker(marker));
+        }
+        if outcome != CommitOutcome::AlreadyAbsent {
+            return Ok(Deletion::Removed);
         }
         // The tombstone stops a restore that has yet to reach the object.
-        self.write_if(manifest_address(bucket, name), Condition::Absent, Change::Delete).await.map(|_| false)
+        let tombstone = self.write_if(manifest_address(bucket, name), Condition::Absent, Change::Delete).await;
+        tombstone.map(|_| Deletion::Absent)
     }
 
-    /// Returns whether the object exists and `condition` holds for it.
+    /// Returns whether the version `id` exists, or else a current version that is not a marker, and `condition` holds.
     pub async fn would_delete(
         &self,
-        bucket: &BucketName,
-        name: &ObjectName,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: Option<VersionId>,
         condition: &ObjectCondition,
     ) -> Result<bool, StoreError<I>> {
-        Ok(match Manifest::of(&self.read(manifest_address(bucket, name)).await?) {
-            Ok(None) => false,
-            Ok(Some(manifest)) => condition.check::<I::Error>((bucket, name), Some(&manifest)).is_ok(),
-            Err(_) => matches!(condition, ObjectCondition::None | ObjectCondition::Present),
-        })
+        let Ok(head) = Head::of(&self.read(manifest_address(bucket, name)).await?) else {
+            return Ok(matches!(condition, ObjectCondition::None | ObjectCondition::Present));
+        };
+        if condition.check::<I::Error>((bucket, name), head.manifest()).is_err() {
+            return Ok(false);
+        }
+        let Some(id) = id else { return Ok(head.manifest().is_some()) };
+        match self.find_version((bucket, name), &head, id).await {
+            Err(ObjectError::UndecodableVersion(..)) => Ok(true),
+            found => Ok(found?.is_some()),
+        }
     }
 
     /// Ends a request that has failed before it could change an object, so that no late attempt changes it.
@@ -157,49 +257,46 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(self.target(manifest_address(bucket, name)).resolve().await?.is_some())
     }
 
-    /// Replaces an object's manifest with `new`, or deletes it, if `condition` holds.
+    /// Replaces an object's manifest with a new one, or deletes it, if the condition holds.
     ///
-    /// Fails with `NoSuchUpload` if the upload of `new` was abandoned or is already committed.
-    pub(super) async fn commit(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        condition: &ObjectCondition,
-        new: Option<&Manifest>,
-        preserved_time: Option<Hlc>,
-    ) -> Result<CommitOutcome, StoreError<I>> {
-        self.commit_after(ready(Ok(())), None, (bucket, name), condition, new, preserved_time).await
+    /// Fails with `NoSuchUpload` if the upload of the new manifest was abandoned or is already committed.
+    pub(super) async fn commit(&self, commit: Commit<'_>) -> Result<Committed, StoreError<I>> {
+        self.commit_after(ready(Ok(())), None, commit).await
     }
 
-    /// Like [`Self::commit`], but runs the first steps while `content` stores the chunks or the part list of `new`.
+    /// Like [`Self::commit`], but runs the first steps while `content` stores the chunks or the part list.
     ///
     /// `known` is the result of step 1, if the caller has already read the manifest.
     pub(super) async fn commit_after(
         &self,
         content: impl Future<Output = Result<(), StoreError<I>>> + Send,
         known: Option<GetReply>,
-        (bucket, name): (&BucketName, &ObjectName),
-        condition: &ObjectCondition,
-        new: Option<&Manifest>,
-        preserved_time: Option<Hlc>,
-    ) -> Result<CommitOutcome, StoreError<I>> {
-        let mut target = self.target(manifest_address(bucket, name));
-        let change = new.map_or(Change::Delete, |new| Change::Put {
-            value: new.encode(),
-            expires_at: Expiry::NEVER,
-            preserved_time,
-        });
-        let commit = Commit { bucket, name, condition, new, change };
-        let result = self.try_commit(&mut target, content, known, commit).await;
+        mut commit: Commit<'_>,
+    ) -> Result<Committed, StoreError<I>> {
+        let mut target = self.target(manifest_address(commit.bucket, commit.name));
+        // Later versions must get greater IDs, whatever the clocks.
+        target.revision_floor = commit.kept_id().filter(|id| *id != VersionId::NULL).map(VersionId::revision);
+        let mut result = self.try_commit(&mut target, content, known, &mut commit).await;
         let ends_without_write = match &result {
             Ok(outcome) => matches!(outcome, CommitOutcome::AlreadyAbsent | CommitOutcome::Superseded),
             // This condition is not the client's. The next attempt reads the object again, and may succeed.
-            Err(_) if matches!(condition, ObjectCondition::Unchanged(..)) => false,
-            Err(error) => matches!(error, ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..)),
+            Err(_) if matches!(commit.condition, ObjectCondition::Unchanged(..)) => false,
+            Err(error) => matches!(
+                error,
+                ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..) | ObjectError::NoSuchBucket(_)
+            ),
         };
         if ends_without_write && let Some(revision) = target.resolve().await? {
-            return Ok(CommitOutcome::WrittenEarlier(revision));
+            result = Ok(CommitOutcome::WrittenEarlier(revision));
         }
-        result
+        let outcome = result?;
+        let version = match outcome {
+            CommitOutcome::Written(revision) | CommitOutcome::WrittenEarlier(revision) if commit.is_versioned => {
+                commit.kept_id().or(Some(VersionId::of_commit(revision)))
+            }
+            _ => None,
+        };
+        Ok(Committed { outcome, version, unconfirmed_bucket: commit.record.filter(|_| !commit.has_confirmed_bucket) })
     }
 
     async fn try_commit(
@@ -207,14 +304,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         target: &mut Target<'_, I>,
         content: impl Future<Output = Result<(), StoreError<I>>> + Send,
         known: Option<GetReply>,
-        Commit { bucket, name, condition, new, change }: Commit<'_>,
+        commit: &mut Commit<'_>,
     ) -> Result<CommitOutcome, StoreError<I>> {
-        let may_create = matches!(condition, ObjectCondition::None | ObjectCondition::Absent);
-        let known = if may_create && new.is_some_and(|new| new.upload().is_none()) {
+        let may_create = matches!(commit.condition, ObjectCondition::None | ObjectCondition::Absent);
+        let known = if may_create && commit.new.is_some_and(|new| new.upload().is_none()) {
             // Creating an inline object involves no chunks, so it needs no read.
-            match target.write_if(Condition::Absent, change.clone()).await? {
+            match target.write_if(Condition::Absent, commit.change(Head::default())).await? {
                 TargetWrite::ConditionFailed(current) => Some(current),
-                decided => return condition.outcome(&decided, new),
+                decided => return commit.condition.outcome(&decided, commit),
             }
         } else {
             known
@@ -222,49 +319,52 @@ impl<I: RegisterStore> ObjectStore<I> {
         let first_steps = async {
             let found = match known {
                 Some(found) => found,
-                None => self.read(manifest_address(bucket, name)).await?,
+                None => self.read(manifest_address(commit.bucket, commit.name)).await?,
             };
-            let outcome = self.prepare_commit((bucket, name), condition, new, &found, write_time(&found)).await?;
+            let outcome = self.prepare_commit(commit, &found, write_time(&found)).await?;
             Ok::<_, StoreError<I>>((found, outcome))
         };
         let (stored, prepared) = join(content, first_steps).await;
         let (mut found, mut outcome) = stored.and(prepared)?;
         let first_seen = write_time(&found);
         for _ in 0..CAS_ATTEMPTS_MAX {
+            if commit.is_versioned {
+                return Box::pin(self.commit_version(target, commit, found)).await;
+            }
             if let Some(outcome) = outcome {
                 return Ok(outcome);
             }
-            match target.write_if(if_unchanged(&found)?, change.clone()).await? {
+            match target.write_if(if_unchanged(&found)?, commit.change(Head::default())).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
-                decided => return condition.outcome(&decided, new),
+                decided => return commit.condition.outcome(&decided, commit),
             }
-            outcome = self.prepare_commit((bucket, name), condition, new, &found, first_seen).await?;
+            outcome = self.prepare_commit(commit, &found, first_seen).await?;
         }
         outcome.ok_or(ObjectError::Contended)
     }
 
-    /// Runs the steps between reading the manifest as `found` and replacing it. Returns an outcome if no write is
-    /// needed. `first_seen` is the [`write_time`] of the commit's first read.
+    /// Runs the steps between reading an unversioned manifest as `found` and replacing it, or finds that the commit is
+    /// versioned. Returns an outcome if no write is needed. `first_seen` is the [`write_time`] of the first read.
     async fn prepare_commit(
         &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        condition: &ObjectCondition,
-        new: Option<&Manifest>,
+        commit: &mut Commit<'_>,
         found: &GetReply,
         first_seen: Option<Hlc>,
     ) -> Result<Option<CommitOutcome>, StoreError<I>> {
+        let Commit { bucket, name, condition, new, .. } = *commit;
+        let address = manifest_address(bucket, name);
+        let head = self.skip_undecodable(&address, Head::of(found)).unwrap_or_default();
+        commit.is_versioned |= head.is_versioned;
+        commit.has_confirmed_bucket = false;
+        if commit.is_versioned {
+            return Ok(None);
+        }
+        self.check_not_deleted(commit, found, &head).await?;
         let upload = new.and_then(Manifest::upload);
         // The parts of a superseded completion could not be discarded, because another one may still commit them.
         let may_be_superseded = *condition == ObjectCondition::None && !new.is_some_and(Manifest::is_multipart);
-        let address = manifest_address(bucket, name);
-        if let ObjectCondition::AbsentSince(deletes) = condition
-            && Box::pin(self.recent_delete_of(&address, found, *deletes)).await?.is_some()
-        {
-            return Err(ObjectError::ConditionFailed(condition.clone()));
-        }
-        let old = self.skip_undecodable(&address, Manifest::of(found)).flatten();
         let exists = !found.versions.is_empty();
-        match &old {
+        match head.manifest() {
             // An undecodable manifest exists, but matches no ETag.
             None if exists && matches!(condition, ObjectCondition::None | ObjectCondition::Present) => {}
             None if exists => return Err(ObjectError::ConditionFailed(condition.clone())),
@@ -272,25 +372,108 @@ impl<I: RegisterStore> ObjectStore<I> {
             Some(old) if may_be_superseded && old.is_unconditional && write_time(found) != first_seen => {
                 return Ok(Some(CommitOutcome::Superseded));
             }
-            old => condition.check((bucket, name), old.as_ref())?,
+            old => condition.check((bucket, name), old)?,
         }
-        let record = OptionFuture::from(upload.map(|upload| self.read(upload_address(bucket, name, upload))));
-        let released = OptionFuture::from(old.as_ref().map(|old| self.release_chunks(bucket, name, old)));
-        let (record, released) = join(record, released).await;
-        if record.transpose()?.is_some_and(|record| record.versions.is_empty()) {
-            return Err(ObjectError::NoSuchUpload);
-        }
+        let release = head.manifest().map(|old| self.release_chunks((bucket, name), old, Some(VersionId::NULL)));
+        let (checked, released, record) =
+            join3(self.check_upload(commit), OptionFuture::from(release), self.bucket_record(bucket)).await;
+        checked?;
         released.transpose()?;
-        Ok((new.is_none() && !exists).then_some(CommitOutcome::AlreadyAbsent))
+        let is_absent = new.is_none() && !exists;
+        match record? {
+            Some((record, _)) => {
+                commit.learn(record);
+                commit.has_confirmed_bucket = exists && !commit.is_versioned;
+            }
+            None if is_absent => return Err(ObjectError::NoSuchBucket(bucket.clone())),
+            None => {}
+        }
+        Ok(is_absent.then_some(CommitOutcome::AlreadyAbsent))
+    }
+
+    /// Adds a version or a marker to the head that was read as `known` (V3).
+    async fn commit_version(
+        &self,
+        target: &mut Target<'_, I>,
+        commit: &Commit<'_>,
+        known: GetReply,
+    ) -> Result<CommitOutcome, StoreError<I>> {
+        let Commit { bucket, name, condition, new, .. } = *commit;
+        let address = manifest_address(bucket, name);
+        let (_turn, mut found) = self.take_turn(address.clone(), Some(known)).await?;
+        for _ in 0..CAS_ATTEMPTS_MAX {
+            let head = Head::of(&found).map_err(ObjectError::UndecodableHead)?;
+            let revision = revision_of(&found)?;
+            if new.and_then(Manifest::upload).is_some_and(|upload| head.versions().any(|old| old.references(upload))) {
+                return Err(ObjectError::NoSuchUpload);
+            }
+            if let Some(id) = commit.kept_id() {
+                self.release_restored(commit, &head, id).await?;
+            } else {
+                self.check_not_deleted(commit, &found, &head).await?;
+                // A completion whose version is in a row is a repeat, even if its condition no longer holds.
+                if let Err(failed) = condition.check((bucket, name), head.manifest()) {
+                    return self.check_upload(commit).await.and(Err(failed));
+                }
+            }
+            let (checked, settled) =
+                join(self.check_upload(commit), self.settle((bucket, name), &head, revision)).await;
+            checked?;
+            if !settled? {
+                found = self.read(address.clone()).await?;
+                continue;
+            }
+            match target.write_if(Condition::Revision(revision), commit.change(head)).await? {
+                TargetWrite::ConditionFailed(current) => found = current,
+                decided => return condition.outcome(&decided, commit),
+            }
+        }
+        Err(ObjectError::Contended)
+    }
+
+    /// Checks that a restore may write the version `id`, and releases the chunks of the one that it replaces.
+    async fn release_restored(&self, commit: &Commit<'_>, head: &Head, id: VersionId) -> Result<(), StoreError<I>> {
+        let Commit { bucket, name, condition, .. } = *commit;
+        let old = match self.find_version((bucket, name), head, id).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(old)) => old.manifest,
+            Err(ObjectError::UndecodableVersion(..)) => None,
+            Err(error) => return Err(error),
+        };
+        if *condition != ObjectCondition::None {
+            return Err(ObjectError::ConditionFailed(condition.clone()));
+        }
+        let Some(old) = old else { return Ok(()) };
+        self.release_chunks((bucket, name), &old, Some(id)).await
+    }
+
+    /// Fails if the condition is [`ObjectCondition::AbsentSince`], and the object has had such a delete.
+    async fn check_not_deleted(&self, commit: &Commit<'_>, found: &GetReply, head: &Head) -> Result<(), StoreError<I>> {
+        let ObjectCondition::AbsentSince(deletes) = *commit.condition else { return Ok(()) };
+        let is_deleted = match head.current_id() {
+            Some(id) => deletes.contains(id.revision(), self.items.now()),
+            None => {
+                let address = manifest_address(commit.bucket, commit.name);
+                Box::pin(self.recent_delete_of(&address, found, deletes)).await?.is_some()
+            }
+        };
+        if is_deleted { Err(ObjectError::ConditionFailed(commit.condition.clone())) } else { Ok(()) }
+    }
+
+    /// Fails with `NoSuchUpload` if the new manifest has chunks, and their upload record no longer exists.
+    async fn check_upload(&self, commit: &Commit<'_>) -> Result<(), StoreError<I>> {
+        let Some(upload) = commit.new.and_then(Manifest::upload) else { return Ok(()) };
+        let record = self.read(upload_address(commit.bucket, commit.name, upload)).await?;
+        if record.versions.is_empty() { Err(ObjectError::NoSuchUpload) } else { Ok(()) }
     }
 
     /// Schedules garbage collection for the chunks of a manifest that is about to be replaced, or will never be
-    /// written.
+    /// written. `version` is the [`GcRecord::version`].
     pub(super) async fn release_chunks(
         &self,
-        bucket: &BucketName,
-        name: &ObjectName,
+        (bucket, name): (&BucketName, &ObjectName),
         manifest: &Manifest,
+        version: Option<VersionId>,
     ) -> Result<(), StoreError<I>> {
         let (upload, chunks) = match manifest.content {
             ManifestContent::Inline(_) => return Ok(()),
@@ -304,7 +487,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let cause = GcCause::Replaced;
         let multipart = manifest.is_multipart();
         let created = self.items.now().as_millis();
-        let record = GcRecord { name: name.to_string(), upload, cause, chunks, multipart, created };
+        let record = GcRecord { name: name.to_string(), upload, version, cause, chunks, multipart, created };
         self.schedule_gc(bucket, &record, record.first_due(&self.grace)).await
     }
 }

@@ -2,12 +2,15 @@
 
 use std::io;
 
+use quorate_protocol::types::WallTime;
+
 use super::buckets::config::BUCKET_CONFIG_BYTES_MAX;
 use super::commit::ObjectCondition;
 use super::extent::OBJECT_BYTES_MAX;
 use super::manifest::{LabelError, PARTS_MAX};
 use super::names::{BucketName, NameError, ObjectName};
 use super::record::FormatError;
+use super::versions::VersionId;
 
 /// An error from an object or bucket operation. `E` is the error type of the underlying item store.
 #[derive(Debug, thiserror::Error)]
@@ -27,8 +30,8 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The bucket to create already exists. Nothing changed.
     #[error("the bucket {0} already exists")]
     BucketExists(BucketName),
-    /// The bucket to delete still contains objects. Nothing changed.
-    #[error("the bucket {0} is not empty; delete its objects first")]
+    /// The bucket to delete still contains objects, versions or delete markers. Nothing changed.
+    #[error("the bucket {0} is not empty; delete its objects first, with all their versions and delete markers")]
     BucketNotEmpty(BucketName),
     /// The bucket's configuration would have too many bytes or rules. Holds its size. Nothing changed.
     #[error(
@@ -42,6 +45,23 @@ pub enum ObjectError<E: std::error::Error + 'static> {
          name, or upgrade Quorate to read it"
     )]
     BucketHasNewerObject(String),
+    /// The bucket to delete has noncurrent versions of this object, whose head was lost. Nothing changed.
+    #[error(
+        "the bucket is not empty: the versions of {0:?} are not listed because the current one was lost; put or delete \
+         that key once to list them again"
+    )]
+    BucketHasUnlistedVersions(String),
+    /// The object has no version with this ID. Nothing changed.
+    #[error("the object {0:?} has no version {1}")]
+    NoSuchVersion(ObjectName, VersionId),
+    /// The requested version, or else the current one, is a delete marker. Nothing changed.
+    #[error("the version {id} of the object is a delete marker")]
+    DeleteMarker {
+        /// The ID of the marker.
+        id: VersionId,
+        /// The time at which it was written.
+        modified: WallTime,
+    },
     /// The bucket has no object of that name. Nothing changed.
     #[error("the bucket {0} has no object {1:?}")]
     NoSuchObject(BucketName, ObjectName),
@@ -96,6 +116,12 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// A value in one of the object tables cannot be decoded.
     #[error(transparent)]
     Record(FormatError),
+    /// The head of an object cannot be decoded, and replacing it would destroy a version. Nothing changed.
+    #[error("{0}; to give up the current version and keep the older ones, delete the version `null` of the object")]
+    UndecodableHead(FormatError),
+    /// The row of this noncurrent version cannot be decoded. Nothing changed.
+    #[error("{1}; to give it up, delete the version {0} of the object")]
+    UndecodableVersion(VersionId, FormatError),
     /// A write got no decision. The operation may have been applied or may still be, so a retry can fail its condition.
     #[error("the outcome of the write is unknown, and it may still be applied: {0}")]
     OutcomeUnknown(Box<E>),

@@ -3,14 +3,18 @@
 use std::hint::black_box;
 
 use bytes::Bytes;
+use quorate_protocol::register::Change;
+use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 
 use super::extent::slices;
 use super::gc_record::{GcGracePeriods, GcRecord};
-use super::listing::decode_object;
-use super::manifest::{Manifest, PartList};
+use super::listing::ListedEntry as _;
+use super::manifest::PartList;
 use super::upload::{PartRecord, Upload, is_upload_key, parse_part_key};
-use super::{BucketConfig, CHUNK_BYTES, OBJECT_BYTES_MAX, record};
+use super::versions::head::Head;
+use super::versions::rows::{decode_row, parse_row_key};
+use super::{BucketConfig, CHUNK_BYTES, OBJECT_BYTES_MAX, ObjectInfo, record};
 
 /// The number of chunks of a part list that are located. A short list can describe millions.
 const SLICES_MAX: usize = 64;
@@ -23,10 +27,17 @@ pub fn decode_item(sort: &Bytes, found: &GetReply) {
     black_box((is_upload_key(sort), parse_part_key(sort)));
     let Some(version) = found.versions.first() else { return };
     let value = &version.value;
-    drop(decode_object(sort, version));
-    if let Ok(manifest) = Manifest::decode(value) {
-        drop(manifest.labels.validate());
-        assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
+    drop(ObjectInfo::decode(sort, version));
+    if let Ok(head) = Head::decode(version)
+        && let Change::Put { value, .. } = head.rewrite()
+    {
+        drop(head.manifest().map(|manifest| manifest.labels.validate()));
+        assert_eq!(Head::decode(&Version { value, ..version.clone() }), Ok(head));
+    }
+    if let Some((_, id)) = parse_row_key(sort)
+        && let Ok(row) = decode_row(id, value)
+    {
+        assert_eq!(decode_row(id, &record::encode(&row)), Ok(row));
     }
     if let Ok(part) = PartRecord::decode(value) {
         assert_eq!(PartRecord::decode(&part.encode()), Ok(part));

@@ -8,16 +8,17 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
+use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 
 use super::error::ObjectError;
 use super::gc_record::{GcCause, GcGracePeriods, GcRecord, gc_record_address};
 use super::manifest::{Manifest, ManifestContent, PartList};
 use super::multipart::upload_range;
 use super::names::{BucketName, ObjectName};
-use super::read::{manifest_address, references_upload};
-use super::store::{ObjectStore, StoreError, with_sort_key};
+use super::read::manifest_address;
+use super::store::{CasResult, ObjectStore, StoreError, if_unchanged, with_sort_key};
 use super::upload::{FIRST_PART, Upload, part_address, part_list_address, parts_table_address, upload_address};
+use super::versions::head::Head;
 use crate::registers::RegisterStore;
 
 /// The number of GC records that a pass processes concurrently. Each takes several round trips, so a bucket of small
@@ -54,7 +55,7 @@ enum GcAction {
     /// Keep the chunks, and delete the GC record.
     Keep,
     /// Delete the chunks of the parts that the object omits, and the GC record.
-    Trim,
+    Trim(Box<Manifest>),
     /// Check again at the given time.
     Wait(WallTime),
 }
@@ -110,7 +111,11 @@ impl<I: RegisterStore> ObjectStore<I> {
                 for (result, address) in join_all(checks).await {
                     match result {
                         Ok(chunks) => stats.chunks += chunks,
-                        Err(failed @ (ObjectError::Record(_) | ObjectError::Name(_))) => {
+                        Err(
+                            failed @ (ObjectError::Record(_)
+                            | ObjectError::UndecodableVersion(..)
+                            | ObjectError::Name(_)),
+                        ) => {
                             self.items.report_undecodable(&address, &failed);
                         }
                         Err(failed) => error = error.or(Some(failed)),
@@ -179,7 +184,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let collected = match action {
             GcAction::Collect => self.delete_upload_data(bucket, gc_record).await?,
             GcAction::Keep => 0,
-            GcAction::Trim => self.delete_omitted_parts(bucket, gc_record).await?,
+            GcAction::Trim(manifest) => self.delete_omitted_parts(&manifest).await?,
             GcAction::Wait(until) => {
                 // Write the postponed record before deleting this one, so that one of them always exists.
                 self.schedule_gc(bucket, gc_record, until).await?;
@@ -191,13 +196,15 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     async fn decide_replaced(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<GcAction, StoreError<I>> {
-        let address = manifest_address(bucket, &ObjectName::new(&gc_record.name)?);
+        let name = ObjectName::new(&gc_record.name)?;
+        let address = manifest_address(bucket, &name);
         let found = self.read(address.clone()).await?;
-        if !references_upload(&found, gc_record.upload)? {
+        if self.find_reference((bucket, &name), Head::of(&found)?, gc_record.upload, gc_record.version).await?.is_none()
+        {
             return Ok(GcAction::Collect);
         }
         // The replacing write must not apply after its GC record is gone.
-        Ok(match self.bump_revision(address, &found).await? {
+        Ok(match self.bump_head(address, &found).await? {
             Ok(()) => GcAction::Keep,
             Err(_) => GcAction::Wait(WallTime::from_millis(self.items.now().as_millis() + self.grace.readers_ms)),
         })
@@ -212,8 +219,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             self.abandon(bucket, &upload, address, &found).await?;
             return Ok(GcAction::Keep);
         }
-        if self.fence_manifest(bucket, &name, gc_record.upload).await? {
-            return Ok(if gc_record.multipart { GcAction::Trim } else { GcAction::Keep });
+        if let Some(manifest) = self.fence_manifest(bucket, &name, gc_record.upload).await? {
+            return Ok(GcAction::Trim(manifest.into()));
         }
         if gc_record.multipart && !self.part_lists(gc_record.upload).await?.is_empty() {
             // The upload may have been an object until a moment ago, so its downloads get a full grace period.
@@ -225,31 +232,39 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(GcAction::Collect)
     }
 
-    /// Returns whether the manifest references an upload whose record was deleted. If not, it never will.
+    /// Returns the manifest of the version that references an upload whose record was deleted. If there is none, there
+    /// never will be.
     pub(super) async fn fence_manifest(
         &self,
         bucket: &BucketName,
         name: &ObjectName,
         upload: u128,
-    ) -> Result<bool, StoreError<I>> {
+    ) -> Result<Option<Manifest>, StoreError<I>> {
         let address = manifest_address(bucket, name);
-        let mut found = self.read(address.clone()).await?;
-        if !references_upload(&found, upload)?
-            && let Err(current) = self.bump_revision(address, &found).await?
+        let found = self.read(address.clone()).await?;
+        let mut head = Head::of(&found)?;
+        if !head.versions().any(|version| version.references(upload))
+            && let Err(current) = self.bump_head(address, &found).await?
         {
-            found = current;
+            head = Head::of(&current)?;
         }
-        Ok(references_upload(&found, upload)?)
+        Ok(self.find_reference((bucket, name), head, upload, None).await?.and_then(|version| version.manifest))
+    }
+
+    /// Like [`Self::bump_revision`], for a head. Its current version keeps its ID.
+    async fn bump_head(&self, address: Address, found: &GetReply) -> Result<CasResult, StoreError<I>> {
+        let head = Head::of(found)?;
+        if !head.is_versioned {
+            return self.bump_revision(address, found).await;
+        }
+        self.with_purpose(WritePurpose::FreeSpace).write_if(address, if_unchanged(found)?, head.rewrite()).await
     }
 
     /// Deletes the chunks of the attempts that a multipart object does not use. Returns the number of deleted chunks.
     ///
     /// The part records stay, because a repeated completion and the final collection need them.
-    async fn delete_omitted_parts(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
-        // If the object was replaced in the meantime, the GC record of that change covers all attempts.
-        let found = self.read(manifest_address(bucket, &ObjectName::new(&gc_record.name)?)).await?;
-        let manifest = Manifest::of(&found)?.filter(|manifest| manifest.upload() == Some(gc_record.upload));
-        let Some(Manifest { size, content: ManifestContent::Multipart { upload, list_hash }, .. }) = manifest else {
+    async fn delete_omitted_parts(&self, manifest: &Manifest) -> Result<u64, StoreError<I>> {
+        let &Manifest { size, content: ManifestContent::Multipart { upload, list_hash }, .. } = manifest else {
             return Ok(0);
         };
         let list = self.read(part_list_address(upload, list_hash)).await?;

@@ -23,6 +23,9 @@
 //! list can ever be committed, so the collector deletes the attempts that this one omits. If it does not, but the
 //! upload has a part list, the object may just have been replaced, and the collector treats it so.
 //!
+//! In a [versioned](super::versions) object, "the manifest" is that of any version, and only a delete by ID replaces
+//! one. The collector bumps the revision of the head, because every change of a version is a write of the head.
+//!
 //! Clocks only decide how long downloads and idle uploads may take.
 //!
 //! # Limitations
@@ -35,6 +38,7 @@ use serde::{Deserialize, Serialize};
 
 use super::names::BucketName;
 use super::record::{self, FormatError};
+use super::versions::VersionId;
 use super::write::RESERVED_MAX;
 
 const MINUTE: u64 = 60_000;
@@ -91,6 +95,8 @@ pub struct GcRecord {
     pub name: String,
     /// The upload's ID.
     pub upload: u128,
+    /// The only version that can reference the upload, if that is known.
+    pub version: Option<VersionId>,
     /// The reason why the upload's chunks may be unreferenced.
     pub cause: GcCause,
     /// An upper bound on the number of chunks that the object upload wrote. Chunks that belong to the parts of a
@@ -140,7 +146,9 @@ mod tests {
         for (chunks, is_valid) in [(RESERVED_MAX, true), (u32::MAX, false)] {
             let name = "x".repeat(1024);
             let cause = GcCause::Replaced;
-            let record = GcRecord { name, upload: u128::MAX, cause, chunks, multipart: true, created: u64::MAX };
+            let version = Some(VersionId::NULL);
+            let record =
+                GcRecord { name, upload: u128::MAX, version, cause, chunks, multipart: true, created: u64::MAX };
             assert_eq!(GcRecord::decode(&record.encode()).is_ok(), is_valid);
             let part = PartRecord { reserved: chunks, touched: 0, completed: None, checksums: [].into() };
             assert_eq!(PartRecord::decode(&part.encode()).is_ok(), is_valid);

@@ -65,6 +65,8 @@ pub(super) struct Target<'a, I> {
     store: &'a ObjectStore<I>,
     address: Address,
     last_sequence: Hlc,
+    /// The revision that the item must exceed after a write.
+    pub(super) revision_floor: Option<Revision>,
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
@@ -75,7 +77,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     pub(super) const fn target(&self, address: Address) -> Target<'_, I> {
-        Target { store: self, address, last_sequence: Hlc::ZERO }
+        Target { store: self, address, last_sequence: Hlc::ZERO, revision_floor: None }
     }
 }
 
@@ -86,8 +88,9 @@ impl<I: RegisterStore> Target<'_, I> {
         condition: Condition,
         change: Change,
     ) -> Result<TargetWrite, StoreError<I>> {
+        let floor = self.revision_floor.filter(|_| change != Change::Resolve);
         let Some(Invocation { caller, .. }) = self.store.invocation else {
-            let write = registers::write(&self.store.items, self.address.clone(), condition, change);
+            let write = registers::write_above(&self.store.items, self.address.clone(), condition, change, floor);
             let decision = write.await.map_err(write_error)?;
             return Ok(decision.current.map_or(TargetWrite::Applied(decision.revision), TargetWrite::ConditionFailed));
         };
@@ -98,6 +101,7 @@ impl<I: RegisterStore> Target<'_, I> {
         let mut request = UpdateRequest::new(self.address.clone(), write_id, condition, change);
         request.receipt_key = ReceiptKey::Caller;
         request.purpose = items.purpose();
+        request.revision_floor = floor;
         let decision = registers::write_in_range(items, &mut request).await.map_err(write_error)?;
         self.last_sequence = request.write_id.sequence();
         Ok(match decision.current {

@@ -9,6 +9,7 @@
 //!
 //! Deleted objects do not shorten a page, because many clients take a short page for the last one. A page that takes
 //! longer than [`PAGE_TIME_MAX`] fails instead, and the owners' cache of tombstone runs lets its retry get further.
+//! No cache helps with delete markers, so a page that has passed one ends early at that time, and may be empty.
 
 use std::time::Duration;
 
@@ -20,21 +21,24 @@ use quorate_protocol::types::{Address, Grouping, Instant, end_of_prefix};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{Failure, FailureCode, GetReply, RANGE_ITEMS_MAX, RangeReply, RangeRequest};
 
-use super::manifest::{Manifest, ManifestStart};
+use super::manifest::ObjectSummary;
 use super::names::{BucketName, ObjectName};
 use super::read::ObjectInfo;
 use super::record::FormatError;
 use super::store::{ObjectStore, StoreError, store_error, successor, with_sort_key};
 use super::upload::{FIRST_NAME, first_manifest_address};
+use super::versions::head::{Head, HeadStart};
 use crate::item_store::{QuorumOptions, REREADS_MAX};
 use crate::registers::RegisterStore;
 
 /// The time after which a page fails. AWS's SDKs wait 30 seconds or more for a response.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(20);
 /// The memory for labels at which a page ends. Only a page whose objects average over 4 KiB of labels reaches it.
-const LABEL_BUDGET_BYTES: usize = 4 << 20;
+pub(super) const LABEL_BUDGET_BYTES: usize = 4 << 20;
 /// The length of the start of a manifest that a listing asks for at first. It has room for the usual labels.
 const MANIFEST_START_BYTES: u16 = 512;
+/// The end of a marker after which a page continues within a group. Any other marker in a group omits that group.
+const WITHIN_GROUP: &str = "[quorate:continue]";
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -51,19 +55,63 @@ pub struct ListOptions {
 }
 
 /// One page of results from listing the objects in a bucket, with the position at which to continue.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ObjectListing {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObjectListing<T = ObjectInfo> {
     /// The objects, in name order.
-    pub objects: Vec<ObjectInfo>,
+    pub objects: Vec<T>,
     /// The prefixes shared by groups of objects, each including the delimiter.
     pub common_prefixes: Vec<String>,
     /// The names that were skipped because their manifests cannot be decoded.
     pub undecodable: Vec<String>,
-    /// The marker of the next page, or `None` on the last page.
+    /// The marker of the next page, or `None` on the last page. It may be greater than the page's last entry.
     pub next: Option<String>,
 }
 
-/// The number and total size of objects. Replication and uploads in progress are not included.
+impl<T> Default for ObjectListing<T> {
+    fn default() -> Self {
+        Self { objects: Vec::new(), common_prefixes: Vec::new(), undecodable: Vec::new(), next: None }
+    }
+}
+
+/// The part of a head that a listing returns.
+pub(super) trait ListedEntry: Sized + Send {
+    /// The length to which heads may be cut at first.
+    const START_BYTES: Option<u16>;
+
+    /// Decodes a head. Returns `None` if the listing omits it.
+    fn decode(sort: &[u8], item: &Version) -> Result<Option<Self>, FormatError>;
+
+    fn name(&self) -> &str;
+
+    /// Estimates the memory that the entry's labels occupy.
+    fn memory_bytes(&self) -> usize;
+}
+
+impl ListedEntry for ObjectInfo {
+    const START_BYTES: Option<u16> = Some(MANIFEST_START_BYTES);
+
+    fn decode(sort: &[u8], item: &Version) -> Result<Option<Self>, FormatError> {
+        let name = decode_name(sort)?;
+        let start = if may_be_cut(item) { HeadStart::decode(item) } else { None };
+        let Some(HeadStart { id: version, object }) = start else {
+            let Head { current, is_versioned, .. } = Head::decode(item)?;
+            return Ok(current.and_then(|current| Self::of(&name, current, is_versioned)));
+        };
+        let Some(ObjectSummary { size, etag, labels }) = object else { return Ok(None) };
+        Ok(Some(Self { name: name.to_string(), version, size, etag, modified: item.write_time().wall_time(), labels }))
+    }
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.labels.memory_bytes()
+    }
+}
+
+/// The number and total size of objects, with their noncurrent versions. Replication, delete markers and uploads in
+/// progress are not included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BucketUsage {
     /// The number of objects.
@@ -91,24 +139,37 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Returns one page of a bucket's objects, in name order. A limit of zero yields an empty last page.
     pub async fn list(&self, bucket: &BucketName, options: &ListOptions) -> Result<ObjectListing, StoreError<I>> {
         self.find_bucket(bucket).await?;
+        self.list_entries(bucket, options).await
+    }
+
+    /// Returns one page of the heads of a bucket.
+    pub(super) async fn list_entries<T: ListedEntry>(
+        &self,
+        bucket: &BucketName,
+        options: &ListOptions,
+    ) -> Result<ObjectListing<T>, StoreError<I>> {
         let mut reader = ListingReader {
             objects: self,
             first: first_manifest_address(bucket),
             grouping: Grouping::new(options.prefix.len(), options.delimiter.clone().into()),
             deadline: self.items.instant().after(PAGE_TIME_MAX),
             spare_items: 0,
-            start_bytes: Some(MANIFEST_START_BYTES),
+            start_bytes: T::START_BYTES,
+            early_end: None,
             page: ObjectListing::default(),
         };
         if options.limit > 0 && options.prefix.len() <= SORT_KEY_BYTES_MAX {
-            reader.page.next = reader.fill_page(options).await?;
+            reader.page.next = match reader.fill_page(options).await {
+                Err(_) if reader.early_end.is_some() && self.items.instant() >= reader.deadline => reader.early_end,
+                next => next?,
+            };
         }
         Ok(reader.page)
     }
 }
 
 /// The state of reading one page of a listing.
-struct ListingReader<'a, I> {
+struct ListingReader<'a, I, T> {
     objects: &'a ObjectStore<I>,
     /// The lowest address of a manifest in the bucket.
     first: Address,
@@ -119,13 +180,15 @@ struct ListingReader<'a, I> {
     spare_items: u16,
     /// The length to which manifests may be cut. It grows whenever that cuts off some labels.
     start_bytes: Option<u16>,
-    page: ObjectListing,
+    /// The marker with which the page ends at the deadline, once it has passed a delete marker.
+    early_end: Option<String>,
+    page: ObjectListing<T>,
 }
 
 /// The results of the gets for one range reply.
 type Gets<'a, I> = BoxStream<'a, Result<GetReply, StoreError<I>>>;
 
-impl<'a, I: RegisterStore> ListingReader<'a, I> {
+impl<'a, I: RegisterStore, T: ListedEntry> ListingReader<'a, I, T> {
     /// Adds entries to the page, and returns the marker of the next page.
     async fn fill_page(&mut self, options: &ListOptions) -> Result<Option<String>, StoreError<I>> {
         let mut from = self.start_of(&options.after);
@@ -151,14 +214,17 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
                 let Some(object) = object else { continue };
                 let ObjectListing { objects, common_prefixes, .. } = &mut self.page;
                 if wanted == 0 || label_bytes >= LABEL_BUDGET_BYTES {
-                    return Ok(objects.last().map(|object| &object.name).max(common_prefixes.last()).cloned());
+                    return Ok(self.last_entry());
                 }
                 wanted -= 1;
                 if let Some(group) = group {
                     common_prefixes.push(String::from_utf8_lossy(&group).into_owned());
                 } else {
-                    label_bytes += object.labels.memory_bytes();
+                    label_bytes += object.memory_bytes();
                     objects.push(object);
+                }
+                if self.early_end.is_some() {
+                    self.early_end = self.last_entry();
                 }
             }
             if reply.end {
@@ -168,8 +234,13 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
         Ok(None)
     }
 
+    fn last_entry(&self) -> Option<String> {
+        let ObjectListing { objects, common_prefixes, .. } = &self.page;
+        objects.last().map(T::name).max(common_prefixes.last().map(String::as_str)).map(str::to_owned)
+    }
+
     /// Searches the group with the prefix `group` for an object after the sort key `after`.
-    async fn search(&mut self, group: &[u8], mut after: Bytes) -> Result<Option<ObjectInfo>, StoreError<I>> {
+    async fn search(&mut self, group: &[u8], mut after: Bytes) -> Result<Option<T>, StoreError<I>> {
         while let Some(range) = self.range(group, successor(&after).as_deref())? {
             let reply = self.read(range).await?;
             let mut gets = self.get_disputed(&reply);
@@ -192,7 +263,11 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
 
     /// Returns the first sort key of the page that follows `marker`.
     fn start_of(&self, marker: &str) -> Option<Bytes> {
-        let group = self.group_of(&marker.to_owned().into()).filter(|group| group.len() <= SORT_KEY_BYTES_MAX);
+        let group_of = |name: &str| self.group_of(&name.to_owned().into());
+        if let Some(name) = marker.strip_suffix(WITHIN_GROUP).filter(|name| group_of(name).is_some()) {
+            return successor(name.as_bytes());
+        }
+        let group = group_of(marker).filter(|group| group.len() <= SORT_KEY_BYTES_MAX);
         group.map_or_else(|| successor(marker.as_bytes()), |group| Some(end_of_prefix(&group)))
     }
 
@@ -220,7 +295,7 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
             let reply = self.objects.items.range(request).await.map_err(store_error)?;
             let items = reply.items.iter().filter_map(|(_, item)| item.as_ref()?.versions.first());
             let mut cut = items.filter(|version| may_be_cut(version));
-            if self.start_bytes.is_none() || cut.all(|version| ManifestStart::decode(&version.value).is_some()) {
+            if self.start_bytes.is_none() || cut.all(|version| HeadStart::decode(version).is_some()) {
                 return Ok(reply);
             }
             self.start_bytes = self.start_bytes.and_then(|bytes| bytes.checked_mul(4));
@@ -236,24 +311,27 @@ impl<'a, I: RegisterStore> ListingReader<'a, I> {
         gets.buffered(REREADS_MAX).boxed()
     }
 
-    /// Returns the object for an item of a range reply, or `None` if it is deleted or undecodable.
+    /// Returns the object for an item of a range reply, or `None` if it is deleted, omitted or undecodable.
     async fn resolve(
         &mut self,
         sort: &Bytes,
         item: Option<GetReply>,
         gets: &mut Gets<'a, I>,
-    ) -> Result<Option<ObjectInfo>, StoreError<I>> {
+    ) -> Result<Option<T>, StoreError<I>> {
         let address = with_sort_key(&self.first, sort.clone())?;
         let found = match item {
             Some(found) => found,
             None => gets.next().await.expect("every disputed item has a get")?,
         };
         let Some(version) = found.versions.first() else { return Ok(None) };
-        let object = self.objects.skip_undecodable(&address, decode_listed(sort, version));
-        if object.is_none() {
-            self.page.undecodable.push(String::from_utf8_lossy(sort).into_owned());
+        let name = || String::from_utf8_lossy(sort).into_owned();
+        match self.objects.skip_undecodable(&address, T::decode(sort, version)) {
+            Some(Some(object)) => return Ok(Some(object)),
+            Some(None) if self.group_of(sort).is_some() => self.early_end = Some(name() + WITHIN_GROUP),
+            Some(None) => self.early_end = Some(name()),
+            None => self.page.undecodable.push(name()),
         }
-        Ok(object)
+        Ok(None)
     }
 }
 
@@ -264,23 +342,10 @@ fn may_be_cut(version: &Version) -> bool {
 
 /// Returns whether listings show a manifest even if it is malformed, because they read only its valid start.
 pub(super) fn has_listed_start(version: &Version) -> bool {
-    version.value.len() >= MANIFEST_START_BYTES.into() && ManifestStart::decode(&version.value).is_some()
+    version.value.len() >= MANIFEST_START_BYTES.into() && HeadStart::decode(version).is_some()
 }
 
-/// Like [`decode_object`], for a manifest that may be cut.
-fn decode_listed(sort: &[u8], version: &Version) -> Result<ObjectInfo, FormatError> {
-    let start = if may_be_cut(version) { ManifestStart::decode(&version.value) } else { None };
-    let Some(ManifestStart { size, etag, labels }) = start else { return decode_object(sort, version) };
-    let modified = version.write_time().wall_time();
-    Ok(ObjectInfo { name: decode_name(sort)?.to_string(), size, etag, modified, labels })
-}
-
-/// Decodes the name and the manifest of an object.
-pub(super) fn decode_object(sort: &[u8], version: &Version) -> Result<ObjectInfo, FormatError> {
-    Ok(ObjectInfo::new(&decode_name(sort)?, Manifest::decode(&version.value)?, version.write_time().wall_time()))
-}
-
-fn decode_name(sort: &[u8]) -> Result<ObjectName, FormatError> {
+pub(super) fn decode_name(sort: &[u8]) -> Result<ObjectName, FormatError> {
     let name = str::from_utf8(sort).ok().and_then(|name| ObjectName::new(name).ok());
     name.ok_or(FormatError::Malformed { what: "object name" })
 }

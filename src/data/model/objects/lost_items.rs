@@ -1,12 +1,12 @@
 //! Finds the objects and uploads to which lost items belong.
 //!
-//! The key of a chunk or a part has only a random ID, so the search reads all manifests and upload records, and the
-//! parts that they refer to. It reads around the lost items, because a range read that includes one fails.
+//! The key of a chunk or a part has only a random ID, so the search reads all heads, rows and upload records, and
+//! the parts that they refer to. It reads around the lost items, because a range read that includes one fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, BUCKETS_TABLE, CHUNKS_TABLE, OBJECTS_TABLE, PARTS_TABLE};
+use quorate_protocol::types::{Address, BUCKETS_TABLE, CHUNKS_TABLE, OBJECTS_TABLE, PARTS_TABLE, VERSIONS_TABLE};
 use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest};
 
 use super::buckets::{bucket_at, bucket_ranges};
@@ -16,6 +16,9 @@ use super::store::{ObjectStore, StoreError, successor, with_sort_key};
 use super::upload::{
     Upload, first_manifest_address, is_upload_key, parse_part_key, part_list_address, parts_table_address,
 };
+use super::versions::VersionId;
+use super::versions::head::Head;
+use super::versions::rows::{decode_row, first_row_address, parse_row_key};
 use crate::registers::RegisterStore;
 
 /// The number of errors after which a search ends. Each may have taken a whole timeout.
@@ -30,18 +33,23 @@ pub struct AffectedObject {
     pub name: String,
     /// The ID of the upload, if it is unfinished.
     pub upload: Option<u128>,
+    /// The ID of the version, if the object is versioned and its head is not the lost item.
+    pub version: Option<VersionId>,
 }
 
 impl AffectedObject {
-    /// Returns the object of the manifest or upload record at `address`.
+    /// Returns the object of the head, row or upload record at `address`.
     fn at(address: &Address) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let bucket = text(address.key());
+        if let Some((name, id)) = parse_row_key(address.sort()).filter(|_| address.table().as_str() == VERSIONS_TABLE) {
+            return Self { bucket, name, upload: None, version: Some(id) };
+        }
         match address.sort().split_last_chunk() {
             Some(([_, name @ .., _], id)) if is_upload_key(address.sort()) => {
-                Self { bucket, name: text(name), upload: Some(u128::from_be_bytes(*id)) }
+                Self { bucket, name: text(name), upload: Some(u128::from_be_bytes(*id)), version: None }
             }
-            _ => Self { bucket, name: text(address.sort()), upload: None },
+            _ => Self { bucket, name: text(address.sort()), upload: None, version: None },
         }
     }
 }
@@ -60,13 +68,13 @@ impl AffectedObjects {
     #[must_use]
     pub fn get(&self, address: &Address) -> Option<AffectedObject> {
         match address.table().as_str() {
-            OBJECTS_TABLE => Some(AffectedObject::at(address)),
+            OBJECTS_TABLE | VERSIONS_TABLE => Some(AffectedObject::at(address)),
             _ => self.by_id.get(&id_of(address)?)?.clone(),
         }
     }
 
-    fn record(&mut self, id: u128, address: &Address) {
-        self.by_id.entry(id).and_modify(|object| *object = Some(AffectedObject::at(address)));
+    fn record(&mut self, id: u128, object: &AffectedObject) {
+        self.by_id.entry(id).and_modify(|known| *known = Some(object.clone()));
     }
 
     /// An upload record does not end the search, because it outlives the commit of its manifest, which sorts later.
@@ -94,20 +102,23 @@ impl<I: RegisterStore> ObjectStore<I> {
         buckets.extend(lost.iter().filter(|address| address.table().as_str() == BUCKETS_TABLE).filter_map(bucket_at));
         affected.errors.extend(listed.err().map(|error| format!("cannot list all buckets: {error}")));
         for bucket in buckets {
-            if let Err(error) = self.search_bucket(&bucket, lost, &mut affected).await {
-                affected.errors.push(format!("cannot list bucket {bucket}: {error}"));
+            for table in [first_manifest_address(&bucket), first_row_address(&bucket)] {
+                if let Err(error) = self.search_bucket(&bucket, table, lost, &mut affected).await {
+                    affected.errors.push(format!("cannot list bucket {bucket}: {error}"));
+                }
             }
         }
         affected
     }
 
+    /// Searches the bucket's items in the table of `first`.
     async fn search_bucket(
         &self,
         bucket: &BucketName,
+        first: Address,
         lost: &BTreeSet<Address>,
         affected: &mut AffectedObjects,
     ) -> Result<(), StoreError<I>> {
-        let first = first_manifest_address(bucket);
         let mut next = Some(Bytes::new());
         while let Some(from) = next
             && !affected.is_finished()
@@ -129,7 +140,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(())
     }
 
-    /// Records the upload and the extents of one manifest or upload record.
+    /// Records the upload and the extents of one head, row or upload record.
     async fn search_record(
         &self,
         address: &Address,
@@ -137,24 +148,44 @@ impl<I: RegisterStore> ObjectStore<I> {
         lost: &BTreeSet<Address>,
         affected: &mut AffectedObjects,
     ) -> Result<(), StoreError<I>> {
-        if is_upload_key(address.sort()) {
+        let object = AffectedObject::at(address);
+        let Some(item) = found.versions.first() else { return Ok(()) };
+        if object.upload.is_some() {
             let Some(upload) = Upload::of(found)? else { return Ok(()) };
-            affected.record(upload.id, address);
+            affected.record(upload.id, &object);
             let parts = self.sort_keys(parts_table_address(upload.id, Bytes::new()), lost).await?;
             for (_, extent) in parts.iter().filter_map(|sort| parse_part_key(sort)) {
-                affected.record(extent, address);
+                affected.record(extent, &object);
             }
             return Ok(());
         }
-        let Some(manifest) = Manifest::of(found)? else { return Ok(()) };
+        let head = match object.version {
+            Some(id) => Head { is_versioned: true, current: Some(decode_row(id, &item.value)?), ..Head::default() },
+            None => Head::decode(item)?,
+        };
+        for version in head.versions() {
+            let Some(manifest) = &version.manifest else { continue };
+            let object = AffectedObject { version: head.is_versioned.then_some(version.id), ..object.clone() };
+            self.search_manifest(manifest, &object, lost, affected).await?;
+        }
+        Ok(())
+    }
+
+    async fn search_manifest(
+        &self,
+        manifest: &Manifest,
+        object: &AffectedObject,
+        lost: &BTreeSet<Address>,
+        affected: &mut AffectedObjects,
+    ) -> Result<(), StoreError<I>> {
         let Some(upload) = manifest.upload() else { return Ok(()) };
-        affected.record(upload, address);
+        affected.record(upload, object);
         if let ManifestContent::Multipart { list_hash, .. } = manifest.content
             && !lost.contains(&part_list_address(upload, list_hash))
             && let Some(list) = self.read(part_list_address(upload, list_hash)).await?.versions.first()
         {
             for extent in PartList::decode(&list.value, manifest.size)?.extents {
-                affected.record(extent.id, address);
+                affected.record(extent.id, object);
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Manifests, which describe an object and locate its bytes.
 //!
-//! A manifest is the item whose key is the bucket name and whose sort key is the object name. Replacing it replaces the
-//! object atomically.
+//! The manifest of the current version is in the item whose key is the bucket name and whose sort key is the object
+//! name. Replacing that item, the object's [head](super::versions), replaces the object atomically.
 //!
 //! A small object is stored inline in its manifest. The part list of a multipart object is a separate item, because it
 //! can reach 700 KiB and listing a bucket reads every manifest.
@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
-use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
 use super::buckets::config::BucketGeneration;
@@ -90,18 +89,20 @@ pub(super) struct Manifest {
     pub(super) generation: Option<BucketGeneration>,
 }
 
-/// The first fields of a [`Manifest`], which are all that a listing needs.
-#[derive(Debug, Deserialize)]
-pub(super) struct ManifestStart {
-    pub(super) size: u64,
-    pub(super) etag: String,
-    pub(super) labels: ObjectLabels,
+/// The properties of an object that a listing shows. They are the first fields of its manifest.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct ObjectSummary {
+    /// The size of the object in bytes.
+    pub size: u64,
+    /// The entity tag, which changes whenever the content does.
+    pub etag: String,
+    /// The object's HTTP headers, user metadata and tags.
+    pub labels: ObjectLabels,
 }
 
-impl ManifestStart {
-    /// Decodes the start of a manifest. Returns `None` if it is invalid or ends within these fields.
-    pub(super) fn decode(start: &[u8]) -> Option<Self> {
-        record::decode_start(start).filter(|start: &Self| is_within_limits(start.size, &start.etag))
+impl ObjectSummary {
+    pub(super) fn is_valid(&self) -> bool {
+        is_within_limits(self.size, &self.etag)
     }
 }
 
@@ -179,28 +180,17 @@ impl ObjectLabels {
 }
 
 impl Manifest {
-    /// Encodes the manifest as an item value.
-    pub(super) fn encode(&self) -> Bytes {
-        record::encode(self)
-    }
-
-    /// Decodes and validates a manifest from an item value.
-    ///
-    /// # Errors
-    /// Fails if the value is malformed or has a newer format.
-    pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        let malformed = Err(FormatError::Malformed { what: MANIFEST });
-        let manifest: Self = record::decode(MANIFEST, value, MANIFEST_BYTES_MAX)?;
-        match &manifest.content {
-            _ if !is_within_limits(manifest.size, &manifest.etag) => malformed,
-            ManifestContent::Inline(bytes) if bytes.len() as u64 != manifest.size => malformed,
-            _ => Ok(manifest),
+    /// Returns whether the size and the ETag of a decoded manifest are possible.
+    pub(super) fn is_valid(&self) -> bool {
+        match &self.content {
+            ManifestContent::Inline(bytes) if bytes.len() as u64 != self.size => false,
+            _ => is_within_limits(self.size, &self.etag),
         }
     }
 
-    /// Decodes the manifest that a read has found, if the object exists.
-    pub(super) fn of(found: &GetReply) -> Result<Option<Self>, FormatError> {
-        found.versions.first().map(|version| Self::decode(&version.value)).transpose()
+    /// Returns the ID of the upload of a multipart object.
+    pub(super) fn multipart_upload(&self) -> Option<u128> {
+        self.upload().filter(|_| self.is_multipart())
     }
 
     pub(super) const fn is_multipart(&self) -> bool {
@@ -240,12 +230,22 @@ impl PartList {
     }
 }
 
-const MANIFEST: &str = "object manifest";
+pub(super) const MANIFEST: &str = "object manifest";
 const PART_LIST: &str = "object part list";
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::types::{Hlc, WriteId};
+    use quorate_protocol::version::{Version, WriteOrigin};
+
     use super::*;
+    use crate::objects::versions::head::Head;
+
+    fn decode(value: &[u8]) -> Result<Option<Manifest>, FormatError> {
+        let dot = quorate_protocol::register::ProposalId::NONE.dot();
+        let item = Version::new(dot, Hlc::ZERO, WriteOrigin::new(WriteId::new(0), 0), Bytes::copy_from_slice(value));
+        Ok(Head::decode(&item)?.manifest().cloned())
+    }
 
     fn manifest(content: ManifestContent) -> Manifest {
         let etag = format!("{}-10000", "f".repeat(32));
@@ -268,15 +268,15 @@ mod tests {
         ] {
             let manifest = manifest(content);
             let value = manifest.encode();
-            assert_eq!(Manifest::decode(&value), Ok(manifest));
+            assert_eq!(decode(&value), Ok(Some(manifest)));
             for end in 0..value.len() {
-                assert!(Manifest::decode(&value[..end]).is_err(), "truncated at {end}");
+                assert!(decode(&value[..end]).is_err(), "truncated at {end}");
             }
         }
         let short = manifest(ManifestContent::Inline("ab".into()));
-        assert!(Manifest::decode(&short.encode()).is_err(), "the size must match the inline content");
+        assert!(decode(&short.encode()).is_err(), "the size must match the inline content");
         let huge = Manifest { size: OBJECT_BYTES_MAX + 1, ..manifest(ManifestContent::Extent(7)) };
-        assert!(Manifest::decode(&huge.encode()).is_err());
+        assert!(decode(&huge.encode()).is_err());
     }
 
     #[test]

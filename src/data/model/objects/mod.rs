@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   table                     key           sort key           value
-//!   quorate.buckets~16.cas    bucket                           creation time
+//!   quorate.buckets~16.cas    bucket                           creation time, whether it keeps versions
 //!   quorate.bucket-config.cas all           bucket             public access, CORS rules, lifecycle rules
-//!   quorate.objects.cas       bucket        name               manifest: size, ETag, labels, location of the bytes
+//!   quorate.objects.cas       bucket        name               head, with the manifest: size, ETag, labels, bytes' place
 //!                             bucket        00 name 00 upload  an upload in progress
+//!   quorate.object-versions.cas bucket      name 00 ID         a noncurrent version
 //!   quorate.object-parts.cas  upload        part extent        an uploaded part
 //!                             upload        0 hash             the list of parts in the completed object
 //!   quorate.object-chunks     extent index                     up to 1 MiB of data
@@ -56,6 +57,7 @@ mod tags;
 mod upload;
 mod upload_listing;
 mod usage;
+mod versions;
 mod write;
 
 pub use buckets::ListedBucket;
@@ -65,7 +67,7 @@ pub use buckets::public_access::{
     BucketAcl, ListingCondition, ListingParameter, ObjectOwnership, PublicAccessBlock, PublicRead, PublicReadPolicy,
 };
 pub use chunking::ByteSource;
-pub use commit::ObjectCondition;
+pub use commit::{Deletion, ObjectCondition};
 pub use error::ObjectError;
 pub use extent::{CHUNK_BYTES, ChunkSlice, Extent, OBJECT_BYTES_MAX};
 pub use gc::{GcCursor, GcStats};
@@ -74,7 +76,9 @@ pub use jobs::{ObjectJobEvent, ObjectJobHost, ObjectJobs};
 pub use known_items::{UnknownItem, require_known};
 pub use listing::{BucketUsage, ListOptions, ObjectListing};
 pub use lost_items::{AffectedObject, AffectedObjects};
-pub use manifest::{HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, PARTS_MAX};
+pub use manifest::{
+    HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, ObjectSummary, PARTS_MAX,
+};
 pub use multipart::{PART_BYTES_MIN, PartSelection};
 pub use names::{BucketName, NameError, ObjectName};
 pub use read::{Object, ObjectInfo, manifest_address, object_at};
@@ -84,7 +88,11 @@ pub use store::ObjectStore;
 pub use tags::{TagError, validate_tag};
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
-pub use usage::added_bytes;
+pub use usage::{MANIFEST_BYTES_MIN, added_bytes};
+pub use versions::listing::{ListedVersion, VersionListing};
+pub use versions::rows::VersionReader;
+pub(crate) use versions::turns::WriteTurns;
+pub use versions::{ObjectVersion, VersionId, VersionIdError, Versioning};
 
 #[cfg(test)]
 mod tests;

@@ -17,12 +17,12 @@ use std::io;
 use bytes::Bytes;
 use futures_util::future::join;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Hlc};
+use quorate_protocol::types::Address;
 use quorate_protocol::wire::{GetReply, RangeRequest};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunking::{ByteSource, Chunker};
-use super::commit::ObjectCondition;
+use super::commit::{Commit, Committed, ObjectCondition, Original};
 use super::error::ObjectError;
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::gc_record::{GcCause, GcRecord};
@@ -35,6 +35,7 @@ use super::upload::{
     ChecksumMode, FIRST_NAME, FIRST_PART, ListedPart, PartRecord, Upload, UploadedPart, first_manifest_address,
     parse_part_key, part_address, part_list_address, parts_table_address, upload_address,
 };
+use super::versions::head::Head;
 use super::write::UploadLease;
 use crate::registers::RegisterStore;
 
@@ -196,17 +197,17 @@ impl<I: RegisterStore> ObjectStore<I> {
         selected: &[PartSelection],
         digest: impl FnOnce(&[ListedPart]) -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        self.complete_with_time((bucket, name, upload), condition, selected, digest, None).await
+        self.complete_as((bucket, name, upload), condition, selected, digest, None).await
     }
 
-    /// Completes a multipart upload. A restore passes the original write time.
-    pub(super) async fn complete_with_time<S: Into<ObjectDigest>>(
+    /// Completes a multipart upload. A restore passes the `original`.
+    pub(super) async fn complete_as<S: Into<ObjectDigest>>(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         condition: &ObjectCondition,
         selected: &[PartSelection],
         digest: impl FnOnce(&[ListedPart]) -> io::Result<S> + Send,
-        preserved_time: Option<Hlc>,
+        original: Option<Original>,
     ) -> Result<ObjectInfo, StoreError<I>> {
         let record = match self.find_upload(bucket, name, upload).await {
             Err(ObjectError::NoSuchUpload) => {
@@ -236,9 +237,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         labels.headers.extend(headers);
         let is_unconditional = *condition == ObjectCondition::None;
         let manifest = Manifest { size, etag, labels, content, is_unconditional, generation: None };
-        let outcome = self.commit_after(list, None, (bucket, name), condition, Some(&manifest), preserved_time).await;
-        let info = match outcome {
-            Ok(outcome) => ObjectInfo::new(name, manifest, outcome.modified(self.items.now())),
+        let commit = Commit::new((bucket, name), condition, Some(&manifest), original);
+        let info = match self.commit_after(list, None, commit).await {
+            Ok(Committed { outcome, version, .. }) => {
+                ObjectInfo::new(name, version, manifest, outcome.modified(self.items.now()))
+            }
             Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
             Err(error) => return Err(error),
         };
@@ -254,14 +257,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         etag: Option<&str>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let found = self.read(manifest_address(bucket, name)).await?;
-        if let Some(version) = found.versions.first() {
-            let manifest = Manifest::decode(&version.value)?;
-            if manifest.upload() == Some(upload) && etag.is_none_or(|etag| manifest.etag == etag) {
-                return Ok(ObjectInfo::new(name, manifest, version.write_time().wall_time()));
+        let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+        let is_versioned = head.is_versioned;
+        let in_head = head.versions().find(|version| version.references(upload)).cloned();
+        let version = match in_head {
+            // An upload without a part list was never completed, so an invented ID causes no search of the rows.
+            None if is_versioned && !self.part_lists(upload).await?.is_empty() => {
+                self.find_reference((bucket, name), head, upload, None).await?
             }
-        }
-        Err(ObjectError::NoSuchUpload)
+            version => version,
+        };
+        let info = version.and_then(|version| ObjectInfo::of(name, version, is_versioned));
+        info.filter(|info| etag.is_none_or(|etag| info.etag == etag)).ok_or(ObjectError::NoSuchUpload)
     }
 
     /// Aborts a multipart upload. Fails with `NoSuchUpload` if a concurrent completion came first.
@@ -273,8 +280,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.abandon(bucket, &upload, address, &found).await?;
         // The upload is aborted even if the fence fails. Object GC repeats it.
         match self.fence_manifest(bucket, name, upload.id).await {
-            Ok(true) => Err(ObjectError::NoSuchUpload),
-            Ok(false) | Err(_) => Ok(()),
+            Ok(Some(_)) => Err(ObjectError::NoSuchUpload),
+            Ok(None) | Err(_) => Ok(()),
         }
     }
 
@@ -303,6 +310,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let gc_record = GcRecord {
             name: upload.name.clone(),
             upload: upload.id,
+            version: None,
             cause: GcCause::Abandoned,
             chunks: upload.reserved,
             multipart: upload.multipart.is_some(),

@@ -10,8 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::types::{Address, Consistency, Hlc, OBJECTS_TABLE, WallTime};
-use quorate_protocol::version::Version;
-use quorate_protocol::wire::{GetReply, GetRequest};
+use quorate_protocol::wire::GetRequest;
 
 use super::buckets::config::BucketGeneration;
 use super::error::ObjectError;
@@ -19,10 +18,11 @@ use super::extent::{CHUNK_BYTES, ChunkSlice, Extent, chunk_address, slices};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
-use super::record::FormatError;
 use super::restore::ObjectSnapshot;
 use super::store::{ObjectStore, StoreError};
 use super::upload::part_list_address;
+use super::versions::head::Head;
+use super::versions::{ObjectVersion, VersionId};
 use crate::chunk_window::LARGE_CHUNK_BYTES;
 use crate::registers::RegisterStore;
 
@@ -34,6 +34,8 @@ const DOWNLOAD_CHUNKS_MAX: usize = 32;
 pub struct ObjectInfo {
     /// The object's name within its bucket.
     pub name: String,
+    /// The ID of the version, or `None` if the object has had no versioned write.
+    pub version: Option<VersionId>,
     /// The size of the object in bytes.
     pub size: u64,
     /// The entity tag, which changes whenever the content does.
@@ -54,7 +56,7 @@ pub struct Object<I> {
     write_time: Hlc,
     generation: Option<BucketGeneration>,
     data: ObjectData,
-    /// The time at which the reader last checked whether this version is still current.
+    /// The time at which the reader last checked whether this version still exists.
     checked_at: WallTime,
 }
 
@@ -85,36 +87,69 @@ pub fn object_at(address: &Address) -> Option<(BucketName, ObjectName)> {
 }
 
 impl ObjectInfo {
-    pub(super) fn new(name: &impl ToString, manifest: Manifest, modified: WallTime) -> Self {
+    pub(super) fn new(name: &ObjectName, version: Option<VersionId>, manifest: Manifest, modified: WallTime) -> Self {
         let Manifest { size, etag, labels, .. } = manifest;
-        Self { name: name.to_string(), size, etag, modified, labels }
+        Self { name: name.to_string(), version, size, etag, modified, labels }
+    }
+
+    /// Describes a stored version, unless it is a marker.
+    pub(super) fn of(name: &ObjectName, version: ObjectVersion, is_versioned: bool) -> Option<Self> {
+        Some(Self::new(name, is_versioned.then_some(version.id), version.manifest?, version.write_time.wall_time()))
     }
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
     /// Opens the current version of an object for reading. Fails if the bucket or the object does not exist.
     pub async fn open(&self, bucket: &BucketName, name: &ObjectName) -> Result<Object<I>, StoreError<I>> {
+        self.open_version((bucket, name), None).await
+    }
+
+    /// Opens the version `id` of an object for reading, or else the current one.
+    pub async fn open_version(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: Option<VersionId>,
+    ) -> Result<Object<I>, StoreError<I>> {
         loop {
-            let found = self.read(manifest_address(bucket, name)).await?;
-            let Some(version) = found.versions.first() else {
-                self.find_bucket(bucket).await?;
-                return Err(ObjectError::NoSuchObject(bucket.clone(), name.clone()));
+            let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+            let is_versioned = head.is_versioned;
+            let version = match id {
+                Some(id) => self.find_version((bucket, name), &head, id).await?,
+                None => head.current,
             };
-            match self.open_version(bucket, name, version).await {
+            let Some(version) = version else { return Err(self.missing_version((bucket, name), id).await) };
+            match self.open_found((bucket, name), version).await {
                 Err(ObjectError::Replaced) => {}
+                Ok(mut object) if !is_versioned => {
+                    object.info.version = None;
+                    return Ok(object);
+                }
                 opened => return opened,
             }
         }
     }
 
-    /// Opens the object whose manifest is `version`. Fails with [`ObjectError::Replaced`] if it has been collected.
-    pub async fn open_version(
+    /// Returns the error for an object that lacks the version `id`, or else has none.
+    pub(super) async fn missing_version(
         &self,
-        bucket: &BucketName,
-        name: &ObjectName,
-        version: &Version,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: Option<VersionId>,
+    ) -> StoreError<I> {
+        match (self.find_bucket(bucket).await, id) {
+            (Err(error), _) => error,
+            (Ok(_), Some(id)) => ObjectError::NoSuchVersion(name.clone(), id),
+            (Ok(_), None) => ObjectError::NoSuchObject(bucket.clone(), name.clone()),
+        }
+    }
+
+    /// Opens a version that a [`VersionReader`](super::VersionReader) has returned. Fails with
+    /// [`ObjectError::Replaced`] if it has been collected.
+    pub async fn open_found(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        ObjectVersion { id, write_time, manifest }: ObjectVersion,
     ) -> Result<Object<I>, StoreError<I>> {
-        let manifest = Manifest::decode(&version.value)?;
+        let manifest = manifest.ok_or(ObjectError::DeleteMarker { id, modified: write_time.wall_time() })?;
         let data = match manifest.content {
             ManifestContent::Inline(ref data) => ObjectData::Inline(data.clone()),
             ManifestContent::Extent(upload) => {
@@ -124,7 +159,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             ManifestContent::Multipart { upload, list_hash } => {
                 let list = self.read(part_list_address(upload, list_hash)).await?;
                 let Some(list) = list.versions.first() else {
-                    if self.is_referenced(bucket, name, upload).await? {
+                    if self.is_referenced((bucket, name), Some(id), upload).await? {
                         return Err(ObjectError::Incomplete { found: 0, expected: 1 });
                     }
                     return Err(ObjectError::Replaced);
@@ -139,17 +174,22 @@ impl<I: RegisterStore> ObjectStore<I> {
             bucket: bucket.clone(),
             name: name.clone(),
             generation: manifest.generation,
-            info: ObjectInfo::new(name, manifest, version.write_time().wall_time()),
-            write_time: version.write_time(),
+            info: ObjectInfo::new(name, Some(id), manifest, write_time.wall_time()),
+            write_time,
             data,
             checked_at: self.items.now(),
         })
     }
 
-    /// Returns whether the current version of the object uses the chunks that `upload` wrote.
-    async fn is_referenced(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<bool, StoreError<I>> {
-        let found = self.read(manifest_address(bucket, name)).await?;
-        Ok(references_upload(&found, upload)?)
+    /// Returns whether the version with this [`ObjectInfo::version`] still uses the chunks that `upload` wrote.
+    async fn is_referenced(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: Option<VersionId>,
+        upload: u128,
+    ) -> Result<bool, StoreError<I>> {
+        let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+        Ok(self.find_reference((bucket, name), head, upload, id.or(Some(VersionId::NULL))).await?.is_some())
     }
 
     /// Reads a slice of a chunk. If the chunk is missing or has the wrong length, the inner `Err` holds the length
@@ -168,11 +208,6 @@ impl<I: RegisterStore> ObjectStore<I> {
         let lengths = found.versions.iter().map(|version| version.value.len()).max();
         Ok(found.versions.iter().find_map(|version| extract(&version.value)).ok_or(lengths.unwrap_or_default()))
     }
-}
-
-/// Returns whether the manifest that a read has found uses the chunks that `upload` wrote.
-pub(super) fn references_upload(found: &GetReply, upload: u128) -> Result<bool, FormatError> {
-    Ok(Manifest::of(found)?.is_some_and(|manifest| manifest.upload() == Some(upload)))
 }
 
 impl<I: RegisterStore> Object<I> {
@@ -269,7 +304,8 @@ impl<I: RegisterStore> Object<I> {
             return;
         }
         // A failure must not end a download whose chunks are still readable. The next check tries again.
-        if matches!(self.objects.is_referenced(&self.bucket, &self.name, upload).await, Ok(false)) {
+        if matches!(self.objects.is_referenced((&self.bucket, &self.name), self.info.version, upload).await, Ok(false))
+        {
             drop(self.objects.renew_read_lease(upload).await);
         }
         self.checked_at = self.objects.items.now();
@@ -308,7 +344,7 @@ impl<I: RegisterStore> Object<I> {
         };
         match self.data {
             ObjectData::Extents { upload, .. }
-                if !self.objects.is_referenced(&self.bucket, &self.name, upload).await? =>
+                if !self.objects.is_referenced((&self.bucket, &self.name), self.info.version, upload).await? =>
             {
                 Err(ObjectError::Replaced)
             }

@@ -24,7 +24,7 @@ use quorate_protocol::wire::GetReply;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunking::ByteSource;
-use super::commit::ObjectCondition;
+use super::commit::{Commit, ObjectCondition, Original};
 use super::error::ObjectError;
 use super::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX};
 use super::multipart::{PART_BYTES_MIN, PartSelection};
@@ -32,6 +32,7 @@ use super::names::{BucketName, ObjectName};
 use super::store::{CasResult, ObjectStore, StoreError, if_unchanged, write_error};
 use super::tags::{TAG_BYTES_MAX, validate_tags};
 use super::upload::upload_address;
+use super::versions::VersionId;
 use crate::registers::{self, RecentDeletes, RegisterStore};
 
 /// The ETag of the parts of a restore. No part that another client adds to the upload has this ETag.
@@ -75,9 +76,8 @@ impl ObjectSnapshot {
         let etag = self.etag.clone();
         let mut labels = self.labels.clone();
         validate_tags(&std::mem::take(&mut labels.tags)).map_err(|_| "its tags are invalid")?;
-        let largest =
-            Manifest { size: self.size, etag, labels, content, is_unconditional: true, generation: None }.encode();
-        if largest.len() + TAG_BYTES_MAX > MANIFEST_BYTES_MAX || Manifest::decode(&largest).is_err() {
+        let largest = Manifest { size: self.size, etag, labels, content, is_unconditional: true, generation: None };
+        if largest.encode().len() + TAG_BYTES_MAX > MANIFEST_BYTES_MAX || !largest.is_valid() {
             return Err("its size, ETag or metadata exceeds the limit");
         }
         if ![0, self.part_sizes.len()].contains(&self.part_checksums.len()) {
@@ -99,9 +99,15 @@ impl<I: RegisterStore> ObjectStore<I> {
     ///
     /// The source is read to its end first. If it fails or has the wrong length, the existing object is unchanged. The
     /// bytes are not compared with the ETag or the checksums.
+    ///
+    /// Without `id`, a versioned object gains a current version, which has the present time unless it is the first.
+    /// With `id`, the object becomes versioned, and the version takes its place among the others, so versions can be
+    /// restored in any order. An existing version with that ID is replaced if `condition` is `None`, and otherwise
+    /// fails the condition.
     pub async fn restore_object(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
+        id: Option<VersionId>,
         condition: &ObjectCondition,
         snapshot: &ObjectSnapshot,
         source: impl ByteSource,
@@ -109,14 +115,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         snapshot.validate().map_err(ObjectError::InvalidSnapshot)?;
         let mut source = SizedSource::new(source, snapshot.size);
         let labels = snapshot.labels.clone();
+        let original = Some(Original { write_time: snapshot.write_time, id });
         if snapshot.part_sizes.is_empty() {
             let source = source.take(snapshot.size);
             let etag = || Ok(snapshot.etag.clone());
-            let time = Some(snapshot.write_time);
-            return self.put_with_time((bucket, name), condition, labels, source, etag, time).await.map(drop);
+            return self.put_as((bucket, name), condition, labels, source, etag, original).await.map(drop);
         }
         let upload = self.start_upload((bucket, name), labels, None).await?;
-        let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source).await;
+        let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source, original).await;
         // An abort would fence the manifest while the cluster is failing, and might not get to record that tombstone.
         // If this fails too, object GC abandons the idle upload.
         if restored.is_err()
@@ -125,6 +131,24 @@ impl<I: RegisterStore> ObjectStore<I> {
             drop(self.abandon_if(bucket, &record, upload_address(bucket, name, upload), Condition::Present).await);
         }
         restored
+    }
+
+    /// Like [`Self::restore_object`] with an ID, for a delete marker.
+    pub async fn restore_marker(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: VersionId,
+        condition: &ObjectCondition,
+        write_time: Hlc,
+    ) -> Result<(), StoreError<I>> {
+        if write_time == Hlc::ZERO {
+            return Err(ObjectError::InvalidSnapshot("its write time is zero"));
+        }
+        let (record, _) = self.find_record(bucket).await?;
+        let commit = Commit::new((bucket, name), condition, None, Some(Original { write_time, id: Some(id) }));
+        let committed = self.commit(commit.with_record(record)).await?;
+        self.keep_bucket(bucket, committed.unconfirmed_bucket).await;
+        Ok(())
     }
 
     /// Returns the revision of the delete if a manifest, a bucket record or a bucket configuration is absent, and has
@@ -181,15 +205,15 @@ impl<I: RegisterStore> ObjectStore<I> {
         condition: &ObjectCondition,
         snapshot: &ObjectSnapshot,
         mut source: SizedSource<impl ByteSource>,
+        original: Option<Original>,
     ) -> Result<(), StoreError<I>> {
         let mut selected = Vec::new();
         for (number, size) in (1..).zip(&snapshot.part_sizes) {
             let part = self.put_part(upload, number, source.take(*size), || Ok(PART_ETAG.to_owned())).await?;
             selected.push(PartSelection { number, etag: Some(part.etag) });
         }
-        let time = Some(snapshot.write_time);
         let digest = ObjectDigest { part_checksums: snapshot.part_checksums.clone(), ..snapshot.etag.clone().into() };
-        self.complete_with_time(upload, condition, &selected, |_| Ok(digest), time).await.map(drop)
+        self.complete_as(upload, condition, &selected, |_| Ok(digest), original).await.map(drop)
     }
 }
 

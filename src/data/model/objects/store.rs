@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{Address, Expiry};
 use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode, WritePurpose};
@@ -186,12 +186,17 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Returns whether the key of `first` has an item at or after that address.
-    pub(super) async fn has_items(&self, mut first: Address) -> Result<bool, StoreError<I>> {
+    pub(super) async fn has_items(&self, first: Address) -> Result<bool, StoreError<I>> {
+        Ok(self.first_sort_key(first).await?.is_some())
+    }
+
+    /// Returns the sort key of the first item that the key of `first` has at or after that address.
+    pub(super) async fn first_sort_key(&self, mut first: Address) -> Result<Option<Bytes>, StoreError<I>> {
         loop {
             let range = RangeRequest { limit: 1, without_values: true, ..RangeRequest::from(first.clone()) };
             match self.read_page(range).await? {
                 (items, Some(next)) if items.is_empty() => first = with_sort_key(&first, next)?,
-                (items, _) => return Ok(!items.is_empty()),
+                (items, _) => return Ok(items.into_iter().next().map(|(sort, _)| sort)),
             }
         }
     }
@@ -199,7 +204,12 @@ impl<I: RegisterStore> ObjectStore<I> {
 
 /// Returns the condition that a linearizable item has not been written since the read that returned `found`.
 pub(super) fn if_unchanged(found: &GetReply) -> Result<Condition, record::FormatError> {
-    found.revision().map(Condition::Revision).ok_or(record::FormatError::Malformed { what: "revision" })
+    revision_of(found).map(Condition::Revision)
+}
+
+/// Returns the revision of the linearizable item that a read has found.
+pub(super) fn revision_of(found: &GetReply) -> Result<Revision, record::FormatError> {
+    found.revision().ok_or(record::FormatError::Malformed { what: "revision" })
 }
 
 /// Returns the address of another item of the same key.

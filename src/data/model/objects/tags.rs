@@ -2,20 +2,21 @@
 //!
 //! Tags are part of the manifest, so they are written, replaced and deleted atomically with their object. A change
 //! keeps the manifest's other fields and its write time. To [other writers](super::commit) and to object GC, it is
-//! thus the same as a revision bump.
+//! thus the same as a revision bump. The new tags of a noncurrent [version](super::versions) are a pending write.
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::register::Change;
-use quorate_protocol::types::Expiry;
+use quorate_protocol::register::Condition;
 use quorate_protocol::wire::WritePurpose;
 
 use super::error::ObjectError;
 use super::invocation::TargetWrite;
-use super::manifest::{LabelError, Manifest};
+use super::manifest::LabelError;
 use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
-use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
+use super::versions::head::Head;
+use super::versions::{ObjectVersion, VersionId};
 use crate::registers::RegisterStore;
 
 /// The maximum number of tags of an object, as in Amazon S3.
@@ -72,42 +73,63 @@ pub fn validate_tag(key: &str, value: &str) -> Result<(), TagError> {
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
-    /// Replaces all tags of an object. Its ETag and modification time stay the same.
+    /// Replaces all tags of the version `id` of an object, or else of the current one. Its ETag and modification time
+    /// stay the same. Returns its [`ObjectInfo::version`](super::ObjectInfo::version).
     ///
-    /// If a concurrent request replaces the object or its tags, this change counts as applied immediately before that
-    /// request. The tags therefore never move to a newer object than the one that this call has read.
+    /// If a concurrent request replaces an unversioned object or its tags, this change counts as applied immediately
+    /// before that request. The tags therefore never move to a newer object than the one that this call has read. A
+    /// versioned object would show the difference, so the tags go to the version that is current at the write.
     pub async fn set_tags(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
+        id: Option<VersionId>,
         tags: BTreeMap<String, String>,
-    ) -> Result<(), StoreError<I>> {
+    ) -> Result<Option<VersionId>, StoreError<I>> {
         validate_tags(&tags).map_err(LabelError::Tags)?;
         let address = manifest_address(bucket, name);
         let store = self.with_purpose(if tags.is_empty() { WritePurpose::FreeSpace } else { WritePurpose::Store });
         let mut target = store.target(address.clone());
-        let mut found = self.read(address).await?;
+        let mut found = self.read(address.clone()).await?;
+        let mut _turn = None;
+        if Head::of(&found)?.is_versioned {
+            let (turn, current) = self.take_turn(address.clone(), Some(found)).await?;
+            _turn = Some(turn);
+            found = current;
+        }
         let mut first_seen = None;
         for _ in 0..CAS_ATTEMPTS_MAX {
-            let Some(version) = found.versions.first() else {
-                if target.resolve().await?.is_some() {
-                    return Ok(());
-                }
-                self.find_bucket(bucket).await?;
-                return Err(ObjectError::NoSuchObject(bucket.clone(), name.clone()));
+            let mut head = Head::of(&found)?;
+            let mut version = match id {
+                Some(id) => self.find_version((bucket, name), &head, id).await?,
+                None => head.current.clone(),
             };
-            let seen = (version.write_time(), version.value.clone());
-            let is_superseded = *first_seen.get_or_insert_with(|| seen.clone()) != seen;
-            let mut manifest = Manifest::decode(&version.value)?;
+            let is_superseded = *first_seen.get_or_insert_with(|| version.clone()) != version && !head.is_versioned;
+            let Some(ObjectVersion { id: found_id, manifest: Some(manifest), .. }) = &mut version else {
+                return match (target.resolve().await?, version) {
+                    (Some(_), _) => Ok(id),
+                    (None, Some(marker)) => {
+                        Err(ObjectError::DeleteMarker { id: marker.id, modified: marker.write_time.wall_time() })
+                    }
+                    (None, None) => Err(self.missing_version((bucket, name), id).await),
+                };
+            };
+            let tagged = head.is_versioned.then_some(*found_id);
             if is_superseded || manifest.labels.tags == tags {
-                return target.resolve().await.map(drop);
+                return Ok(if target.resolve().await?.is_some() { id } else { tagged });
             }
             manifest.labels.tags.clone_from(&tags);
-            let preserved_time = Some(version.write_time());
-            let change = Change::Put { value: manifest.encode(), expires_at: Expiry::NEVER, preserved_time };
-            match target.write_if(if_unchanged(&found)?, change).await? {
+            let revision = revision_of(&found)?;
+            if head.current_id() != Some(*found_id) && !store.settle((bucket, name), &head, revision).await? {
+                found = self.read(address.clone()).await?;
+                continue;
+            }
+            head.set(version.expect("the version was found"));
+            match target.write_if(Condition::Revision(revision), head.rewrite()).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
+                TargetWrite::Applied(_) => return Ok(tagged),
                 // The attempt that canceled the request found these tags, or came before a write that replaced them.
-                TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) | TargetWrite::Canceled => return Ok(()),
+                // Either attempt may have found another current version.
+                TargetWrite::AppliedEarlier(_) | TargetWrite::Canceled => return Ok(id),
             }
         }
         Err(ObjectError::Contended)

@@ -5,14 +5,17 @@ use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
 use super::listing::{BucketUsage, ListOptions};
-use super::manifest::{Manifest, ObjectLabels};
+use super::manifest::ObjectLabels;
 use super::names::BucketName;
 use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, is_upload_key};
+use super::versions::rows::first_row_address;
+use super::versions::{VersionId, Versioning, head};
 use crate::registers::RegisterStore;
 
-/// The approximate size of the record of a manifest, without its name, labels and content.
-const MANIFEST_BYTES_MIN: usize = Overhead::RECORD_BYTES + 128;
+/// The approximate size of the record of a manifest, without its name, labels and content. A delete marker counts
+/// as this much, plus its name.
+pub const MANIFEST_BYTES_MIN: usize = Overhead::RECORD_BYTES + 128;
 /// The approximate size of the record of a part, with its address and checksums.
 const PART_RECORD_BYTES: usize = Overhead::RECORD_BYTES + 200;
 
@@ -20,8 +23,7 @@ const PART_RECORD_BYTES: usize = Overhead::RECORD_BYTES + 200;
 /// multipart object already count as parts.
 #[must_use]
 pub fn added_bytes(address: &Address, value: &[u8]) -> u64 {
-    let manifest = Manifest::decode(value).ok().filter(|_| !is_upload_key(address.sort()));
-    manifest.filter(|manifest| !manifest.is_multipart()).map_or(0, |manifest| manifest.size)
+    if is_upload_key(address.sort()) { 0 } else { head::added_bytes(value) }
 }
 
 /// An unfinished measurement of a bucket.
@@ -33,20 +35,31 @@ pub(super) struct UsagePass {
     /// The bytes that the objects and uploads take beyond `quota_bytes`.
     pub(super) overhead: u64,
     counts_uploads: bool,
-    /// The marker of the next page of objects, if there is one.
-    after: Option<String>,
+    /// Whether the bucket may have noncurrent versions, once that is known.
+    has_versions: Option<bool>,
+    /// The markers of the next page of objects, if there is one.
+    after: Option<(String, Option<VersionId>)>,
     /// The multipart uploads whose parts have yet to be counted.
     uploads: Vec<Upload>,
 }
 
 impl UsagePass {
     pub(super) fn new(started: Instant, counts_uploads: bool) -> Self {
-        let after = Some(String::new());
+        let after = Some((String::new(), None));
         let usage = BucketUsage::default();
-        Self { started, usage, quota_bytes: 0, overhead: 0, counts_uploads, after, uploads: Vec::new() }
+        Self {
+            started,
+            usage,
+            quota_bytes: 0,
+            overhead: 0,
+            counts_uploads,
+            has_versions: None,
+            after,
+            uploads: Vec::new(),
+        }
     }
 
-    /// Counts an object or a multipart upload of `size` bytes. It counts at least as much as its manifest, or a bucket
+    /// Counts a version or a multipart upload of `size` bytes. It counts at least as much as its manifest, or a bucket
     /// could hold any number of empty objects.
     fn add(&mut self, name: &str, labels: &ObjectLabels, size: u64) {
         let pairs = labels.headers.iter().chain(&labels.metadata).chain(&labels.tags);
@@ -56,24 +69,50 @@ impl UsagePass {
         self.overhead += size.min(manifest);
     }
 
+    /// Counts a page of objects or versions, and returns the markers of the next. A failure counts nothing.
+    async fn count_page<I: RegisterStore>(
+        &mut self,
+        objects: &ObjectStore<I>,
+        bucket: &BucketName,
+        options: &ListOptions,
+        after_version: Option<VersionId>,
+    ) -> Result<Option<(String, Option<VersionId>)>, StoreError<I>> {
+        let has_versions = match self.has_versions {
+            Some(known) => known,
+            // A put that outlives a versioned bucket leaves a versioned object in the next bucket of that name.
+            None => {
+                objects.versioning(bucket).await? == Versioning::Enabled
+                    || objects.has_items(first_row_address(bucket)).await?
+            }
+        };
+        self.has_versions = Some(has_versions);
+        let page = match has_versions {
+            true => objects.list_versions(bucket, options, after_version).await?,
+            false => objects.list(bucket, options).await?.into(),
+        };
+        // In the other order, an upload that completes in between would count twice, and fail writes for good.
+        if page.next.is_none() && self.counts_uploads {
+            self.uploads = objects.uploads(bucket).await?;
+        }
+        for version in &page.versions {
+            match &version.object {
+                Some(object) => self.add(&version.name, &object.labels, object.size),
+                None => self.add(&version.name, &ObjectLabels::default(), 0),
+            }
+        }
+        self.usage += page.usage();
+        Ok(page.next)
+    }
+
     /// Counts a page of objects or the parts of one upload, and returns whether that was the last step.
     pub(super) async fn advance<I: RegisterStore>(
         &mut self,
         objects: &ObjectStore<I>,
         bucket: &BucketName,
     ) -> Result<bool, StoreError<I>> {
-        if let Some(after) = self.after.clone() {
+        if let Some((after, after_version)) = self.after.clone() {
             let options = ListOptions { after, limit: RANGE_ITEMS_MAX.into(), ..ListOptions::default() };
-            let page = objects.list(bucket, &options).await?;
-            // In the other order, an upload that completes in between would count twice, and fail writes for good.
-            if page.next.is_none() && self.counts_uploads {
-                self.uploads = objects.uploads(bucket).await?;
-            }
-            for object in &page.objects {
-                self.add(&object.name, &object.labels, object.size);
-            }
-            self.usage += page.usage();
-            self.after = page.next;
+            self.after = self.count_page(objects, bucket, &options, after_version).await?;
         } else if let Some(upload) = self.uploads.last().cloned() {
             let attempts = objects.part_attempts(upload.id).await?;
             // Each completion that has failed its condition has left a list of parts.

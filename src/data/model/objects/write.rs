@@ -5,8 +5,8 @@
 //! 3. Write the chunks, as many at a time as the shared [window](crate::chunk_window) allows.
 //! 4. [Commit](super::commit) the manifest. This starts when the body has ended, while the last chunks are in flight.
 //!    If another writer wins, write a GC record for the chunks instead.
-//! 5. Check that the bucket still exists, and meanwhile delete the upload record. A node replies without waiting for
-//!    that delete. If it is lost, object GC finds the record, and keeps the chunks that the manifest references.
+//! 5. Check that the bucket still exists, unless the commit has, and meanwhile delete the upload record. A node replies
+//!    without waiting for that delete. If it is lost, object GC finds the record, and keeps the referenced chunks.
 //!
 //! A small object is stored inline and has no upload record. A put that fails abandons its upload, so that its chunks
 //! do not stay until object GC finds the upload idle.
@@ -23,11 +23,11 @@ use futures_util::future::{BoxFuture, OptionFuture, join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Hlc};
+use quorate_protocol::types::Address;
 use quorate_protocol::wire::WriteMode;
 
 use super::chunking::{ByteSource, Chunker};
-use super::commit::{CommitOutcome, ObjectCondition};
+use super::commit::{Commit, CommitOutcome, Committed, ObjectCondition, Original};
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
 use super::manifest::{DIGEST_BYTES_MAX, INLINE_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels};
@@ -35,6 +35,8 @@ use super::names::{BucketName, ObjectName};
 use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
+use super::versions::VersionId;
+use super::versions::head::Head;
 use crate::registers::RegisterStore;
 
 /// The time that a failed put or part spends on its cleanup. During an outage, the error must not wait for that.
@@ -102,20 +104,20 @@ impl<I: RegisterStore> ObjectStore<I> {
         digest: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
         labels.validate()?;
-        self.put_with_time((bucket, name), condition, labels, source, digest, None).await
+        self.put_as((bucket, name), condition, labels, source, digest, None).await
     }
 
-    /// Stores an object whose labels are already validated. A restore passes the original write time.
-    pub(super) async fn put_with_time<S: Into<ObjectDigest>>(
+    /// Stores an object whose labels are already validated. A restore passes the `original`.
+    pub(super) async fn put_as<S: Into<ObjectDigest>>(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         condition: &ObjectCondition,
         mut labels: ObjectLabels,
         source: impl ByteSource,
         digest: impl FnOnce() -> io::Result<S> + Send,
-        preserved_time: Option<Hlc>,
+        original: Option<Original>,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        let (created, generation) = self.find_record(bucket).await?;
+        let (bucket_record, generation) = self.find_record(bucket).await?;
         let generation = Some(generation);
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
@@ -129,9 +131,10 @@ impl<I: RegisterStore> ObjectStore<I> {
                 let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
                 labels.headers.extend(headers);
                 let manifest = Manifest { etag, labels, ..manifest };
-                let outcome = self.commit((bucket, name), condition, Some(&manifest), preserved_time).await?;
-                self.keep_bucket(bucket, created).await;
-                return self.committed_info((bucket, name), manifest, outcome).await;
+                let commit = Commit::new((bucket, name), condition, Some(&manifest), original);
+                let committed = self.commit(commit.with_record(bucket_record)).await?;
+                self.keep_bucket(bucket, committed.unconfirmed_bucket).await;
+                return self.committed_info((bucket, name), manifest, committed).await;
             }
         }
         let id = self.items.random_id();
@@ -160,9 +163,9 @@ impl<I: RegisterStore> ObjectStore<I> {
             labels.headers.extend(headers);
             let content = ManifestContent::Extent(id);
             let manifest = Manifest { size, etag, labels, content, is_unconditional, generation };
-            let stored = writes.finish();
-            match self.commit_after(stored, known, (bucket, name), condition, Some(&manifest), preserved_time).await {
-                Err(error @ ObjectError::Store(_)) => Err(error),
+            let commit = Commit::new((bucket, name), condition, Some(&manifest), original).with_record(bucket_record);
+            match self.commit_after(writes.finish(), known, commit).await {
+                Err(error @ (ObjectError::Store(_) | ObjectError::UndecodableHead(_))) => Err(error),
                 outcome => Ok((manifest, outcome)),
             }
         };
@@ -176,9 +179,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         // A failed cleanup does not change the outcome. It leaves the upload record, which object GC will find.
         let is_finished = match outcome {
-            Ok(CommitOutcome::Written(_)) => true,
+            Ok(Committed { outcome: CommitOutcome::Written(_), .. }) => true,
+            // This attempt may be the one that was applied.
+            Ok(Committed { outcome: CommitOutcome::WrittenEarlier(_), .. }) => {
+                self.release_chunks((bucket, name), &manifest, None).await.is_ok()
+            }
+            // No version references the upload. Any ID spares object GC the search for one.
             Ok(_) | Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..) | ObjectError::Contended) => {
-                self.release_chunks(bucket, name, &manifest).await.is_ok()
+                self.release_chunks((bucket, name), &manifest, Some(VersionId::NULL)).await.is_ok()
             }
             Err(ObjectError::NoSuchUpload) => return Err(ObjectError::UploadAbandoned),
             Err(_) => false,
@@ -186,8 +194,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let store = self.clone();
         let delete_record = async move { drop(store.delete_register(lease.address).await) };
         let delete_record = OptionFuture::from(is_finished.then(|| self.items.run_cleanup(delete_record)));
-        let keep_bucket = OptionFuture::from(outcome.is_ok().then(|| self.keep_bucket(bucket, created)));
-        join(delete_record, keep_bucket).await;
+        let unconfirmed_bucket = outcome.as_ref().ok().and_then(|committed| committed.unconfirmed_bucket);
+        join(delete_record, self.keep_bucket(bucket, unconfirmed_bucket)).await;
         self.committed_info((bucket, name), manifest, outcome?).await
     }
 
@@ -206,17 +214,21 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         manifest: Manifest,
-        outcome: CommitOutcome,
+        Committed { outcome, version, .. }: Committed,
     ) -> Result<ObjectInfo, StoreError<I>> {
         if let CommitOutcome::WrittenEarlier(revision) = outcome {
-            let found = self.read(manifest_address(bucket, name)).await?;
-            if let Some(version) =
-                found.versions.first().filter(|version| version.write_time().to_bits() == revision.as_u64())
-            {
-                return Ok(ObjectInfo::new(name, Manifest::decode(&version.value)?, version.write_time().wall_time()));
+            let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
+            // Versioning may have been enabled between the attempts.
+            for id in [VersionId::of_commit(revision), VersionId::NULL] {
+                let found = self.find_version((bucket, name), &head, id).await?;
+                let found =
+                    found.filter(|found| id != VersionId::NULL || found.write_time.to_bits() == revision.as_u64());
+                if let Some(info) = found.and_then(|found| ObjectInfo::of(name, found, head.is_versioned)) {
+                    return Ok(info);
+                }
             }
         }
-        Ok(ObjectInfo::new(name, manifest, outcome.modified(self.items.now())))
+        Ok(ObjectInfo::new(name, version, manifest, outcome.modified(self.items.now())))
     }
 
     /// Sends the bytes of an object or uploaded part as consecutive chunks, renewing `lease` as needed. Returns their

@@ -40,6 +40,7 @@ pub use self::update::{Edit, UpdateResult, update};
 use crate::chunk_window::ChunkWindows;
 use crate::expiry::kept_expiry;
 use crate::item_store::{Attempt, ItemStore, QuorumOptions, TimedItemStore};
+use crate::objects::WriteTurns;
 
 /// Maximum number of write IDs that one write tries. The second is normally in range.
 const WRITE_IDS_MAX: usize = 4;
@@ -127,6 +128,7 @@ pub struct RegisterSession {
     updates: UpdateQueues,
     pub(crate) shared_gets: SharedGets,
     pub(crate) chunk_windows: ChunkWindows,
+    pub(crate) write_turns: WriteTurns,
 }
 
 /// A write to a linearizable item that got no [`Decision`].

@@ -163,7 +163,10 @@ impl Fetcher<'_> {
         let source = self.source;
         for _ in 0..OBJECT_ATTEMPTS_MAX {
             let Some(version) = source.read(pending).await?.versions.pop() else { return Ok(None) };
-            let open = source.retry_item(async || Ok(source.objects.open_version(bucket, name, &version).await?));
+            let mut versions = source.objects.versions_of((bucket, name), &version).map_err(ObjectError::from)?;
+            let Some(current) = versions.next().await? else { return Ok(None) };
+            let open =
+                source.retry_item(async || Ok(source.objects.open_found((bucket, name), current.clone()).await?));
             match async { self.copy_object(pending, open.await?).await }.await {
                 Err(BackupError::Object(ObjectError::Replaced)) => {}
                 copied => return copied,

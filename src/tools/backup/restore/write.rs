@@ -182,7 +182,7 @@ impl EntryWriter<'_> {
             let _slot = if self.entry.blobs.is_some() { Some(cluster.reserve_object().await) } else { None };
             let (sender, mut receiver) = mpsc::channel(1);
             let source = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-            let store = objects.restore_object((&bucket, &name), &condition, &snapshot, source);
+            let store = objects.restore_object((&bucket, &name), None, &condition, &snapshot, source);
             tokio::join!(store, self.send_content(inline.clone(), sender)).0
         };
         let mut is_retry = false;

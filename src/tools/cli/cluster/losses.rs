@@ -176,11 +176,16 @@ impl Losses {
     /// Returns the description of an item, and the JSON fields with its names.
     fn describe(&self, address: &Address) -> (String, Json) {
         let quote = |bytes: &[u8]| format!("\"{}\"", escape_bytes(bytes).replace('\n', "\\n"));
-        if let Some(AffectedObject { bucket, name, upload }) = self.objects.get(address) {
+        if let Some(AffectedObject { bucket, name, upload, version }) = self.objects.get(address) {
             let upload = upload.map(|id| format!("{id:032x}"));
-            let prefix = upload.as_ref().map(|id| format!("unfinished upload {id} of ")).unwrap_or_default();
+            let version = version.map(|id| id.to_string());
+            let prefix = match (&upload, &version) {
+                (Some(id), _) => format!("unfinished upload {id} of "),
+                (None, Some(id)) => format!("version {id} of "),
+                (None, None) => String::new(),
+            };
             let text = format!("{prefix}object {}", quote(format!("{bucket}/{name}").as_bytes()));
-            return (text, json!({ "bucket": bucket, "object": name, "upload_id": upload }));
+            return (text, json!({ "bucket": bucket, "object": name, "upload_id": upload, "version_id": version }));
         }
         let key = quote(address.key());
         let sort = quote(address.sort());

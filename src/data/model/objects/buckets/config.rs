@@ -14,7 +14,7 @@ use quorate_protocol::types::{Address, BUCKET_CONFIGS_TABLE, Hlc};
 use quorate_protocol::wire::{GetReply, RangeRequest};
 use serde::{Deserialize, Serialize};
 
-use super::lifecycle::LifecycleRule;
+use super::lifecycle::{EnabledRules, LifecycleRule};
 use super::public_access::{BucketAcl, ObjectOwnership, PublicAccessBlock, PublicReadPolicy};
 use super::{CONFIGS_KEY, bucket_address};
 use crate::objects::error::ObjectError;
@@ -231,16 +231,16 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Returns the enabled lifecycle rules of a bucket. Removes the configuration if it belongs to a deleted bucket.
-    pub(super) async fn enabled_rules(
-        &self,
-        name: &BucketName,
-    ) -> Result<Option<(BucketGeneration, Vec<LifecycleRule>)>, StoreError<I>> {
-        let (found, generation) = self.read_config(name).await?;
-        let config = generation.map(|generation| BucketConfig::of(&found, generation)).transpose()?.unwrap_or_default();
+    pub(super) async fn enabled_rules(&self, name: &BucketName) -> Result<Option<EnabledRules>, StoreError<I>> {
+        let found = self.read(config_address(name.to_key())).await?;
+        let record = self.bucket_record(name).await?;
+        let config =
+            record.map(|(_, generation)| BucketConfig::of(&found, generation)).transpose()?.unwrap_or_default();
         if config.is_default() && !found.versions.is_empty() {
             self.delete_for_gc(config_address(name.to_key()), &found).await.map(drop)?;
         }
-        Ok(generation.zip(Some(config.lifecycle.into_iter().filter(|rule| rule.is_enabled).collect())))
+        let rules = config.lifecycle.into_iter().filter(|rule| rule.is_enabled).collect();
+        Ok(record.map(|(record, generation)| EnabledRules { generation, versioning: record.versioning, rules }))
     }
 
     /// Reads the configuration item, and then the generation. In this order, an item of another generation is always

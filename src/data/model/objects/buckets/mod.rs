@@ -12,18 +12,26 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::stripe_position;
-use quorate_protocol::types::{Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, OBJECT_GC_TABLE, TableName, WallTime};
+use quorate_protocol::types::{
+    Address, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, Expiry, OBJECT_GC_TABLE, TableName, WallTime,
+};
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
+use serde::{Deserialize, Serialize};
 
 use self::config::BucketGeneration;
 use super::error::ObjectError;
 use super::gc_record::gc_record_address;
 use super::invocation::{Target, TargetWrite};
-use super::listing::{decode_object, has_listed_start};
+use super::listing::{decode_name, has_listed_start};
 use super::names::BucketName;
 use super::record::{self, FormatError};
-use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, store_error, with_sort_key};
+use super::store::{
+    CAS_ATTEMPTS_MAX, ObjectStore, SkippedItems, StoreError, if_unchanged, revision_of, store_error, with_sort_key,
+};
 use super::upload::{Upload, first_manifest_address};
+use super::versions::Versioning;
+use super::versions::head::Head;
+use super::versions::rows::{first_row_address, parse_row_key};
 use crate::registers::RegisterStore;
 
 pub(super) mod config;
@@ -36,13 +44,28 @@ const CONFIGS_KEY: &str = "all";
 const DELETED_KEY: &str = "_deleted";
 const BUCKET_RECORD: &str = "bucket record";
 
-/// The name and creation time of a bucket in a listing.
+/// A bucket in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedBucket {
     /// The bucket's name.
     pub name: BucketName,
     /// The time at which the bucket was created.
     pub created: WallTime,
+    /// Whether the bucket keeps versions.
+    pub versioning: Versioning,
+}
+
+/// The value of a bucket's record. The flag is here and not in the configuration, because no write may use a cached one.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct BucketRecord {
+    created: WallTime,
+    pub(super) versioning: Versioning,
+}
+
+impl BucketRecord {
+    const fn new(created: WallTime) -> Self {
+        Self { created, versioning: Versioning::Disabled }
+    }
 }
 
 pub(super) fn bucket_address(name: Bytes) -> Address {
@@ -79,7 +102,7 @@ fn deleted_bucket_range() -> RangeRequest {
 impl<I: RegisterStore> ObjectStore<I> {
     /// Creates a bucket, or fails with [`ObjectError::BucketExists`]. Only one of several concurrent calls succeeds.
     pub async fn create_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
-        let change = Change::put(record::encode(&self.items.now().as_millis()));
+        let change = Change::put(record::encode(&BucketRecord::new(self.items.now())));
         let mut target = self.target(bucket_address(name.to_key()));
         let is_created = match target.write_if(Condition::Absent, change).await? {
             TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) => true,
@@ -91,19 +114,54 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Creates a bucket with its original creation time. An existing bucket is left unchanged.
     pub async fn restore_bucket(&self, name: &BucketName, created: WallTime) -> Result<(), StoreError<I>> {
-        self.create_register(bucket_address(name.to_key()), record::encode(&created.as_millis())).await
+        self.create_register(bucket_address(name.to_key()), record::encode(&BucketRecord::new(created))).await
     }
 
     /// Returns the creation time of a bucket, or fails with [`ObjectError::NoSuchBucket`].
     pub async fn find_bucket(&self, name: &BucketName) -> Result<WallTime, StoreError<I>> {
-        Ok(self.find_record(name).await?.0)
+        Ok(self.find_record(name).await?.0.created)
     }
 
-    /// Like [`Self::find_bucket`], but also returns the bucket's generation.
-    pub(super) async fn find_record(&self, name: &BucketName) -> Result<(WallTime, BucketGeneration), StoreError<I>> {
+    /// Returns whether a bucket keeps versions, or fails with [`ObjectError::NoSuchBucket`].
+    pub async fn versioning(&self, name: &BucketName) -> Result<Versioning, StoreError<I>> {
+        Ok(self.find_record(name).await?.0.versioning)
+    }
+
+    /// Makes every write that begins afterward keep the version that it replaces. This cannot be undone.
+    pub async fn enable_versioning(&self, name: &BucketName) -> Result<(), StoreError<I>> {
+        let address = name.record_address();
+        let mut target = self.target(address.clone());
+        let mut found = self.read(address.clone()).await?;
+        for _ in 0..CAS_ATTEMPTS_MAX {
+            let record = self.decode_record(&address, &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
+            let value = record::encode(&BucketRecord { versioning: Versioning::Enabled, ..record });
+            // The write time is the bucket's generation, to which its configuration refers.
+            let preserved_time = found.versions.first().map(|version| version.write_time());
+            let change = Change::Put { value, expires_at: Expiry::NEVER, preserved_time };
+            match target.write_if(if_unchanged(&found)?, change).await? {
+                TargetWrite::ConditionFailed(current) => found = current,
+                TargetWrite::Applied(_) | TargetWrite::AppliedEarlier(_) => return Ok(()),
+                TargetWrite::Canceled => break,
+            }
+        }
+        Err(ObjectError::Contended)
+    }
+
+    /// Like [`Self::bucket_record`], but fails with [`ObjectError::NoSuchBucket`].
+    pub(super) async fn find_record(
+        &self,
+        name: &BucketName,
+    ) -> Result<(BucketRecord, BucketGeneration), StoreError<I>> {
+        self.bucket_record(name).await?.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
+    }
+
+    /// Returns the record and the generation of a bucket, if it exists.
+    pub(super) async fn bucket_record(
+        &self,
+        name: &BucketName,
+    ) -> Result<Option<(BucketRecord, BucketGeneration)>, StoreError<I>> {
         let found = self.read_record(name).await?;
-        let record = self.creation_time(&name.record_address(), &found).zip(BucketGeneration::of(&found));
-        record.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
+        Ok(self.decode_record(&name.record_address(), &found).zip(BucketGeneration::of(&found)))
     }
 
     /// Reads a bucket's record, together with the concurrent requests for it.
@@ -146,7 +204,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         Err(ObjectError::Contended)
     }
 
-    /// Fails if the bucket has an object. Otherwise deletes its malformed manifests, which no listing shows.
+    /// Fails if the bucket has a version or a marker. Otherwise deletes its empty and malformed heads, which no listing
+    /// shows.
     async fn ensure_empty(&self, bucket: &BucketName) -> Result<(), StoreError<I>> {
         let first = first_manifest_address(bucket);
         let mut malformed = Vec::new();
@@ -156,7 +215,10 @@ impl<I: RegisterStore> ObjectStore<I> {
             let (items, rest) = self.read_page(range).await?;
             for (sort, found) in items {
                 let Some(version) = found.versions.first() else { continue };
-                match decode_object(&sort, version) {
+                match decode_name(&sort).and_then(|name| Ok((name, Head::decode(version)?))) {
+                    Ok((name, head)) if head.current.is_none() => {
+                        self.finish_removal((bucket, &name), &head, revision_of(&found)?).await?;
+                    }
                     Ok(_) => return Err(ObjectError::BucketNotEmpty(bucket.clone())),
                     Err(FormatError::UnsupportedFormat { .. }) => {
                         return Err(ObjectError::BucketHasNewerObject(String::from_utf8_lossy(&sort).into_owned()));
@@ -167,6 +229,11 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             next = rest;
         }
+        // The next bucket of this name would show them as versions of its own objects.
+        if let Some(sort) = self.first_sort_key(first_row_address(bucket)).await? {
+            let name = parse_row_key(&sort).map_or_else(|| sort.escape_ascii().to_string(), |(name, _)| name);
+            return Err(ObjectError::BucketHasUnlistedVersions(name));
+        }
         for (sort, unchanged) in malformed {
             let deleted = self.write_if(with_sort_key(&first, sort)?, unchanged, Change::Delete).await?;
             if deleted.is_err_and(|current| !current.versions.is_empty()) {
@@ -176,22 +243,23 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(())
     }
 
-    /// Returns the creation time in a bucket record, if the record exists. The write time of an undecodable record
-    /// takes its place, so that the bucket stays usable.
-    fn creation_time(&self, address: &Address, found: &GetReply) -> Option<WallTime> {
+    /// Decodes a bucket record, if it exists. A bucket with an undecodable record stays usable: it was created when the
+    /// record was written, and keeps versions in case it did before.
+    fn decode_record(&self, address: &Address, found: &GetReply) -> Option<BucketRecord> {
         let version = found.versions.first()?;
-        let millis = self
-            .skip_undecodable(address, record::decode(BUCKET_RECORD, &version.value, record::SMALL_RECORD_BYTES_MAX));
-        Some(millis.map_or_else(|| version.write_time().wall_time(), WallTime::from_millis))
+        let decoded = record::decode(BUCKET_RECORD, &version.value, record::SMALL_RECORD_BYTES_MAX);
+        let assumed = BucketRecord { created: version.write_time().wall_time(), versioning: Versioning::Enabled };
+        Some(self.skip_undecodable(address, decoded).unwrap_or(assumed))
     }
 
     /// Lets object GC restore a bucket that was deleted while an object was being stored. GC may already have dropped
-    /// the record of that deletion.
+    /// the record of that deletion. Does nothing without the bucket's `record`.
     ///
     /// Ignores failures. The object is stored, so an error would misreport the outcome of a conditional put.
-    pub(super) async fn keep_bucket(&self, name: &BucketName, created: WallTime) {
+    pub(super) async fn keep_bucket(&self, name: &BucketName, record: Option<BucketRecord>) {
+        let Some(record) = record else { return };
         if self.read_record(name).await.is_ok_and(|found| found.versions.is_empty()) {
-            let value = record::encode(&created.as_millis());
+            let value = record::encode(&record);
             drop(self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await);
         }
     }
@@ -259,7 +327,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     async fn collect_deleted_bucket(&self, bucket: ListedBucket, token: Bytes) -> Result<(), StoreError<I>> {
-        let ListedBucket { name, created } = bucket;
+        let ListedBucket { name, created, versioning } = bucket;
         let address = bucket_address(name.to_key());
         let found = self.read(address.clone()).await?;
         // Chunks pass from an upload to an object to a GC record, so checking in that order misses none.
@@ -268,7 +336,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             // The bucket was created again, or its delete is still in flight.
             self.bump_revision(address, &found).await?.is_ok()
         } else if self.has_objects(&name).await? {
-            let restore = Change::put(record::encode(&created.as_millis()));
+            let restore = Change::put(record::encode(&BucketRecord { created, versioning }));
             self.with_purpose(WritePurpose::FreeSpace).write_if(address, if_unchanged(&found)?, restore).await?.is_ok()
         } else {
             !has_uploads && !self.has_items(gc_record_address(&name, WallTime::from_millis(0), 0)).await?
@@ -293,7 +361,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let decode = |(address, found): (Address, GetReply)| {
             let name = bucket_at(&address).ok_or(FormatError::Malformed { what: "bucket name" });
             let name = self.skip_undecodable(&address, name)?;
-            Some((ListedBucket { name, created: self.creation_time(&address, &found)? }, found.token))
+            let BucketRecord { created, versioning } = self.decode_record(&address, &found)?;
+            Some((ListedBucket { name, created, versioning }, found.token))
         };
         Ok(self.read_all_skipping(range, skipped).await?.into_iter().filter_map(decode).collect())
     }

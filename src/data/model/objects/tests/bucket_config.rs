@@ -147,7 +147,7 @@ fn rule_with_tags_expires_only_objects_that_have_all_of_them() {
     for (name, tags, _) in objects {
         fixture.put(name, &bytes(9, 1)).unwrap();
         let tags = pairs(tags).into_iter().collect();
-        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(name)), tags)).unwrap();
+        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(name)), None, tags)).unwrap();
     }
     fixture.set_rules(&[LifecycleRule { tags: pairs(&wanted), ..rule("", PAST) }]);
     poll_once(fixture.pass(&mut LifecycleCursor::default()));

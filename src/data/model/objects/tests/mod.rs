@@ -25,6 +25,7 @@ use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::wire::WriteMode;
 
 use super::gc_record::GcGracePeriods;
+use super::versions::head::Head;
 use super::*;
 
 const CHUNKS: &str = "quorate.object-chunks";
@@ -109,8 +110,8 @@ fn objects_of_all_sizes_support_full_and_range_reads() {
         assert_eq!(object.parts(), None, "{size} bytes");
         assert!(read(object, from as u64..until as u64).unwrap() == content[from..until], "a part of {size} bytes");
     }
-    assert!(poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), ALWAYS)).unwrap());
-    assert!(!poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), ALWAYS)).unwrap());
+    assert!(fixture.delete().unwrap());
+    assert!(!fixture.delete().unwrap());
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
     fixture.memory.advance(READERS_MS);
     fixture.collect_garbage();
@@ -155,7 +156,15 @@ fn slow_download_keeps_a_deleted_object_until_its_lease_ends() {
 #[test]
 fn deleter_with_a_slow_clock_does_not_shorten_the_grace_period() {
     let (fixture, cause) = (Fixture::new(), gc_record::GcCause::Replaced);
-    let record = gc_record::GcRecord { name: "a".into(), upload: 7, cause, chunks: 1, multipart: false, created: 0 };
+    let record = gc_record::GcRecord {
+        name: "a".into(),
+        upload: 7,
+        version: None,
+        cause,
+        chunks: 1,
+        multipart: false,
+        created: 0,
+    };
     poll_once(fixture.objects.schedule_gc(&fixture.bucket, &record, record.first_due(&GcGracePeriods::DEFAULT)))
         .unwrap();
     fixture.memory.advance(READERS_MS - 1);
@@ -446,7 +455,9 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
         is_unconditional: true,
         generation: None,
     };
-    poll_once(fixture.objects.commit((&fixture.bucket, &object_name("late")), ALWAYS, Some(&manifest), None)).unwrap();
+    let name = object_name("late");
+    poll_once(fixture.objects.commit(commit::Commit::new((&fixture.bucket, &name), ALWAYS, Some(&manifest), None)))
+        .unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
     poll_once(fixture.objects.find_bucket(&fixture.bucket)).unwrap();
     assert_eq!(fixture.get("late").unwrap(), b"x");

@@ -196,7 +196,7 @@ fn missing_or_undecodable_part_list_deletes_nothing() {
         let id = fixture.upload_attempts(&[1, 2]);
         poll_once(fixture.complete_with(id, 1)).unwrap();
         let found = poll_once(fixture.objects.read(manifest_address(&fixture.bucket, &object_name("a")))).unwrap();
-        let content = manifest::Manifest::of(&found).unwrap().unwrap().content;
+        let content = Head::of(&found).unwrap().manifest().unwrap().content.clone();
         let manifest::ManifestContent::Multipart { list_hash, .. } = content else { panic!("{content:?}") };
         let address = upload::part_list_address(id, list_hash);
         poll_once(fixture.objects.delete_register(address.clone())).unwrap();

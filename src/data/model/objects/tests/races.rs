@@ -16,6 +16,7 @@ impl Fixture {
 
     pub(super) fn delete(&self) -> TestResult<bool> {
         poll_once(self.objects.delete(&self.bucket, &object_name("a"), ALWAYS))
+            .map(|deletion| deletion != Deletion::Absent)
     }
 
     pub(super) fn upload_one_part(&self) -> u128 {

@@ -9,7 +9,7 @@ use super::races::{REQUESTS_MAX, SIZE};
 use super::tags::largest_tags;
 use super::*;
 use crate::item_store::ItemStore as _;
-use crate::objects::manifest::{Manifest, ManifestContent};
+use crate::objects::manifest::ManifestContent;
 use crate::objects::upload::part_list_address;
 use crate::registers::RecentDeletes;
 
@@ -34,7 +34,7 @@ impl Fixture {
         source: impl ByteSource,
     ) -> impl Future<Output = TestResult<()>> + Send {
         let name = object_name("a");
-        async move { self.objects.restore_object((&self.bucket, &name), ALWAYS, snapshot, source).await }
+        async move { self.objects.restore_object((&self.bucket, &name), None, ALWAYS, snapshot, source).await }
     }
 
     pub(super) fn open(&self) -> Object<MemoryStore> {
@@ -89,7 +89,8 @@ fn failed_restore_keeps_the_object_and_leaves_only_garbage() {
             assert!(matches!(result, Err(ObjectError::Source(_))), "{result:?}");
         }
         let (target, content) = ((&fixture.bucket, &name), source(&bytes(size, 2)));
-        let result = poll_once(fixture.objects.restore_object(target, &ObjectCondition::Absent, &snapshot, content));
+        let result =
+            poll_once(fixture.objects.restore_object(target, None, &ObjectCondition::Absent, &snapshot, content));
         assert!(matches!(result, Err(ObjectError::ConditionFailed(_))));
         assert_eq!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap(), []);
         assert_eq!(fixture.collect_all(), 0);
@@ -160,7 +161,7 @@ fn restore_keeps_the_deletes_of_clients_but_ignores_fences() {
             let condition = ObjectCondition::AbsentSince(deletes);
             let snapshot = snapshot(size, parts);
             let content = source(&bytes(size, 2));
-            let stored = fixture.objects.restore_object((&fixture.bucket, &name), &condition, &snapshot, content);
+            let stored = fixture.objects.restore_object((&fixture.bucket, &name), None, &condition, &snapshot, content);
             assert_eq!(matches!(poll_once(stored), Err(ObjectError::ConditionFailed(_))), !is_restored, "{steps}");
             assert_eq!(fixture.get("a").is_ok(), is_restored, "{steps}");
         }
@@ -174,14 +175,14 @@ fn content_id_depends_on_the_list_of_parts() {
     let objects = &fixture.objects;
     let name = object_name("a");
     poll_once(fixture.complete(fixture.upload_one_part(), ALWAYS)).unwrap();
-    let mut version = poll_once(objects.read(manifest_address(&fixture.bucket, &name))).unwrap().versions.remove(0);
-    let mut manifest = Manifest::decode(&version.value).unwrap();
+    let found = poll_once(objects.read(manifest_address(&fixture.bucket, &name))).unwrap();
+    let mut version = Head::of(&found).unwrap().current.unwrap();
+    let manifest = version.manifest.as_mut().unwrap();
     let ManifestContent::Multipart { upload, list_hash } = &mut manifest.content else { panic!("{manifest:?}") };
     let list = poll_once(objects.read(part_list_address(*upload, *list_hash))).unwrap().versions.remove(0).value;
     *list_hash ^= 1;
     poll_once(objects.create_register(part_list_address(*upload, *list_hash), list)).unwrap();
-    version.value = manifest.encode();
-    let other = poll_once(objects.open_version(&fixture.bucket, &name, &version)).unwrap();
+    let other = poll_once(objects.open_found((&fixture.bucket, &name), version)).unwrap();
     assert_ne!(other.content_id(), fixture.open().content_id());
 }
 

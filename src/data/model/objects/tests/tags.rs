@@ -23,7 +23,7 @@ impl Fixture {
     }
 
     async fn tag(&self, tags: BTreeMap<String, String>) -> TestResult<()> {
-        self.objects.set_tags((&self.bucket, &object_name("a")), tags).await
+        self.objects.set_tags((&self.bucket, &object_name("a")), None, tags).await.map(drop)
     }
 
     fn tags(&self) -> BTreeMap<String, String> {
@@ -132,7 +132,7 @@ fn page_of_objects_with_large_tags_ends_early() {
     let fixture = Fixture::new();
     for name in (0..400).map(|n| n.to_string()) {
         fixture.put(&name, &Bytes::new()).unwrap();
-        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(&name)), largest_tags())).unwrap();
+        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(&name)), None, largest_tags())).unwrap();
     }
     let list = |after| {
         let options = ListOptions { after, limit: 1_000, ..ListOptions::default() };

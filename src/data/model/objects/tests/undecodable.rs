@@ -18,6 +18,7 @@ fn overwrite_manifest(fixture: &Fixture, name: &'static [u8], value: &'static [u
 
 fn delete(fixture: &Fixture, condition: &ObjectCondition) -> TestResult<bool> {
     poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), condition))
+        .map(|deletion| deletion != Deletion::Absent)
 }
 
 #[test]

@@ -1,0 +1,128 @@
+//! Deleting one version by its ID, which is the only way to destroy data in a versioned bucket.
+
+use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::wire::WritePurpose;
+
+use super::VersionId;
+use super::head::{Head, PendingChange};
+use super::rows::{RowReader, VersionReader};
+use crate::objects::commit::{Deletion, ObjectCondition};
+use crate::objects::error::ObjectError;
+use crate::objects::invocation::{Target, TargetWrite};
+use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::read::manifest_address;
+use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
+use crate::registers::RegisterStore;
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Destroys one version or marker, if `condition` holds for the current version. If it was the current one, the
+    /// next older takes its place. This works on a full disk.
+    ///
+    /// An undecodable head counts as the current version with the ID `null`.
+    pub async fn delete_version(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: VersionId,
+        condition: &ObjectCondition,
+    ) -> Result<Deletion, StoreError<I>> {
+        let result =
+            self.delete_version_if((bucket, name), id, |head| condition.check((bucket, name), head.manifest()));
+        let result = result.await;
+        if matches!(result, Ok(Deletion::Absent) | Err(ObjectError::NoSuchObject(..))) {
+            self.find_bucket(bucket).await?;
+        }
+        result
+    }
+
+    /// Destroys one version or marker, unless `check` fails for the head.
+    pub(super) async fn delete_version_if(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: VersionId,
+        check: impl Fn(&Head) -> Result<(), StoreError<I>> + Send + Sync,
+    ) -> Result<Deletion, StoreError<I>> {
+        let store = self.with_purpose(WritePurpose::FreeSpace);
+        let mut target = store.target(manifest_address(bucket, name));
+        let result = store.try_delete_version(&mut target, (bucket, name), id, &check).await;
+        let ends_without_write = matches!(
+            result,
+            Ok(Deletion::Absent) | Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..))
+        );
+        if ends_without_write && target.resolve().await?.is_some() { Ok(Deletion::Removed) } else { result }
+    }
+
+    async fn try_delete_version(
+        &self,
+        target: &mut Target<'_, I>,
+        (bucket, name): (&BucketName, &ObjectName),
+        id: VersionId,
+        check: &(impl Fn(&Head) -> Result<(), StoreError<I>> + Sync),
+    ) -> Result<Deletion, StoreError<I>> {
+        let address = manifest_address(bucket, name);
+        let (_turn, mut found) = self.take_turn(address.clone(), None).await?;
+        for _ in 0..CAS_ATTEMPTS_MAX {
+            let revision = revision_of(&found)?;
+            let (head, is_undecodable) = match Head::of(&found) {
+                Err(_) if id == VersionId::NULL => (Head::default(), true),
+                head => (head.map_err(ObjectError::UndecodableHead)?, false),
+            };
+            check(&head)?;
+            if !self.settle((bucket, name), &head, revision).await? {
+                found = self.read(address.clone()).await?;
+                continue;
+            }
+            let version = match self.find_version((bucket, name), &head, id).await {
+                _ if is_undecodable => None,
+                Ok(None) => {
+                    // An earlier attempt may have stopped after its commit.
+                    self.finish_removal((bucket, name), &head, revision).await?;
+                    return Ok(Deletion::Absent);
+                }
+                // The chunks of an undecodable version are unknown, so they outlive it.
+                Err(ObjectError::UndecodableVersion(..)) => None,
+                version => version?,
+            };
+            let current = if is_undecodable || head.current_id() == Some(id) {
+                let rows = RowReader::of_one_object(self, bucket);
+                VersionReader::new(rows, name, Head::default(), head.current_id()).next().await?
+            } else {
+                head.current
+            };
+            if let Some(manifest) = version.as_ref().and_then(|version| version.manifest.as_ref()) {
+                self.release_chunks((bucket, name), manifest, Some(id)).await?;
+            }
+            let pending = (!is_undecodable).then_some(PendingChange::Remove(id));
+            let new = Head { is_versioned: true, current, pending, edits: head.edits.wrapping_add(1) };
+            match target.write_if(Condition::Revision(revision), new.rewrite()).await? {
+                TargetWrite::ConditionFailed(current) => found = current,
+                TargetWrite::Applied(revision) => {
+                    // The version is deleted even if this fails. The next writer settles.
+                    drop(self.finish_removal((bucket, name), &new, revision).await);
+                    let is_marker = version.is_some_and(|version| version.is_marker());
+                    return Ok(if is_marker { Deletion::Marker(id) } else { Deletion::Removed });
+                }
+                TargetWrite::AppliedEarlier(_) => return Ok(Deletion::Removed),
+                TargetWrite::Canceled => break,
+            }
+        }
+        Err(ObjectError::Contended)
+    }
+
+    /// Settles a pending removal, and then deletes the head if it has no version. Does nothing if the head no longer
+    /// has this revision.
+    pub(in crate::objects) async fn finish_removal(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        head: &Head,
+        revision: Revision,
+    ) -> Result<(), StoreError<I>> {
+        if !head.is_versioned || matches!(head.pending, Some(PendingChange::Write(_))) {
+            return Ok(());
+        }
+        if self.settle((bucket, name), head, revision).await? && head.current.is_none() {
+            let address = manifest_address(bucket, name);
+            drop(self.write_if(address, Condition::Revision(revision), Change::Delete).await?);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,320 @@
+//! The rows of noncurrent versions: their addresses, reading them, and settling a pending change.
+//!
+//! ```text
+//!   table                         key      sort key                                          value
+//!   quorate.object-versions.cas   bucket   name | 00 | inverted ID                           a version or a marker
+//!                                          982 bytes of name | FF | hash | 00 | inverted ID  the same, for a long name
+//! ```
+//!
+//! The rows of one object are adjacent, and the newest comes first.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use futures_util::future::{OptionFuture, join};
+use quorate_protocol::register::{Change, Revision};
+use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::types::{Address, VERSIONS_TABLE};
+use quorate_protocol::version::Version;
+use quorate_protocol::wire::{GetReply, RangeRequest};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+
+use super::head::{Head, PendingChange};
+use super::{ObjectVersion, VersionId};
+use crate::objects::error::ObjectError;
+use crate::objects::manifest::{MANIFEST_BYTES_MAX, Manifest};
+use crate::objects::names::{BucketName, ObjectName};
+use crate::objects::read::manifest_address;
+use crate::objects::record::{self, FormatError};
+use crate::objects::store::{ObjectStore, StoreError, if_unchanged, successor, with_sort_key};
+use crate::objects::upload::upload_address;
+use crate::registers::RegisterStore;
+
+const ROW: &str = "object version";
+/// The maximum size of a row in bytes: a manifest, with its ID and time.
+const ROW_BYTES_MAX: usize = MANIFEST_BYTES_MAX + 64;
+/// The maximum length of the part of a sort key that precedes the zero byte and the ID.
+const STEM_BYTES_MAX: usize = SORT_KEY_BYTES_MAX - 1 - size_of::<u64>();
+/// The byte between a shortened name and its hash. UTF-8 never contains it.
+const SHORTENED: u8 = 0xFF;
+/// The number of rows that a reader asks for at first. Most searches end among the newest.
+const PAGE_ROWS_MIN: u16 = 4;
+/// The number up to which that grows with each page. It bounds the memory of a reader.
+const PAGE_ROWS_MAX: u16 = 256;
+
+/// Returns the part of the sort key that all rows of an object share.
+fn stem(name: &ObjectName) -> Vec<u8> {
+    let name = name.as_str().as_bytes();
+    if name.len() <= STEM_BYTES_MAX {
+        return name.to_vec();
+    }
+    // With a hash that is not cryptographic, a writer could choose a name that shares the rows of another.
+    [&name[..STEM_BYTES_MAX - 1 - SHA256_OUTPUT_LEN], &[SHORTENED], digest(&SHA256, name).as_ref()].concat()
+}
+
+fn row_key(stem: &[u8], id: VersionId) -> Bytes {
+    [stem, &[0], &(!id.0).to_be_bytes()].concat().into()
+}
+
+/// Returns the object name and the version ID in the sort key of a row. A shortened name ends in `...`.
+pub(in crate::objects) fn parse_row_key(sort: &[u8]) -> Option<(String, VersionId)> {
+    let ([stem @ .., 0], id) = sort.split_last_chunk()? else { return None };
+    let name = match stem.iter().position(|byte| *byte == SHORTENED) {
+        Some(end) => format!("{}...", String::from_utf8_lossy(stem.get(..end)?)),
+        None => String::from_utf8_lossy(stem).into_owned(),
+    };
+    Some((name, VersionId(!u64::from_be_bytes(*id))))
+}
+
+/// Returns the lowest address of a row in a bucket.
+pub(in crate::objects) fn first_row_address(bucket: &BucketName) -> Address {
+    Address::new(VERSIONS_TABLE.into(), bucket.to_key(), Bytes::new()).expect("a bucket name is a valid key")
+}
+
+pub(in crate::objects) fn row_address(bucket: &BucketName, name: &ObjectName, id: VersionId) -> Address {
+    with_sort_key(&first_row_address(bucket), row_key(&stem(name), id)).expect("the name was shortened to fit")
+}
+
+/// Decodes and validates the row of the version `id`.
+pub(in crate::objects) fn decode_row(id: VersionId, value: &[u8]) -> Result<ObjectVersion, FormatError> {
+    let version: ObjectVersion = record::decode(ROW, value, ROW_BYTES_MAX)?;
+    if version.id == id && version.manifest.as_ref().is_none_or(Manifest::is_valid) {
+        return Ok(version);
+    }
+    Err(FormatError::Malformed { what: ROW })
+}
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Returns the version `id` of the object whose head was just read.
+    pub(in crate::objects) async fn find_version(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        head: &Head,
+        id: VersionId,
+    ) -> Result<Option<ObjectVersion>, StoreError<I>> {
+        if head.current_id() == Some(id) {
+            return Ok(head.current.clone());
+        }
+        if let Some(pending) = head.pending.as_ref().filter(|pending| pending.id() == id) {
+            return Ok(pending.version().cloned());
+        }
+        if !head.may_have_rows() {
+            return Ok(None);
+        }
+        let address = row_address(bucket, name, id);
+        let found = self.read(address.clone()).await?;
+        found.versions.first().map(|row| self.decode_reporting(&address, id, row)).transpose()
+    }
+
+    /// Returns the version that uses the chunks of `upload`, of the object whose head was just read. Without `id`,
+    /// this may have to read all rows of the object.
+    pub(in crate::objects) async fn find_reference(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        head: Head,
+        upload: u128,
+        id: Option<VersionId>,
+    ) -> Result<Option<ObjectVersion>, StoreError<I>> {
+        if let Some(version) = head.versions().find(|version| version.references(upload)) {
+            return Ok(Some(version.clone()));
+        }
+        if let Some(id) = id {
+            return Ok(self.find_version((bucket, name), &head, id).await?.filter(|found| found.references(upload)));
+        }
+        let mut versions = VersionReader::new(RowReader::of_one_object(self, bucket), name, head, None);
+        while let Some(version) = versions.next().await? {
+            if version.references(upload) {
+                return Ok(Some(version));
+            }
+        }
+        Ok(None)
+    }
+
+    fn decode_reporting(
+        &self,
+        address: &Address,
+        id: VersionId,
+        row: &Version,
+    ) -> Result<ObjectVersion, StoreError<I>> {
+        decode_row(id, &row.value).map_err(|error| {
+            self.items.report_undecodable(address, &error);
+            ObjectError::UndecodableVersion(id, error)
+        })
+    }
+
+    /// Applies the pending change of a head with this revision to its row (V2). Returns `false` if the caller must read
+    /// the head again.
+    pub(in crate::objects) async fn settle(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        head: &Head,
+        revision: Revision,
+    ) -> Result<bool, StoreError<I>> {
+        let Some(pending) = &head.pending else { return Ok(true) };
+        // Settling changes no version, so the outcome of the caller's request stays known.
+        self.apply_pending((bucket, name), pending, revision).await.map_err(|error| match error {
+            ObjectError::OutcomeUnknown(cause) => ObjectError::Store(cause),
+            error => error,
+        })
+    }
+
+    async fn apply_pending(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        pending: &PendingChange,
+        revision: Revision,
+    ) -> Result<bool, StoreError<I>> {
+        let address = row_address(bucket, name, pending.id());
+        let value = pending.version().map(record::encode);
+        let is_settled = |row: &GetReply| row.versions.first().map(|stored| &stored.value) == value.as_ref();
+        let row = self.read(address.clone()).await?;
+        if is_settled(&row) {
+            return Ok(true);
+        }
+        // A leftover upload record would let a repeated completion give a second version the same chunks. Until now,
+        // the completion found the upload in the head.
+        let multipart = pending.version().and_then(|version| version.manifest.as_ref()?.multipart_upload());
+        let end_upload = multipart.map(|upload| self.delete_register(upload_address(bucket, name, upload)));
+        // The row may differ because a later change was settled. If the head is unchanged, it does not.
+        let (head, ended) = join(self.read(manifest_address(bucket, name)), OptionFuture::from(end_upload)).await;
+        ended.transpose()?;
+        if head?.revision() != Some(revision) {
+            return Ok(false);
+        }
+        let change = value.clone().map_or(Change::Delete, Change::put);
+        let written = self.write_if(address, if_unchanged(&row)?, change).await?;
+        Ok(written.err().is_none_or(|current| is_settled(&current)))
+    }
+
+    /// Returns a reader of all versions of an object, given the item of its head. It reads no head, so with the head
+    /// from a snapshot, it returns the versions of that instant.
+    pub fn versions_of(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        head: &Version,
+    ) -> Result<VersionReader<'_, I>, FormatError> {
+        Ok(VersionReader::new(RowReader::of_one_object(self, bucket), name, Head::decode(head)?, None))
+    }
+}
+
+/// A buffered reader of the rows of a bucket. It must not be older than the heads for which it is used (V5).
+#[derive(Debug)]
+pub(super) struct RowReader<'a, I> {
+    store: &'a ObjectStore<I>,
+    first: Address,
+    /// Whether a page continues with the rows of the next names.
+    reads_ahead: bool,
+    page_rows: u16,
+    /// All rows from `start` up to `end`.
+    buffer: VecDeque<(Bytes, GetReply)>,
+    start: Bytes,
+    /// The sort key at which the next page starts, or `None` if there is no next page.
+    end: Option<Bytes>,
+}
+
+impl<'a, I: RegisterStore> RowReader<'a, I> {
+    pub(super) fn of_one_object(store: &'a ObjectStore<I>, bucket: &BucketName) -> Self {
+        Self {
+            store,
+            first: first_row_address(bucket),
+            reads_ahead: false,
+            page_rows: PAGE_ROWS_MIN,
+            buffer: VecDeque::new(),
+            start: Bytes::new(),
+            end: Some(Bytes::new()),
+        }
+    }
+
+    /// Creates a reader with which consecutive objects share their range reads.
+    pub(super) fn of_many_objects(store: &'a ObjectStore<I>, bucket: &BucketName) -> Self {
+        Self { reads_ahead: true, ..Self::of_one_object(store, bucket) }
+    }
+
+    /// Returns the first row whose sort key is at least `from` and below `until`.
+    async fn seek(&mut self, mut from: Bytes, until: &Bytes) -> Result<Option<(Bytes, Version)>, StoreError<I>> {
+        while from < until {
+            if from < self.start || self.end.as_ref().is_some_and(|end| from >= end) {
+                let until = if self.reads_ahead { Bytes::new() } else { until.clone() };
+                let range = RangeRequest::from(with_sort_key(&self.first, from.clone())?);
+                let (rows, end) = self.store.read_page(RangeRequest { until, limit: self.page_rows, ..range }).await?;
+                self.buffer = rows.into();
+                self.end = end;
+                self.page_rows = (4 * self.page_rows).min(PAGE_ROWS_MAX);
+            }
+            while self.buffer.front().is_some_and(|(sort, found)| *sort < from || found.versions.is_empty()) {
+                self.buffer.pop_front();
+            }
+            self.start = from;
+            if let Some((sort, found)) = self.buffer.front() {
+                return Ok(found.versions.first().filter(|_| sort < until).map(|row| (sort.clone(), row.clone())));
+            }
+            let Some(end) = self.end.clone() else { break };
+            from = end;
+        }
+        Ok(None)
+    }
+
+    /// Returns the newest row of an object whose ID is less than `below`, if that is given.
+    async fn newest(
+        &mut self,
+        stem: &[u8],
+        below: Option<VersionId>,
+    ) -> Result<Option<(VersionId, Version)>, StoreError<I>> {
+        let Some(highest) = below.map_or(Some(u64::MAX), |below| below.0.checked_sub(1)) else { return Ok(None) };
+        let mut from = row_key(stem, VersionId(highest));
+        let until = [stem, &[1]].concat().into();
+        while let Some((sort, row)) = self.seek(from, &until).await? {
+            if let Some((_, id)) = parse_row_key(&sort).filter(|(_, id)| row_key(stem, *id) == sort) {
+                return Ok(Some((id, row)));
+            }
+            let error = FormatError::Malformed { what: "sort key" };
+            self.store.items.report_undecodable(&with_sort_key(&self.first, sort.clone())?, &error);
+            from = successor(&sort).ok_or(error)?;
+        }
+        Ok(None)
+    }
+}
+
+/// A reader of the versions of one object, from the newest to the oldest. Its memory does not depend on their number.
+#[derive(Debug)]
+pub struct VersionReader<'a, I> {
+    pub(super) rows: RowReader<'a, I>,
+    stem: Vec<u8>,
+    head: Head,
+    /// The ID of the latest result. The remaining versions have lower ones.
+    below: Option<VersionId>,
+}
+
+impl<'a, I: RegisterStore> VersionReader<'a, I> {
+    pub(super) fn new(rows: RowReader<'a, I>, name: &ObjectName, head: Head, below: Option<VersionId>) -> Self {
+        Self { rows, stem: stem(name), head, below }
+    }
+
+    /// Returns the next older version. The first is the current one.
+    ///
+    /// # Errors
+    /// After [`ObjectError::UndecodableVersion`], the next call continues behind that version. After any other error,
+    /// it tries again.
+    pub async fn next(&mut self) -> Result<Option<ObjectVersion>, StoreError<I>> {
+        loop {
+            let is_remaining = |id: VersionId| self.below.is_none_or(|below| id < below);
+            if let Some(current) = self.head.current.as_ref().filter(|current| is_remaining(current.id)) {
+                self.below = Some(current.id);
+                return Ok(Some(current.clone()));
+            }
+            let pending = self.head.pending.as_ref().filter(|pending| is_remaining(pending.id()));
+            let row = if self.head.may_have_rows() { self.rows.newest(&self.stem, self.below).await? } else { None };
+            if let Some(pending) = pending.filter(|pending| row.as_ref().is_none_or(|(id, _)| *id <= pending.id())) {
+                self.below = Some(pending.id());
+                match pending {
+                    PendingChange::Write(version) => return Ok(Some(version.clone())),
+                    PendingChange::Remove(_) => continue,
+                }
+            }
+            let Some((id, row)) = row else { return Ok(None) };
+            self.below = Some(id);
+            let address = with_sort_key(&self.rows.first, row_key(&self.stem, id))?;
+            return self.rows.store.decode_reporting(&address, id, &row).map(Some);
+        }
+    }
+}
