@@ -1,19 +1,19 @@
 //! Buckets of opaque, rarely modified objects of up to 5 TiB.
 //!
 //! ```text
-//!   table                     key           sort key           value
-//!   quorate.buckets~16.cas    bucket                           creation time, whether it keeps versions
-//!   quorate.bucket-config.cas all           bucket             public access, CORS rules, lifecycle rules
-//!   quorate.objects.cas       bucket        name               head, with the manifest: size, ETag, labels, bytes' place
-//!                             bucket        00 name 00 upload  an upload in progress
-//!   quorate.object-versions.cas bucket      name 00 ID         a noncurrent version
-//!   quorate.object-parts.cas  upload        part extent        an uploaded part
-//!                             upload        0 hash             the list of parts in the completed object
-//!   quorate.object-chunks     extent index                     up to 1 MiB of data
-//!   quorate.object-garbage    bucket        due ID             GC record: chunks that may be garbage when due
-//!                             00 upload                        read lease: a download still needs the chunks
-//!                             01 item hash  revision           GC tombstone record: no client made this delete
-//!                             _deleted      bucket             a deleted bucket that may have garbage left
+//!   table                        key           sort key           value
+//!   quorate.buckets~16.cas       bucket                           creation time, whether it keeps versions
+//!   quorate.bucket-config.cas    all           bucket             public access, CORS rules, lifecycle rules
+//!   quorate.objects.cas          bucket        name               head, with the manifest: size, ETag, labels, content
+//!                                bucket        00 name 00 upload  an upload in progress
+//!   quorate.object-versions.cas  bucket        name 00 ID         a noncurrent version
+//!   quorate.object-parts.cas     upload        part extent        an uploaded part
+//!                                upload        0 hash             the list of parts in the completed object
+//!   quorate.object-chunks        extent index                     up to 1 MiB of data
+//!   quorate.object-garbage       bucket        due ID             GC record: chunks that may be garbage when due
+//!                                00 upload                        read lease: a download still needs the chunks
+//!                                01 item hash  revision           GC tombstone record: no client made this delete
+//!                                _deleted      bucket             a deleted bucket that may have garbage left
 //! ```
 //!
 //! The operations on one object are linearizable, and writes can have an [`ObjectCondition`]. Unreferenced chunks are

@@ -12,7 +12,7 @@ fn rule(prefix: &str, expiration: Expiration) -> LifecycleRule {
 }
 
 impl Fixture {
-    fn config(&self) -> BucketConfig {
+    pub(super) fn config(&self) -> BucketConfig {
         poll_once(self.objects.bucket_config(&self.bucket)).unwrap().1
     }
 
@@ -20,11 +20,11 @@ impl Fixture {
         self.objects.configure_bucket(&self.bucket, |config| config.acl = BucketAcl::PublicRead).await
     }
 
-    fn set_rules(&self, rules: &[LifecycleRule]) {
+    pub(super) fn set_rules(&self, rules: &[LifecycleRule]) {
         poll_once(self.objects.configure_bucket(&self.bucket, |config| config.lifecycle = rules.to_vec())).unwrap();
     }
 
-    fn recreate(&self) {
+    pub(super) fn recreate(&self) {
         poll_once(self.objects.delete_bucket(&self.bucket)).unwrap();
         poll_once(self.objects.create_bucket(&self.bucket)).unwrap();
     }
@@ -34,7 +34,7 @@ impl Fixture {
     }
 
     /// Finishes a pass, and returns the numbers of expired objects and aborted uploads.
-    async fn pass(&self, cursor: &mut LifecycleCursor) -> (u64, u64) {
+    pub(super) async fn pass(&self, cursor: &mut LifecycleCursor) -> (u64, u64) {
         let mut total = (0, 0);
         loop {
             let stats = self.objects.lifecycle_step(&self.bucket, cursor).await.unwrap();

@@ -8,7 +8,7 @@ use crate::item_store::Attempt;
 
 impl Fixture {
     /// Returns a view of the same store for one attempt of the request `id`.
-    fn attempt(&self, id: &str, attempt: Attempt) -> Self {
+    pub(super) fn attempt(&self, id: &str, attempt: Attempt) -> Self {
         let invocation = Invocation::new("key", id.as_bytes(), attempt);
         let objects = self.objects.clone().with_invocation(Some(invocation));
         Self { memory: self.memory.clone(), objects, bucket: self.bucket.clone() }

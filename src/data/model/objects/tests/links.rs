@@ -11,23 +11,23 @@ use crate::item_store::ItemStore as _;
 const ROUND_TRIP_MS: u64 = 80;
 
 impl Fixture {
-    fn with_link(chunk_ms: u64) -> Self {
+    pub(super) fn with_link(chunk_ms: u64) -> Self {
         let fixture = Self::new();
         fixture.memory.set_link(Some(Link { round_trip_ms: ROUND_TRIP_MS, chunk_ms, free_at: 0, queued_ms_max: 0 }));
         fixture
     }
 
-    fn round_trips<T>(&self, work: impl Future<Output = TestResult<T>>) -> u64 {
+    pub(super) fn round_trips<T>(&self, work: impl Future<Output = TestResult<T>>) -> u64 {
         self.memory.time(async { drop(work.await.unwrap()) }).div_ceil(ROUND_TRIP_MS)
     }
 
-    async fn upload(&self, name: &str, content: impl ByteSource) -> TestResult<ObjectInfo> {
+    pub(super) async fn upload(&self, name: &str, content: impl ByteSource) -> TestResult<ObjectInfo> {
         let name = object_name(name);
         self.objects.put((&self.bucket, &name), ALWAYS, ObjectLabels::default(), content, || Ok(String::new())).await
     }
 }
 
-fn zeros(size: usize) -> impl ByteSource {
+pub(super) fn zeros(size: usize) -> impl ByteSource {
     stream::iter([Ok(Bytes::from(vec![0; size]))])
 }
 

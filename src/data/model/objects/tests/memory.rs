@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use quorate_protocol::register::{Ballot, CallerReceipt, Change, Evaluation, ProposalId, RegisterClock, RegisterState};
+use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::stripe_position;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::VERSIONS_MAX;
@@ -17,7 +17,7 @@ use quorate_protocol::version::{
 };
 use quorate_protocol::wire::{
     Decision, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies,
-    UpdateReply, UpdateRequest, WriteMode,
+    UpdateReply, UpdateRequest, WriteMode, WritePurpose,
 };
 use tokio::sync::oneshot;
 
@@ -41,7 +41,11 @@ pub(super) enum MemoryError {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct MemoryStore(Arc<Mutex<MemoryState>>, Arc<RegisterSession>);
+pub(super) struct MemoryStore {
+    state: Arc<Mutex<MemoryState>>,
+    session: Arc<RegisterSession>,
+    purpose: WritePurpose,
+}
 
 #[derive(Default)]
 struct MemoryState {
@@ -93,6 +97,11 @@ pub(super) struct Link {
 }
 
 impl MemoryStore {
+    /// Returns the view that another process has of the same items.
+    pub(super) fn with_new_session(&self) -> Self {
+        Self { session: Arc::default(), ..self.clone() }
+    }
+
     /// Makes requests take time, and returns the previous link.
     pub(super) fn set_link(&self, link: Option<Link>) -> Option<Link> {
         std::mem::replace(&mut self.state().link, link)
@@ -137,7 +146,7 @@ impl MemoryStore {
     }
 
     fn state(&self) -> MutexGuard<'_, MemoryState> {
-        self.0.lock().unwrap()
+        self.state.lock().unwrap()
     }
 
     pub(super) fn advance(&self, millis: u64) {
@@ -258,7 +267,7 @@ impl RegisterStore for MemoryStore {
         self.cross_link(0, 1 + u64::from(is_new)).await;
         self.wait().await;
         let mut state = self.state();
-        if state.is_disk_full && matches!(request.change, Change::Put { preserved_time: None, .. }) {
+        if state.is_disk_full && request.change.value().is_some() && request.purpose == WritePurpose::Store {
             return Err(WriteError::NotApplied(MemoryError::Unavailable));
         }
         let is_manifest = request.address.table().as_str() == "quorate.objects.cas" && request.address.sort()[0] != 0;
@@ -278,7 +287,15 @@ impl RegisterStore for MemoryStore {
     }
 
     fn session(&self) -> &RegisterSession {
-        &self.1
+        &self.session
+    }
+
+    fn with_purpose(&self, purpose: WritePurpose) -> Self {
+        Self { purpose, ..self.clone() }
+    }
+
+    fn purpose(&self) -> WritePurpose {
+        self.purpose
     }
 
     fn local_error(failure: Failure) -> MemoryError {

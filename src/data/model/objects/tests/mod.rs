@@ -11,6 +11,7 @@ mod restore;
 mod shared_gets;
 mod tags;
 mod undecodable;
+mod versions;
 
 use std::collections::BTreeSet;
 use std::future::Future;

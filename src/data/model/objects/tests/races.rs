@@ -5,7 +5,7 @@ use super::*;
 /// A size that needs one chunk.
 pub(super) const SIZE: usize = manifest::INLINE_BYTES_MAX + 1;
 /// An upper bound on the number of requests of one operation.
-pub(super) const REQUESTS_MAX: usize = 12;
+pub(super) const REQUESTS_MAX: usize = 16;
 
 impl Fixture {
     /// Puts the object `a`, with `seed` as its ETag.

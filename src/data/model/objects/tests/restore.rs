@@ -16,7 +16,7 @@ use crate::registers::RecentDeletes;
 /// The sizes and part sizes of an inline, a single-part and a multipart object.
 const SHAPES: [(usize, &[u64]); 3] = [(9, &[]), (SIZE, &[]), (9, &[9])];
 
-fn snapshot(size: usize, part_sizes: &[u64]) -> ObjectSnapshot {
+pub(super) fn snapshot(size: usize, part_sizes: &[u64]) -> ObjectSnapshot {
     ObjectSnapshot {
         size: size as u64,
         etag: "original".to_owned(),

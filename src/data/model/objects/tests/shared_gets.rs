@@ -44,7 +44,7 @@ impl<'a> Requests<'a> {
         match event {
             Event::Ask => {
                 self.changes += 1;
-                let change = Change::put(record::encode(&self.changes));
+                let change = Change::put(record::encode(&(WallTime::from_millis(self.changes), Versioning::Disabled)));
                 poll_once(objects.write_if(bucket.record_address(), Condition::None, change)).unwrap().unwrap();
                 self.open.push((self.changes, objects.find_bucket(bucket).boxed_local()));
             }

@@ -5,10 +5,10 @@ use quorate_protocol::types::{Address, OBJECTS_TABLE};
 
 use super::*;
 
-const MALFORMED: &[u8] = b"";
+pub(super) const MALFORMED: &[u8] = b"";
 const NEWER: &[u8] = b"\xff";
 
-fn overwrite(fixture: &Fixture, address: Address, value: &'static [u8]) {
+pub(super) fn overwrite(fixture: &Fixture, address: Address, value: &'static [u8]) {
     poll_once(fixture.objects.write_if(address, Condition::None, Change::put(Bytes::from(value)))).unwrap().unwrap();
 }
 
