@@ -27,7 +27,7 @@ use quorate_protocol::wire::GetReply;
 use super::buckets::BucketRecord;
 use super::error::ObjectError;
 use super::extent::Extent;
-use super::gc_record::{GcCause, GcRecord};
+use super::gc_record::{GcCause, GcRecord, VersionSearch};
 use super::invocation::{Target, TargetWrite};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels};
 use super::names::{BucketName, ObjectName};
@@ -374,7 +374,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             old => condition.check((bucket, name), old)?,
         }
-        let release = head.manifest().map(|old| self.release_chunks((bucket, name), old, Some(VersionId::NULL)));
+        let release = head.manifest().map(|old| self.release_chunks((bucket, name), old, VersionId::NULL));
         let (checked, released, record) =
             join3(self.check_upload(commit), OptionFuture::from(release), self.bucket_record(bucket)).await;
         checked?;
@@ -444,7 +444,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             return Err(ObjectError::ConditionFailed(condition.clone()));
         }
         let Some(old) = old else { return Ok(()) };
-        self.release_chunks((bucket, name), &old, Some(id)).await
+        self.release_chunks((bucket, name), &old, id).await
     }
 
     /// Fails if the condition is [`ObjectCondition::AbsentSince`], and the object has had such a delete.
@@ -468,12 +468,12 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Schedules garbage collection for the chunks of a manifest that is about to be replaced, or will never be
-    /// written. `version` is the [`GcRecord::version`].
+    /// written. No version other than `id` can reference them.
     pub(super) async fn release_chunks(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         manifest: &Manifest,
-        version: Option<VersionId>,
+        id: VersionId,
     ) -> Result<(), StoreError<I>> {
         let (upload, chunks) = match manifest.content {
             ManifestContent::Inline(_) => return Ok(()),
@@ -487,7 +487,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         let cause = GcCause::Replaced;
         let multipart = manifest.is_multipart();
         let created = self.items.now().as_millis();
-        let record = GcRecord { name: name.to_string(), upload, version, cause, chunks, multipart, created };
+        let versions = VersionSearch::Only(id);
+        let record = GcRecord { name: name.to_string(), upload, versions, cause, chunks, multipart, created };
         self.schedule_gc(bucket, &record, record.first_due(&self.grace)).await
     }
 }

@@ -11,7 +11,7 @@ use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode, WritePurpose};
 
 use super::error::ObjectError;
-use super::gc_record::{GcCause, GcGracePeriods, GcRecord, gc_record_address};
+use super::gc_record::{GcCause, GcGracePeriods, GcRecord, VersionSearch, gc_record_address};
 use super::manifest::{Manifest, ManifestContent, PartList};
 use super::multipart::upload_range;
 use super::names::{BucketName, ObjectName};
@@ -199,7 +199,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         let name = ObjectName::new(&gc_record.name)?;
         let address = manifest_address(bucket, &name);
         let found = self.read(address.clone()).await?;
-        if self.find_reference((bucket, &name), Head::of(&found)?, gc_record.upload, gc_record.version).await?.is_none()
+        if self
+            .find_reference((bucket, &name), Head::of(&found)?, gc_record.upload, gc_record.versions)
+            .await?
+            .is_none()
         {
             return Ok(GcAction::Collect);
         }
@@ -219,7 +222,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             self.abandon(bucket, &upload, address, &found).await?;
             return Ok(GcAction::Keep);
         }
-        if let Some(manifest) = self.fence_manifest(bucket, &name, gc_record.upload).await? {
+        if let Some(manifest) = self.fence_manifest((bucket, &name), gc_record.upload, gc_record.versions).await? {
             return Ok(GcAction::Trim(manifest.into()));
         }
         if gc_record.multipart && !self.part_lists(gc_record.upload).await?.is_empty() {
@@ -236,9 +239,9 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// never will be.
     pub(super) async fn fence_manifest(
         &self,
-        bucket: &BucketName,
-        name: &ObjectName,
+        (bucket, name): (&BucketName, &ObjectName),
         upload: u128,
+        search: VersionSearch,
     ) -> Result<Option<Manifest>, StoreError<I>> {
         let address = manifest_address(bucket, name);
         let found = self.read(address.clone()).await?;
@@ -248,7 +251,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         {
             head = Head::of(&current)?;
         }
-        Ok(self.find_reference((bucket, name), head, upload, None).await?.and_then(|version| version.manifest))
+        Ok(self.find_reference((bucket, name), head, upload, search).await?.and_then(|version| version.manifest))
     }
 
     /// Like [`Self::bump_revision`], for a head. Its current version keeps its ID.

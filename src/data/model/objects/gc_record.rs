@@ -88,6 +88,15 @@ pub enum GcCause {
     Abandoned,
 }
 
+/// The versions among which object GC looks for a reference to an upload. An object can have millions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VersionSearch {
+    /// The version with this ID.
+    Only(VersionId),
+    /// Those from this [`Upload::version_floor`](super::Upload::version_floor) on, and the version `null`.
+    Since(VersionId),
+}
+
 /// A stored marker that schedules the chunks of an upload for a garbage collection check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRecord {
@@ -95,8 +104,8 @@ pub struct GcRecord {
     pub name: String,
     /// The upload's ID.
     pub upload: u128,
-    /// The only version that can reference the upload, if that is known.
-    pub version: Option<VersionId>,
+    /// The versions that can reference the upload.
+    pub versions: VersionSearch,
     /// The reason why the upload's chunks may be unreferenced.
     pub cause: GcCause,
     /// An upper bound on the number of chunks that the object upload wrote. Chunks that belong to the parts of a
@@ -146,9 +155,9 @@ mod tests {
         for (chunks, is_valid) in [(RESERVED_MAX, true), (u32::MAX, false)] {
             let name = "x".repeat(1024);
             let cause = GcCause::Replaced;
-            let version = Some(VersionId::NULL);
+            let versions = VersionSearch::Only(VersionId::NULL);
             let record =
-                GcRecord { name, upload: u128::MAX, version, cause, chunks, multipart: true, created: u64::MAX };
+                GcRecord { name, upload: u128::MAX, versions, cause, chunks, multipart: true, created: u64::MAX };
             assert_eq!(GcRecord::decode(&record.encode()).is_ok(), is_valid);
             let part = PartRecord { reserved: chunks, touched: 0, completed: None, checksums: [].into() };
             assert_eq!(PartRecord::decode(&part.encode()).is_ok(), is_valid);

@@ -25,7 +25,7 @@ use super::chunking::{ByteSource, Chunker};
 use super::commit::{Commit, Committed, ObjectCondition, Original};
 use super::error::ObjectError;
 use super::extent::{Extent, OBJECT_BYTES_MAX};
-use super::gc_record::{GcCause, GcRecord};
+use super::gc_record::{GcCause, GcRecord, VersionSearch};
 use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read::{ObjectInfo, manifest_address};
@@ -35,6 +35,7 @@ use super::upload::{
     ChecksumMode, FIRST_NAME, FIRST_PART, ListedPart, PartRecord, Upload, UploadedPart, first_manifest_address,
     parse_part_key, part_address, part_list_address, parts_table_address, upload_address,
 };
+use super::versions::VersionId;
 use super::versions::head::Head;
 use super::write::UploadLease;
 use crate::registers::RegisterStore;
@@ -67,7 +68,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         checksum: Option<ChecksumMode>,
     ) -> Result<u128, StoreError<I>> {
         labels.validate()?;
-        self.start_upload((bucket, name), labels, checksum).await
+        self.start_upload((bucket, name), labels, checksum, None).await
     }
 
     /// Starts a multipart upload whose labels are already validated.
@@ -76,8 +77,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         (bucket, name): (&BucketName, &ObjectName),
         labels: ObjectLabels,
         checksum: Option<ChecksumMode>,
+        original: Option<Original>,
     ) -> Result<u128, StoreError<I>> {
-        self.find_bucket(bucket).await?;
+        let (bucket_record, _) = self.find_record(bucket).await?;
         let id = self.items.random_id();
         let now = self.items.now().as_millis();
         let upload = Upload {
@@ -88,6 +90,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             reserved: 0,
             multipart: Some(labels),
             checksum,
+            version_floor: self.read_version_floor((bucket, name), bucket_record, original).await?,
         };
         self.create_register(upload_address(bucket, name, id), upload.encode()).await?;
         Ok(id)
@@ -263,7 +266,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let version = match in_head {
             // An upload without a part list was never completed, so an invented ID causes no search of the rows.
             None if is_versioned && !self.part_lists(upload).await?.is_empty() => {
-                self.find_reference((bucket, name), head, upload, None).await?
+                self.find_reference((bucket, name), head, upload, VersionSearch::Since(VersionId::NULL)).await?
             }
             version => version,
         };
@@ -279,7 +282,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let upload = upload.ok_or(ObjectError::NoSuchUpload)?;
         self.abandon(bucket, &upload, address, &found).await?;
         // The upload is aborted even if the fence fails. Object GC repeats it.
-        match self.fence_manifest(bucket, name, upload.id).await {
+        match self.fence_manifest((bucket, name), upload.id, VersionSearch::Since(upload.version_floor)).await {
             Ok(Some(_)) => Err(ObjectError::NoSuchUpload),
             Ok(None) | Err(_) => Ok(()),
         }
@@ -310,7 +313,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let gc_record = GcRecord {
             name: upload.name.clone(),
             upload: upload.id,
-            version: None,
+            versions: VersionSearch::Since(upload.version_floor),
             cause: GcCause::Abandoned,
             chunks: upload.reserved,
             multipart: upload.multipart.is_some(),
@@ -318,6 +321,20 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         self.schedule_gc(bucket, &gc_record, gc_record.first_due(&self.grace)).await?;
         self.write_if(address, condition, Change::Delete).await.map(drop)
+    }
+
+    /// Deletes the record of a multipart upload that has become a version, if its completion has left one.
+    pub(super) async fn end_upload(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        upload: u128,
+    ) -> Result<(), StoreError<I>> {
+        let address = upload_address(bucket, name, upload);
+        match Upload::of(&self.read(address.clone()).await?) {
+            Ok(None) => Ok(()),
+            Ok(Some(upload)) => self.abandon_if(bucket, &upload, address, Condition::Present).await,
+            Err(_) => self.delete_register(address).await,
+        }
     }
 
     /// Lists the multipart uploads in progress in a bucket, ordered by object name.

@@ -15,6 +15,7 @@ use quorate_protocol::wire::GetRequest;
 use super::buckets::config::BucketGeneration;
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, ChunkSlice, Extent, chunk_address, slices};
+use super::gc_record::VersionSearch;
 use super::manifest::{Manifest, ManifestContent, ObjectLabels, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
@@ -189,7 +190,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         upload: u128,
     ) -> Result<bool, StoreError<I>> {
         let head = Head::of(&self.read(manifest_address(bucket, name)).await?)?;
-        Ok(self.find_reference((bucket, name), head, upload, id.or(Some(VersionId::NULL))).await?.is_some())
+        let search = VersionSearch::Only(id.unwrap_or(VersionId::NULL));
+        Ok(self.find_reference((bucket, name), head, upload, search).await?.is_some())
     }
 
     /// Reads a slice of a chunk. If the chunk is missing or has the wrong length, the inner `Err` holds the length

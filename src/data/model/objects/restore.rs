@@ -121,7 +121,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             let etag = || Ok(snapshot.etag.clone());
             return self.put_as((bucket, name), condition, labels, source, etag, original).await.map(drop);
         }
-        let upload = self.start_upload((bucket, name), labels, None).await?;
+        let upload = self.start_upload((bucket, name), labels, None, original).await?;
         let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source, original).await;
         // An abort would fence the manifest while the cluster is failing, and might not get to record that tombstone.
         // If this fails too, object GC abandons the idle upload.

@@ -25,6 +25,7 @@ use super::extent::Extent;
 use super::manifest::{ObjectLabels, PARTS_MAX};
 use super::names::{BucketName, ObjectName};
 use super::record::{self, FormatError};
+use super::versions::VersionId;
 use super::write::RESERVED_MAX;
 
 /// The separator byte that surrounds the object name in the sort key of an upload's in-progress marker.
@@ -59,6 +60,9 @@ pub struct Upload {
     pub multipart: Option<ObjectLabels>,
     /// The kind of checksum that the client requested for a multipart object.
     pub checksum: Option<ChecksumMode>,
+    /// The object's current version at the start of the upload, or `null`. A version that the upload adds has no lower
+    /// ID, unless that is `null`.
+    pub version_floor: VersionId,
 }
 
 /// The algorithm and type of a multipart object's checksum. The object store records them for the caller, which

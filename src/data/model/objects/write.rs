@@ -24,8 +24,9 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::Address;
-use quorate_protocol::wire::WriteMode;
+use quorate_protocol::wire::{GetReply, WriteMode};
 
+use super::buckets::BucketRecord;
 use super::chunking::{ByteSource, Chunker};
 use super::commit::{Commit, CommitOutcome, Committed, ObjectCondition, Original};
 use super::error::ObjectError;
@@ -35,8 +36,8 @@ use super::names::{BucketName, ObjectName};
 use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
-use super::versions::VersionId;
 use super::versions::head::Head;
+use super::versions::{VersionId, Versioning};
 use crate::registers::RegisterStore;
 
 /// The time that a failed put or part spends on its cleanup. During an outage, the error must not wait for that.
@@ -141,7 +142,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let now = self.items.now().as_millis();
         let has_ended = first.len() < CHUNK_BYTES;
         let reserved = if has_ended { 1 } else { RESERVED_INITIAL };
-        let upload = Upload {
+        // A small put learns the floor from its early read, and is not delayed to get it into its record.
+        let version_floor = match has_ended {
+            true => VersionId::NULL,
+            false => self.read_version_floor((bucket, name), bucket_record, original).await?,
+        };
+        let mut upload = Upload {
             name: name.to_string(),
             id,
             created: now,
@@ -149,11 +155,15 @@ impl<I: RegisterStore> ObjectStore<I> {
             reserved,
             multipart: None,
             checksum: None,
+            version_floor,
         };
         let address = upload_address(bucket, name, id);
         let early_read = OptionFuture::from(has_ended.then(|| self.read(manifest_address(bucket, name))));
         let (recorded, known) = join(self.create_register(address.clone(), upload.encode()), early_read).await;
         recorded?;
+        if let Some(Ok(found)) = &known {
+            upload.version_floor = version_floor_of(found, original);
+        }
         let mut lease = UploadLease { address, extent: id, reserved, touched: now };
         let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
         let committed = async {
@@ -181,12 +191,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let is_finished = match outcome {
             Ok(Committed { outcome: CommitOutcome::Written(_), .. }) => true,
             // This attempt may be the one that was applied.
-            Ok(Committed { outcome: CommitOutcome::WrittenEarlier(_), .. }) => {
-                self.release_chunks((bucket, name), &manifest, None).await.is_ok()
+            Ok(Committed { outcome: CommitOutcome::WrittenEarlier(_), version: Some(id), .. }) => {
+                self.release_chunks((bucket, name), &manifest, id).await.is_ok()
             }
-            // No version references the upload. Any ID spares object GC the search for one.
+            // No version other than `null` can reference the upload.
             Ok(_) | Err(ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..) | ObjectError::Contended) => {
-                self.release_chunks((bucket, name), &manifest, Some(VersionId::NULL)).await.is_ok()
+                self.release_chunks((bucket, name), &manifest, VersionId::NULL).await.is_ok()
             }
             Err(ObjectError::NoSuchUpload) => return Err(ObjectError::UploadAbandoned),
             Err(_) => false,
@@ -197,6 +207,19 @@ impl<I: RegisterStore> ObjectStore<I> {
         let unconfirmed_bucket = outcome.as_ref().ok().and_then(|committed| committed.unconfirmed_bucket);
         join(delete_record, self.keep_bucket(bucket, unconfirmed_bucket)).await;
         self.committed_info((bucket, name), manifest, outcome?).await
+    }
+
+    /// Returns the [`Upload::version_floor`] of a new upload.
+    pub(super) async fn read_version_floor(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        bucket_record: BucketRecord,
+        original: Option<Original>,
+    ) -> Result<VersionId, StoreError<I>> {
+        if bucket_record.versioning == Versioning::Disabled {
+            return Ok(VersionId::NULL);
+        }
+        Ok(version_floor_of(&self.read(manifest_address(bucket, name)).await?, original))
     }
 
     /// Runs the `cleanup` of a failed write for at most [`CLEANUP_TIMEOUT`]. Object GC does the rest.
@@ -297,4 +320,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         let deleted = stream::iter(0..chunks).map(|number| self.remove(chunk_address(extent, number), Bytes::new()));
         deleted.buffer_unordered(DELETE_CONCURRENCY).try_fold(0, async |count, ()| Ok(count + 1)).await
     }
+}
+
+/// Returns the [`Upload::version_floor`] for a head that was read as `found`. A restore may keep a lower ID.
+fn version_floor_of(found: &GetReply, original: Option<Original>) -> VersionId {
+    let current = Head::of(found).unwrap_or_default().current_id().unwrap_or(VersionId::NULL);
+    original.and_then(|original| original.id).map_or(current, |kept| kept.min(current))
 }

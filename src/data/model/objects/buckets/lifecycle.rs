@@ -151,8 +151,8 @@ impl LifecycleRule {
 
     /// Returns whether the rule may delete any version or marker of an object.
     fn needs_scan(&self, name: &ObjectName, head: &Head, now: WallTime) -> bool {
-        // A head has a pending change from its second version on.
-        self.noncurrent.is_some() && head.pending.is_some() && name.as_str().starts_with(&self.prefix)
+        let may_have_noncurrent = head.pending.is_some() || head.edits > 0;
+        self.noncurrent.is_some() && may_have_noncurrent && name.as_str().starts_with(&self.prefix)
             || head.current.as_ref().is_some_and(|current| self.expires_marker(name, current, now))
     }
 
@@ -360,7 +360,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 && store.write_if(address, unchanged, head.add(None, None)).await?.is_ok()
         } else {
             if let Some(manifest) = head.manifest() {
-                self.release_chunks((bucket, &name), manifest, Some(VersionId::NULL)).await?;
+                self.release_chunks((bucket, &name), manifest, VersionId::NULL).await?;
             }
             self.write_if(address, unchanged, Change::Delete).await?.is_ok()
         };

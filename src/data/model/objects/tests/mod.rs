@@ -160,7 +160,7 @@ fn deleter_with_a_slow_clock_does_not_shorten_the_grace_period() {
     let record = gc_record::GcRecord {
         name: "a".into(),
         upload: 7,
-        version: None,
+        versions: gc_record::VersionSearch::Only(VersionId::NULL),
         cause,
         chunks: 1,
         multipart: false,
@@ -532,7 +532,8 @@ proptest! {
                 _ => (name.clone(), Some((created, id))),
             }));
             let address = upload::upload_address(&fixture.bucket, &object_name(&name), id);
-            let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum: None };
+            let version_floor = VersionId::NULL;
+            let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum: None, version_floor };
             poll_once(fixture.objects.create_register(address, upload.encode())).unwrap();
         }
         let mut found: Vec<(String, Option<(u64, u128)>)> = Vec::new();

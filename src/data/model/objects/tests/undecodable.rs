@@ -6,7 +6,7 @@ use quorate_protocol::types::{Address, OBJECTS_TABLE};
 use super::*;
 
 pub(super) const MALFORMED: &[u8] = b"";
-const NEWER: &[u8] = b"\xff";
+pub(super) const NEWER: &[u8] = b"\xff";
 
 pub(super) fn overwrite(fixture: &Fixture, address: Address, value: &'static [u8]) {
     poll_once(fixture.objects.write_if(address, Condition::None, Change::put(Bytes::from(value)))).unwrap().unwrap();

@@ -8,7 +8,7 @@ use quorate_protocol::types::{Hlc, OBJECTS_TABLE, VERSIONS_TABLE};
 use super::links::zeros;
 use super::races::{REQUESTS_MAX, SIZE};
 use super::tags::largest_tags;
-use super::undecodable::{MALFORMED, overwrite};
+use super::undecodable::{MALFORMED, NEWER, overwrite};
 use super::*;
 use crate::item_store::Attempt;
 use crate::objects::versions::rows::row_address;
@@ -319,6 +319,88 @@ fn enabling_keeps_the_configuration_and_a_new_bucket_starts_without_versions() {
 }
 
 #[test]
+fn delete_of_null_leaves_the_name_of_an_unversioned_bucket_unversioned() {
+    for requests in 0..=REQUESTS_MAX {
+        let fixture = Fixture::new();
+        let other = fixture.other_node();
+        fixture.put("a", &bytes(SIZE, 1)).unwrap();
+        let put = || assert_eq!(other.put("a", &bytes(SIZE, 2)).unwrap().version, None);
+        fixture.stall(fixture.destroy(VersionId::NULL), requests, put).unwrap();
+        fixture.purge();
+    }
+}
+
+#[test]
+fn delete_by_id_gets_its_turn_beside_a_writer_that_never_pauses() {
+    let fixture = Fixture::with_link(0);
+    let link = fixture.memory.set_link(None);
+    fixture.enable();
+    let ids = [0, 1, 2].map(|seed| fixture.add(SIZE, seed));
+    let writer = fixture.other_node();
+    fixture.memory.set_link(link);
+    let puts = async {
+        loop {
+            writer.put_if(ObjectCondition::None, 9, 3).await.unwrap();
+        }
+    };
+    let round_trips = fixture.round_trips(async {
+        tokio::select! {
+            biased;
+            deleted = puts => deleted,
+            deleted = fixture.destroy(ids[0]) => deleted,
+        }
+    });
+    assert!(round_trips < 30, "{round_trips}");
+}
+
+#[test]
+fn uploads_that_add_no_version_cause_no_search_of_older_ones() {
+    let fixture = Fixture::versioned();
+    for seed in 0..100 {
+        fixture.add(1_000, seed);
+    }
+    let before = fixture.memory.range_bytes();
+    let upload = fixture.upload_one_part();
+    poll_once(fixture.complete(upload, &ObjectCondition::Absent)).unwrap_err();
+    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), upload)).unwrap();
+    assert!(fixture.put_torn(stream::pending()).is_none());
+    for attempt in [Attempt::First, Attempt::Repeat] {
+        fixture.attempt("request", attempt).add(SIZE, 0);
+    }
+    assert_eq!(fixture.collect_all(), 1);
+    assert!(fixture.memory.range_bytes() - before < 50_000);
+}
+
+#[test]
+fn omitted_part_is_collected_if_the_completion_dies_after_its_commit() {
+    let fixture = Fixture::versioned();
+    let upload = fixture.upload_one_part();
+    let target = (&fixture.bucket, &object_name("a"), upload);
+    poll_once(fixture.objects.put_part(target, 2, source(&bytes(9, 1)), || Ok(String::new()))).unwrap();
+    fixture.memory.delay_next_manifest();
+    poll_once(fixture.complete(upload, ALWAYS)).unwrap_err();
+    fixture.memory.deliver_delayed();
+    for seed in 0..2 {
+        fixture.add(9, seed);
+    }
+    assert_eq!(fixture.collect_all(), 1);
+}
+
+#[test]
+fn listing_passes_no_deleted_versions_beyond_its_prefix() {
+    let fixture = Fixture::versioned();
+    for seed in 0..9 {
+        fixture.add(9, seed);
+    }
+    fixture.purge();
+    fixture.put("0", &bytes(9, 1)).unwrap();
+    let before = fixture.memory.tombstones_scanned();
+    let options = ListOptions { prefix: "0".into(), limit: 9, ..ListOptions::default() };
+    assert_eq!(poll_once(fixture.objects.list_versions(&fixture.bucket, &options, None)).unwrap().versions.len(), 1);
+    assert_eq!(fixture.memory.tombstones_scanned(), before);
+}
+
+#[test]
 fn conditions_apply_to_the_current_version_and_a_marker_is_absent() {
     let fixture = Fixture::versioned();
     let put = |condition, seed| poll_once(fixture.put_if(condition, 9, seed));
@@ -376,7 +458,10 @@ fn undecodable_row_is_never_skipped_and_its_id_deletes_it() {
 fn undecodable_head_is_replaced_only_by_a_delete_of_null() {
     let fixture = Fixture::versioned();
     let ids = [0, 1, 2].map(|seed| fixture.add(SIZE, seed));
-    overwrite(&fixture, manifest_address(&fixture.bucket, &object_name("a")), MALFORMED);
+    let head = manifest_address(&fixture.bucket, &object_name("a"));
+    overwrite(&fixture, head.clone(), NEWER);
+    assert!(matches!(poll_once(fixture.destroy(VersionId::NULL)), Err(ObjectError::UndecodableHead(_))));
+    overwrite(&fixture, head, MALFORMED);
     assert!(matches!(poll_once(fixture.put_if(ObjectCondition::None, 9, 3)), Err(ObjectError::UndecodableHead(_))));
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap_err();
     poll_once(fixture.destroy(VersionId::NULL)).unwrap();
@@ -478,6 +563,24 @@ fn stalled_lifecycle_pass_spares_a_version_that_is_no_longer_due() {
         fixture.collect_all();
         assert!(fixture.contents() == remaining, "{newer:?} {requests}");
     }
+}
+
+#[test]
+fn lifecycle_pass_finishes_an_object_that_is_put_and_tagged_all_the_time() {
+    let fixture = Fixture::versioned();
+    fixture.set_rules(&[noncurrent_rule(1, None)]);
+    let ids: Vec<_> = (0..60).map(|seed| fixture.add(9, seed)).collect();
+    fixture.memory.advance(2 * DAY);
+    let mut cursor = LifecycleCursor::default();
+    loop {
+        poll_once(fixture.objects.lifecycle_step(&fixture.bucket, &mut cursor)).unwrap();
+        if cursor.is_finished() {
+            break;
+        }
+        fixture.add(9, 0);
+        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name("a")), None, largest_tags())).unwrap();
+    }
+    assert_eq!(fixture.ids().last(), ids.last());
 }
 
 #[test]

@@ -1,16 +1,18 @@
 //! Deleting one version by its ID, which is the only way to destroy data in a versioned bucket.
 
+use futures_util::future::join;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::wire::WritePurpose;
 
-use super::VersionId;
 use super::head::{Head, PendingChange};
 use super::rows::{RowReader, VersionReader};
+use super::{ObjectVersion, VersionId};
 use crate::objects::commit::{Deletion, ObjectCondition};
 use crate::objects::error::ObjectError;
 use crate::objects::invocation::{Target, TargetWrite};
 use crate::objects::names::{BucketName, ObjectName};
 use crate::objects::read::manifest_address;
+use crate::objects::record::FormatError;
 use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, revision_of};
 use crate::registers::RegisterStore;
 
@@ -18,7 +20,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Destroys one version or marker, if `condition` holds for the current version. If it was the current one, the
     /// next older takes its place. This works on a full disk.
     ///
-    /// An undecodable head counts as the current version with the ID `null`.
+    /// A malformed head counts as the current version with the ID `null`.
     pub async fn delete_version(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
@@ -63,15 +65,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         for _ in 0..CAS_ATTEMPTS_MAX {
             let revision = revision_of(&found)?;
             let (head, is_undecodable) = match Head::of(&found) {
-                Err(_) if id == VersionId::NULL => (Head::default(), true),
+                Err(FormatError::Malformed { .. }) if id == VersionId::NULL => (Head::default(), true),
                 head => (head.map_err(ObjectError::UndecodableHead)?, false),
             };
             check(&head)?;
-            if !self.settle((bucket, name), &head, revision).await? {
+            // With more steps in sequence than a put, a delete would lose every race on a busy object.
+            let release = self.release_version((bucket, name), &head, id);
+            let (is_settled, released) = join(self.settle((bucket, name), &head, revision), release).await;
+            if !is_settled? {
                 found = self.read(address.clone()).await?;
                 continue;
             }
-            let version = match self.find_version((bucket, name), &head, id).await {
+            let version = match released {
                 _ if is_undecodable => None,
                 Ok(None) => {
                     // An earlier attempt may have stopped after its commit.
@@ -88,12 +93,12 @@ impl<I: RegisterStore> ObjectStore<I> {
             } else {
                 head.current
             };
-            if let Some(manifest) = version.as_ref().and_then(|version| version.manifest.as_ref()) {
-                self.release_chunks((bucket, name), manifest, Some(id)).await?;
-            }
+            // A put into an unversioned bucket must not find a versioned head.
+            let is_versioned = head.is_versioned || current.is_some();
             let pending = (!is_undecodable).then_some(PendingChange::Remove(id));
-            let new = Head { is_versioned: true, current, pending, edits: head.edits.wrapping_add(1) };
-            match target.write_if(Condition::Revision(revision), new.rewrite()).await? {
+            let new = Head { is_versioned, current, pending, edits: head.edits.wrapping_add(1) };
+            let change = if is_versioned { new.rewrite() } else { Change::Delete };
+            match target.write_if(Condition::Revision(revision), change).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
                 TargetWrite::Applied(revision) => {
                     // The version is deleted even if this fails. The next writer settles.
@@ -106,6 +111,20 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
         }
         Err(ObjectError::Contended)
+    }
+
+    /// Returns the version `id`, after it has scheduled garbage collection for its chunks (V6).
+    async fn release_version(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        head: &Head,
+        id: VersionId,
+    ) -> Result<Option<ObjectVersion>, StoreError<I>> {
+        let version = self.find_version((bucket, name), head, id).await?;
+        if let Some(manifest) = version.as_ref().and_then(|version| version.manifest.as_ref()) {
+            self.release_chunks((bucket, name), manifest, id).await?;
+        }
+        Ok(version)
     }
 
     /// Settles a pending removal, and then deletes the head if it has no version. Does nothing if the head no longer

@@ -1,8 +1,9 @@
 //! Applies [lifecycle rules](crate::objects::LifecycleRule) to the noncurrent versions and markers of one object.
 //!
 //! A scan walks from the newest version to the oldest in short steps. Whether a version is due depends on its tags and
-//! on the newer versions, so each delete requires that the head has had no edits but the scan's own. Puts are not
-//! edits: they leave a due version due, and must not keep the rules from an object that is written all the time.
+//! on the newer versions, so each delete requires that the head has had no edits but the scan's own. Puts and the
+//! tags of the current version are not edits: they leave a due version due, and must not keep the rules from an object
+//! that is written all the time.
 
 use quorate_protocol::types::WallTime;
 
@@ -28,7 +29,7 @@ pub(in crate::objects) struct VersionScan {
     name: ObjectName,
     /// `None` if the scan starts at the current version.
     position: Option<ScanPosition>,
-    /// The number of steps that have failed.
+    /// The number of steps that have failed since the latest delete.
     pub(in crate::objects) failures: u32,
 }
 
@@ -144,6 +145,7 @@ impl VersionScan {
             }
             edits = edits.wrapping_add(1);
             *deleted += 1;
+            self.failures = 0;
         }
         self.position = due.next.map(|next| ScanPosition { edits, ..next });
         Ok(self.position.is_some())

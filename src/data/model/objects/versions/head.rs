@@ -23,7 +23,7 @@ pub(in crate::objects) struct Head {
     pub(in crate::objects) current: Option<ObjectVersion>,
     /// The latest change of a row, which may or may not be settled.
     pub(in crate::objects) pending: Option<PendingChange>,
-    /// The number of changes that did anything other than add a current version. While it stays the same, a version
+    /// The number of deletes by ID and of changes to noncurrent versions. While it stays the same, a version
     /// that a lifecycle rule has selected stays selected.
     pub(in crate::objects) edits: u64,
 }
@@ -168,12 +168,10 @@ impl Head {
     pub(in crate::objects) fn set(&mut self, version: ObjectVersion) {
         if Some(version.id) < self.current_id() {
             self.pending = Some(PendingChange::Write(version));
+            self.edits = self.edits.wrapping_add(1);
         } else if let Some(former) = self.current.replace(version).filter(|former| Some(former.id) != self.current_id())
         {
             self.pending = Some(PendingChange::Write(former));
-        }
-        if self.is_versioned {
-            self.edits = self.edits.wrapping_add(1);
         }
     }
 

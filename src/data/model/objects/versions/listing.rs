@@ -195,10 +195,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut next = Some(after.clone());
         while let Some(after) = next {
             let limit = builder.wanted.saturating_add(1).min(HEADS_MAX);
-            let heads = self.list_entries(bucket, &ListOptions { after, limit, ..options.clone() }).await?;
+            let heads =
+                self.list_entries::<ListedHead>(bucket, &ListOptions { after, limit, ..options.clone() }).await?;
             builder.page.undecodable.extend(heads.undecodable);
             let mut prefixes = heads.common_prefixes.into_iter().peekable();
-            let mut rows = RowReader::of_many_objects(self, bucket);
+            let mut rows = RowReader::of_many_objects(self, bucket, heads.objects.iter().map(|listed| &listed.name));
             for ListedHead { name, head } in heads.objects {
                 while let Some(prefix) = prefixes.next_if(|prefix| prefix.as_str() < name.as_str()) {
                     if !builder.add_prefix(prefix) {

@@ -22,12 +22,12 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use super::head::{Head, PendingChange};
 use super::{ObjectVersion, VersionId};
 use crate::objects::error::ObjectError;
+use crate::objects::gc_record::VersionSearch;
 use crate::objects::manifest::{MANIFEST_BYTES_MAX, Manifest};
 use crate::objects::names::{BucketName, ObjectName};
 use crate::objects::read::manifest_address;
 use crate::objects::record::{self, FormatError};
 use crate::objects::store::{ObjectStore, StoreError, if_unchanged, successor, with_sort_key};
-use crate::objects::upload::upload_address;
 use crate::registers::RegisterStore;
 
 const ROW: &str = "object version";
@@ -54,6 +54,11 @@ fn stem(name: &ObjectName) -> Vec<u8> {
 
 fn row_key(stem: &[u8], id: VersionId) -> Bytes {
     [stem, &[0], &(!id.0).to_be_bytes()].concat().into()
+}
+
+/// Returns a sort key between the rows of an object and those of the next.
+fn end_of_rows(stem: &[u8]) -> Bytes {
+    [stem, &[1]].concat().into()
 }
 
 /// Returns the object name and the version ID in the sort key of a row. A shortened name ends in `...`.
@@ -106,28 +111,30 @@ impl<I: RegisterStore> ObjectStore<I> {
         found.versions.first().map(|row| self.decode_reporting(&address, id, row)).transpose()
     }
 
-    /// Returns the version that uses the chunks of `upload`, of the object whose head was just read. Without `id`,
-    /// this may have to read all rows of the object.
+    /// Returns the version that uses the chunks of `upload`, of the object whose head was just read.
     pub(in crate::objects) async fn find_reference(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         head: Head,
         upload: u128,
-        id: Option<VersionId>,
+        search: VersionSearch,
     ) -> Result<Option<ObjectVersion>, StoreError<I>> {
         if let Some(version) = head.versions().find(|version| version.references(upload)) {
             return Ok(Some(version.clone()));
         }
-        if let Some(id) = id {
-            return Ok(self.find_version((bucket, name), &head, id).await?.filter(|found| found.references(upload)));
-        }
-        let mut versions = VersionReader::new(RowReader::of_one_object(self, bucket), name, head, None);
-        while let Some(version) = versions.next().await? {
-            if version.references(upload) {
-                return Ok(Some(version));
+        let id = match search {
+            VersionSearch::Only(id) => id,
+            VersionSearch::Since(floor) => {
+                let mut versions = VersionReader::new(RowReader::of_one_object(self, bucket), name, head.clone(), None);
+                while let Some(version) = versions.next().await?.filter(|version| version.id >= floor) {
+                    if version.references(upload) {
+                        return Ok(Some(version));
+                    }
+                }
+                VersionId::NULL
             }
-        }
-        Ok(None)
+        };
+        Ok(self.find_version((bucket, name), &head, id).await?.filter(|found| found.references(upload)))
     }
 
     fn decode_reporting(
@@ -174,7 +181,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         // A leftover upload record would let a repeated completion give a second version the same chunks. Until now,
         // the completion found the upload in the head.
         let multipart = pending.version().and_then(|version| version.manifest.as_ref()?.multipart_upload());
-        let end_upload = multipart.map(|upload| self.delete_register(upload_address(bucket, name, upload)));
+        let end_upload = multipart.map(|upload| self.end_upload((bucket, name), upload));
         // The row may differ because a later change was settled. If the head is unchanged, it does not.
         let (head, ended) = join(self.read(manifest_address(bucket, name)), OptionFuture::from(end_upload)).await;
         ended.transpose()?;
@@ -202,14 +209,13 @@ impl<I: RegisterStore> ObjectStore<I> {
 pub(super) struct RowReader<'a, I> {
     store: &'a ObjectStore<I>,
     first: Address,
-    /// Whether a page continues with the rows of the next names.
-    reads_ahead: bool,
+    /// The sort key up to which a page continues with the rows of the next names.
+    read_ahead_until: Bytes,
     page_rows: u16,
     /// All rows from `start` up to `end`.
     buffer: VecDeque<(Bytes, GetReply)>,
     start: Bytes,
-    /// The sort key at which the next page starts, or `None` if there is no next page.
-    end: Option<Bytes>,
+    end: Bytes,
 }
 
 impl<'a, I: RegisterStore> RowReader<'a, I> {
@@ -217,28 +223,34 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
         Self {
             store,
             first: first_row_address(bucket),
-            reads_ahead: false,
+            read_ahead_until: Bytes::new(),
             page_rows: PAGE_ROWS_MIN,
             buffer: VecDeque::new(),
             start: Bytes::new(),
-            end: Some(Bytes::new()),
+            end: Bytes::new(),
         }
     }
 
-    /// Creates a reader with which consecutive objects share their range reads.
-    pub(super) fn of_many_objects(store: &'a ObjectStore<I>, bucket: &BucketName) -> Self {
-        Self { reads_ahead: true, ..Self::of_one_object(store, bucket) }
+    /// Creates a reader with which these objects share their range reads.
+    pub(super) fn of_many_objects<'n>(
+        store: &'a ObjectStore<I>,
+        bucket: &BucketName,
+        names: impl Iterator<Item = &'n ObjectName>,
+    ) -> Self {
+        let read_ahead_until = names.map(|name| end_of_rows(&stem(name))).max().unwrap_or_default();
+        Self { read_ahead_until, ..Self::of_one_object(store, bucket) }
     }
 
     /// Returns the first row whose sort key is at least `from` and below `until`.
     async fn seek(&mut self, mut from: Bytes, until: &Bytes) -> Result<Option<(Bytes, Version)>, StoreError<I>> {
         while from < until {
-            if from < self.start || self.end.as_ref().is_some_and(|end| from >= end) {
-                let until = if self.reads_ahead { Bytes::new() } else { until.clone() };
+            if from < self.start || from >= self.end {
+                let until = until.max(&self.read_ahead_until).clone();
                 let range = RangeRequest::from(with_sort_key(&self.first, from.clone())?);
-                let (rows, end) = self.store.read_page(RangeRequest { until, limit: self.page_rows, ..range }).await?;
+                let range = RangeRequest { until: until.clone(), limit: self.page_rows, ..range };
+                let (rows, rest) = self.store.read_page(range).await?;
                 self.buffer = rows.into();
-                self.end = end;
+                self.end = rest.unwrap_or(until);
                 self.page_rows = (4 * self.page_rows).min(PAGE_ROWS_MAX);
             }
             while self.buffer.front().is_some_and(|(sort, found)| *sort < from || found.versions.is_empty()) {
@@ -248,8 +260,7 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
             if let Some((sort, found)) = self.buffer.front() {
                 return Ok(found.versions.first().filter(|_| sort < until).map(|row| (sort.clone(), row.clone())));
             }
-            let Some(end) = self.end.clone() else { break };
-            from = end;
+            from = self.end.clone();
         }
         Ok(None)
     }
@@ -262,7 +273,7 @@ impl<'a, I: RegisterStore> RowReader<'a, I> {
     ) -> Result<Option<(VersionId, Version)>, StoreError<I>> {
         let Some(highest) = below.map_or(Some(u64::MAX), |below| below.0.checked_sub(1)) else { return Ok(None) };
         let mut from = row_key(stem, VersionId(highest));
-        let until = [stem, &[1]].concat().into();
+        let until = end_of_rows(stem);
         while let Some((sort, row)) = self.seek(from, &until).await? {
             if let Some((_, id)) = parse_row_key(&sort).filter(|(_, id)| row_key(stem, *id) == sort) {
                 return Ok(Some((id, row)));
