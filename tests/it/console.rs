@@ -13,12 +13,13 @@ use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
 use crate::support::command::{shell, shell_with_timeout};
 use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, HttpResponse, item_path};
+use crate::support::objects::parse_path;
 use crate::support::process::{PROGRAM, Signal};
 use crate::wait_for;
 
 const HOSTILE: &str = "\"><img src=//example.org/x onerror=alert(1)></pre>\u{202e}\u{1b}[2J";
 /// The name and the path of each page that needs a principal, and a part of what [`fill`] makes it show.
-const DATA_PAGES: [(&str, &str, &str); 17] = [
+const DATA_PAGES: [(&str, &str, &str); 18] = [
     ("tables", "/console/tables", ">carts<"),
     ("keys", "/console/table?table=carts", ">alice<"),
     ("values", "/console/table?table=carts&show=values", "2 siblings"),
@@ -31,6 +32,7 @@ const DATA_PAGES: [(&str, &str, &str); 17] = [
     ("hostile", "/console/item?table=default&key=hostile", "onerror"),
     ("buckets", "/console/buckets", ">photos<"),
     ("bucket", "/console/bucket?bucket=photos&prefix=pets/", ">cat.jpg<"),
+    ("versions", "/console/versions?bucket=photos&prefix=pets/", ">delete marker<"),
     ("dynamodb", "/console/dynamodb", ">orders<"),
     ("dynamodb-table", "/console/dynamodb-table?table=orders", "total: 12.5"),
     ("dynamodb-index", "/console/dynamodb-table?table=orders", ">by-total<"),
@@ -55,6 +57,12 @@ fn fill(cluster: &TestCluster) {
         cluster.quorate().args(line.split(' ')).run().expect_code(0);
     }
     cluster.put_object("photos/pets/cat.jpg", b"cat").expect("put the object");
+    let (bucket, _) = parse_path("photos/pets");
+    cluster.with_client(async |client| client.objects().enable_versioning(&bucket).await).expect("enable versioning");
+    for path in ["photos/pets/cat.jpg", "photos/pets/dog.jpg"] {
+        cluster.put_object(path, b"newer").expect("put the object");
+    }
+    cluster.delete_object("photos/pets/dog.jpg");
     access(cluster, "grant app admin dynamodb:*");
     let dynamodb = DynamoDbClient::new(cluster.dynamodb_address(0), &access(cluster, "key add app --json").json());
     wait_for("n1 knows the key", || dynamodb.call("DescribeLimits", json!({})).map_err(|error| error.message));
@@ -136,6 +144,7 @@ fn hostile_keys_and_values_are_shown_as_text() {
     cluster.put_object(&format!("photos/{HOSTILE}"), b"cat").unwrap();
     let prefix = utf8_percent_encode(HOSTILE, NON_ALPHANUMERIC);
     assert_inert(&page(&http, &format!("/console/bucket?bucket=photos&prefix={prefix}")));
+    assert_inert(&page(&http, &format!("/console/versions?bucket=photos&name={prefix}")));
     assert_inert(&page(&http, &format!("/console/table?table=t&show=values&prefix={prefix}")));
     http.put("/v1/kv/t/large", None, &vec![b'<'; 1 << 20]).expect(200);
     assert!(page(&http, "/console/item?table=t&key=large").contains("text, truncated"));

@@ -17,6 +17,7 @@ use crate::access_web::s3_client;
 use crate::clock_skew::set_clock;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
 use crate::support::http::item_path;
+use crate::support::s3::version_target;
 use crate::{wait_for, wait_for_slowly};
 
 /// Size of the disk. A new RocksDB database uses about 30 MiB.
@@ -287,7 +288,7 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
 /// One upload is to the key of an object that stays, so object GC has to rewrite that manifest.
 #[test]
 #[ignore = "system"]
-fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
+fn s3_frees_the_space_of_objects_versions_uploads_and_buckets_when_every_disk_is_full() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk; 3]);
     let address = cluster.s3_address(0).to_string();
@@ -310,6 +311,9 @@ fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
     for object in ["/kept/stays", "/kept/expires", "/gone/one", "/gone/many"] {
         send("PUT", object, &value(0)).expect(200);
     }
+    s3.create_versioned("history");
+    let [oldest, _, _, _, current] =
+        [(); 5].map(|()| version_target("/history/k", &send("PUT", "/history/k", &value(2)).expect(200)));
     let [aborted, _] = ["/kept/stays", "/gone/upload"].map(|object| {
         let created = send("POST", &format!("{object}?uploads="), &[]).expect(200).body;
         let created = String::from_utf8_lossy(&created).into_owned();
@@ -324,7 +328,7 @@ fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
             if values == [Some(count); 3] { Ok(()) } else { Err(format!("{bytes:?}")) }
         });
     };
-    wait_for_values(&cluster, 6);
+    wait_for_values(&cluster, 11);
 
     raise_reserves(&mut cluster);
     wait_for("a put is refused for the full disk", || match s3.request("PUT", "/kept/new", None, &value(0)) {
@@ -336,7 +340,7 @@ fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
         let response = send("POST", "/gone?delete=", b"<Delete><Object><Key>many</Key></Object></Delete>").to_string();
         if response.contains("<Deleted>") { Ok(()) } else { Err(response) }
     });
-    for target in ["/gone", &aborted] {
+    for target in ["/gone", &aborted, &oldest, &current] {
         let response = send("DELETE", target, &[]);
         assert!([204, 404].contains(&response.status), "{response}");
     }
@@ -347,11 +351,19 @@ fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
         response if response.status == 404 => Ok(()),
         response => Err(response.to_string()),
     });
+    let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter/><NoncurrentVersionExpiration>\
+                 <NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration></Rule>\
+                 </LifecycleConfiguration>";
+    send("PUT", "/history?lifecycle=", rules.as_bytes()).expect(200);
+    wait_for_slowly("the lifecycle rule leaves two versions", || {
+        let listing = send("GET", "/history?versions=", &[]).to_string();
+        if listing.matches("<Version>").count() == 2 { Ok(()) } else { Err(listing) }
+    });
 
     // Skip the grace period of two minutes.
     (0..NAMES.len()).for_each(|node| set_clock(&mut cluster, node, 180));
     restart(&mut cluster);
-    wait_for_values(&cluster, 1);
+    wait_for_values(&cluster, 3);
     assert_eq!(send("GET", "/kept/stays", &[]).expect(200).body.len(), VALUE_BYTES);
 }
 

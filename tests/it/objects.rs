@@ -120,7 +120,7 @@ fn object_tables_reject_plain_writes() {
 }
 
 /// Returns the number of object chunks in the cluster.
-fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
+pub(crate) fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
     let table = quorate_protocol::types::TableName::new("quorate.object-chunks".into()).expect("a valid name");
     let mut scan = client.scan(Some(&table));
     let mut count = 0;

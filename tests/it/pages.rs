@@ -26,7 +26,7 @@ fn run(page: &str, directory: &Path) {
     fs::copy(Path::new(ROOT).join("LICENSE"), directory.join("LICENSE")).expect("failed to copy the file");
     fs::write(directory.join("page.txt"), page).expect("failed to write the page");
     let line = format!(
-        "prefix() {{ $1 -c 'import sys; print(sys.prefix)'; }}; \
+        "unset AWS_CA_BUNDLE; prefix() {{ $1 -c 'import sys; print(sys.prefix)'; }}; \
          PATH=\"$PWD/target:$PATH:$(prefix python-aws)/bin\" \
          PIP_NO_INDEX=1 PIP_FIND_LINKS=\"$(prefix python-client)/wheels\" \
          python3 -B '{ROOT}/tests/it/pages.py' page.txt"
@@ -49,6 +49,14 @@ fn readme_works_as_typed_on_a_dev_cluster() {
         page = page.replace(&format!(".1:{}", 7400 + offset), &format!(".1:{}", dev.ports.first() + offset));
     }
     run(&page, dev.dir.path());
+}
+
+#[test]
+#[ignore = "system"]
+fn undo_page_works_as_typed_on_a_dev_cluster() {
+    let mut dev = DevProcess::new(&[]);
+    dev.start();
+    run(&read("src/docs/guide/undo.md"), dev.dir.path());
 }
 
 /// Runs a page that starts its own nodes. Only the loopback addresses differ from it; `number` keeps them apart.

@@ -3,6 +3,7 @@
 use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
+use quorate_model::objects::MANIFEST_BYTES_MIN;
 use quorate_model::registers::LEASE_RANGE;
 use quorate_protocol::types::Address;
 use serde_json::{Value as Json, json};
@@ -10,6 +11,7 @@ use serde_json::{Value as Json, json};
 use crate::support::backup::{Repository, Site};
 use crate::support::cluster::runtime;
 use crate::support::http::{HttpClient, HttpResponse};
+use crate::support::s3::version_target;
 use crate::{wait_for, wait_for_slowly};
 
 const KIB: usize = 1024;
@@ -333,6 +335,34 @@ fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
     wait_for_usage(&site, |usage| usage == 0);
     site.run("quota remove bucket:photos");
     put().unwrap();
+}
+
+#[test]
+#[ignore = "system"]
+fn versions_and_markers_count_toward_a_quota_until_deleted_by_id() {
+    let site = Site::small();
+    let send = |method, target: &str| site.s3.request(method, target, None, b"");
+    site.s3.create_versioned("photos");
+    let put = || site.s3.request("PUT", "/photos/a", None, &vec![0; 40 * KIB]).expect(200);
+    let mut versions = vec![version_target("/photos/a", &put()), version_target("/photos/a", &put())];
+    site.run("quota set bucket:photos 80KiB");
+    wait_for_usage(&site, |usage| usage == 80 * KIB);
+    let size = format!("quorate_bucket_bytes{{bucket=\"photos\"}} {}\n", 80 * KIB);
+    wait_for_slowly("the size of the bucket includes both versions", || {
+        let metrics = site.cluster.http(0).get("/metrics").to_string();
+        if metrics.contains(&size) { Ok(()) } else { Err(metrics) }
+    });
+
+    versions.push(version_target("/photos/a", &send("DELETE", "/photos/a").expect(204)));
+    for (method, target) in [("PUT", "/photos/a"), ("DELETE", "/photos/a"), ("DELETE", "/photos/absent")] {
+        assert!(send(method, target).expect(403).to_string().contains("QuotaExceeded"));
+    }
+    wait_for_usage(&site, |usage| usage == 80 * KIB + MANIFEST_BYTES_MIN + "a".len());
+    site.run("quota set bucket:photos 0");
+    for version in &versions {
+        send("DELETE", version).expect(204);
+    }
+    wait_for_usage(&site, |usage| usage == 0);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! A copy sends nothing until all its bytes are stored, and each retry starts over. As at AWS, a slow one therefore
 //! gets status 200 early, then white space, and then its result or an `Error` document. The SDKs expect both.
+//! Such a response has no version IDs, because the ID of a version is not known before its commit.
 
 use std::time::Duration;
 

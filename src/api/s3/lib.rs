@@ -17,7 +17,7 @@
 //!
 //! # Limitations
 //!
-//! Versioning and per-object permissions are not supported. `src/docs/guide/s3.md` lists all differences from Amazon
+//! Object lock and per-object permissions are not supported. `src/docs/guide/s3.md` lists all differences from Amazon
 //! S3.
 
 mod address;

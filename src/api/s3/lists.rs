@@ -3,11 +3,11 @@
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_model::objects::{ListOptions, ObjectInfo, ObjectListing};
+use quorate_model::objects::{ListOptions, ListedVersion, ObjectInfo, ObjectLabels, ObjectListing};
 
 use crate::checksum::Checksum;
 use crate::error::{S3Result, invalid_argument, to_s3_error};
-use crate::objects::{NULL_VERSION, check_version_id};
+use crate::objects::parse_version;
 use crate::query::{Query, parse_integer};
 use crate::request::S3Request;
 use crate::response::url_encode;
@@ -23,7 +23,6 @@ const TOKEN_PREFIX: &[u8] = b"from:";
 enum EntryFormat {
     WithOwner,
     WithoutOwner,
-    Version,
 }
 
 /// The encoding of object keys in a listing. URL encoding helps clients whose XML parser cannot read every key.
@@ -63,26 +62,36 @@ impl KeyEncoding {
     }
 
     fn write_objects(self, xml: &mut XmlWriter, objects: &[ObjectInfo], format: EntryFormat) {
-        let is_version = format == EntryFormat::Version;
         for info in objects {
-            xml.open(if is_version { "Version" } else { "Contents" });
-            if let Some(checksum) = Checksum::of(&info.labels) {
-                xml.text("ChecksumAlgorithm", &checksum.algorithm.to_uppercase());
-                xml.text("ChecksumType", checksum.type_name());
-            }
-            xml.etag(&info.etag).optional("IsLatest", is_version.then_some("true"));
-            xml.text("Key", &self.encode(&info.name)).time("LastModified", info.modified);
-            if format != EntryFormat::WithoutOwner {
+            write_checksum_kind(xml.open("Contents"), &info.labels);
+            xml.etag(&info.etag).text("Key", &self.encode(&info.name)).time("LastModified", info.modified);
+            if format == EntryFormat::WithOwner {
                 xml.account("Owner");
             }
-            xml.value("Size", &info.size).text("StorageClass", info.labels.storage_class());
-            xml.optional("VersionId", is_version.then_some(NULL_VERSION)).close();
+            xml.value("Size", &info.size).text("StorageClass", info.labels.storage_class()).close();
         }
+    }
+
+    fn write_version(self, xml: &mut XmlWriter, version: &ListedVersion) {
+        xml.open(if version.object.is_some() { "Version" } else { "DeleteMarker" });
+        xml.text("Key", &self.encode(&version.name)).value("VersionId", &version.id);
+        xml.value("IsLatest", &version.is_latest).time("LastModified", version.modified).account("Owner");
+        if let Some(object) = &version.object {
+            write_checksum_kind(xml, &object.labels);
+            xml.etag(&object.etag).value("Size", &object.size).text("StorageClass", object.labels.storage_class());
+        }
+        xml.close();
     }
 
     /// Returns the marker with which a client requests the page after `page`, if there is one.
     fn next_marker(self, page: &ObjectListing) -> Option<String> {
         page.next.as_deref().map(|next| self.encode(next))
+    }
+}
+
+fn write_checksum_kind(xml: &mut XmlWriter, labels: &ObjectLabels) {
+    if let Some(checksum) = Checksum::of(labels) {
+        xml.text("ChecksumAlgorithm", &checksum.algorithm.to_uppercase()).text("ChecksumType", checksum.type_name());
     }
 }
 
@@ -148,7 +157,8 @@ pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
         .map_err(|_| invalid_argument("fetch-owner", &fetch_owner, "invalid fetch-owner; use true or false"))?;
     let encoding = KeyEncoding::parse(query)?;
     let size = PageSize::parse(query, "max-keys")?;
-    let page = list_page(request, size, query.get("start-after")).await?;
+    let options = list_options(request, size, query.get("start-after"))?;
+    let page = request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)?;
     let next_token = page.next.as_ref().map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat()));
     let format = if with_owner { EntryFormat::WithOwner } else { EntryFormat::WithoutOwner };
     let mut xml = XmlWriter::new("ListBucketResult");
@@ -164,7 +174,7 @@ pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
     Ok(xml.respond())
 }
 
-/// Lists each object as its only version, as AWS does for a bucket that never had versioning.
+/// Lists versions and delete markers in one sequence: by key, and from the newest to the oldest.
 pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
     let marker = query.get("key-marker");
@@ -173,29 +183,28 @@ pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
         let text = "A version-id marker cannot be specified without a key marker.";
         return Err(invalid_argument("version-id-marker", version, text));
     }
-    check_version_id(version_marker)?;
+    let after_version = parse_version("version-id-marker", version_marker)?;
     let encoding = KeyEncoding::parse(query)?;
     let size = PageSize::parse(query, "max-keys")?;
-    let page = list_page(request, size, marker).await?;
+    let options = list_options(request, size, marker)?;
+    let page = request.objects().list_versions(request.bucket(), &options, after_version).await.map_err(to_s3_error)?;
     let mut xml = XmlWriter::new("ListVersionsResult");
     encoding.write_common_prefixes(&mut xml, &page.common_prefixes);
     xml.optional("Delimiter", encoding.parameter(query, "delimiter")).optional("EncodingType", encoding.name());
     xml.value("IsTruncated", &page.next.is_some()).text("KeyMarker", &encoding.encode(marker.unwrap_or_default()));
     xml.value("MaxKeys", &size.requested).text("Name", request.bucket().as_str());
-    if let Some(next) = encoding.next_marker(&page) {
-        xml.text("NextKeyMarker", &next).text("NextVersionIdMarker", NULL_VERSION);
+    if let Some((key, version)) = &page.next {
+        xml.text("NextKeyMarker", &encoding.encode(key)).optional("NextVersionIdMarker", *version);
     }
     xml.text("Prefix", &encoding.parameter(query, "prefix").unwrap_or_default());
     xml.text("VersionIdMarker", version_marker.unwrap_or_default());
-    encoding.write_objects(&mut xml, &page.objects, EntryFormat::Version);
+    for version in &page.versions {
+        encoding.write_version(&mut xml, version);
+    }
     Ok(xml.respond())
 }
 
-/// Returns the page at the continuation token, or else after `marker`.
-async fn list_page(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3Result<ObjectListing> {
-    request.objects().list(request.bucket(), &list_options(request, size, marker)?).await.map_err(to_s3_error)
-}
-
+/// Returns the options of the page at the continuation token, or else after `marker`.
 fn list_options(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3Result<ListOptions> {
     let after = match request.query.get("continuation-token") {
         Some(token) => decode_token(token).ok_or_else(|| {

@@ -7,14 +7,16 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 
 use crate::address::{ADDRESSING_HINT, S3Address};
-use crate::buckets::{access_block, acl, cors, lifecycle, policy, tags, unconfigured};
+use crate::buckets::{access_block, acl, cors, lifecycle, policy, tags, unconfigured, versioning};
 use crate::error::{S3Result, s3_error};
 use crate::objects::COPY_SOURCE;
+use crate::options::remedy;
 use crate::query::Query;
 use crate::request::S3Request;
 use crate::{buckets, encryption, lists, multipart, objects};
 
-/// The grant that an S3 operation needs. A copy also needs `read` on the bucket of its source.
+/// The grant that an S3 operation needs. A copy also needs `read` on the bucket of its source, and the
+/// handlers that could destroy a version ask for `admin` themselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AccessRule {
     /// The principal needs `read` on the bucket.
@@ -95,7 +97,7 @@ operations! {
         ["delimiter", "encoding-type", "marker", "max-keys", "prefix"], [];
     ListObjectsV2: GET Bucket "list-type", ReadOrPublic, lists::objects_v2,
         ["continuation-token", "delimiter", "encoding-type", "fetch-owner", "max-keys", "prefix", "start-after"], [];
-    ListObjectVersions: GET Bucket "versions", ReadOrPublic, lists::versions,
+    ListObjectVersions: GET Bucket "versions", Read, lists::versions,
         ["delimiter", "encoding-type", "key-marker", "max-keys", "prefix", "version-id-marker"], [];
 
     CreateMultipartUpload: POST Object "uploads", Write, multipart::create,
@@ -141,6 +143,8 @@ operations! {
     GetBucketTagging: GET Bucket "tagging", Read, tags::get, [], [];
     PutBucketTagging: PUT Bucket "tagging", Admin, tags::put, [], [BODY];
     DeleteBucketTagging: DELETE Bucket "tagging", Admin, tags::delete, [], [];
+    GetBucketVersioning: GET Bucket "versioning", Read, versioning::get, [], [];
+    PutBucketVersioning: PUT Bucket "versioning", Admin, versioning::put, [], [BODY];
     GetObjectAcl: GET Object "acl", Read, acl::get_for_object, ["versionId"], [];
     PutObjectAcl: PUT Object "acl", Write, acl::put_for_object, ["versionId"], [BODY, ACL];
 
@@ -150,7 +154,6 @@ operations! {
     GetBucketNotificationConfiguration: GET Bucket "notification", Read, unconfigured::get, [], [];
     GetBucketReplication: GET Bucket "replication", Read, unconfigured::get, [], [];
     GetBucketRequestPayment: GET Bucket "requestPayment", Read, unconfigured::get, [], [];
-    GetBucketVersioning: GET Bucket "versioning", Read, unconfigured::get, [], [];
     GetBucketWebsite: GET Bucket "website", Read, unconfigured::get, [], [];
     GetObjectLockConfiguration: GET Bucket "object-lock", Read, unconfigured::get, [], [];
     ListBucketAnalyticsConfigurations: GET Bucket "analytics", Read, unconfigured::get, ["id"], [];
@@ -162,7 +165,6 @@ operations! {
     PutBucketLogging: PUT Bucket "logging", Admin, unconfigured::put, [], [BODY];
     PutBucketNotificationConfiguration: PUT Bucket "notification", Admin, unconfigured::put, [], [BODY];
     PutBucketRequestPayment: PUT Bucket "requestPayment", Admin, unconfigured::put, [], [BODY];
-    PutBucketVersioning: PUT Bucket "versioning", Admin, unconfigured::put, [], [BODY];
     DeleteBucketReplication: DELETE Bucket "replication", Admin, unconfigured::delete, [], [];
     DeleteBucketWebsite: DELETE Bucket "website", Admin, unconfigured::delete, [], [];
     GetObjectLegalHold: GET Object "legal-hold", Read, unconfigured::object_lock, ["versionId"], [];
@@ -232,7 +234,7 @@ impl Operation {
                     "x-id is {meant}, but the request is {}; {ADDRESSING_HINT}",
                     found.name
                 )),
-                false => Err(s3_error!(NotImplemented, "{meant} is not supported; nothing was changed")),
+                false => Err(s3_error!(NotImplemented, "{meant} is not supported; {}", remedy(subresource))),
             },
             (Some(found), _) => Ok(found),
             (None, _) if scope == Scope::Service => {
@@ -241,9 +243,11 @@ impl Operation {
             (None, _) if subresource.is_empty() => {
                 Err(s3_error!(MethodNotAllowed, "{method} {path} is not an S3 operation"))
             }
-            (None, _) => {
-                Err(s3_error!(NotImplemented, "{method} {path}?{subresource} is not supported; nothing was changed"))
-            }
+            (None, _) => Err(s3_error!(
+                NotImplemented,
+                "{method} {path}?{subresource} is not supported; {}",
+                remedy(subresource)
+            )),
         }
     }
 

@@ -17,10 +17,10 @@ use axum::http::HeaderMap;
 use quorate_model::objects::ObjectLabels;
 
 use crate::address::ADDRESSING_HINT;
-use crate::buckets::{OWNER, acl};
+use crate::buckets::{OWNER, acl, versioning};
 use crate::checksum::validate_checksum_headers;
 use crate::error::{S3Error, S3Result, invalid_argument, s3_error};
-use crate::objects::{STORAGE_CLASSES, check_version_id};
+use crate::objects::STORAGE_CLASSES;
 use crate::operations::{OPERATIONS, Operation, SUBRESOURCES, Scope};
 use crate::query::Query;
 
@@ -89,6 +89,13 @@ fn is_listed(patterns: &[&str], name: &str) -> bool {
     patterns.iter().any(|pattern| matches_name(pattern, name))
 }
 
+/// Returns the end of the message that refuses the header or subresource that `feature` names.
+pub(super) fn remedy(feature: &str) -> &'static str {
+    let is_protection =
+        ["object-lock", "legal-hold", "retention", "x-amz-mfa"].iter().any(|name| feature.contains(name));
+    if is_protection { versioning::PROTECTION_HINT } else { "nothing was changed" }
+}
+
 impl Operation {
     /// Removes the query parameters and headers that mean nothing for the operation, and refuses the unsupported ones.
     pub(super) fn filter_options(&self, query: &mut Query, headers: &mut HeaderMap) -> S3Result<()> {
@@ -97,7 +104,6 @@ impl Operation {
             return Err(self.unsupported(&format!("the parameter {name}")));
         }
         query.remove_if(|name| !is_evaluated(name));
-        check_version_id(query.get("versionId"))?;
 
         let mut ignored = Vec::new();
         for (name, value) in &*headers {
@@ -171,7 +177,7 @@ impl Operation {
     }
 
     fn unsupported(&self, feature: &str) -> S3Error {
-        let remedy = if self.scope == Scope::Service { ADDRESSING_HINT } else { "nothing was changed" };
+        let remedy = if self.scope == Scope::Service { ADDRESSING_HINT } else { remedy(feature) };
         s3_error!(NotImplemented, "{feature} is not supported in {}; {remedy}", self.name)
     }
 }

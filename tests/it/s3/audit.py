@@ -60,7 +60,9 @@ HONORED = {
     "PutBucketPolicy": "Policy",
     "PutBucketLifecycleConfiguration": """.*Rules.(ID|Prefix|Status=(Enabled|Disabled)|Expiration.(Date|Days))
         .*Filter(.And)?.(Prefix|ObjectSize(Greater|Less)Than|Tags?.(Key|Value))
-        .*AbortIncompleteMultipartUpload.DaysAfterInitiation""",
+        .*AbortIncompleteMultipartUpload.DaysAfterInitiation .*ExpiredObjectDeleteMarker=.*
+        .*NoncurrentVersionExpiration.(NoncurrentDays|NewerNoncurrentVersions)""",
+    "PutBucketVersioning": ".*Status=Enabled",
     "PutPublicAccessBlock": "PublicAccessBlockConfiguration.(Block|Ignore|Restrict)Public(Acls|Policy|Buckets)=.*",
     "CreateBucket PutBucketOwnershipControls": ".*ObjectOwnership=(ObjectWriter|BucketOwner(Preferred|Enforced))",
     "GetBucket.*Configuration": "Id",
@@ -79,8 +81,7 @@ REDUNDANT = {
     "ListBucket(Analytics|IntelligentTiering|Inventory|Metrics)Configurations": "ContinuationToken",
     "PutBucketAcl PutObjectAcl": ".*DisplayName .*Grantee.Type=.*",
     "PutBucketPolicy": "ConfirmRemoveSelfBucketAccess=.*",
-    "PutBucketLifecycleConfiguration": """.*ExpiredObjectDeleteMarker=.* TransitionDefaultMinimumObjectSize=.*
-        .*NoncurrentVersionExpiration.(NoncurrentDays|NewerNoncurrentVersions)""",
+    "PutBucketLifecycleConfiguration": "TransitionDefaultMinimumObjectSize=.*",
     "PutBucket(Abac|AccelerateConfiguration|Versioning)": ".*(Status|MFADelete)=(Disabled|Suspended)",
     "PutBucketNotificationConfiguration": "SkipDestinationValidation=.*",
     "PutBucketRequestPayment": ".*Payer=BucketOwner",
@@ -242,7 +243,9 @@ assert not problems, "\n".join(problems)
 assert state() == before, "a refused request changed something"
 
 # The sample values may be invalid. Other scripts test the effects of these members.
-for operation, path, arguments in sorted(listed, key=lambda entry: entry[0].startswith(("Abort", "Delete"))):
+# Versioning cannot be suspended once it is enabled.
+listed.sort(key=lambda entry: (entry[0].startswith(("Abort", "Delete")), entry[1].endswith("Status=Enabled")))
+for operation, path, arguments in listed:
     status, body = send(operation, **arguments)
     assert status < 500 and status not in (403, 405), f"{operation}{path} is listed as supported: {status} {body}"
 print("done")

@@ -117,8 +117,14 @@ fn rails_publishes_files_in_a_public_bucket() {
 
 #[test]
 #[ignore = "soak-s3"]
-fn mc_manages_public_access_and_lifecycle_rules_of_a_dev_cluster() {
+fn mc_manages_public_access_lifecycle_rules_and_versions_of_a_dev_cluster() {
     run_in_dev_cluster(&["--access-key=minioadmin:minioadmin"], &format!("{MC_ALIAS} && sh -ex {APPLICATIONS}/mc.sh"));
+}
+
+#[test]
+#[ignore = "soak-s3"]
+fn dvc_pulls_an_earlier_revision_from_a_version_aware_remote() {
+    run(&format!("AWS_ENDPOINT_URL=http://$ADDRESS && {MC_ALIAS} && sh -ex $APPLICATIONS/dvc.sh"));
 }
 
 #[test]

@@ -4,10 +4,12 @@ mod bucket_config;
 mod default_settings;
 mod frozen_node;
 mod transfers;
+mod versions;
 
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use quorate_frontend::NodeItemStore;
@@ -86,10 +88,17 @@ impl S3Cluster {
 
     /// Like [`Self::run_script`], with assignments of environment variables.
     fn run_script_with(&self, variables: &str, script: &str) {
-        let script = format!("{}/tests/it/s3/{script}", env!("CARGO_MANIFEST_DIR"));
-        let line = format!("{variables} python-aws {script} {} {} {}", self.endpoints(), self.id, self.secret);
-        let output = self.run(&line);
+        let output = self.spawn_script(variables, script).join().expect("the script's thread panicked");
         assert!(output.stdout == b"done\n" && output.code == Some(0), "{output}\n{}", self.cluster.nodes[0].log());
+    }
+
+    /// Starts a Python script from this directory in the background.
+    fn spawn_script(&self, variables: &str, script: &str) -> JoinHandle<CommandOutput> {
+        let script = format!("{}/tests/it/s3/{script}", env!("CARGO_MANIFEST_DIR"));
+        let arguments = format!("{} {} {}", self.endpoints(), self.id, self.secret);
+        let line = format!("{}{variables} python-aws {script} {arguments}", self.environment());
+        let directory = self.cluster.path("");
+        std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT))
     }
 }
 

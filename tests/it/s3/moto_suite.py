@@ -23,7 +23,7 @@ MOTO_INTERNAL = ["multiple_accounts_server", "s3_auth", "s3_config", "s3_file_ha
 FORCED = ["test_generate_presigned_url_for_multipart_upload", "test_root_dir_with_empty_name_works"]
 # Maps features from src/docs/guide/s3.md#unsupported-features to a pattern for the messages that refuse them.
 UNSUPPORTED = {
-    "versioning": "in VersioningConfiguration",
+    "suspending versioning": "in VersioningConfiguration",
     "object lock": "object-lock",
     "server-side encryption": "[Ee]ncryption",
     "website hosting": "website",
@@ -126,9 +126,9 @@ def connect(which, service, *arguments, **kwargs):
 
 
 def force_delete_bucket(client, bucket):
-    for page in client.get_paginator("list_objects_v2").paginate(Bucket=bucket):
-        for found in page.get("Contents", []):
-            client.delete_object(Bucket=bucket, Key=found["Key"])
+    for page in client.get_paginator("list_object_versions").paginate(Bucket=bucket):
+        for found in page.get("Versions", []) + page.get("DeleteMarkers", []):
+            client.delete_object(Bucket=bucket, Key=found["Key"], VersionId=found["VersionId"])
     for upload in client.list_multipart_uploads(Bucket=bucket).get("Uploads", []):
         client.abort_multipart_upload(Bucket=bucket, Key=upload["Key"], UploadId=upload["UploadId"])
     client.delete_bucket(Bucket=bucket)

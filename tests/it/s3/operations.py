@@ -61,7 +61,6 @@ for checksum in ("CRC32", "CRC32C", "SHA1", "SHA256"):
         assert "awscrt" in str(error) or "crt" in str(error).lower(), error
 expect_error("BadDigest", s3.put_object, Bucket="photos", Key="sum", Body=b"hello", ChecksumCRC32="AAAAAA==")
 
-assert expect_error("NotImplemented", s3.put_bucket_versioning, Bucket="photos", VersioningConfiguration={"Status": "Enabled"}) == 501
 expect_error("304", s3.head_object, Bucket="photos", Key="sum", IfNoneMatch=s3.head_object(Bucket="photos", Key="sum")["ETag"])
 
 # Multipart upload and download through boto3's transfer manager.

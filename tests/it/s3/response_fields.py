@@ -18,9 +18,9 @@ from client import client, supported_operations
 
 # Maps each reason to patterns for `Operation.Member`. A pattern also covers the members within a structure.
 OMITTED = {
-    "a bucket without versioning has none": """.*Object(Attributes|Tagging)?.(VersionId|DeleteMarker)
-        .*CopySourceVersionId (.*Upload|UploadPart.*|ListParts).VersionId .*Uploads.Uploads.VersionId
-        .*(Deleted.DeleteMarker.*|DeleteMarkers)""",
+    "only an error has it; see versions.py": "(Get|Head)Object(Attributes)?.DeleteMarker",
+    "a version gets its ID when its upload is completed": """(Create|Abort)MultipartUpload.VersionId
+        (UploadPart(Copy)?|ListParts).VersionId ListMultipartUploads.Uploads.VersionId""",
     "storage.encrypted is off; see encryption.py": ".*(ServerSideEncryption|SSE.*|BucketKeyEnabled)",
     "objects are not locked": "(Get|Head)Object.ObjectLock.* GetObject(LegalHold|Retention).*",
     "no object is archived": ".*(Restore|RestoreStatus|ArchiveStatus)",
@@ -239,6 +239,25 @@ def check_buckets():
     assert call("GetBucketLifecycleConfiguration") == {"Rules": rules} | size
 
 
+def check_versions():
+    bucket = {"Bucket": "responses-versioned"}
+    target = bucket | {"Key": "k"}
+    call("CreateBucket", **bucket)
+    call("PutBucketVersioning", **bucket, VersioningConfiguration={"Status": "Enabled"})
+    version = target | {"VersionId": call("PutObject", **target, Body=b"body")["VersionId"]}
+    call("CopyObject", **target, CopySource=version)
+    upload = target | {"UploadId": call("CreateMultipartUpload", **target)["UploadId"]}
+    etag = call("UploadPartCopy", **upload, PartNumber=1, CopySource=version)["CopyPartResult"]["ETag"]
+    call("CompleteMultipartUpload", **upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
+    for operation in ["GetObject", "HeadObject", "GetObjectTagging", "DeleteObjectTagging"]:
+        call(operation, **version)
+    call("GetObjectAttributes", **version, ObjectAttributes=["ETag"])
+    call("PutObjectTagging", **version, Tagging={"TagSet": []})
+    call("DeleteObject", **target)
+    call("DeleteObjects", **bucket, Delete={"Objects": [{"Key": "k"}]})
+    call("ListObjectVersions", **bucket, MaxKeys=1)
+
+
 def check_errors():
     anonymous = client(signature_version=UNSIGNED)
     # Anyone may list the bucket, but a condition must not reveal more about a private object.
@@ -291,6 +310,7 @@ check_objects()
 check_multipart_uploads()
 check_listings()
 check_buckets()
+check_versions()
 check_errors()
 
 problems, patterns = [], " ".join(OMITTED.values())

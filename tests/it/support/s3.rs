@@ -40,6 +40,13 @@ impl S3Client {
         self.http.request(method, &self.presign(method, target, header), header.as_slice(), body)
     }
 
+    /// Creates a bucket with versioning.
+    pub(crate) fn create_versioned(&self, bucket: &str) {
+        let document = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+        self.request("PUT", &format!("/{bucket}"), None, b"").expect(200);
+        self.request("PUT", &format!("/{bucket}?versioning="), None, document).expect(200);
+    }
+
     /// Appends a signature to `target`, whose query parameters must be sorted and have the form `name=value`.
     pub(crate) fn presign(&self, method: &str, target: &str, header: Option<(&str, &str)>) -> String {
         self.presign_at(SystemTime::now(), method, target, header)
@@ -75,6 +82,11 @@ impl S3Client {
         let key = scope.split('/').fold(format!("AWS4{}", self.secret).into_bytes(), sign);
         format!("{path}?{query}&X-Amz-Signature={}", hex(&sign(key, &text)))
     }
+}
+
+/// Returns the target of the version that a request to `path` has added.
+pub(crate) fn version_target(path: &str, response: &HttpResponse) -> String {
+    format!("{path}?versionId={}", response.header("x-amz-version-id").expect("the response names a version"))
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {

@@ -153,6 +153,7 @@ async fn dispatch(
         "item" => item::page(&request(&["table", "key", "sort", "after"])?).await,
         "buckets" => buckets::list(&request(&["skip"])?).await,
         "bucket" => buckets::objects(&request(&["bucket", "prefix", "after"])?).await,
+        "versions" => buckets::versions(&request(&["bucket", "prefix", "name", "after", "version"])?).await,
         "dynamodb" => dynamodb::list(&request(&["after"])?).await,
         "dynamodb-table" => dynamodb::table(&request(&["table", "after"])?).await,
         "dynamodb-item" => dynamodb::item(&request(&["table", "key", "sort"])?).await,

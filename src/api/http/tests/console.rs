@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use quorate_frontend::{NodeItemStore, RetryPolicy, ShardClient};
 use quorate_model::item_store::{Attempt, ItemStore as _};
-use quorate_model::objects::{BucketAcl, BucketName, ObjectStore};
+use quorate_model::objects::{BucketAcl, BucketName, ObjectCondition, ObjectName, ObjectStore};
 use quorate_model::registers::RegisterStore as _;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::TableOwner;
@@ -24,6 +24,29 @@ fn page_loads_share_one_poll_of_the_members() {
     // The first query to each of the three members fails, which ends its poll.
     let polls = server.monitor.member_queries.load(Ordering::Relaxed) / 3;
     assert!((1..=1 + started.elapsed().as_secs()).contains(&polls), "{polls}");
+}
+
+#[test]
+fn versions_of_one_object_are_paged_without_those_of_longer_names() {
+    let server = TestServer::open();
+    let shards = ShardClient::new(Arc::new(server.backend.clone()), RetryPolicy::FailFast, TableOwner::ObjectStore);
+    let objects = ObjectStore::new(NodeItemStore::for_node(shards));
+    let bucket = BucketName::new("photos").unwrap();
+    server.runtime.block_on(async {
+        objects.create_bucket(&bucket).await.unwrap();
+        objects.enable_versioning(&bucket).await.unwrap();
+        for name in ["cat", "cats"].repeat(60) {
+            objects.delete(&bucket, &ObjectName::new(name).unwrap(), &ObjectCondition::None).await.unwrap();
+        }
+    });
+    let load = |target: &str| get(target).send_to(server.address).assert_status(200).text();
+    assert!(load("/console/bucket?bucket=photos").contains(">enabled<"));
+    let first = load("/console/versions?bucket=photos&name=cat");
+    let next = first.split('"').find(|text| text.contains("after=cat")).unwrap().replace("&#38;", "&");
+    let second = load(&next);
+    assert_eq!([&first, &second].map(|page| page.matches(">delete marker<").count()), [50, 10]);
+    assert_eq!([&first, &second].map(|page| page.matches(">current<").count()), [1, 0]);
+    assert!(!second.contains("after=cat"), "{second}");
 }
 
 #[test]

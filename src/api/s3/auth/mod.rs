@@ -115,6 +115,16 @@ impl S3Caller {
         })
     }
 
+    /// Fails unless the sender has `admin` on `bucket`, which it needs in order to do `action`.
+    pub(super) fn require_admin(&self, bucket: &BucketName, action: &str) -> S3Result<()> {
+        let (_, principal) = self.signer.as_ref().ok_or_else(unsigned)?;
+        let result = self.shared.backend.authorize(principal, Resource::bucket(bucket.as_str()), AccessLevel::Admin);
+        result.map_err(|failure| {
+            let error = refusal(S3ErrorCode::AccessDenied, failure);
+            S3Error { message: format!("cannot {action}: {}", error.message), ..error }
+        })
+    }
+
     /// Filters the options of a request, and refuses those that this node or this sender cannot use.
     pub(super) fn filter_options(
         &self,

@@ -21,6 +21,8 @@ use crate::xml_writer::XmlWriter;
 const RULES_MAX: usize = BucketConfig::LIFECYCLE_RULES_MAX;
 /// The maximum length of a rule's ID, as in Amazon S3.
 const ID_CHARS_MAX: usize = 255;
+/// The maximum of `NewerNoncurrentVersions`, as in Amazon S3.
+const NEWER_VERSIONS_MAX: u32 = 100;
 const DAY_SECONDS: u64 = 86_400;
 /// A header that only affects transitions. Terraform sends it, and waits until it reads the same value back.
 pub(crate) const TRANSITION_SIZE: &str = "x-amz-transition-default-minimum-object-size";
@@ -78,10 +80,14 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
 /// Describes the rules for the audit log.
 fn summarize(rules: &[LifecycleRule]) -> String {
     let expirations = rules.iter().filter(|rule| rule.is_enabled).filter_map(|rule| {
-        let due = match rule.expiration? {
+        let current = rule.expiration.map(|expiration| match expiration {
             Expiration::Days(days) => format!("{days}d"),
             Expiration::Date(date) => format_time(date),
-        };
+        });
+        let noncurrent = rule.noncurrent.map(|NoncurrentExpiration { days, newer_versions }| {
+            format!("noncurrent:{}d,keep:{}", days.unwrap_or(0), newer_versions.unwrap_or(0))
+        });
+        let due = current.into_iter().chain(noncurrent).reduce(|current, noncurrent| current + "," + &noncurrent)?;
         Some(format!(" {}*{}={due}", rule.prefix, if rule.tags.is_empty() { "" } else { "(tagged)" }))
     });
     format!("rules={}{}", rules.len(), expirations.collect::<String>())
@@ -111,6 +117,12 @@ fn validate_rule(rule: &LifecycleRule) -> S3Result<()> {
     let concerns_versions = rule.noncurrent.is_some() || rule.removes_delete_markers.is_some();
     if rule.expiration.is_none() && rule.abort_upload_days.is_none() && !concerns_versions {
         return Err(s3_error!(InvalidRequest, "At least one action needs to be specified in a rule"));
+    }
+    if !rule.has_filter && rule.noncurrent.is_some_and(|noncurrent| noncurrent.newer_versions.is_some()) {
+        return Err(s3_error!(
+            InvalidRequest,
+            "NewerNoncurrentVersions needs a rule with a Filter instead of a Prefix"
+        ));
     }
     let needs_object = rule.larger_than.or(rule.smaller_than).is_some() || !rule.tags.is_empty();
     if needs_object && (rule.abort_upload_days.is_some() || rule.removes_delete_markers == Some(true)) {
@@ -196,6 +208,10 @@ fn parse_noncurrent(fields: &mut XmlFields) -> S3Result<NoncurrentExpiration> {
     let days = parse_positive(fields, "NoncurrentDays")?;
     let newer_versions = parse_positive(fields, "NewerNoncurrentVersions")?;
     days.or(newer_versions).ok_or_else(|| malformed("NoncurrentDays is missing"))?;
+    if let Some(count) = newer_versions.filter(|count| *count > NEWER_VERSIONS_MAX) {
+        let message = format!("'NewerNoncurrentVersions' must be at most {NEWER_VERSIONS_MAX}");
+        return Err(invalid_argument("NewerNoncurrentVersions", count, &message));
+    }
     Ok(NoncurrentExpiration { days, newer_versions })
 }
 

@@ -8,6 +8,7 @@ pub(super) mod lifecycle;
 pub(super) mod policy;
 pub(super) mod tags;
 pub(super) mod unconfigured;
+pub(super) mod versioning;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -184,7 +185,11 @@ fn audited(action: PendingActions, result: Result<(), ObjectError<Failure>>) -> 
     match &result {
         Ok(()) => action.finish(AuditOutcome::Ok, None),
         Err(ObjectError::BucketExists(_) | ObjectError::NoSuchBucket(_)) => action.discard(),
-        Err(ObjectError::BucketNotEmpty(_) | ObjectError::BucketHasNewerObject(_)) => {
+        Err(
+            ObjectError::BucketNotEmpty(_)
+            | ObjectError::BucketHasNewerObject(_)
+            | ObjectError::BucketHasUnlistedVersions(_),
+        ) => {
             action.finish(AuditOutcome::Failed, Some("not_empty"));
         }
         Err(ObjectError::ConfigTooLarge(_)) => action.finish(AuditOutcome::Failed, Some("too_large")),

@@ -142,7 +142,7 @@ fn add_statement(policy: &mut PublicReadPolicy, bucket: &BucketName, statement: 
         }
         match action {
             GET_OBJECT if !patterns.is_empty() => policy.patterns.extend_from_slice(&patterns),
-            // Each object has only its current version, which `s3:GetObject` covers.
+            // Many published policies name both actions. Only current versions become public.
             GET_OBJECT_VERSION if actions.contains(GET_OBJECT) => {}
             GET_OBJECT_VERSION => return Err(format!("{action} is not supported without {GET_OBJECT}")),
             LIST_BUCKET if names_bucket => policy.listings.push(conditions.clone()),

@@ -6,7 +6,8 @@ use axum::response::Response;
 use quorate_model::objects::InertSetting;
 
 use super::{configure, not_configured, read_config, require_bucket};
-use crate::error::{S3Result, s3_error, to_s3_error};
+use crate::error::{S3Result, s3_error};
+use crate::objects::open;
 use crate::request::S3Request;
 use crate::response;
 use crate::xml_writer::XmlWriter;
@@ -30,7 +31,7 @@ type Element = (&'static str, &'static str, Option<InertSetting>);
 const EMPTY_LIST: &[Element] = &[("IsTruncated", "false", None)];
 /// The subresources that have a default document, each with its root and elements.
 #[rustfmt::skip]
-const DOCUMENTS: [(&str, &str, &[Element]); 10] = [
+const DOCUMENTS: [(&str, &str, &[Element]); 9] = [
     ("abac", "AbacStatus", &[("Status", "Disabled", None)]),
     ("accelerate", "AccelerateConfiguration", &[("Status", "Suspended", Some(InertSetting::AccelerationSuspended))]),
     ("analytics", "ListBucketAnalyticsConfigurationResult", EMPTY_LIST),
@@ -40,10 +41,6 @@ const DOCUMENTS: [(&str, &str, &[Element]); 10] = [
     ("metrics", "ListMetricsConfigurationsResult", EMPTY_LIST),
     ("notification", "NotificationConfiguration", &[]),
     ("requestPayment", "RequestPaymentConfiguration", &[("Payer", "BucketOwner", None)]),
-    ("versioning", "VersioningConfiguration", &[
-        ("Status", "Suspended", Some(InertSetting::VersioningSuspended)),
-        ("MfaDelete", "Disabled", Some(InertSetting::MfaDeleteDisabled)),
-    ]),
 ];
 
 fn document(request: &S3Request) -> (&'static str, &'static [Element]) {
@@ -98,6 +95,6 @@ pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
 
 /// Handles `GetObjectLegalHold` and `GetObjectRetention`.
 pub(crate) async fn object_lock(request: &S3Request) -> S3Result<Response> {
-    request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)?;
+    open(request).await?;
     Err(s3_error!(InvalidRequest, "Bucket is missing Object Lock Configuration"))
 }

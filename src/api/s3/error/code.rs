@@ -41,7 +41,7 @@ error_codes! {
         MissingSecurityHeader RequestHeaderSectionTooLarge RequestIsNotMultiPartContent RequestTimeout UnexpectedContent
         XAmzContentSHA256Mismatch;
     FORBIDDEN: AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch;
-    NOT_FOUND: NoSuchBucket NoSuchKey NoSuchUpload;
+    NOT_FOUND: NoSuchBucket NoSuchKey NoSuchUpload NoSuchVersion;
     METHOD_NOT_ALLOWED: MethodNotAllowed;
     CONFLICT: BucketAlreadyOwnedByYou BucketNotEmpty;
     LENGTH_REQUIRED: MissingContentLength;

@@ -6,7 +6,7 @@ use std::fmt::{self, Display};
 
 use axum::http::{HeaderMap, StatusCode};
 use quorate_frontend::request_record::{self, Outcome};
-use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError, TagError};
+use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError, ObjectName, TagError};
 use quorate_protocol::wire::{Failure, FailureCause, FailureCode};
 
 pub(crate) use self::code::S3ErrorCode;
@@ -76,8 +76,10 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
             let text = "The bucket you tried to delete is not empty";
             return error_xml::error(Code::BucketNotEmpty, text, &[("BucketName", &name)]);
         }
-        ObjectError::NoSuchObject(_, name) => {
-            return error_xml::error(Code::NoSuchKey, "The specified key does not exist.", &[("Key", &name.as_str())]);
+        ObjectError::NoSuchObject(_, name) => return no_such_key(&name),
+        ObjectError::NoSuchVersion(name, id) => {
+            let text = "The specified version does not exist.";
+            return error_xml::error(Code::NoSuchVersion, text, &[("Key", &name.as_str()), ("VersionId", &id)]);
         }
         ObjectError::PartTooSmall { number, found, min } => {
             let text = "Your proposed upload is smaller than the minimum allowed object size.";
@@ -88,7 +90,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::ConditionFailed(ObjectCondition::Absent) => return precondition_failed("If-None-Match"),
         ObjectError::ConditionFailed(_) => return precondition_failed("If-Match"),
         ObjectError::BucketHasNewerObject(_) | ObjectError::BucketHasUnlistedVersions(_) => Code::BucketNotEmpty,
-        ObjectError::NoSuchVersion(..) | ObjectError::DeleteMarker { .. } => Code::NoSuchKey,
+        ObjectError::DeleteMarker { .. } => Code::NoSuchKey,
         ObjectError::Contended => Code::SlowDown,
         ObjectError::Name(NameError::InvalidBucket(_)) => Code::InvalidBucketName,
         ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,
@@ -143,6 +145,10 @@ pub(super) fn to_upload_error(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Er
         ObjectError::NoSuchUpload => no_such_upload(id),
         error => to_s3_error(error),
     }
+}
+
+pub(super) fn no_such_key(name: &ObjectName) -> S3Error {
+    error_xml::error(S3ErrorCode::NoSuchKey, "The specified key does not exist.", &[("Key", &name.as_str())])
 }
 
 pub(super) fn no_such_upload(id: &str) -> S3Error {

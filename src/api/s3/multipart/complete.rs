@@ -17,7 +17,7 @@ use crate::checksum::{
     parse_type, type_name,
 };
 use crate::error::{S3Result, no_such_upload, s3_error, to_upload_error};
-use crate::objects::write_condition;
+use crate::objects::{set_version, write_condition};
 use crate::request::S3Request;
 use crate::xml::{XmlElement, malformed};
 use crate::xml_writer::XmlWriter;
@@ -66,7 +66,9 @@ pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
     let mut xml = XmlWriter::new("CompleteMultipartUploadResult");
     xml.text("Bucket", request.bucket().as_str());
     xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name)).etag(&stored.etag);
-    Ok(xml.text("Key", request.key().as_str()).text("Location", &request.object_url()).respond())
+    let mut response = xml.text("Key", request.key().as_str()).text("Location", &request.object_url()).respond();
+    set_version(response.headers_mut(), stored.version);
+    Ok(response)
 }
 
 fn parse_part(element: XmlElement) -> S3Result<(PartSelection, DeclaredChecksums)> {

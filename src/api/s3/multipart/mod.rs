@@ -18,7 +18,7 @@ use crate::checksum::{
     parse_type, type_name,
 };
 use crate::error::{S3Result, invalid_argument, no_such_upload, s3_error, to_s3_error, to_upload_error};
-use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length};
+use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length, set_source_version};
 use crate::request::{BodyStream, S3Request};
 use crate::response::{self, set_etag, set_header};
 use crate::transfer::storage_quota::UploadSpace;
@@ -120,13 +120,17 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let upload = require_upload(request).await?;
     let source = open_copy_source(request).await?;
     let size = source.info().size;
+    let source_version = source.info().version;
     let range = request.header(COPY_RANGE).map_or(Ok(0..size), |header| parse_copy_range(header, size))?;
     let _space = UploadSpace::reserve(request, range.end - range.start).await?;
     let body = body_stream(request.caller.clone(), source, range);
     let part = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
     let checksum = upload.checksum.and_then(|mode| Checksum::find(&part.checksums, &mode.algorithm));
     let mut xml = XmlWriter::without_namespace("CopyPartResult");
-    Ok(xml.checksum(checksum).etag(&part.etag).time("LastModified", WallTime::from_millis(part.modified)).respond())
+    xml.checksum(checksum).etag(&part.etag).time("LastModified", WallTime::from_millis(part.modified));
+    let mut response = xml.respond();
+    set_source_version(response.headers_mut(), source_version);
+    Ok(response)
 }
 
 /// Parses the range of a copy. Unlike that of a read, it needs both ends and must lie within the source.

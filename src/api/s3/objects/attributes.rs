@@ -8,6 +8,7 @@ use quorate_model::objects::Object;
 
 use super::conditions::{ReadCondition, evaluate_read};
 use super::read::open;
+use super::versions::{requested_version, set_version};
 use crate::checksum::Checksum;
 use crate::error::{S3Result, invalid_argument, precondition_failed, s3_error};
 use crate::lists::{PageSize, parse_count};
@@ -50,6 +51,7 @@ pub(crate) async fn attributes(request: &S3Request) -> S3Result<Response> {
         ReadCondition::Satisfied => xml.respond(),
     };
     set_header(response.headers_mut(), LAST_MODIFIED, httpdate::fmt_http_date(to_system_time(info.modified)));
+    set_version(response.headers_mut(), info.version.or(requested_version(request)?));
     Ok(response)
 }
 

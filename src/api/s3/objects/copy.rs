@@ -3,18 +3,22 @@
 use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
-use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName};
+use quorate_model::objects::{
+    BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName, VersionId, Versioning,
+};
 
 use super::conditions::check_copy_source;
 use super::labels::set_storage_class;
-use super::{body_stream, check_version_id, parse_labels, parse_tags, write_condition};
+use super::versions::{parse_version, set_version, to_version_error};
+use super::{body_stream, parse_labels, parse_tags, write_condition};
 use crate::address::{bucket_name, object_name};
-use crate::buckets::acl;
+use crate::buckets::{acl, versioning};
 use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm};
 use crate::encryption;
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::percent_decode;
 use crate::request::{S3Request, header_text};
+use crate::response::set_header;
 use crate::transfer::storage_quota::UploadSpace;
 use crate::xml_writer::XmlWriter;
 
@@ -25,6 +29,7 @@ pub(crate) const COPY_SOURCE: &str = "x-amz-copy-source";
 pub(crate) struct CopySource {
     pub(crate) bucket: BucketName,
     key: ObjectName,
+    version: Option<VersionId>,
 }
 
 impl CopySource {
@@ -32,13 +37,13 @@ impl CopySource {
     pub(crate) fn parse(headers: &HeaderMap) -> S3Result<Self> {
         let text = header_text(headers, COPY_SOURCE).unwrap_or_default();
         let (path, version) = text.split_once("?versionId=").map_or((text, None), |(path, id)| (path, Some(id)));
-        check_version_id(version)?;
+        let version = parse_version(COPY_SOURCE, version)?;
         let path = percent_decode(path)?;
         match path.strip_prefix('/').unwrap_or(&path).split_once('/') {
             Some((bucket, _)) if bucket.starts_with("arn:") => {
                 Err(s3_error!(NotImplemented, "{COPY_SOURCE}: access points are not supported"))
             }
-            Some((bucket, key)) => Ok(Self { bucket: bucket_name(bucket)?, key: object_name(key)? }),
+            Some((bucket, key)) => Ok(Self { bucket: bucket_name(bucket)?, key: object_name(key)?, version }),
             None => Err(invalid_argument(COPY_SOURCE, text, "invalid x-amz-copy-source; use /BUCKET/KEY")),
         }
     }
@@ -47,16 +52,27 @@ impl CopySource {
 /// Opens the source object of a copy, and checks the conditions on it.
 pub(crate) async fn open_copy_source(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
     let source = CopySource::parse(&request.headers)?;
-    let object = request.objects().open(&source.bucket, &source.key).await.map_err(to_s3_error)?;
+    let object = match request.objects().open_version((&source.bucket, &source.key), source.version).await {
+        Err(ObjectError::DeleteMarker { id, .. }) if source.version.is_some() => {
+            return Err(s3_error!(InvalidRequest, "cannot copy the version {id}, because it is a delete marker"));
+        }
+        opened => opened.map_err(|error| to_version_error(error, &source.key, None))?,
+    };
     check_copy_source(&request.headers, object.info())?;
     Ok(object)
+}
+
+/// Names the version that a copy has read, if it has an ID.
+pub(crate) fn set_source_version(headers: &mut HeaderMap, version: Option<VersionId>) {
+    if let Some(version) = version {
+        set_header(headers, "x-amz-copy-source-version-id", version.to_string());
+    }
 }
 
 /// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
 pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let target = (request.bucket(), request.key());
     let names = CopySource::parse(&request.headers)?;
-    let is_same_object = target == (&names.bucket, &names.key);
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
     acl::check_new_object(request).await?;
     let source = open_copy_source(request).await;
@@ -64,6 +80,11 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
         request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)?;
     }
     let source = source?;
+    let source_version = source.info().version;
+    // A copy of a chosen version onto its own key makes it current again, whatever has been written since.
+    let is_same_object = target == (&names.bucket, &names.key)
+        && (names.version.is_none()
+            || source_version.is_none() && versioning::read(request).await? == Versioning::Disabled);
     let sets_storage = request.header(ObjectLabels::STORAGE_CLASS).or(request.header(encryption::HEADER)).is_some();
     if is_same_object && !replaces && !sets_storage {
         return Err(s3_error!(
@@ -102,5 +123,8 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let checksum = Checksum::of(&stored.labels);
     let mut xml = XmlWriter::without_namespace("CopyObjectResult");
     xml.checksum(checksum).optional("ChecksumType", checksum.map(Checksum::type_name));
-    Ok(xml.etag(&stored.etag).time("LastModified", stored.modified).respond())
+    let mut response = xml.etag(&stored.etag).time("LastModified", stored.modified).respond();
+    set_version(response.headers_mut(), stored.version);
+    set_source_version(response.headers_mut(), source_version);
+    Ok(response)
 }

@@ -4,7 +4,7 @@ use axum::http::header::{CONTENT_LENGTH, LOCATION, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 
-use super::{parse_labels, parse_tags, write_condition};
+use super::{parse_labels, parse_tags, set_version, write_condition};
 use crate::buckets::acl;
 use crate::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
@@ -92,6 +92,7 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     }
     let mut headers = HeaderMap::new();
     set_etag(&mut headers, &stored.etag);
+    set_version(&mut headers, stored.version);
     if let Some(checksum) = Checksum::of(&stored.labels) {
         checksum.set_header(&mut headers);
         set_header(&mut headers, TYPE_HEADER, checksum.type_name());

@@ -14,9 +14,10 @@ use quorate_model::objects::Object;
 use super::conditions::{ReadCondition, evaluate_read};
 use super::labels::response_headers;
 use super::ranges::ObjectRange;
+use super::versions::{requested_version, set_version, to_version_error};
 use crate::auth::S3Caller;
 use crate::checksum::{Checksum, TYPE_HEADER};
-use crate::error::{S3Result, invalid_argument, precondition_failed, to_s3_error};
+use crate::error::{S3Result, invalid_argument, precondition_failed};
 use crate::multipart::part_number;
 use crate::request::{BodyStream, S3Request};
 use crate::response::{self, set_etag, set_header, to_system_time};
@@ -33,14 +34,18 @@ pub(crate) async fn head(request: &S3Request) -> S3Result<Response> {
     Ok(describe(request, &open(request).await?)?.map(|_| Body::empty()))
 }
 
+/// Opens the version that the request selects.
 pub(crate) async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
-    request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)
+    let version = requested_version(request)?;
+    let opened = request.objects().open_version((request.bucket(), request.key()), version).await;
+    opened.map_err(|error| to_version_error(error, request.key(), version))
 }
 
 /// Returns the status and headers of a read, with the selected byte range in place of the body. The response to a
 /// public read has the generation of the object's bucket as an extension, if the object records it.
 fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Response<Range<u64>>> {
     let mut response = evaluate(request, object)?;
+    set_version(response.headers_mut(), object.info().version.or(requested_version(request)?));
     if let Some(generation) = object.bucket_generation().filter(|_| request.caller.has_public_access()) {
         response.extensions_mut().insert(generation);
     }

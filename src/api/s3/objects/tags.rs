@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use quorate_model::objects::{LabelError, validate_tag};
+use quorate_model::objects::{LabelError, ObjectError, VersionId, validate_tag};
 
 use super::read::open;
+use super::versions::{requested_version, set_version, to_version_error};
 use crate::error::{S3Result, invalid_argument, s3_error, to_s3_error};
 use crate::query::Query;
 use crate::request::S3Request;
@@ -17,7 +18,10 @@ use crate::xml_writer::XmlWriter;
 const TAGGING: &str = "x-amz-tagging";
 
 pub(crate) async fn get_tags(request: &S3Request) -> S3Result<Response> {
-    Ok(describe_tags(&open(request).await?.info().labels.tags))
+    let object = open(request).await?;
+    let mut response = describe_tags(&object.info().labels.tags);
+    set_version(response.headers_mut(), object.info().version.or(requested_version(request)?));
+    Ok(response)
 }
 
 /// Returns the response that lists the tags of an object or a bucket.
@@ -31,14 +35,36 @@ pub(crate) fn describe_tags(tags: &BTreeMap<String, String>) -> Response {
 }
 
 pub(crate) async fn put_tags(request: &S3Request) -> S3Result<Response> {
-    let tags = parse_document(request.xml("Tagging").await?)?;
-    request.objects().set_tags((request.bucket(), request.key()), None, tags).await.map_err(to_s3_error)?;
-    Ok(response::empty(StatusCode::OK))
+    set_tags(request, parse_document(request.xml("Tagging").await?)?, StatusCode::OK).await
 }
 
 pub(crate) async fn delete_tags(request: &S3Request) -> S3Result<Response> {
-    request.objects().set_tags((request.bucket(), request.key()), None, BTreeMap::new()).await.map_err(to_s3_error)?;
-    Ok(response::empty(StatusCode::NO_CONTENT))
+    set_tags(request, BTreeMap::new(), StatusCode::NO_CONTENT).await
+}
+
+async fn set_tags(request: &S3Request, tags: BTreeMap<String, String>, status: StatusCode) -> S3Result<Response> {
+    let version = requested_version(request)?;
+    if let Some(version) = version {
+        Box::pin(authorize_version(request, version)).await?;
+    }
+    let tagged = request.objects().set_tags((request.bucket(), request.key()), version, tags).await;
+    let tagged = tagged.map_err(|error| to_version_error(error, request.key(), version))?;
+    let mut response = response::empty(status);
+    set_version(response.headers_mut(), tagged.or(version));
+    Ok(response)
+}
+
+/// Requires `admin` for the tags of a noncurrent version, because they can make a lifecycle rule destroy it at once.
+/// A version that is replaced after this check still has the rule's whole period ahead of it.
+async fn authorize_version(request: &S3Request, version: VersionId) -> S3Result<()> {
+    match request.objects().open(request.bucket(), request.key()).await {
+        Ok(current) if current.info().version.unwrap_or(VersionId::NULL) == version => return Ok(()),
+        Ok(_) | Err(ObjectError::NoSuchObject(..) | ObjectError::DeleteMarker { .. }) => {}
+        Err(error) => return Err(to_s3_error(error)),
+    }
+    // A version that does not exist is reported as such.
+    open(request).await?;
+    request.caller.require_admin(request.bucket(), "change the tags of a noncurrent version")
 }
 
 /// Parses the tags of a new object from the header or the form field. The object store validates them.

@@ -10,7 +10,7 @@ use axum::response::Response;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use quorate_frontend::{StorageMeter, StorageReservation};
-use quorate_model::objects::{ObjectCondition, ObjectName};
+use quorate_model::objects::{MANIFEST_BYTES_MIN, ObjectCondition, ObjectName, VersionId};
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use crate::error::{S3Error, S3ErrorCode, S3Result, s3_error, to_s3_error};
@@ -117,12 +117,29 @@ pub(crate) fn admit_write(request: &S3Request) -> S3Result<()> {
 }
 
 /// Refuses a delete that would only add overhead, if the bucket has no room for that.
-pub(crate) async fn admit_delete(request: &S3Request, name: &ObjectName, condition: &ObjectCondition) -> S3Result<()> {
+pub(crate) async fn admit_delete(
+    request: &S3Request,
+    name: &ObjectName,
+    version: Option<VersionId>,
+    condition: &ObjectCondition,
+) -> S3Result<()> {
     let Some(meter) = request.bucket_meter().filter(|meter| !meter.has_room(0)) else { return Ok(()) };
-    if Box::pin(request.objects().would_delete((request.bucket(), name), None, condition)).await.map_err(to_s3_error)? {
+    if Box::pin(request.objects().would_delete((request.bucket(), name), version, condition))
+        .await
+        .map_err(to_s3_error)?
+    {
         return Ok(());
     }
     meter.require_room(0).map_err(quota_error)
+}
+
+/// Admits a delete marker. One that hides an object is always admitted, and there is at most one of those per version.
+/// Any other needs space like an upload.
+pub(crate) async fn admit_marker(request: &S3Request, name: &ObjectName, condition: &ObjectCondition) -> S3Result<()> {
+    if request.objects().would_delete((request.bucket(), name), None, condition).await.map_err(to_s3_error)? {
+        return Ok(());
+    }
+    UploadSpace::reserve(request, (MANIFEST_BYTES_MIN + name.as_str().len()) as u64).await.map(drop)
 }
 
 /// Converts the refusal by a quota. `QuotaExceeded` with status 403 is the code of Ceph, which SDKs do not retry.

@@ -36,3 +36,21 @@ mc ilm rule export q/files >rules
 grep -F '"Filter":{"Tag":{"Key":"kind","Value":"draft"}}' rules
 grep -F '"And":{"Prefix":"a/","Tags":[{"Key":"kind","Value":"scratch"},{"Key":"team","Value":"web"}]}' rules
 mc rb --force q/files
+
+mc mb q/history
+mc version enable q/history
+mc version info q/history | grep 'is enabled'
+echo first | mc pipe --quiet q/history/file
+# The times in a listing are whole seconds.
+sleep 1 && before=$(date -u +%FT%TZ) && sleep 1
+echo second | mc pipe --quiet q/history/file
+mc rm q/history/file
+test "$(mc ls --versions q/history | grep -o 'v[0-9] [A-Z]*' | xargs)" = 'v3 DEL v2 PUT v1 PUT'
+test "$(mc cat --rewind "$before" q/history/file)" = first
+for content in second first; do
+    mc undo q/history/file
+    test "$(mc cat q/history/file)" = $content
+done
+mc ilm rule add --noncurrent-expire-days 30 --noncurrent-expire-newer 5 --expire-delete-marker q/history
+mc version suspend q/history 2>&1 | grep NoncurrentVersionExpiration
+mc rb --force q/history

@@ -29,7 +29,6 @@ fn needed_access(operation: &Operation, address: &S3Address, query: &Query) -> P
     match (&address.key, operation.subresource) {
         (Some(key), _) => PublicRead::Object(key.clone()),
         (None, "location") => PublicRead::Location,
-        (None, "versions") => PublicRead::Versions,
         (None, _) => PublicRead::Listing { prefix: text("prefix"), delimiter: text("delimiter") },
     }
 }
@@ -41,7 +40,7 @@ fn listing_of(key: &str) -> PublicRead {
 
 impl PublicAccess {
     /// Returns the permission if the bucket's configuration gives it. For a private key, that is at most the permission
-    /// to list that key.
+    /// to list that key. A request for a version is never public.
     pub(super) async fn find(
         shared: &Arc<S3Shared>,
         operation: &Operation,
@@ -49,6 +48,9 @@ impl PublicAccess {
         query: &Query,
     ) -> S3Result<Option<Self>> {
         let Some(bucket) = &address.bucket else { return Ok(None) };
+        if query.get("versionId").is_some() {
+            return Ok(None);
+        }
         let cached = cached_config(shared, bucket).await?;
         let Some((generation, config)) = cached.as_deref() else { return Ok(None) };
         let needed = Some(needed_access(operation, address, query)).filter(|read| config.allows(read));
@@ -74,9 +76,13 @@ impl PublicAccess {
     }
 
     /// Withholds the parts of an operation's result that are not public.
-    pub(super) async fn filter(&self, request: &S3Request, result: S3Result<Response>) -> S3Result<Response> {
+    pub(super) async fn filter(&self, request: &S3Request, mut result: S3Result<Response>) -> S3Result<Response> {
         // As in Amazon S3, only a caller that may list a key learns that it is missing.
-        if result.as_ref().is_err_and(|error| error.code == S3ErrorCode::NoSuchKey) {
+        if let Err(error) = &mut result
+            && error.code == S3ErrorCode::NoSuchKey
+        {
+            // The headers of a delete marker would show that the key once existed.
+            error.headers = None;
             self.require(&request.shared, &listing_of(request.key().as_str())).await?;
         }
         // The cached configuration may be that of a deleted bucket, and the result that of a new, private one. Most

@@ -10,13 +10,12 @@ use crate::operations::{OPERATIONS, Operation, Scope};
 use crate::tests::{open, route, send, send_with_headers};
 
 /// The operations that a configuration can make public, with the name of the access that each needs.
-const PUBLIC: [(&str, &str); 7] = [
+const PUBLIC: [(&str, &str); 6] = [
     ("GetObject", "get"),
     ("HeadObject", "get"),
     ("ListObjects", "list"),
     ("ListObjectsV2", "list"),
     ("HeadBucket", "list"),
-    ("ListObjectVersions", "versions"),
     ("GetBucketLocation", "location"),
 ];
 /// All other operations.
@@ -24,7 +23,7 @@ const NEVER_PUBLIC: &str = "
     PutObject PostObject CopyObject DeleteObject DeleteObjects GetObjectTagging PutObjectTagging DeleteObjectTagging
     GetObjectAttributes GetObjectAcl PutObjectAcl GetObjectLegalHold GetObjectRetention
     CreateMultipartUpload UploadPart UploadPartCopy CompleteMultipartUpload AbortMultipartUpload ListParts
-    ListMultipartUploads ListBuckets CreateBucket DeleteBucket
+    ListMultipartUploads ListObjectVersions ListBuckets CreateBucket DeleteBucket
     GetBucketAcl PutBucketAcl GetBucketCors PutBucketCors DeleteBucketCors
     GetBucketPolicy PutBucketPolicy DeleteBucketPolicy GetBucketPolicyStatus
     GetBucketEncryption PutBucketEncryption DeleteBucketEncryption
@@ -130,7 +129,7 @@ async fn anonymous_request_succeeds_only_if_the_configuration_publishes_it() {
                 }
                 for (folder, by_policy) in [("in", inside), ("out", outside)] {
                     let by_policy = if switch == "RestrictPublicBuckets" { "" } else { by_policy };
-                    let by_acl = if has_acl && switch != "IgnorePublicAcls" { "list versions" } else { "" };
+                    let by_acl = if has_acl && switch != "IgnorePublicAcls" { "list" } else { "" };
                     assert_public(&s3, folder, &format!("{by_policy} {by_acl}"), &format!("{statements:?} {switch}"))
                         .await;
                 }

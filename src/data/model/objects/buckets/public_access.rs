@@ -14,7 +14,7 @@ use crate::objects::names::{BucketName, ObjectName};
 /// A request that a bucket's configuration can allow to anyone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PublicRead {
-    /// A read of an object.
+    /// A read of the current version of an object.
     Object(ObjectName),
     /// A listing of objects. A parameter that the request omits is empty.
     Listing {
@@ -23,8 +23,6 @@ pub enum PublicRead {
         /// The delimiter that groups the names.
         delimiter: String,
     },
-    /// A listing of object versions.
-    Versions,
     /// A query of the bucket's region.
     Location,
 }
@@ -103,7 +101,7 @@ impl BucketConfig {
     /// Returns whether anyone may make the request `read`.
     #[must_use]
     pub fn allows(&self, read: &PublicRead) -> bool {
-        let is_listing = matches!(read, PublicRead::Listing { .. } | PublicRead::Versions);
+        let is_listing = matches!(read, PublicRead::Listing { .. });
         (is_listing && self.effective_acl() == BucketAcl::PublicRead)
             || self.effective_policy().is_some_and(|policy| policy.allows(read))
     }
@@ -162,7 +160,6 @@ impl PublicReadPolicy {
                 };
                 self.listings.iter().any(|conditions| conditions.iter().all(is_met))
             }
-            PublicRead::Versions => false,
             PublicRead::Location => self.allows_location,
         }
     }

@@ -1,0 +1,54 @@
+//! Version IDs in requests and responses, and the errors for delete markers.
+
+use axum::http::HeaderMap;
+use axum::http::header::{ALLOW, LAST_MODIFIED};
+use quorate_model::objects::{ObjectError, ObjectName, VersionId};
+use quorate_protocol::wire::Failure;
+
+use crate::error::{S3Error, S3ErrorCode, S3Result, invalid_argument, no_such_key, to_s3_error};
+use crate::error_xml;
+use crate::request::S3Request;
+use crate::response::{set_header, to_system_time};
+
+/// Parses the value of the optional parameter or element `name`.
+pub(crate) fn parse_version(name: &str, text: Option<&str>) -> S3Result<Option<VersionId>> {
+    text.map(|text| text.parse::<VersionId>().map_err(|error| invalid_argument(name, text, &error.to_string())))
+        .transpose()
+}
+
+/// Returns the version that the request selects, or `None` for the current one.
+pub(super) fn requested_version(request: &S3Request) -> S3Result<Option<VersionId>> {
+    parse_version("versionId", request.query.get("versionId"))
+}
+
+/// Names the version that a request has read or changed, if it has an ID.
+pub(crate) fn set_version(headers: &mut HeaderMap, version: Option<VersionId>) {
+    if let Some(version) = version {
+        set_header(headers, "x-amz-version-id", version.to_string());
+    }
+}
+
+/// Names the delete marker that a request has found, added or removed.
+pub(super) fn set_marker(headers: &mut HeaderMap, marker: VersionId) {
+    set_header(headers, "x-amz-delete-marker", "true");
+    set_version(headers, Some(marker));
+}
+
+/// Like [`to_s3_error`], for a request to the version `requested` of the object `name`, or else to its current one.
+pub(super) fn to_version_error(
+    error: ObjectError<Failure>,
+    name: &ObjectName,
+    requested: Option<VersionId>,
+) -> S3Error {
+    let ObjectError::DeleteMarker { id, modified } = error else { return to_s3_error(error) };
+    let mut headers = HeaderMap::new();
+    set_marker(&mut headers, id);
+    if requested.is_none() {
+        return S3Error { headers: Some(headers.into()), ..no_such_key(name) };
+    }
+    set_header(&mut headers, ALLOW, "DELETE");
+    set_header(&mut headers, LAST_MODIFIED, httpdate::fmt_http_date(to_system_time(modified)));
+    let text = "The specified method is not allowed against this resource.";
+    let error = error_xml::error(S3ErrorCode::MethodNotAllowed, text, &[("ResourceType", &"DeleteMarker")]);
+    S3Error { headers: Some(headers.into()), ..error }
+}

@@ -1,0 +1,102 @@
+//! Versioned buckets.
+
+use std::fs;
+
+use quorate_protocol::types::{OBJECTS_TABLE, VERSIONS_TABLE};
+
+use super::S3Cluster;
+use crate::clock_skew::{clock_shim, set_clock};
+use crate::formats::admin;
+use crate::objects::count_chunks;
+use crate::support::cluster::{ClusterOptions, runtime};
+use crate::{wait_for, wait_for_slowly};
+
+const HOUR: i64 = 3_600;
+
+#[test]
+#[ignore = "system"]
+fn boto3_reads_lists_and_deletes_versions_as_its_grant_allows() {
+    let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
+    s3.cluster.access("grant writer write bucket:*").expect_code(0);
+    let key = s3.cluster.access("key add writer --json").expect_code(0).json();
+    s3.run_script_with(&format!("WRITER_KEY={} WRITER_SECRET={}", key["access_key"], key["secret_key"]), "versions.py");
+    s3.cluster.nodes[0].wait_for_log(r#""bucket.configure","target":"grants versioning=on","outcome":"ok""#);
+    s3.cluster.nodes[0].wait_for_log("k*=noncurrent:0d,keep:2");
+}
+
+/// Restarts all nodes with clocks that are `ahead` seconds ahead.
+fn skip_time(s3: &mut S3Cluster, ahead: i64) {
+    for node in 0..3 {
+        s3.cluster.nodes[node].kill();
+    }
+    for node in 0..3 {
+        set_clock(&mut s3.cluster, node, ahead);
+        s3.cluster.start_node(node);
+    }
+    s3.cluster.wait_all_ready();
+}
+
+/// Waits until the bucket `history` has this many items in `table`.
+fn wait_for_items(s3: &S3Cluster, table: &str, expected: usize) {
+    wait_for_slowly(&format!("{table} has {expected} items"), || {
+        let listed = s3.cluster.quorate().args(["range", "history", "--table", table, "--json"]).run();
+        let count = listed.text().lines().count();
+        if matches!(listed.code, Some(0 | 4)) && count == expected { Ok(()) } else { Err(listed.to_string()) }
+    });
+}
+
+fn wait_for_chunks(s3: &S3Cluster, expected: usize) {
+    let runtime = runtime();
+    let client = s3.cluster.client(&runtime);
+    wait_for_slowly(&format!("{expected} chunks remain"), || match count_chunks(&client, &runtime)? {
+        count if count == expected => Ok(()),
+        count => Err(format!("{count} chunks")),
+    });
+}
+
+#[test]
+#[ignore = "system"]
+fn acknowledged_versions_survive_crashes_and_gc_and_leave_nothing_once_deleted() {
+    const SCRIPT: &str = "version_writers.py";
+    const PUTS: usize = 800;
+
+    let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
+    let writers = s3.spawn_script("STEP=write", SCRIPT);
+    let log = s3.cluster.path("acknowledged");
+    let acknowledged = || fs::read_to_string(&log).unwrap_or_default().lines().count();
+    let wait_for_puts = || {
+        let goal = acknowledged() + 30;
+        wait_for("the writers make progress", || match acknowledged() {
+            count if count >= goal || writers.is_finished() => Ok(()),
+            count => Err(format!("{count} of {goal} puts")),
+        });
+    };
+    for node in 0..3 {
+        wait_for_puts();
+        s3.cluster.nodes[node].kill();
+        assert!(!writers.is_finished(), "{}", writers.join().expect("the writers' thread panicked"));
+        wait_for_puts();
+        s3.cluster.start_node(node);
+        s3.cluster.wait_all_ready();
+    }
+    writers.join().expect("the writers' thread panicked").expect_code(0);
+    assert_eq!(acknowledged(), PUTS);
+    // A scan lists the tombstones of chunks until they are purged.
+    admin(&s3.cluster, "cluster set purge_after=3s --allow-repeated-writes").run().expect_code(0);
+
+    // Object GC abandons the uploads that the crashes have left after a week at most, and then waits for readers.
+    let later = 8 * 24 * HOUR;
+    skip_time(&mut s3, later);
+    wait_for_items(&s3, OBJECTS_TABLE, 1);
+    skip_time(&mut s3, later + 2 * HOUR);
+    wait_for_items(&s3, "quorate.object-garbage", 0);
+    wait_for_chunks(&s3, PUTS / 2);
+    let clock = format!("LD_PRELOAD={} WALL_CLOCK_AHEAD={}", clock_shim(&s3.cluster), later + 2 * HOUR);
+    s3.run_script_with(&format!("{clock} STEP=delete"), SCRIPT);
+
+    skip_time(&mut s3, later + 4 * HOUR);
+    for table in [OBJECTS_TABLE, VERSIONS_TABLE] {
+        wait_for_items(&s3, table, 0);
+    }
+    wait_for_chunks(&s3, 0);
+}
